@@ -31,7 +31,11 @@ bench-serving *arguments:
 
 # One of fuzz/fuzz_targets, for so many seconds; needs cargo-fuzz and a nightly compiler
 fuzz target seconds="60":
-    cargo +nightly fuzz run {{target}} -- -max_total_time={{seconds}}
+    cargo +nightly fuzz run {{target}} -- -max_total_time={{seconds}} -timeout=60
+
+# Changes of the code that copies, verifies and decides which no test notices; needs cargo-mutants, and hours
+mutants *arguments:
+    cargo mutants --file 'src/fs/**' --file 'src/migration/**' --file 'src/statefile/**' {{arguments}}
 
 # Clusters under kills, partitions and pauses, and simulated ones, for so many minutes each
 soak minutes="10":

@@ -1,7 +1,7 @@
 //! The main job in one command, with nothing installed and nothing left behind:
 //!
 //! ```text
-//! cargo run --release --example demo
+//! cargo run --example demo
 //! ```
 //!
 //! Unpacks the data directory of a legacy node (`tests/fixtures/golden`), runs

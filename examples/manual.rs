@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use aspen::config::DEFAULT_FILE;
-use aspen::config::keys::KEYS;
+use aspen::config::keys_and_defaults::KEYS;
 use aspen::config::settings::Backend;
 use aspen::fs::names;
 use clap::builder::PossibleValuesParser;

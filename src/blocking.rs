@@ -1,14 +1,21 @@
-//! Work that waits for the disk, a lock or a child process. On a small machine the event loop has
-//! one thread: what blocks it stops every request, every heartbeat, the watchdog and SIGTERM. So
-//! async code starts such work only through this module, and `clippy.toml` forbids every other way:
+//! Work that waits for the disk, a lock or a name server, or computes for long. On a small machine
+//! the event loop has one thread: what blocks it stops every request, every heartbeat, the watchdog
+//! and SIGTERM. So async code has such work done through this module:
 //!
 //! - `Worker`: one thread with a name and a queue, for work that comes all the time and in order.
 //! - `Lane`: threads of the runtime for one kind of work, with a limit on their number. Work that
 //!   hangs blocks only its own kind. `/proc/PID/task/*/comm` names the kind that a thread does or
 //!   did last.
 //!
-//! `assert_may_wait` has the tests find whatever blocks the event loop all the same. It is called
-//! where files are opened, read, written and synced, and where the database is asked.
+//! What keeps the event loop free of it:
+//!
+//! - Lints (`clippy.toml`): the runtime's own ways to start such work, and to look up names, are
+//!   allowed here only, and the standard library's functions on files in `src/fs` only.
+//! - `assert_may_wait`: test builds panic if the event loop opens, reads or syncs a file through
+//!   `src/fs`, or asks a database or the Raft log's file.
+//! - No rule forbids to sleep, to wait for a lock or a channel, or to compute there. Locks that async
+//!   code takes are held for work in memory only. Tests with real nodes ask them for `/livez` all the
+//!   time, and fail if an answer is late (`tests/common/probe.rs`).
 //!
 //! On a runtime with one thread the caller does the work itself. Then everything happens in one
 //! order, which simulated clusters rely on.
@@ -53,9 +60,16 @@ static FILES: Lane = Lane::of(c"files", 64);
 pub(crate) static SIZES: Lane = Lane::of(c"sizes", 1);
 /// What the kernel knows of the process.
 pub(crate) static PROCESS: Lane = Lane::of(c"process", 4);
+/// Names of hosts. A name server that does not answer holds a thread for up to half a minute.
+pub(crate) static NAMES: Lane = Lane::of(c"names", 16);
+/// See [`compute`].
+static COMPUTE: Lane = Lane::of(c"compute", 4);
 
-/// The sum of all places, and 64 for tokio itself, which looks up host names on such threads.
-pub(crate) const MOST_THREADS: usize = 64 + 8 + 16 + 64 + 1 + 4 + 64;
+/// The sum of all places, and 32 for what is put aside ([`in_background`]).
+pub(crate) const MOST_THREADS: usize = 64 + 8 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
+
+/// To encode or decode so many bytes takes about a millisecond at most.
+const SMALL_BYTES: usize = 256 << 10;
 
 impl Lane {
     const fn of(name: &'static CStr, places: usize) -> Self {
@@ -121,6 +135,18 @@ pub(crate) async fn blocking<T: Send + 'static>(
     FILES.run(work).await
 }
 
+/// Does `work`, which waits for nothing, but takes longer the more `bytes` there are: in place if
+/// there are few. Fails only if it panics or the runtime ends.
+pub(crate) async fn compute<T: Send + 'static>(
+    bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    match bytes <= SMALL_BYTES {
+        true => Ok(work()),
+        false => COMPUTE.run(work).await,
+    }
+}
+
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A thread that does one thing after another. It ends when this is dropped and its queue
@@ -149,21 +175,26 @@ impl Worker {
         Ok(Self { queue: Some(queue) })
     }
 
-    /// Does `work` after all that came before it, and waits for it.
+    /// Does `work` after all that came before it, and waits for it; then `rest`, which only later
+    /// work waits for.
     ///
     /// # Errors
     /// When this or earlier work panicked.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
+        rest: impl FnOnce() + Send + 'static,
     ) -> Result<T, WorkerGone> {
         let Some(queue) = &self.queue else {
-            return Ok(work());
+            let done = work();
+            rest();
+            return Ok(done);
         };
         let (done, result) = oneshot::channel();
         let job = Box::new(move || {
             // Nobody waits any more when the node is stopping.
             let _ = done.send(work());
+            rest();
         });
         queue.send(job).map_err(|_| WorkerGone)?;
         result.await.map_err(|_| WorkerGone)
@@ -224,9 +255,9 @@ mod tests {
 
     use super::*;
 
-    struct Told(Sender<ThreadId>);
+    struct DropNotifier(Sender<ThreadId>);
 
-    impl Drop for Told {
+    impl Drop for DropNotifier {
         fn drop(&mut self) {
             self.0.send(current().id()).unwrap();
         }
@@ -234,8 +265,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn what_is_put_aside_is_not_dropped_by_the_event_loop() {
-        let (told, dropped) = channel();
-        let value = DropInBackground::new(Told(told));
+        let (sender, dropped) = channel();
+        let value = DropInBackground::new(DropNotifier(sender));
         let event_loop = tokio::spawn(async move {
             drop(value);
             current().id()
@@ -256,7 +287,8 @@ mod tests {
             .collect();
         let worker = Worker::start("test").unwrap();
         let event_loop = tokio::spawn(async move {
-            let other = worker.run(|| current().name().map(str::to_owned)).await;
+            let name = || current().name().map(str::to_owned);
+            let other = worker.run(name, || ()).await;
             (READS.run(|| 7).await.unwrap(), other.unwrap())
         });
         assert_eq!(event_loop.await.unwrap(), (7, Some("test".to_owned())));
@@ -268,16 +300,28 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn only_what_is_soon_computed_is_computed_by_the_event_loop() {
+        let event_loop = tokio::spawn(async {
+            let small = compute(SMALL_BYTES, || current().id()).await.unwrap();
+            let large = compute(SMALL_BYTES + 1, || current().id()).await;
+            (current().id(), small, large.unwrap())
+        });
+        let (event_loop, small, large) = event_loop.await.unwrap();
+        assert_eq!(event_loop, small);
+        assert_ne!(event_loop, large);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_worker_that_panicked_says_so_from_then_on() {
         let worker = Worker::start("test").unwrap();
-        assert!(worker.run(|| panic!("on purpose")).await.is_err());
-        assert!(worker.run(|| ()).await.is_err());
+        assert!(worker.run(|| panic!("on purpose"), || ()).await.is_err());
+        assert!(worker.run(|| (), || ()).await.is_err());
     }
 
     #[test]
     fn what_is_put_aside_is_dropped_where_there_is_no_event_loop() {
-        let (told, dropped) = channel();
-        drop(DropInBackground::new(Told(told)));
+        let (sender, dropped) = channel();
+        drop(DropInBackground::new(DropNotifier(sender)));
         assert_eq!(dropped.recv().unwrap(), current().id());
     }
 }

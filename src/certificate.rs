@@ -7,17 +7,20 @@ use std::time::{Duration, SystemTime};
 
 use rustls::client::VerifierBuilderError;
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use x509_cert::der::Decode as _;
 use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
 
 use crate::exit::Exit;
-use crate::fs::shell;
+use crate::fs::{durable, shell};
 
 /// How long before its end a certificate is warned of: longer than any renewal
 /// waits that works, ACME's being 30 days before the end.
 pub(crate) const SOON: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+
+/// Most bytes of a file. Lists of revoked certificates can be long.
+const MAX_BYTES: u64 = 64 << 20;
 
 /// Why there is no TLS.
 #[derive(Debug, thiserror::Error)]
@@ -82,6 +85,16 @@ pub enum TlsError {
         /// What it has to name.
         name: String,
     },
+    /// Of two lists of one authority, only the first would count.
+    #[error("{} holds two lists of revoked certificates of one authority; keep only the newest", .0.display())]
+    RevokedTwice(PathBuf),
+    /// With this list, every certificate of an authority would be refused.
+    #[error(
+        "a list of revoked certificates in {} has the name of this node's authority, but is not signed \
+         by it; give each authority a name of its own (-subj), or make the list anew",
+        .0.display()
+    )]
+    RevokedByOther(PathBuf),
     /// A list of revoked certificates that cannot be used.
     #[error(
         "the list of revoked certificates in {} cannot be used; make it anew (openssl ca -gencrl)",
@@ -119,7 +132,7 @@ pub(crate) struct Names {
 }
 
 /// What a node shows, and what is doubtful about it, one sentence each.
-pub(crate) struct Own {
+pub(crate) struct OwnCertificate {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
     /// When the certificate ends, in seconds since 1970; 0 where that cannot be told.
@@ -128,7 +141,7 @@ pub(crate) struct Own {
 }
 
 /// What a file should hold, and the key of the configuration that names it.
-type Wanted = (&'static str, &'static str);
+type ConfiguredFile = (&'static str, &'static str);
 
 /// Reads a certificate (with its chain) and its key.
 pub(crate) fn own(
@@ -136,7 +149,7 @@ pub(crate) fn own(
     key: &Path,
     names: Names,
     now: SystemTime,
-) -> Result<Own, TlsError> {
+) -> Result<OwnCertificate, TlsError> {
     let chain: Vec<CertificateDer<'static>> = all(certificate, ("certificate", names.certificate))?;
     let first = chain.first();
     let ends = first.and_then(ends).map_or(0, |ends| {
@@ -154,7 +167,7 @@ pub(crate) fn own(
     let private = PrivateKeyDer::from_pem_slice(&pem);
     let private = private.map_err(|source| no_pem(key, wanted, source))?;
     doubts.extend(about_readers(key));
-    Ok(Own {
+    Ok(OwnCertificate {
         chain,
         key: private,
         ends,
@@ -166,7 +179,10 @@ pub(crate) fn own(
 pub(crate) fn is_for_both_ends(der: &CertificateDer<'_>) -> bool {
     let usages = || {
         let parsed = x509_cert::Certificate::from_der(der).ok()?;
-        let (_, usages) = parsed.tbs_certificate.get::<ExtendedKeyUsage>().ok()??;
+        let (_, usages) = parsed
+            .tbs_certificate()
+            .get_extension::<ExtendedKeyUsage>()
+            .ok()??;
         Some(usages.0)
     };
     usages().is_some_and(|usages| {
@@ -175,8 +191,16 @@ pub(crate) fn is_for_both_ends(der: &CertificateDer<'_>) -> bool {
     })
 }
 
+/// Whether two of these lists name the same authority.
+pub(crate) fn share_an_issuer(lists: &[CertificateRevocationListDer<'_>]) -> bool {
+    let read = |list| <x509_cert::crl::CertificateList>::from_der(list).ok();
+    let mut lists = lists.iter().filter_map(|list| read(list));
+    let mut issuers = std::collections::BTreeSet::new();
+    !lists.all(|list| issuers.insert(list.tbs_cert_list.issuer.to_string()))
+}
+
 /// Reads certificates, or lists of revoked ones, at least one.
-pub(crate) fn all<T: PemObject>(path: &Path, wanted: Wanted) -> Result<Vec<T>, TlsError> {
+pub(crate) fn all<T: PemObject>(path: &Path, wanted: ConfiguredFile) -> Result<Vec<T>, TlsError> {
     let pem = contents(path, wanted)?;
     let read = T::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
     let read = read.map_err(|source| no_pem(path, wanted, source))?;
@@ -186,9 +210,17 @@ pub(crate) fn all<T: PemObject>(path: &Path, wanted: Wanted) -> Result<Vec<T>, T
     }
 }
 
-#[allow(clippy::disallowed_methods)] // certificates are often reached through links, and only read
-fn contents(path: &Path, (what, key): Wanted) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|source| TlsError::Read {
+fn contents(path: &Path, (what, key): ConfiguredFile) -> Result<Vec<u8>, TlsError> {
+    let read = durable::read_configured(path, MAX_BYTES + 1).and_then(|bytes| {
+        // Without its end, it could lack a certificate that is revoked.
+        match bytes.len() as u64 > MAX_BYTES {
+            true => Err(io::Error::other(format!(
+                "it has more than {MAX_BYTES} bytes"
+            ))),
+            false => Ok(bytes),
+        }
+    });
+    read.map_err(|source| TlsError::Read {
         path: path.to_owned(),
         what,
         key,
@@ -196,7 +228,7 @@ fn contents(path: &Path, (what, key): Wanted) -> Result<Vec<u8>, TlsError> {
     })
 }
 
-fn no_pem(path: &Path, (what, key): Wanted, source: pem::Error) -> TlsError {
+fn no_pem(path: &Path, (what, key): ConfiguredFile, source: pem::Error) -> TlsError {
     TlsError::Pem {
         path: path.to_owned(),
         what,
@@ -208,7 +240,7 @@ fn no_pem(path: &Path, (what, key): Wanted, source: pem::Error) -> TlsError {
 /// The end of a certificate. What the parser is too strict for has none that we know.
 fn ends(der: &CertificateDer<'_>) -> Option<SystemTime> {
     let parsed = x509_cert::Certificate::from_der(der).ok()?;
-    let validity = parsed.tbs_certificate.validity;
+    let validity = parsed.tbs_certificate().validity();
     Some(validity.not_after.to_system_time())
 }
 
@@ -233,7 +265,10 @@ pub(crate) fn about_end(path: &Path, ends: u64, now: SystemTime) -> Option<Strin
 /// What to say about a certificate that may sign others, as `openssl req -x509` makes them.
 fn about_kind(path: &Path, der: &CertificateDer<'_>) -> Option<String> {
     let parsed = x509_cert::Certificate::from_der(der).ok()?;
-    let (_, constraints) = parsed.tbs_certificate.get::<BasicConstraints>().ok()??;
+    let (_, constraints) = parsed
+        .tbs_certificate()
+        .get_extension::<BasicConstraints>()
+        .ok()??;
     constraints.ca.then(|| {
         let path = path.display();
         format!(
@@ -249,7 +284,7 @@ fn about_validity(path: &Path, der: &CertificateDer<'_>, now: SystemTime) -> Opt
     let path = path.display();
     // What this parser is too strict for may still be good: rustls decides.
     let parsed = x509_cert::Certificate::from_der(der).ok()?;
-    let validity = parsed.tbs_certificate.validity;
+    let validity = parsed.tbs_certificate().validity();
     let (from, to) = (
         validity.not_before.to_system_time(),
         validity.not_after.to_system_time(),
@@ -277,6 +312,7 @@ fn about_validity(path: &Path, der: &CertificateDer<'_>, now: SystemTime) -> Opt
 }
 
 /// What to say about who may read a key, if anything.
+#[allow(clippy::disallowed_methods)] // its links are followed, as when it is read
 fn about_readers(path: &Path) -> Option<String> {
     use std::os::unix::fs::PermissionsExt as _;
     let mode = std::fs::metadata(path).ok()?.permissions().mode();
@@ -301,10 +337,10 @@ mod tests {
             about_end(path, ends, SystemTime::UNIX_EPOCH + now)
         };
         assert_eq!(before(14), None);
-        let told = before(13).unwrap_or_default();
-        assert!(told.contains("expires in 13 days"), "{told}");
-        assert!(told.contains("/etc/aspen/tls.crt"), "{told}");
-        let told = before(0).unwrap_or_default();
-        assert!(told.contains("has expired"), "{told}");
+        let message = before(13).unwrap_or_default();
+        assert!(message.contains("expires in 13 days"), "{message}");
+        assert!(message.contains("/etc/aspen/tls.crt"), "{message}");
+        let message = before(0).unwrap_or_default();
+        assert!(message.contains("has expired"), "{message}");
     }
 }

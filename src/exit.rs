@@ -1,5 +1,6 @@
-//! Exit codes of both programs, from `sysexits.h`, so that a unit file can
+//! Exit codes of all programs, from `sysexits.h`, so that a unit file can
 //! tell failures that a restart may cure from those that it cannot.
+
 /// How a program ends.
 ///
 /// The systemd unit lists [`Usage`](Self::Usage), [`Data`](Self::Data),
@@ -46,6 +47,21 @@ impl Exit {
             _ => Self::Io,
         }
     }
+}
+
+/// The command line of this process. Where there is nothing to run, help or an error is printed.
+///
+/// # Errors
+/// The exit code, when nothing is to be run.
+pub fn command_line<A: clap::Parser>() -> Result<A, Exit> {
+    A::try_parse().map_err(|error| {
+        // Where nobody reads it, there is still the exit code.
+        let _ = error.print();
+        match error.use_stderr() {
+            true => Exit::Usage,
+            false => Exit::Ok,
+        }
+    })
 }
 
 /// What to do about an address that cannot be listened on.

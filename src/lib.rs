@@ -11,15 +11,17 @@
 //! 2. [`config`]: fragments from command line, environment and file become
 //!    validated settings; rewriting the file afterwards.
 //! 3. [`telemetry`], [`notify`]: what the journal and systemd are told.
-//! 4. [`migration`]: from whatever is on disk to storage that may be opened.
-//! 5. [`offline`]: the same by hand, for `aspen-migrate`.
-//! 6. [`storage`]: the Raft log and the state machines, opened only with what
+//! 4. [`statefile`]: a state machine as a file of either engine: reading, copying, verifying.
+//! 5. [`migration`]: from whatever is on disk to storage that may be opened.
+//! 6. [`offline`]: the same by hand, for `aspen-migrate`.
+//! 7. [`storage`]: the Raft log and the state machines, opened only with what
 //!    migration returns.
-//! 7. [`certificate`]: certificates and keys for TLS.
-//! 8. [`raft`]: the node; the only place that names openraft.
-//! 9. [`http`]: the API.
-//! 10. [`service`]: start order, signals, stop order.
-//! 11. [`ctl`]: `aspenctl`, which asks nodes and works on the directory of a stopped one.
+//! 8. [`certificate`], [`lingering_close`]: certificates and keys for TLS, and how both listeners
+//!    close a connection.
+//! 9. [`raft`]: the node; the only place that names openraft.
+//! 10. [`http`]: the API.
+//! 11. [`service`]: start order, signals, stop order.
+//! 12. [`ctl`]: `aspenctl`, which asks nodes and works on the directory of a stopped one.
 //!
 //! The three programs in `src/bin/` parse, call one function here, and exit.
 
@@ -34,6 +36,7 @@ pub mod exit;
 pub mod format;
 pub mod fs;
 pub mod http;
+pub mod lingering_close;
 pub mod migration;
 pub mod notify;
 pub mod offline;
@@ -41,6 +44,7 @@ pub mod panics;
 pub mod raft;
 pub mod resources;
 pub mod service;
+pub mod statefile;
 pub mod storage;
 pub mod telemetry;
 pub mod threads;

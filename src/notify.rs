@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long the end of a process waits for a service manager that does not read.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest status, in bytes; a longer one is cut.
 ///
@@ -37,10 +37,10 @@ pub const MAX_STATUS: usize = 2048;
 /// the last message of each kind is kept, and is sent with the next call, [`retry`](Self::retry) or
 /// [`finish`](Self::finish).
 #[derive(Clone, Debug, Default)]
-pub struct Notify(Option<Arc<Line>>);
+pub struct Notify(Option<Arc<ManagerSocket>>);
 
 #[derive(Debug)]
-struct Line {
+struct ManagerSocket {
     socket: UnixDatagram,
     address: SocketAddr,
     watchdog: Option<Duration>,
@@ -51,13 +51,13 @@ struct Line {
 
 #[derive(Debug)]
 struct State {
-    phase: Phase,
+    phase: ServicePhase,
     /// Messages that the service manager had no room for, one of a kind at most.
     waiting: VecDeque<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum ServicePhase {
     Starting,
     Ready,
     Stopping,
@@ -90,12 +90,12 @@ impl Notify {
             Ok((socket, address))
         });
         match connected {
-            Ok((socket, address)) => Self(Some(Arc::new(Line {
+            Ok((socket, address)) => Self(Some(Arc::new(ManagerSocket {
                 socket,
                 address,
                 watchdog: watchdog.filter(|interval| !interval.is_zero()),
                 state: Mutex::new(State {
-                    phase: Phase::Starting,
+                    phase: ServicePhase::Starting,
                     waiting: VecDeque::new(),
                 }),
                 has_failed_to_send: AtomicBool::new(false),
@@ -111,16 +111,18 @@ impl Notify {
     /// characters become spaces, and what exceeds [`MAX_STATUS`] is cut. How
     /// often is up to the caller.
     pub fn status(&self, status: &str) {
-        self.send(|phase| (*phase != Phase::Failed).then(|| vec![NotifyState::Status(status)]));
+        self.send(|phase| {
+            (*phase != ServicePhase::Failed).then(|| vec![NotifyState::Status(status)])
+        });
     }
 
     /// The node serves (`READY=1`).
     pub fn ready(&self, status: &str) {
         self.send(|phase| {
-            if !matches!(phase, Phase::Starting | Phase::Ready) {
+            if !matches!(phase, ServicePhase::Starting | ServicePhase::Ready) {
                 return None;
             }
-            *phase = Phase::Ready;
+            *phase = ServicePhase::Ready;
             Some(vec![NotifyState::Ready, NotifyState::Status(status)])
         });
     }
@@ -137,7 +139,7 @@ impl Notify {
             return;
         };
         self.send(|phase| {
-            (*phase == Phase::Ready)
+            (*phase == ServicePhase::Ready)
                 .then(|| vec![NotifyState::Reloading, now, NotifyState::Status(status)])
         });
     }
@@ -145,17 +147,18 @@ impl Notify {
     /// The reload is over, well or badly (`READY=1`, on a ready node only).
     pub fn reloaded(&self, status: &str) {
         self.send(|phase| {
-            (*phase == Phase::Ready).then(|| vec![NotifyState::Ready, NotifyState::Status(status)])
+            (*phase == ServicePhase::Ready)
+                .then(|| vec![NotifyState::Ready, NotifyState::Status(status)])
         });
     }
 
     /// The node has begun to stop (`STOPPING=1`).
     pub fn stopping(&self, status: &str) {
         self.send(|phase| {
-            if *phase == Phase::Failed {
+            if *phase == ServicePhase::Failed {
                 return None;
             }
-            *phase = Phase::Stopping;
+            *phase = ServicePhase::Stopping;
             Some(vec![NotifyState::Stopping, NotifyState::Status(status)])
         });
     }
@@ -164,7 +167,7 @@ impl Notify {
     /// to exit with a code that says the rest.
     pub fn failed(&self, reason: &str) {
         self.send(|phase| {
-            *phase = Phase::Failed;
+            *phase = ServicePhase::Failed;
             Some(vec![NotifyState::Status(reason)])
         });
     }
@@ -178,7 +181,8 @@ impl Notify {
     pub fn extend_timeout(&self, time: Duration) {
         let microseconds = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
         self.send(|phase| {
-            (*phase == Phase::Starting).then(|| vec![NotifyState::ExtendTimeoutUsec(microseconds)])
+            (*phase == ServicePhase::Starting)
+                .then(|| vec![NotifyState::ExtendTimeoutUsec(microseconds)])
         });
     }
 
@@ -205,8 +209,8 @@ impl Notify {
     /// Retries until everything is sent, for a second at most. To be called before the process
     /// ends.
     pub fn finish(&self) {
-        let end = Instant::now() + PATIENCE;
-        let is_waiting = |line: &Arc<Line>| !line.lock().waiting.is_empty();
+        let end = Instant::now() + FLUSH_TIMEOUT;
+        let is_waiting = |line: &Arc<ManagerSocket>| !line.lock().waiting.is_empty();
         while self.0.as_ref().is_some_and(is_waiting) && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(10));
             self.retry();
@@ -214,7 +218,7 @@ impl Notify {
     }
 
     /// Sends in one message what `words` makes of the phase, which it may change.
-    fn send<'a>(&self, words: impl FnOnce(&mut Phase) -> Option<Vec<NotifyState<'a>>>) {
+    fn send<'a>(&self, words: impl FnOnce(&mut ServicePhase) -> Option<Vec<NotifyState<'a>>>) {
         let Some(line) = &self.0 else { return };
         let mut state = line.lock();
         if let Some(words) = words(&mut state.phase) {
@@ -235,7 +239,7 @@ impl Notify {
     }
 }
 
-impl Line {
+impl ManagerSocket {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }

@@ -37,11 +37,11 @@ pub fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let result = catch_unwind(AssertUnwindSafe(work));
     CONTAINED.set(outer);
     result.map_err(|panic| {
-        let said = panic
+        let reason = panic
             .downcast_ref::<String>()
             .map(String::as_str)
             .or_else(|| panic.downcast_ref::<&str>().copied());
-        said.unwrap_or("no reason given").to_owned()
+        reason.unwrap_or("no reason given").to_owned()
     })
 }
 
@@ -52,11 +52,14 @@ mod tests {
     #[test]
     fn a_panic_becomes_what_it_said() {
         assert_eq!(contained(|| 5), Ok(5));
-        let said = |result: Result<(), String>| result.err();
-        assert_eq!(said(contained(|| panic!("text"))).as_deref(), Some("text"));
-        let formatted = said(contained(|| panic!("page {}", 7)));
+        let reason = |result: Result<(), String>| result.err();
+        assert_eq!(
+            reason(contained(|| panic!("text"))).as_deref(),
+            Some("text")
+        );
+        let formatted = reason(contained(|| panic!("page {}", 7)));
         assert_eq!(formatted.as_deref(), Some("page 7"));
-        let inner = contained(|| said(contained(|| panic!("inner"))));
+        let inner = contained(|| reason(contained(|| panic!("inner"))));
         assert_eq!(inner, Ok(Some("inner".to_owned())));
     }
 }

@@ -9,7 +9,7 @@ pub mod memory;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
 use nix::errno::Errno;
 use nix::libc;
@@ -45,8 +45,8 @@ impl Exhausted {
     /// What an operation failed for want of, if that is why it failed.
     #[must_use]
     pub fn of(error: &io::Error) -> Option<Self> {
-        if let Some(told) = error.get_ref().and_then(|why| why.downcast_ref::<Self>()) {
-            return Some(*told);
+        if let Some(exhausted) = error.get_ref().and_then(|why| why.downcast_ref::<Self>()) {
+            return Some(*exhausted);
         }
         match error.kind() {
             ErrorKind::StorageFull => Some(Self::Disk),
@@ -64,6 +64,21 @@ impl Exhausted {
     /// Remembers what SQLite found no room in, which its own errors do not tell.
     pub fn note_for_sqlite(error: Errno) {
         NO_ROOM.store(error as i32, Ordering::Relaxed);
+    }
+
+    /// Remembers whether SQLite could make a file, or change its length, or lacked room for that. Its own
+    /// error then speaks of a file that cannot be opened, or of a broken disk.
+    pub fn note_length_for_sqlite(no_room: Option<Errno>) {
+        NO_LENGTH.store(no_room.is_some(), Ordering::Relaxed);
+        if let Some(error) = no_room {
+            Self::note_for_sqlite(error);
+        }
+    }
+
+    /// Whether SQLite lacked room when it last made a file, or changed the length of one.
+    #[must_use]
+    pub fn kept_length_from_sqlite() -> bool {
+        NO_LENGTH.load(Ordering::Relaxed)
     }
 
     /// What SQLite last found no room in.
@@ -146,7 +161,7 @@ impl TooFewFiles {
     }
 }
 
-/// Prepares the process for its limits. Both programs call it first, while they have one thread.
+/// Prepares the process for its limits. All programs call it first, while they have one thread.
 ///
 /// - It may open as many files as the hard limit allows: the soft one is low for the sake of
 ///   programs that use `select`.
@@ -173,6 +188,8 @@ pub fn prepare() -> Result<(), TooFewFiles> {
 
 /// The error of SQLite's last write that there was no room for.
 static NO_ROOM: AtomicI32 = AtomicI32::new(libc::ENOSPC);
+/// See [`Exhausted::note_length_for_sqlite`].
+static NO_LENGTH: AtomicBool = AtomicBool::new(false);
 
 #[cfg(test)]
 mod tests {

@@ -128,21 +128,21 @@ mod tests {
         };
         let error = io::Error::from(error);
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
-        let told = error.to_string();
+        let message = error.to_string();
         assert!(
-            told.contains("ulimit -u") && told.contains("TasksMax="),
-            "{told}"
+            message.contains("ulimit -u") && message.contains("TasksMax="),
+            "{message}"
         );
     }
 
     #[test]
     fn whoever_watches_a_flag_hears_of_a_panic() {
         let over = AtomicBool::new(false);
-        let said: Result<(), _> = crate::panics::contained(|| {
+        let reason: Result<(), _> = crate::panics::contained(|| {
             let _over = SetOnDrop(&over);
             panic!("for the test")
         });
-        assert_eq!(said, Err("for the test".to_owned()));
+        assert_eq!(reason, Err("for the test".to_owned()));
         assert!(over.load(Ordering::Acquire));
     }
 }

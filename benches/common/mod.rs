@@ -2,6 +2,8 @@
 
 #![allow(dead_code, reason = "each bench uses a part of what is here")]
 
+pub(crate) mod cgroup;
+
 use std::path::{Path, PathBuf};
 
 /// An error ends a bench; its text is all that matters.
@@ -50,6 +52,19 @@ pub(crate) fn empty_dir(name: &str) -> Result<PathBuf> {
     }
     std::fs::create_dir_all(&dir)?;
     Ok(dir)
+}
+
+/// Empties the page cache, which only root may.
+pub(crate) fn drop_caches() -> Result<()> {
+    Ok(std::fs::write("/proc/sys/vm/drop_caches", "3")?)
+}
+
+/// Reads a file from end to end, as `cat` does.
+pub(crate) fn read_through(path: &Path) -> Result<()> {
+    use std::io::Read as _;
+    let (mut file, mut buffer) = (std::fs::File::open(path)?, vec![0; 128 << 10]);
+    while file.read(&mut buffer)? > 0 {}
+    Ok(())
 }
 
 /// Waits until the disk has nothing left to write of what went before.

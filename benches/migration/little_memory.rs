@@ -1,100 +1,138 @@
-//! A start-up with less memory than the source has bytes: how near it comes to what
+//! Every kind of migration with less memory than the source has bytes: how near it comes to what
 //! disk and processor allow, all measured in one run.
+//!
+//! The *limit* is the longer of two times: the same work with the source in the page cache and all
+//! memory; and reading the source from the disk in sequence, then writing as many bytes as the copy
+//! has.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
+use crate::common::cgroup::Group;
 use crate::common::{Result, Runs, data_dir, empty_dir, settle};
 use crate::work::{DISK_BYTES, Sample, Work};
-use crate::{Start, prepare, run_child, set_out};
+use crate::{Measured, Start, child_in, prepare, set_out, source};
 
-/// What a start-up may take, in limits (see [`measure`]).
-const REACH: f64 = 1.5;
+/// Reads a second of a slow disk: one at a time, a millisecond each.
+const SLOW_READS: u32 = 1_000;
 
-/// A control group: the processes in it and the files that they read share so much memory.
-struct Group(PathBuf);
+/// What a measurement may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Machine {
+    Whole,
+    LittleMemory,
+    /// Little memory, too.
+    SlowDisk,
+}
 
-impl Group {
-    fn of(bytes: u64) -> Result<Self> {
-        let (first, second) = ("/sys/fs/cgroup/memory", "/sys/fs/cgroup");
-        let (mounted, limit) = match Path::new(first).exists() {
-            true => (first, "memory.limit_in_bytes"),
-            false => (second, "memory.max"),
-        };
-        let dir = Path::new(mounted).join(format!("aspen-bench-{}", std::process::id()));
-        std::fs::create_dir(&dir)?;
-        let group = Self(dir);
-        std::fs::write(group.0.join(limit), bytes.to_string())?;
-        Ok(group)
+/// One row of the table.
+pub(crate) struct Case {
+    /// For `--case`.
+    pub(crate) name: &'static str,
+    /// Makes its source from the legacy state machine.
+    source: fn(&Path) -> Result<PathBuf>,
+    work: Work,
+    machine: Machine,
+}
+
+impl Case {
+    const fn new(name: &'static str, source: fn(&Path) -> Result<PathBuf>, work: Work) -> Self {
+        Self {
+            name,
+            source,
+            work,
+            machine: Machine::LittleMemory,
+        }
     }
 
-    /// This program, to be run in the group.
-    fn command(&self) -> Result<Command> {
-        let mut command = Command::new("sh");
-        command
-            .args(["-c", "echo $$ >\"$0\" && exec \"$@\""])
-            .arg(self.0.join("cgroup.procs"))
-            .arg(std::env::current_exe()?);
-        Ok(command)
+    const fn on(self, machine: Machine) -> Self {
+        Self { machine, ..self }
     }
 }
 
-impl Drop for Group {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir(&self.0);
-    }
-}
+pub(crate) const CASES: [Case; 10] = [
+    Case::new("start", source::same, Work::Start),
+    Case::new("all-memory", source::same, Work::Start).on(Machine::Whole),
+    Case::new("slow-disk", source::same, Work::Start).on(Machine::SlowDisk),
+    Case::new("not-closed", source::not_closed, Work::Start),
+    Case::new("dry-run", source::same, Work::DryRun),
+    Case::new("forward", source::same, Work::Forward),
+    Case::new("back", source::migrated, Work::Back),
+    Case::new("back-scattered", source::scattered, Work::Back),
+    Case::new("v2-to-v3", source::same, Work::StartOnRedb),
+    Case::new("raft-log", source::raft_log, Work::Start),
+];
 
-/// Prints how long a start-up takes, from a cold page cache and with `memory` bytes for
-/// process and files. The limit is the longer of: the same warm, with all memory; and
-/// reading the source from the disk in sequence, then writing the copy's bytes.
-pub(crate) fn measure(source: &Path, memory: u64, runs: usize) -> Result<()> {
+/// Prints how long each case takes, from a cold page cache and with `memory` bytes for process and
+/// files.
+pub(crate) fn measure(legacy: &Path, cases: &[&Case], memory: u64, runs: usize) -> Result<()> {
     let mib = memory >> 20;
-    println!("\nFrom a cold page cache, {mib} MiB of memory for the node and its files:\n");
+    println!("From a cold page cache, {mib} MiB for process and files; medians of {runs}:\n");
     println!(
-        "| start-up | check, copy, verify | read from disk | peak memory | warm | source read | copy written | times the limit |"
+        "| case | source | took | check, copy, verify | read from disk | peak memory | warm | source read | copy written | times the limit |"
     );
-    println!("|---|---|---|---|---|---|---|---|");
-    let mut ratios = Runs::default();
-    for _ in 0..runs {
-        let read = sample(Work::Read, source, Start::Cold, None)?;
-        let write = sample(Work::Disk, source, Start::Warm, None)?;
-        let warm = sample(Work::Linked, source, Start::Warm, None)?;
-        let little = sample(Work::Linked, source, Start::Cold, Some(memory))?;
-        let part = |name: &str| little.parts.get(name).copied().unwrap_or(f64::NAN);
-        #[allow(clippy::cast_precision_loss)]
-        let written = write.seconds * part("copy MB") * 1e6 / DISK_BYTES as f64;
-        let limit = warm.seconds.max(read.seconds + written);
-        let ratio = little.seconds / limit;
-        ratios.0.push(ratio);
+    println!("|---|---|---|---|---|---|---|---|---|---|");
+    for case in cases {
+        let source = (case.source)(legacy)?;
+        let mut measured = Measured::default();
+        for _ in 0..runs {
+            measured.add(round(case, &source, memory)?);
+        }
+        let part = |name: &str| measured.parts.get(name).map_or(0.0, Runs::median);
+        let (least, most) = measured.parts["ratio"].spread();
         println!(
-            "| {:.1} s | {:.1}, {:.1}, {:.1} s | {:.0} MB | {:.0} MiB | {:.1} s | {:.1} s | {written:.1} s | {ratio:.1} |",
-            little.seconds,
+            "| {} | {} MB | {:.1} s | {:.1}, {:.1}, {:.1} s | {:.0} MB | {:.0} MiB | {:.1} s | {:.1} s | {:.1} s | {:.1} ({least:.1} to {most:.1}) |",
+            case.name,
+            source.metadata()?.len() / 1_000_000,
+            measured.seconds.median(),
             part("check"),
             part("copy"),
             part("verify"),
             part("read MB"),
-            little.peak_mib,
-            warm.seconds,
-            read.seconds,
+            measured.peak_mib.most(),
+            part("warm"),
+            part("source read"),
+            part("copy written"),
+            part("ratio"),
         );
     }
-    let median = ratios.median();
-    let reached = if median <= REACH { "" } else { ": **no**" };
-    println!("\nMedian: {median:.1} times the limit, of {REACH}{reached}");
-    std::fs::remove_dir_all(data_dir().join("run"))?;
-    Ok(())
+    Ok(std::fs::remove_dir_all(data_dir().join("run"))?)
 }
 
-fn sample(work: Work, source: &Path, start: Start, memory: Option<u64>) -> Result<Sample> {
-    let dir = empty_dir("run")?;
-    prepare(work, source, &dir)?;
-    settle();
-    set_out(start, source)?;
-    let group = memory.map(Group::of).transpose()?;
-    let command = match &group {
-        Some(group) => group.command()?,
-        None => Command::new(std::env::current_exe()?),
+/// The case once, and what its limit is made of.
+fn round(case: &Case, source: &Path, memory: u64) -> Result<Sample> {
+    let sample = |work, start, machine| {
+        let dir = empty_dir("run")?;
+        prepare(work, source, &dir)?;
+        settle();
+        set_out(start, source)?;
+        let mut group = match machine {
+            Machine::Whole => Group::default(),
+            _ => Group::with_memory(memory)?,
+        };
+        if machine == Machine::SlowDisk {
+            group.limit_reads(source, SLOW_READS)?;
+        }
+        child_in(&group, work, source, &dir)
     };
-    run_child(command, work, source, &dir)
+    let same_disk = match case.machine {
+        Machine::SlowDisk => Machine::SlowDisk,
+        _ => Machine::Whole,
+    };
+    let read = sample(Work::Read, Start::Cold, same_disk)?.seconds;
+    let warm = sample(case.work, Start::Warm, Machine::Whole)?.seconds;
+    let write = sample(Work::Disk, Start::Cold, Machine::Whole)?.seconds;
+    let mut cold = sample(case.work, Start::Cold, case.machine)?;
+    #[allow(clippy::cast_precision_loss)]
+    let written = write * cold.copy_bytes as f64 / DISK_BYTES as f64;
+    #[allow(clippy::cast_precision_loss)]
+    let parts = [
+        ("read MB", cold.read_bytes as f64 / 1e6),
+        ("warm", warm),
+        ("source read", read),
+        ("copy written", written),
+        ("ratio", cold.seconds / warm.max(read + written)),
+    ];
+    let parts = parts.map(|(name, value)| (name.to_owned(), value));
+    cold.parts.extend(parts);
+    Ok(cold)
 }

@@ -7,7 +7,8 @@
 //! cargo bench --bench migration -- --source FILE         may be repeated: growth from one to the next
 //!     --runs R     rounds, default 5       --without-plain   leave the peer out
 //!     --cold       as root: one more round that begins with an empty page cache
-//!     --memory M   as root: only start-ups, cold, in a control group of M MiB
+//!     --memory M   as root: every kind of migration, cold, in a control group of M MiB
+//!     --case NAME  only this row of that table; may be repeated
 //! ```
 //!
 //! Every measurement is a process of its own, so that its peak memory is its
@@ -26,7 +27,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use common::{Result, Runs, data_dir, empty_dir, settle};
+use aspen::fs::names;
+use common::cgroup::Group;
+use common::{Result, Runs, data_dir, drop_caches, empty_dir, read_through, settle};
+use little_memory::{CASES, Case};
 use work::Work;
 
 /// Rows of the source that is migrated to time a decision about little data.
@@ -39,8 +43,9 @@ struct Arguments {
     runs: usize,
     cold: bool,
     plain: bool,
-    /// Bytes for a start-up in little memory, where that is all that is wanted.
+    /// Bytes for migrations in little memory, where that is all that is wanted.
     memory: Option<u64>,
+    cases: Vec<&'static Case>,
 }
 
 fn main() -> Result<()> {
@@ -58,7 +63,7 @@ fn main() -> Result<()> {
         let about = source::describe(source)?;
         println!("\n## {about}\n");
         if let Some(memory) = arguments.memory {
-            little_memory::measure(source, memory, arguments.runs)?;
+            little_memory::measure(source, &arguments.cases, memory, arguments.runs)?;
             continue;
         }
         let rounds = (0..arguments.runs).map(|_| Start::Warm);
@@ -78,7 +83,7 @@ fn main() -> Result<()> {
 }
 
 fn parse(words: &[&str]) -> Result<Arguments> {
-    let mut sources = Vec::new();
+    let (mut sources, mut cases) = (Vec::new(), Vec::new());
     let (mut rows, mut value_bytes) = (None, 100);
     let (mut runs, mut cold, mut plain, mut memory) = (5, false, true, None);
     let mut words = words.iter();
@@ -94,6 +99,11 @@ fn parse(words: &[&str]) -> Result<Arguments> {
             "--cold" => cold = true,
             "--without-plain" => plain = false,
             "--memory" => memory = Some(value()?.parse::<u64>()? << 20),
+            "--case" => {
+                let (name, all) = (value()?, CASES.map(|case| case.name).join(", "));
+                let case = CASES.iter().find(|case| case.name == name);
+                cases.push(case.ok_or(format!("--case is one of {all}"))?);
+            }
             other => return Err(format!("unknown argument {other}").into()),
         }
     }
@@ -104,6 +114,9 @@ fn parse(words: &[&str]) -> Result<Arguments> {
         sources.push(source::make(4_000_000, 100)?);
         sources.push(source::make(1_000_000, 1_000)?);
     }
+    if cases.is_empty() {
+        cases.extend(&CASES);
+    }
     if (cold || memory.is_some()) && !nix::unistd::geteuid().is_root() {
         return Err("--cold and --memory empty the page cache, which only root may".into());
     }
@@ -113,6 +126,7 @@ fn parse(words: &[&str]) -> Result<Arguments> {
         cold,
         plain,
         memory,
+        cases,
     })
 }
 
@@ -176,18 +190,18 @@ fn measure(source: &Path, small: &Path, rounds: Vec<Start>, plain: bool) -> Resu
 /// Has the page cache hold all of `source`, or nothing.
 fn set_out(start: Start, source: &Path) -> Result<()> {
     match start {
-        Start::Warm => {
-            std::io::copy(&mut std::fs::File::open(source)?, &mut std::io::sink())?;
-        }
-        Start::Cold => std::fs::write("/proc/sys/vm/drop_caches", "3")?,
+        Start::Warm => read_through(source),
+        Start::Cold => drop_caches(),
     }
-    Ok(())
 }
 
 /// Makes the directory in which `work` begins. A hard link is as good as a
 /// copy: the source is only ever read, then unlinked.
 fn prepare(work: Work, source: &Path, dir: &Path) -> Result<()> {
-    let name = dir.join(aspen::fs::names::STATE_MACHINE_REDB);
+    let name = dir.join(match source.ends_with(names::RAFT_LOG) {
+        true => names::RAFT_LOG,
+        false => names::STATE_MACHINE_REDB,
+    });
     if work.needs_data_dir() && std::fs::hard_link(source, &name).is_err() {
         std::fs::copy(source, &name)?;
     }
@@ -198,12 +212,15 @@ fn prepare(work: Work, source: &Path, dir: &Path) -> Result<()> {
 }
 
 fn child(work: Work, source: &Path, dir: &Path) -> Result<work::Sample> {
-    run_child(Command::new(std::env::current_exe()?), work, source, dir)
+    child_in(&Group::default(), work, source, dir)
 }
 
-/// Does `work` in a process of its own, which `command` starts.
-fn run_child(mut command: Command, work: Work, source: &Path, dir: &Path) -> Result<work::Sample> {
-    let output = command
+/// Does `work` in a process of its own, in `group`.
+fn child_in(group: &Group, work: Work, source: &Path, dir: &Path) -> Result<work::Sample> {
+    let mut words = group.prefix();
+    words.push(std::env::current_exe()?.into());
+    let output = Command::new(&words[0])
+        .args(&words[1..])
         .args(["child", work.name()])
         .args([source, dir])
         .stderr(std::process::Stdio::inherit())

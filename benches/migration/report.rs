@@ -42,7 +42,7 @@ const LINES: [Line; 9] = [
     },
     Line {
         work: Work::Backup,
-        what: "copying the source's bytes (floor of the backup)",
+        what: "copying the source's bytes (what `backup = \"copy\"` adds)",
         reach: |_| None,
     },
     Line {
@@ -74,7 +74,7 @@ const LINES: [Line; 9] = [
     Line {
         work: Work::Start,
         what: "whole start-up",
-        reach: |m| faster(m, Work::Start, 2.5),
+        reach: |m| faster(m, Work::Start, 5.0),
     },
     Line {
         work: Work::Decide,

@@ -1,11 +1,17 @@
-//! Legacy state machines to migrate, made once and kept.
+//! Files to migrate, made once and kept.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use aspen::format::entry::{Change, Entry, Payload};
+use aspen::format::record::LogId;
+use aspen::format::tables;
+use aspen::fs::names;
+
 use crate::KEY_BYTES;
-use crate::common::{Result, data_dir};
+use crate::common::{Result, data_dir, empty_dir};
+use crate::work::{self, Work};
 
 /// A source with `rows` rows in random order of their keys, written by redb
 /// 2.6.4 through the fixtures' generator; an earlier one is used again.
@@ -53,4 +59,96 @@ pub(crate) fn describe(source: &Path) -> Result<String> {
     Ok(format!(
         "{rows}{length:.2} GB of redb v2 ({data:.2} GB on disk)"
     ))
+}
+
+/// The legacy state machine itself.
+#[allow(clippy::unnecessary_wraps)]
+pub(crate) fn same(legacy: &Path) -> Result<PathBuf> {
+    Ok(legacy.to_owned())
+}
+
+/// A file called `name` that `make` makes of `legacy`; an earlier one of this `kind` is used again.
+fn derived(
+    legacy: &Path,
+    kind: &str,
+    name: &str,
+    make: impl FnOnce(&Path) -> Result<()>,
+) -> Result<PathBuf> {
+    let fingerprint = aspen::statefile::reader::identify(legacy)?.1.fingerprint;
+    let dir = data_dir().join(format!("{kind}-{fingerprint}"));
+    if !dir.exists() {
+        eprintln!("making {}", dir.join(name).display());
+        let unfinished = empty_dir("unfinished")?;
+        make(&unfinished.join(name))?;
+        std::fs::rename(unfinished, &dir)?;
+    }
+    Ok(dir.join(name))
+}
+
+/// What a legacy node leaves when it is killed.
+pub(crate) fn not_closed(legacy: &Path) -> Result<PathBuf> {
+    derived(legacy, "not-closed", names::STATE_MACHINE_REDB, |path| {
+        work::back_up(legacy, path)?;
+        let file = std::fs::File::options().read(true).write(true).open(path)?;
+        let database = redb2::Builder::new().create_file(file.try_clone()?)?;
+        database.begin_write()?.commit()?;
+        std::mem::forget(database);
+        Ok(file.unlock()?)
+    })
+}
+
+/// SQLite as a migration leaves it: the table has its rows in key order.
+pub(crate) fn migrated(legacy: &Path) -> Result<PathBuf> {
+    derived(legacy, "migrated", work::COPY, |path| {
+        let dir = aspen::fs::durable::parent(path);
+        crate::child(Work::Forward, legacy, dir).map(drop)
+    })
+}
+
+/// SQLite as a node leaves it that was given its keys in random order.
+pub(crate) fn scattered(legacy: &Path) -> Result<PathBuf> {
+    let migrated = migrated(legacy)?;
+    derived(legacy, "scattered", work::COPY, |path| {
+        let database = rusqlite::Connection::open(path)?;
+        database.execute_batch(aspen::format::sqlite::SCHEMA)?;
+        database.execute("ATTACH ?1 AS migrated", [migrated.to_string_lossy()])?;
+        Ok(database.execute_batch(
+            "PRAGMA cache_size = -200000;
+             INSERT INTO state_machine_meta SELECT * FROM migrated.state_machine_meta;
+             INSERT INTO state_machine_kv SELECT * FROM migrated.state_machine_kv ORDER BY random();",
+        )?)
+    })
+}
+
+/// A legacy Raft log with one entry for each row of `legacy`.
+pub(crate) fn raft_log(legacy: &Path) -> Result<PathBuf> {
+    use redb2::TableDefinition;
+    const ENTRIES_PER_COMMIT: usize = 500;
+    let migrated = rusqlite::Connection::open(migrated(legacy)?)?;
+    derived(legacy, "raft-log", names::RAFT_LOG, |path| {
+        let database = redb2::Database::create(path)?;
+        let mut select = migrated.prepare("SELECT key, value FROM state_machine_kv")?;
+        let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let mut rows = (0..).zip(rows).peekable();
+        while rows.peek().is_some() {
+            let write = database.begin_write()?;
+            write.open_table(TableDefinition::<&str, &[u8]>::new(tables::RAFT_META))?;
+            let mut log = write.open_table(TableDefinition::<u64, &[u8]>::new(tables::RAFT_LOG))?;
+            for (index, row) in rows.by_ref().take(ENTRIES_PER_COMMIT) {
+                let ((key, value), term, node_id) = (row?, 1, 1);
+                let entry = Entry {
+                    log_id: LogId {
+                        term,
+                        node_id,
+                        index,
+                    },
+                    payload: Payload::Normal(Change::Set { key, value }),
+                };
+                log.insert(index, entry.encode()?.as_slice())?;
+            }
+            drop(log);
+            write.commit()?;
+        }
+        Ok(())
+    })
 }

@@ -11,16 +11,18 @@ use aspen::config::settings::{Backend, BackupKind, Verify};
 use aspen::format::Kind;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
-use aspen::migration::convert::{Request, convert};
-use aspen::migration::history::{Begun, Verified};
-use aspen::migration::overlay::Overlay;
+use aspen::migration::convert::{Request, convert, survey};
+use aspen::migration::history::{Begun, Record, Verified};
 use aspen::migration::progress::{Control, Event, Observer, Phase};
 use aspen::migration::{Options, prepare};
+use aspen::statefile::overlay::Overlay;
 use serde::{Deserialize, Serialize};
 
-use crate::common::Result;
+use crate::common::{Result, read_through};
 
 const PROGRAM: &str = "bench 0";
+/// What a copy is called that is not made by a start-up.
+pub(crate) const COPY: &str = "copy";
 
 /// What is measured, in the order of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,8 +41,14 @@ pub(crate) enum Work {
     Verified,
     /// The whole start-up path of a node that finds legacy data.
     Start,
-    /// The same with the default backup, a link where there can be one.
-    Linked,
+    /// The same of a node that stays on redb.
+    StartOnRedb,
+    /// All that `aspen-migrate --dry-run` does.
+    DryRun,
+    /// All that `aspen-migrate --full-verify` does to a redb file.
+    Forward,
+    /// The same to a SQLite file.
+    Back,
     /// Reading the source's bytes in sequence.
     Read,
     /// The start-up path when there is nothing to do.
@@ -58,6 +66,10 @@ pub(crate) struct Sample {
     pub(crate) cpu_seconds: f64,
     /// `VmHWM` of the process.
     pub(crate) peak_mib: f64,
+    /// What the disk was read for the process, read-ahead included.
+    pub(crate) read_bytes: u64,
+    /// What the files that it made take on the disk.
+    pub(crate) copy_bytes: u64,
     /// What else is worth knowing.
     pub(crate) parts: BTreeMap<String, f64>,
 }
@@ -86,7 +98,10 @@ impl Work {
             Self::Copy => "copy",
             Self::Verified => "verified",
             Self::Start => "start",
-            Self::Linked => "linked",
+            Self::StartOnRedb => "start-on-redb",
+            Self::DryRun => "dry-run",
+            Self::Forward => "forward",
+            Self::Back => "back",
             Self::Read => "read",
             Self::Decide => "decide",
             Self::DecideSmall => "decide-small",
@@ -95,14 +110,20 @@ impl Work {
 
     /// The work of that name.
     pub(crate) fn named(name: &str) -> Result<Self> {
-        let all = Self::ALL.into_iter().chain([Self::Linked, Self::Read]);
+        let all = Self::ALL.into_iter().chain([
+            Self::StartOnRedb,
+            Self::DryRun,
+            Self::Forward,
+            Self::Back,
+            Self::Read,
+        ]);
         let found = all.into_iter().find(|work| work.name() == name);
         found.ok_or_else(|| format!("no measurement is named {name}").into())
     }
 
     /// Whether it begins with the source in a data directory.
     pub(crate) fn needs_data_dir(self) -> bool {
-        matches!(self, Self::Start | Self::Linked | Self::DecideSmall)
+        matches!(self, Self::Start | Self::StartOnRedb | Self::DecideSmall)
     }
 
     /// Does it, in this process.
@@ -113,38 +134,42 @@ impl Work {
             Self::Backup => timed(|| back_up(source, &dir.join("backup")))?,
             Self::Scan => timed(|| scan(source, &mut |_, _| {}))?,
             Self::Plain => plain(source, &dir.join("plain.db"), &mut parts)?,
-            Self::Copy => copy(source, &dir.join("copy.db"), Verified::None, &mut parts)?,
-            Self::Verified => copy(source, &dir.join("copy.db"), Verified::Full, &mut parts)?,
-            Self::Linked => {
-                let seconds = start(dir, BackupKind::Auto, &mut parts)?;
-                let copy = DataDir::new(dir).sqlite().metadata()?.len();
-                parts.insert("copy MB".to_owned(), megabytes(copy));
-                parts.insert("read MB".to_owned(), megabytes(bytes_read()?));
-                seconds
-            }
-            Self::Read => timed(|| {
-                std::io::copy(&mut File::open(source)?, &mut std::io::sink())?;
-                Ok(())
-            })?,
+            Self::Copy => copy(source, dir, Kind::Sqlite, Verified::None, &mut parts)?,
+            Self::Verified => copy(source, dir, Kind::Sqlite, Verified::Full, &mut parts)?,
+            Self::Forward => timed(|| copy(source, dir, Kind::Sqlite, Verified::Full, &mut parts))?,
+            Self::Back => timed(|| copy(source, dir, Kind::Redb, Verified::Full, &mut parts))?,
+            Self::DryRun => timed(|| dry_run(source, dir))?,
+            Self::Read => timed(|| read_through(source))?,
+            Self::StartOnRedb => start(dir, Backend::Redb, &mut parts)?,
             Self::Start | Self::Decide | Self::DecideSmall => {
-                start(dir, BackupKind::Copy, &mut parts)?
+                start(dir, Backend::Sqlite, &mut parts)?
             }
         };
         Ok(Sample {
             seconds,
             cpu_seconds: cpu_seconds()?,
             peak_mib: peak_mib()?,
+            read_bytes: bytes_read()?,
+            copy_bytes: bytes_made(dir)?,
             parts,
         })
     }
 }
 
-#[allow(clippy::cast_precision_loss)]
-fn megabytes(bytes: u64) -> f64 {
-    bytes as f64 / 1e6
+/// Bytes on the disk of the files in `dir`, without the backup.
+fn bytes_made(dir: &Path) -> Result<u64> {
+    use std::os::unix::fs::MetadataExt as _;
+    let mut bytes = 0;
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        if !entry.file_name().to_string_lossy().contains(".backup-") {
+            bytes += entry.metadata()?.blocks() * 512;
+        }
+    }
+    Ok(bytes)
 }
 
-fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
+fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<f64> {
     let started = Instant::now();
     work()?;
     Ok(started.elapsed().as_secs_f64())
@@ -164,7 +189,6 @@ fn cpu_seconds() -> Result<f64> {
     Ok(ticks / TICKS_PER_SECOND)
 }
 
-/// What the disk was read for this process, read-ahead included.
 fn bytes_read() -> Result<u64> {
     let io = std::fs::read_to_string("/proc/self/io")?;
     let bytes = io
@@ -195,7 +219,7 @@ fn write_sequentially(path: &Path) -> Result<()> {
     Ok(file.sync_all()?)
 }
 
-fn back_up(source: &Path, target: &Path) -> Result<()> {
+pub(crate) fn back_up(source: &Path, target: &Path) -> Result<()> {
     let (from, to) = (File::open(source)?, File::create_new(target)?);
     aspen::fs::durable::copy(&from, &to, target, &mut |_| Ok(()))?;
     Ok(to.sync_all()?)
@@ -248,41 +272,64 @@ fn plain(source: &Path, target: &Path, parts: &mut BTreeMap<String, f64>) -> Res
     Ok(seconds)
 }
 
-/// Our copy, timed from when the source is open and sound, as the peer's
-/// source is not checked either.
-fn copy(
-    source: &Path,
-    target: &Path,
-    verify: Verified,
-    parts: &mut BTreeMap<String, f64>,
-) -> Result<f64> {
-    let begun = Begun::now(PROGRAM);
-    let clock = Clock::default();
-    let request = Request {
+fn request<'a>(source: &'a Path, target: &'a Path, begun: &'a Begun) -> Request<'a> {
+    Request {
         source,
         target,
         target_kind: Kind::Sqlite,
         for_legacy: false,
         backup: None,
-        verify,
+        verify: Verified::None,
         besides: 0,
         retires: &[],
-        begun: &begun,
+        begun,
+    }
+}
+
+fn dry_run(source: &Path, dir: &Path) -> Result<Record> {
+    let (target, begun) = (dir.join(COPY), Begun::now(PROGRAM));
+    Ok(survey(
+        &request(source, &target, &begun),
+        &Clock::default().control(),
+    )?)
+}
+
+fn note_steps(record: &Record, parts: &mut BTreeMap<String, f64>) {
+    parts.insert("check".to_owned(), record.seconds.check);
+    parts.insert("copy".to_owned(), record.seconds.copy);
+    parts.insert("verify".to_owned(), record.seconds.verify);
+}
+
+/// Our copy, timed from when the source is open and sound, as the peer's
+/// source is not checked either.
+fn copy(
+    source: &Path,
+    dir: &Path,
+    target_kind: Kind,
+    verify: Verified,
+    parts: &mut BTreeMap<String, f64>,
+) -> Result<f64> {
+    aspen::fs::sqlite_vfs::install();
+    let (target, begun) = (&dir.join(COPY), Begun::now(PROGRAM));
+    let clock = Clock::default();
+    let request = Request {
+        target_kind,
+        verify,
+        ..request(source, target, &begun)
     };
     let converted = convert(&request, &clock.control())?;
     let done = Instant::now();
-    parts.insert("check".to_owned(), converted.record.seconds.check);
-    parts.insert("verify".to_owned(), converted.record.seconds.verify);
+    note_steps(&converted.record, parts);
     converted.publish(target, false, &clock.control())?;
     let creating = clock.creating().ok_or("no copy was begun")?;
     Ok((done - creating).as_secs_f64())
 }
 
-fn start(dir: &Path, backup: BackupKind, parts: &mut BTreeMap<String, f64>) -> Result<f64> {
+fn start(dir: &Path, backend: Backend, parts: &mut BTreeMap<String, f64>) -> Result<f64> {
     let clock = Clock::default();
     let options = Options {
-        backend: Backend::Sqlite,
-        backup,
+        backend,
+        backup: BackupKind::Auto,
         keep_backups: 3,
         verify: Verify::Full,
         config_file: None,
@@ -292,22 +339,15 @@ fn start(dir: &Path, backup: BackupKind, parts: &mut BTreeMap<String, f64>) -> R
     let locked = LockedDir::take(DataDir::new(dir), PROGRAM)?;
     let prepared = prepare(&locked, &options, &clock.control())?;
     // What is prepared is opened as the node does, which ends its start-up path.
-    let aspen::migration::Storage::Sqlite(path) = prepared.storage() else {
-        return Err("not SQLite".into());
-    };
     let access = aspen::format::sqlite::Access::Write;
-    let connection = aspen::format::sqlite::open(path, access)?;
+    let connection = match prepared.storage() {
+        aspen::migration::Storage::Sqlite(path) => Some(aspen::format::sqlite::open(path, access)?),
+        _ => None,
+    };
     let seconds = started.elapsed().as_secs_f64();
     drop(connection);
     if let Some(record) = prepared.record.filter(|_| prepared.migrated_now) {
-        for (name, value) in [
-            ("check", record.seconds.check),
-            ("copy", record.seconds.copy),
-            ("verify", record.seconds.verify),
-            ("wait for backup", record.seconds.backup),
-        ] {
-            parts.insert(name.to_owned(), value);
-        }
+        note_steps(&record, parts);
     }
     Ok(seconds)
 }

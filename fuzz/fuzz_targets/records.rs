@@ -2,7 +2,7 @@
 #![no_main]
 
 use aspen::format::entry::{Entry, Vote};
-use aspen::format::idempotency::Record;
+use aspen::format::idempotency::IdempotencyRecord;
 use aspen::format::record;
 use libfuzzer_sys::fuzz_target;
 
@@ -11,10 +11,10 @@ fuzz_target!(|bytes: &[u8]| {
         let again = Entry::decode(&entry.encode().expect("encodes"));
         assert_eq!(again.expect("decodes"), entry);
     }
-    if let Ok(remembered) = Record::decode(bytes) {
+    if let Ok(remembered) = IdempotencyRecord::decode(bytes) {
         assert_eq!(remembered.encode().expect("encodes"), bytes);
         // However damaged, its numbers do not end the node.
-        let next = Record::after(Some(&remembered), "key", 0, remembered.result.clone());
+        let next = IdempotencyRecord::after(Some(&remembered), "key", 0, remembered.result.clone());
         let _ = next.displaces(&remembered);
     }
     if let Ok(vote) = Vote::decode(bytes) {

@@ -44,19 +44,24 @@ cp -a %{staged}/. %{buildroot}
 # after a migration. No package owns any of it: a %%config file is put back by an upgrade (or beside, as
 # .rpmnew), and renamed when the package is erased: installed again, the node would be another one. An
 # older package may have owned the configuration all the same; then rpm takes it away with that package's
-# other files, after %%pre and before %%posttrans, which keep it.
+# other files, after %%pre and before %%posttrans, which keep it. Should the transaction break off in
+# between, the next one goes on.
 %pre
 if [ "$1" -ge 2 ] && [ -f /etc/aspen/config.toml ]; then
-  # A file that is immutable or a mount cannot be linked.
-  ln -fT /etc/aspen/config.toml /etc/aspen/.config.toml.rpm-kept ||
-    cp -p /etc/aspen/config.toml /etc/aspen/.config.toml.rpm-kept
+  # Read as the node's user, whose directory it is: a link there must not lead root astray. An older
+  # package may have no such user, and a directory that only root writes to.
+  as='setpriv --reuid=aspen --regid=aspen --clear-groups'
+  [ -z "$(find /etc/aspen -maxdepth 0 -user root ! -perm /022)" ] || as=
+  mkdir -p -m 700 /var/lib/rpm-state/aspen
+  $as cat /etc/aspen/config.toml >/var/lib/rpm-state/aspen/config.toml ||
+    rm -f /var/lib/rpm-state/aspen/config.toml
 fi
 
 %post
 systemd-sysusers aspen.conf
 systemd-tmpfiles --create aspen.conf
-if [ ! -e /etc/aspen/config.toml ] && [ ! -L /etc/aspen/config.toml ]; then
-  # As the node's user, whose directory it is: a link there must not lead root astray.
+if [ ! -e /etc/aspen/config.toml ] && [ ! -L /etc/aspen/config.toml ] &&
+  [ ! -e /var/lib/rpm-state/aspen/config.toml ]; then
   setpriv --reuid=aspen --regid=aspen --clear-groups \
     install -m 640 /usr/share/aspen/config.toml /etc/aspen/config.toml
 fi
@@ -86,16 +91,19 @@ fi
 
 # Only now are the files of the package that was replaced gone, and the new ones whole.
 %posttrans
-if [ -f /etc/aspen/.config.toml.rpm-kept ]; then
-  if [ -e /etc/aspen/config.toml ]; then
-    rm -f /etc/aspen/.config.toml.rpm-kept
-  else
-    mv -fT /etc/aspen/.config.toml.rpm-kept /etc/aspen/config.toml
-    rm -f /etc/aspen/config.toml.rpmsave
-    find /etc/aspen/config.toml -maxdepth 0 -type f -links 1 -user root \
-      -exec chown -h aspen:aspen {} +
-  fi
+# An older package may have owned the directory, too.
+systemd-tmpfiles --create aspen.conf
+as='setpriv --reuid=aspen --regid=aspen --clear-groups'
+there() { [ -e /etc/aspen/config.toml ] || [ -L /etc/aspen/config.toml ]; }
+kept=/var/lib/rpm-state/aspen/config.toml
+if [ -e "$kept" ] && ! there; then
+  $as sh -c 'umask 027; cd /etc/aspen && cat >config.toml.rpm-kept &&
+    mv -T config.toml.rpm-kept config.toml && rm -f config.toml.rpmsave' <"$kept"
 fi
+! there || rm -rf /var/lib/rpm-state/aspen
+# A file that root has put there, and that keeps the node from starting.
+$as test -r /etc/aspen/config.toml ||
+  find /etc/aspen/config.toml -maxdepth 0 -type f -links 1 -user root -exec chown -h aspen:aspen {} + || :
 # What an older package owned is gone by now too, or was renamed if it had been changed.
 for file in default/aspen-node:aspen-node.default logrotate.d/aspen:logrotate; do
   to=/etc/${file%%:*}

@@ -3,20 +3,11 @@
 use std::process::ExitCode;
 
 use aspen::ctl::{Arguments, run};
-use aspen::exit::Exit;
-use clap::Parser as _;
+use aspen::exit;
 
 fn main() -> ExitCode {
-    match Arguments::try_parse() {
+    match exit::command_line::<Arguments>() {
         Ok(arguments) => run(&arguments),
-        Err(error) => {
-            let _ = error.print();
-            if error.use_stderr() {
-                Exit::Usage
-            } else {
-                Exit::Ok
-            }
-            .into()
-        }
+        Err(exit) => exit.into(),
     }
 }

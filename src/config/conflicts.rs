@@ -4,10 +4,17 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::Conflict;
-use super::settings::{Raft, Settings};
+use super::settings::{Cluster, Raft, Settings};
 
 /// How many heartbeats fit into the shortest election timeout: two may be lost.
 const HEARTBEATS_PER_ELECTION: u32 = 3;
+
+/// What TLS between nodes needs.
+const PEER_TLS: [&str; 3] = [
+    "cluster.tls_certificate",
+    "cluster.tls_key",
+    "cluster.tls_ca",
+];
 
 /// Checks that look at more than one value.
 pub(super) fn conflicts(settings: &Settings) -> Vec<Conflict> {
@@ -16,7 +23,9 @@ pub(super) fn conflicts(settings: &Settings) -> Vec<Conflict> {
     found.extend(second_alone(settings));
     found.extend(unprotected_listener(settings));
     found.extend(rare_heartbeats(settings));
-    found.extend(super::peers::conflicts(&settings.cluster));
+    found.extend(part_of_peer_tls(&settings.cluster));
+    found.extend(secret_beside_certificates(&settings.cluster));
+    found.extend(unprotected_peer_listener(&settings.cluster));
     found.extend(same_listener(settings));
     found.extend(incomplete_members(settings));
     found.extend(shared_addresses(settings));
@@ -147,6 +156,59 @@ fn rare_heartbeats(settings: &Settings) -> Option<Conflict> {
             "found {} ms, expected less than a third of raft.election_timeout_ms, which is {} ms",
             heartbeat.as_millis(),
             election_timeout.as_millis()
+        ),
+    })
+}
+
+/// TLS between nodes is mutual: each shows a certificate and checks the other's. A revocation list
+/// without the rest would be taken for protection.
+fn part_of_peer_tls(cluster: &Cluster) -> Option<Conflict> {
+    let files = [
+        &cluster.tls_certificate,
+        &cluster.tls_key,
+        &cluster.tls_ca,
+        &cluster.tls_crl,
+    ];
+    let keys = PEER_TLS.into_iter().chain(["cluster.tls_crl"]).zip(files);
+    let (present, _) = keys.clone().find(|(_, file)| file.is_some())?;
+    let missing = keys.take(PEER_TLS.len()).filter(|(_, file)| file.is_none());
+    let missing: Vec<_> = missing.map(|(key, _)| key.to_owned()).collect();
+    (!missing.is_empty()).then(|| Conflict {
+        key: present.into(),
+        message: format!(
+            "found a part of the settings for TLS between nodes, expected {} as well",
+            missing.join(" and ")
+        ),
+        with: missing,
+    })
+}
+
+/// A secret beside certificates would let in nodes that have no certificate.
+fn secret_beside_certificates(cluster: &Cluster) -> Option<Conflict> {
+    (cluster.tls().is_some() && cluster.secret.is_some()).then(|| Conflict {
+        key: "cluster.secret".into(),
+        with: PEER_TLS.map(str::to_owned).to_vec(),
+        message: "found a secret beside cluster.tls_certificate; nodes authenticate each \
+                  other by certificates or by a secret, never by both: remove cluster.secret"
+            .into(),
+    })
+}
+
+fn unprotected_peer_listener(cluster: &Cluster) -> Option<Conflict> {
+    let listen = cluster.peer_listen;
+    if cluster.protection().is_some() || listen.ip().to_canonical().is_loopback() {
+        return None;
+    }
+    let with = PEER_TLS.iter().chain(&["cluster.secret"]);
+    Some(Conflict {
+        key: "cluster.peer_listen".into(),
+        with: with.map(|key| (*key).to_owned()).collect(),
+        message: format!(
+            "found \"{listen}\", which other machines can reach, so that whoever reaches it could \
+             pose as a node; set cluster.secret to the same on all nodes, or {}, or listen on a \
+             loopback address such as \"127.0.0.1:{}\"",
+            PEER_TLS.join(", "),
+            listen.port()
         ),
     })
 }

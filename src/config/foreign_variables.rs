@@ -1,6 +1,24 @@
-//! Environment variables that begin with `ASPEN_` and were not set for Aspen.
+//! Which environment variables were set for Aspen, and which only look like that.
 
 use std::ffi::OsStr;
+
+use super::keys_and_defaults::{ENV_PREFIX, KEYS};
+use super::unseen::is_invisible;
+
+/// The variables of this crate's tests begin with this. Only debug builds read them.
+const TEST_PREFIX: &str = "ASPEN_TEST_";
+
+/// Whether a variable is meant for the configuration.
+pub(super) fn is_ours(name: &OsStr, value: &OsStr) -> bool {
+    let name = name.to_string_lossy();
+    let is_for_tests = cfg!(debug_assertions) && name.starts_with(TEST_PREFIX);
+    let mut short_names = KEYS.iter().filter_map(|key| key.short);
+    // A program that reads variables from a file may leave the file's byte order mark before the
+    // first name.
+    let visible = name.trim_start_matches(|c| c == ' ' || is_invisible(c));
+    let is_our_name = short_names.any(|short| visible == short) || visible.starts_with(ENV_PREFIX);
+    !value.is_empty() && !is_for_tests && is_our_name
+}
 
 /// Whether Kubernetes or Docker set the variable, for a service named "aspen" or "aspen-...". They
 /// set `ASPEN_SERVICE_HOST`, `ASPEN_PORT=tcp://10.0.0.11:8080` and the like in containers.
@@ -34,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_kubernetes_tells_of_a_service_is_known_from_what_operators_set() {
+    fn variables_that_kubernetes_sets_are_told_from_those_of_an_operator() {
         let is_link = |name: &str, value: &str| is_service_link(name.as_ref(), value.as_ref());
         for (name, value) in [
             ("ASPEN_SERVICE_HOST", "10.0.0.11"),

@@ -13,9 +13,10 @@ use figment::value::{Dict, Map, Value};
 use figment::{Metadata, Profile, Provider};
 use toml_edit::TableLike;
 
-use super::foreign_variables::is_service_link;
-use super::keys::{self, ENV_PREFIX, KEYS, Key, Known};
+use super::foreign_variables::{is_ours, is_service_link};
+use super::keys_and_defaults::{self as keys, KEYS, Key, KeyLookup};
 use super::kind::{Kind, Raw};
+use super::unseen::is_invisible;
 use crate::fs::names::with_suffix;
 
 /// The largest configuration file that is read, in bytes: thousands of members
@@ -23,14 +24,10 @@ use crate::fs::names::with_suffix;
 pub(super) const MAX_FILE: u64 = 1 << 20;
 /// The variable that names the configuration file.
 pub(super) const CONFIG_VARIABLE: &str = "ASPEN_CONFIG";
-/// The variable in which systemd names the service's state directories.
-const STATE_DIRECTORY: &str = "STATE_DIRECTORY";
 /// The variable in which systemd names the directory of the service's credentials.
 const CREDENTIALS_DIRECTORY: &str = "CREDENTIALS_DIRECTORY";
 /// Most bytes of a credential; longer ones are another file.
 const MAX_CREDENTIAL: u64 = 4096;
-/// Names for the tests of this crate, which debug builds alone read.
-const TEST_PREFIX: &str = "ASPEN_TEST_";
 /// The table of members, which a source may also give as a whole.
 const MEMBERS: &str = "cluster.initial_members";
 
@@ -256,11 +253,12 @@ impl Source {
         let is_short = |name: &OsStr| KEYS.iter().any(|key| key.short.is_some_and(|s| name == s));
         ours.sort_by_key(|(name, _)| (!is_short(name), name));
         for (name, value) in ours {
-            let shown = name.to_string_lossy().replace(char::is_control, "\u{fffd}");
+            let text = name.to_string_lossy();
+            let shown = text.replace(is_invisible, "\u{fffd}");
             let origin = Origin::Environment(shown.clone());
             let Some(path) = name.to_str().and_then(keys::env_path) else {
                 if shown != CONFIG_VARIABLE {
-                    source.refuse(&origin, None, keys::about_unknown_env(&shown));
+                    source.refuse(&origin, None, keys::about_unknown_env(&text));
                 } else if value.to_str().is_none() {
                     source.refuse(&origin, None, NOT_UNICODE.into());
                 }
@@ -297,28 +295,9 @@ impl Source {
         source
     }
 
-    /// The data directory of last resort: the first that systemd gives the
-    /// service, else one named after the node.
-    pub(super) fn data_dir(variables: &[(OsString, OsString)], id: u64) -> Self {
-        let mut source = Self::default();
-        let path = ["node", "data_dir"];
-        if let Some((_, value)) = variables.iter().find(|(name, _)| name == STATE_DIRECTORY) {
-            let mut dirs = value.as_bytes().split(|byte| *byte == b':');
-            if let Some(first) = dirs.find(|dir| !dir.is_empty()) {
-                let origin = Origin::Environment(STATE_DIRECTORY.into());
-                source.take_text(&path, OsStr::from_bytes(first), origin);
-            }
-        }
-        if source.fragments.is_empty() {
-            let dir = format!("./data/node-{id}");
-            source.take_text(&path, OsStr::new(&dir), Origin::Default);
-        }
-        source
-    }
-
     /// Takes a value that is given as text; `path` leads to a key.
-    fn take_text(&mut self, path: &[&str], value: &OsStr, origin: Origin) {
-        let Some(Known::Key(key)) = keys::lookup(path) else {
+    pub(super) fn take_text(&mut self, path: &[&str], value: &OsStr, origin: Origin) {
+        let Some(KeyLookup::Key(key)) = keys::lookup(path) else {
             return;
         };
         let Some(text) = value.to_str() else {
@@ -352,20 +331,20 @@ impl Source {
                 self.refuse(&name_at(), Some(shown(&path)), message);
                 continue;
             };
-            let members = matches!(known, Known::Key(key) if matches!(key.kind, Kind::Members));
-            let record = matches!(known, Known::Key(key) if matches!(key.kind, Kind::Record));
+            let members = matches!(known, KeyLookup::Key(key) if matches!(key.kind, Kind::Members));
+            let record = matches!(known, KeyLookup::Key(key) if matches!(key.kind, Kind::Record));
             match (known, item.as_table_like(), item.as_value()) {
                 (_, Some(_), _) if record => {}
-                (Known::Section, Some(inner), _)
+                (KeyLookup::Section, Some(inner), _)
                     if inner.is_empty() && is_member(&path.join(".")) =>
                 {
                     let message = "found a member without addresses, expected peer and http";
                     self.refuse(&name_at(), Some(shown(&path)), message.into());
                 }
-                (known, Some(inner), _) if members || matches!(known, Known::Section) => {
+                (known, Some(inner), _) if members || matches!(known, KeyLookup::Section) => {
                     self.walk(&path, inner, place);
                 }
-                (Known::Key(key), None, Some(value)) => {
+                (KeyLookup::Key(key), None, Some(value)) => {
                     self.take_at(key, &path, Raw::Toml(value), value_at());
                 }
                 (known, _, value) => {
@@ -452,16 +431,6 @@ const RUST_LOG: &str = "RUST_LOG";
 const OF_ALL_PROGRAMS: &str =
     "; where it is meant for other programs, take it from this one's environment (env -u RUST_LOG)";
 const NOT_UNICODE: &str = "found a value that is not Unicode, expected UTF-8";
-
-/// Whether a variable is meant for the configuration.
-fn is_ours(name: &OsStr, value: &OsStr) -> bool {
-    let bytes = name.as_encoded_bytes();
-    let for_tests = cfg!(debug_assertions) && bytes.starts_with(TEST_PREFIX.as_bytes());
-    let short = KEYS
-        .iter()
-        .any(|key| key.short.is_some_and(|short| name == short));
-    !value.is_empty() && !for_tests && (short || bytes.starts_with(ENV_PREFIX.as_bytes()))
-}
 
 /// Whether a path is one of the table of members.
 pub(super) fn is_member(path: &str) -> bool {

@@ -36,7 +36,11 @@ pub fn parse(filter: &str) -> Result<Targets, FilterError> {
                 Some((target, level)) => (Some(target.trim()), level.trim()),
                 None => (None, part),
             };
-            let level = level_of(level).filter(|_| target != Some(""));
+            // One with a character that nobody sees would be the name of nothing.
+            let is_name = |target: &str| {
+                !target.is_empty() && target.bytes().all(|byte| byte.is_ascii_graphic())
+            };
+            let level = level_of(level).filter(|_| target.is_none_or(is_name));
             match (target, level) {
                 (None, Some(level)) => {
                     let chatty = level.min(LevelFilter::ERROR);
@@ -107,6 +111,7 @@ mod tests {
             ("info,aspen", "aspen"),
             ("aspen=loud", "aspen=loud"),
             ("=info", "=info"),
+            ("info,aspen\u{200b}=debug", "aspen\u{200b}=debug"),
             ("info,", ""),
             ("", ""),
         ] {

@@ -4,38 +4,39 @@
 //! The command line wins over the environment, that over systemd's credentials
 //! (secrets alone), those over the file, that over defaults. Everything that is wrong is reported at once, by place and key.
 //!
-//! [`keys`] is the table of what may be set, [`settings`] the types that the
+//! [`keys_and_defaults`] is the table of what may be set, [`settings`] the types that the
 //! rest of the program sees, [`rewrite`] what a migration writes back.
 
 use std::ffi::OsString;
 use std::fmt;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use figment::Figment;
 
 mod conflicts;
+mod default_data_dir;
 mod foreign_variables;
 mod fragments;
-pub mod keys;
+pub mod keys_and_defaults;
 mod kind;
 pub mod log_filter;
-mod peers;
 mod report;
 pub mod rewrite;
 pub mod settings;
 #[cfg(test)]
 mod tests;
+mod unseen;
 
 pub use fragments::{Origin, Overrides, Problem};
-pub use kind::{Unseen, is_address};
+pub use kind::is_address;
 pub use settings::Settings;
+pub use unseen::{Unseen, seen_path};
 
 use crate::exit::Exit;
 use crate::fs::durable;
 use crate::resources::cure;
 use fragments::{Fragment, Source};
-use settings::Backend;
 
 /// The configuration file that is read when none is named, if it is there.
 pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
@@ -213,7 +214,7 @@ fn load_with(
     let id = figment
         .extract_inner("node.id")
         .unwrap_or(settings::MIN_NODE_ID);
-    let mut fallback = Source::data_dir(&variables, id);
+    let mut fallback = Source::default_data_dir(&variables, id);
     for fragment in &fallback.fragments {
         figment = figment.join(fragment);
     }
@@ -317,7 +318,6 @@ fn settings_of(
 }
 
 /// The file that is to be read, if any, and its bytes.
-#[allow(clippy::disallowed_methods)] // it may be a pipe; whose links are followed is looked at
 fn read_file(
     overrides: &Overrides,
     variables: &[(OsString, OsString)],
@@ -340,13 +340,10 @@ fn read_file(
             message,
         }]));
     }
-    let mut bytes = Vec::new();
-    let read = durable::follow(path)
-        .and_then(std::fs::File::open)
-        .and_then(|file| file.take(fragments::MAX_FILE + 1).read_to_end(&mut bytes));
+    let read = durable::read_given(path, fragments::MAX_FILE + 1);
     match (read, named_by) {
-        (Ok(_), _) => Ok(Some((path.to_owned(), bytes))),
-        (Err(source), _) if source.kind() == io::ErrorKind::NotFound && path.is_symlink() => {
+        (Ok(bytes), _) => Ok(Some((path.to_owned(), bytes))),
+        (Err(source), _) if source.kind() == io::ErrorKind::NotFound && durable::exists(path) => {
             Err(ConfigError::Dangling {
                 path: path.to_owned(),
             })
@@ -433,16 +430,6 @@ impl Loaded {
             })
         });
         overridden.collect()
-    }
-
-    /// The backend that the file itself names, whatever overrides it.
-    #[must_use]
-    pub fn storage_backend_in_file(&self) -> Option<Backend> {
-        let in_file = self.given.iter().find(|fragment| {
-            fragment.path == "cluster.storage_backend"
-                && matches!(fragment.origin, Origin::File { .. })
-        });
-        in_file.and_then(|fragment| fragment.value.deserialize().ok())
     }
 
     /// Where the value of a key such as `cluster.storage_backend` comes from:

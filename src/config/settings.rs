@@ -1,6 +1,6 @@
 //! The validated settings: what the rest of the program is given.
 //!
-//! A value of these types has passed the checks of each key in [`super::keys`]
+//! A value of these types has passed the checks of each key in [`super::keys_and_defaults`]
 //! and those between keys below; nothing downstream looks at text again.
 
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ pub const MIN_DIFFERENT: usize = 8;
 /// The least and the most bytes of log to keep.
 pub const LOG_KEEP: (u64, u64) = (1 << 20, 1 << 40);
 /// The shortest and the longest election timeout in milliseconds: a disk's sync
-/// must fit into the one, a person's patience end with the other.
+/// must fit into the shortest, and nobody would wait for more than the longest.
 pub const ELECTION_MS: (u64, u64) = (50, 60_000);
 /// The shortest and the longest interval of heartbeats in milliseconds.
 pub const HEARTBEAT_MS: (u64, u64) = (10, 20_000);
@@ -300,6 +300,51 @@ pub struct Cluster {
     /// The members by id; empty means this node alone.
     #[serde(default, deserialize_with = "members_by_id")]
     pub initial_members: BTreeMap<u64, Member>,
+}
+
+impl Cluster {
+    /// The files for TLS between nodes.
+    #[must_use]
+    pub fn tls(&self) -> Option<PeerFiles> {
+        Some(PeerFiles {
+            certificate: self.tls_certificate.clone()?,
+            key: self.tls_key.clone()?,
+            ca: self.tls_ca.clone()?,
+            crl: self.tls_crl.clone(),
+        })
+    }
+
+    /// How the nodes authenticate each other; `None` if everybody is let in.
+    #[must_use]
+    pub fn protection(&self) -> Option<Protection> {
+        if let Some(files) = self.tls() {
+            return Some(Protection::Certificates(files));
+        }
+        Some(Protection::Secret {
+            own: self.secret.clone()?,
+            second: self.second_secret.clone(),
+        })
+    }
+
+    /// Whether a running node cannot take over `newer`. It can load a new secret or new
+    /// certificates; it cannot change from a secret to certificates, or back.
+    pub(super) fn needs_a_restart_for(&self, newer: &Self) -> bool {
+        let fixed = |cluster: &Self| {
+            let kind = cluster.protection();
+            let kind = kind.as_ref().map(std::mem::discriminant);
+            let rest = Self {
+                secret: None,
+                second_secret: None,
+                tls_certificate: None,
+                tls_key: None,
+                tls_ca: None,
+                tls_crl: None,
+                ..cluster.clone()
+            };
+            (kind, rest)
+        };
+        fixed(self) != fixed(newer)
+    }
 }
 
 /// `[cluster.sqlite]`

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::settings::{BackupKind, LogFormat, Member, Secret, Verify};
+use super::settings::{Backend, BackupKind, LogFormat, Member, Secret, Verify};
 use super::*;
 
 mod problems;
@@ -262,7 +262,6 @@ fn the_command_line_wins_over_the_environment_and_that_over_the_file() {
     assert_eq!(loaded.settings.node.data_dir, Path::new("d"));
     assert_eq!(loaded.settings.http.listen, "127.0.0.1:1".parse().unwrap());
     assert_eq!(loaded.settings.cluster.storage_backend, Backend::Sqlite);
-    assert_eq!(loaded.storage_backend_in_file(), Some(Backend::Redb));
     assert_eq!(loaded.origin("node.id"), "command line --node-id");
     assert_eq!(loaded.origin("migration.verify"), "default");
 }

@@ -1,10 +1,7 @@
-//! A backup of a running node: streamed, verified, and only then given its name.
-//!
-//! Until then it has the same name with a suffix that is reserved, and is locked. So two at once never
-//! write the same file, and what a killed program left is known.
+//! A backup of a running node: streamed, verified, and only then given its name (`output_file`).
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -18,12 +15,14 @@ use time::macros::format_description;
 
 use super::client::{Client, Request, each};
 use super::error::CtlError;
+use super::output_file::{complete, create};
 use super::survey::status_of;
 use super::{output, progress, verify_backup};
+use crate::config::seen_path;
 use crate::format::record::LogId;
 use crate::format::sqlite;
-use crate::fs::{durable, names, obstacles, shell};
-use crate::migration::source::Source;
+use crate::fs::{durable, names, shell};
+use crate::statefile::reader::Source;
 
 /// What the names of backups begin with, in a directory.
 const PREFIX: &str = "aspen-";
@@ -40,6 +39,7 @@ const LEFT_AFTER: Duration = Duration::from_secs(60 * 60);
 #[derive(Args, Debug)]
 pub(super) struct Options {
     /// The file to make, or a directory, where it gets a name with the time
+    #[arg(value_parser = seen_path())]
     path: PathBuf,
     /// Keep this many backups of this cluster in the directory, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -68,7 +68,9 @@ pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<b
         let noted: Result<IgnoredAny, _> =
             client.ask_one(&endpoint, Request::post("/admin/backup", None));
         if let Err(error) = noted {
-            eprintln!("aspenctl: the backup is good, but its node could not record it: {error}");
+            output::remark(&format!(
+                "aspenctl: the backup is good, but its node could not record it: {error}"
+            ));
         }
     }
     let failed = options.hook.as_ref().and_then(|hook| run(hook, &path));
@@ -113,7 +115,7 @@ pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<b
 /// Begins the file to make; [`complete`] gives it its name.
 fn begin(options: &Options) -> Result<(PathBuf, File), CtlError> {
     let path = &options.path;
-    if path.is_dir() {
+    if durable::is_dir(path) {
         remove_leftovers(path);
         return create_in(path);
     }
@@ -178,11 +180,11 @@ fn run(hook: &str, path: &Path) -> Option<String> {
     }
 }
 
-/// Writes what the first node that can make a backup sends: which one that was, and why the backup
-/// may be old, if it may. A node that is cut off from its cluster is asked last.
+/// Writes what the first node sends that can make a backup and does not break off: which one that was,
+/// and why the backup may be old, if it may. A node that is cut off from its cluster is asked last.
 fn download(
     client: &Client,
-    file: &mut dyn Write,
+    file: &mut File,
     path: &Path,
 ) -> Result<(String, Option<String>), CtlError> {
     // A node answers this once it has applied all earlier writes, and waits for a leader if need be.
@@ -201,14 +203,19 @@ fn download(
             }
         };
         let bar = progress::bytes(answer.body().content_length());
-        let mut body = answer.body_mut().with_config().limit(u64::MAX).reader();
-        let copied = io::copy(&mut bar.wrap_read(&mut body), file);
+        let body = answer.body_mut().with_config().limit(u64::MAX).reader();
+        let received = receive(&mut bar.wrap_read(body), file);
         bar.finish_and_clear();
-        copied.map_err(|source| CtlError::File {
+        let received = received.map_err(|source| CtlError::File {
             operation: "write a backup to",
             path: path.to_owned(),
             source,
         })?;
+        if let Err(error) = received {
+            let why = format!("{endpoint} broke off in the middle of a backup: {error}");
+            failures.push(CtlError::NoAnswer(vec![why]));
+            continue;
+        }
         let doubt = read.err().map(|error| {
             let why = error.of_one();
             format!("it may lack the cluster's latest writes, since {why}")
@@ -218,52 +225,20 @@ fn download(
     Err(CtlError::of_all(failures))
 }
 
-/// Begins the file `path`, which must not be there; [`complete`] gives it its name. What a killed
-/// program has begun is replaced.
-pub(super) fn create(path: &Path) -> Result<File, CtlError> {
-    if path.symlink_metadata().is_ok() {
-        return Err(CtlError::Exists {
-            path: path.to_owned(),
-            reason: "exists already; remove it, or give another name",
-        });
+/// Makes `file` what `body` sends. The outer error is the file's, the inner one the sender's.
+fn receive(body: &mut dyn Read, file: &mut File) -> io::Result<io::Result<()>> {
+    // Another node may have begun it.
+    file.set_len(0)?;
+    file.rewind()?;
+    let mut bytes = vec![0; 256 << 10];
+    loop {
+        match body.read(&mut bytes) {
+            Ok(0) => return Ok(Ok(())),
+            Ok(read) => file.write_all(bytes.get(..read).unwrap_or_default())?,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Ok(Err(error)),
+        }
     }
-    let temporary = names::temporary(path);
-    if let Ok(left) = durable::open_to_write(&temporary)
-        && fs2::FileExt::try_lock_exclusive(&left).is_err()
-    {
-        return Err(CtlError::Stopped(format!(
-            "another aspenctl is writing {} at the moment; wait until it is done, or give another name",
-            path.display()
-        )));
-    }
-    durable::remove(&temporary)?;
-    Ok(durable::create_new(&temporary)?)
-}
-
-/// Has `fill` write a file that was begun, and gives it its name `path` once it is complete and
-/// durable. Nothing is left of it after an error.
-pub(super) fn complete<T>(
-    path: &Path,
-    mut file: File,
-    fill: impl FnOnce(&mut File, &Path) -> Result<T, CtlError>,
-) -> Result<T, CtlError> {
-    // Where it cannot be locked, whoever loses the file to another one fails at the end.
-    if !obstacles::is_on_network_fs(&file) {
-        let _ = fs2::FileExt::try_lock_shared(&file);
-    }
-    let temporary = &names::temporary(path);
-    let made = (|| {
-        let made = fill(&mut file, temporary)?;
-        durable::fsync(&file, temporary)?;
-        durable::rename_examined(temporary, path, &file)?;
-        durable::fsync_parent(path)?;
-        Ok(made)
-    })();
-    if made.is_err() {
-        // The reason of the failure matters more than that of a failed clean-up.
-        let _ = durable::remove_examined(temporary, &file);
-    }
-    made
 }
 
 fn name(at: OffsetDateTime) -> String {

@@ -18,15 +18,17 @@ use ureq::{Agent, Body};
 
 use super::Connection;
 use super::error::CtlError;
+use super::output;
+use super::silence::LimitSilence;
 use super::tls::{self, Local, Tls};
 use crate::certificate::TlsError;
-use crate::config;
+use crate::config::{self, Unseen};
 use crate::format::api::answers::Failure;
 use crate::threads;
 
 /// How long a node may take to accept a connection before the next one is asked.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
-/// How long a node may take to answer: longer than it takes to give up by itself.
+/// How long a node may take until its answer begins: longer than it takes to give up by itself.
 const ANSWER_TIME: Duration = Duration::from_secs(30);
 /// The same for what reads all data of a node first: at 50 MB/s 180 GB.
 const READ_TIME: Duration = Duration::from_secs(60 * 60);
@@ -36,6 +38,11 @@ const REPEAT_TIME: Duration = Duration::from_secs(30);
 const SILENT_TIME: Duration = Duration::from_secs(3);
 /// The pause before all nodes are asked again.
 const PAUSE: Duration = Duration::from_millis(250);
+/// Most bytes of an answer that is in memory as a whole: more than any node sends, but for the values
+/// of keys.
+const MOST_BYTES: u64 = 16 << 20;
+/// What keys and their values are below. Legacy data has values of any length.
+const KEYS: &str = "/api/kv";
 
 /// Characters that a key keeps in a path.
 const KEY: &AsciiSet = &NON_ALPHANUMERIC
@@ -61,7 +68,7 @@ pub(super) fn encoded(text: &str) -> String {
 pub(super) struct Client {
     agent: Agent,
     /// Waits for [`READ_TIME`].
-    patient: Agent,
+    slow_agent: Agent,
     endpoints: Vec<String>,
     /// The other members in the local configuration. Their API may be closed to this machine.
     others: Vec<String>,
@@ -98,7 +105,8 @@ impl Client {
     pub(super) fn new(connection: &Connection) -> Result<Self, CtlError> {
         let mut endpoints = connection.endpoints.clone();
         if endpoints.is_empty() {
-            let named = std::env::var("ASPENCTL_ENDPOINTS").unwrap_or_default();
+            let named = std::env::var_os("ASPENCTL_ENDPOINTS").unwrap_or_default();
+            let named = named.to_string_lossy();
             let named = named.split([',', ' ']).filter(|url| !url.is_empty());
             endpoints.extend(named.map(str::to_owned));
         }
@@ -115,6 +123,10 @@ impl Client {
             token = token.or(local.token);
         }
         for endpoint in &mut endpoints {
+            if let Some(unseen) = Unseen::find(endpoint) {
+                let why = format!("the address {endpoint:?} {unseen}; remove that");
+                return Err(CtlError::Usage(why));
+            }
             *endpoint = endpoint.trim_end_matches('/').to_owned();
             if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
                 let why =
@@ -130,16 +142,15 @@ impl Client {
                 .proxy(None)
                 .timeout_connect(Some(CONNECT_TIME))
                 .timeout_recv_response(Some(answer_time))
-                // A machine that has lost its power says nothing more in the middle of a body.
-                .timeout_per_read(Some(answer_time))
                 .user_agent(concat!("aspenctl/", env!("CARGO_PKG_VERSION")))
                 .build();
-            let connector = ().chain(TcpConnector::default()).chain(tls.clone());
+            let connector = ().chain(TcpConnector::default()).chain(LimitSilence);
+            let connector = connector.chain(tls.clone());
             Agent::with_parts(config, connector, DefaultResolver::default())
         };
         Ok(Self {
             agent: agent(ANSWER_TIME),
-            patient: agent(READ_TIME),
+            slow_agent: agent(READ_TIME),
             endpoints,
             others,
             token,
@@ -174,7 +185,7 @@ impl Client {
         endpoint: &str,
         request: Request<'_>,
     ) -> Result<Response<Body>, CtlError> {
-        let sent = self.send_by(&self.patient, endpoint, request, None);
+        let sent = self.send_by(&self.slow_agent, endpoint, request, None);
         successful(endpoint, sent.map_err(|error| unreached(endpoint, error))?)
     }
 
@@ -208,7 +219,7 @@ impl Client {
         endpoint: &str,
         request: Request<'_>,
     ) -> Result<T, CtlError> {
-        understood(endpoint, self.send(endpoint, request, None)?)
+        understood(endpoint, request, self.send(endpoint, request, None)?)
     }
 
     /// The same for a request that has the node read all that it holds before it answers.
@@ -217,7 +228,7 @@ impl Client {
         endpoint: &str,
         request: Request<'_>,
     ) -> Result<T, CtlError> {
-        understood(endpoint, self.send_long(endpoint, request)?)
+        understood(endpoint, request, self.send_long(endpoint, request)?)
     }
 
     /// What the first node that takes `request` answers: for requests that change nothing, or the
@@ -250,7 +261,7 @@ impl Client {
             let mut failures = Vec::new();
             for endpoint in &self.endpoints {
                 let answer = self.send(endpoint, request, once);
-                match answer.and_then(|answer| understood(endpoint, answer)) {
+                match answer.and_then(|answer| understood(endpoint, request, answer)) {
                     Err(error) if another_may_do(&error) => failures.push(error),
                     answered => return Ok((endpoint, answered?)),
                 }
@@ -268,7 +279,8 @@ impl Client {
             if !printed && Instant::now() + REPEAT_TIME > until + SILENT_TIME {
                 printed = true;
                 let seconds = REPEAT_TIME.as_secs();
-                eprintln!("aspenctl: trying for {seconds} s, since {}", error.of_one());
+                let why = error.of_one();
+                output::remark(&format!("aspenctl: trying for {seconds} s, since {why}"));
             }
             sleep(PAUSE);
         }
@@ -301,7 +313,7 @@ pub(super) fn each<T: Send>(
 /// with a key of their own and requests that may be repeated come here.
 fn another_may_do(error: &CtlError) -> bool {
     match error {
-        CtlError::Refused { status, .. } => matches!(status, 503 | 504),
+        CtlError::Refused { status, .. } => matches!(status, 502..=504),
         CtlError::NoAnswer(_) | CtlError::Unfit { .. } | CtlError::Certificate(_) => true,
         _ => false,
     }
@@ -330,8 +342,8 @@ fn unreached(endpoint: &str, error: ureq::Error) -> CtlError {
     CtlError::NoAnswer(vec![format!("{endpoint}: {why}")])
 }
 
-fn body(endpoint: &str, answer: &mut Response<Body>) -> Result<Vec<u8>, CtlError> {
-    let read = answer.body_mut().with_config().limit(u64::MAX);
+fn body(endpoint: &str, answer: &mut Response<Body>, most: u64) -> Result<Vec<u8>, CtlError> {
+    let read = answer.body_mut().with_config().limit(most);
     let read = read.read_to_vec();
     read.map_err(|error| unreached(endpoint, error))
 }
@@ -343,7 +355,7 @@ fn successful(endpoint: &str, mut answer: Response<Body>) -> Result<Response<Bod
         return Ok(answer);
     }
     // A proxy may answer in a form of its own.
-    let body = body(endpoint, &mut answer)?;
+    let body = body(endpoint, &mut answer, MOST_BYTES)?;
     let Failure { error } = serde_json::from_slice(&body).unwrap_or_default();
     Err(CtlError::Refused {
         endpoint: endpoint.to_owned(),
@@ -354,8 +366,16 @@ fn successful(endpoint: &str, mut answer: Response<Body>) -> Result<Response<Bod
 }
 
 /// The body of an answer, unless it is an error.
-fn understood<T: DeserializeOwned>(endpoint: &str, answer: Response<Body>) -> Result<T, CtlError> {
-    let body = body(endpoint, &mut successful(endpoint, answer)?)?;
+pub(super) fn understood<T: DeserializeOwned>(
+    endpoint: &str,
+    request: Request<'_>,
+    answer: Response<Body>,
+) -> Result<T, CtlError> {
+    let most = match request.target.starts_with(KEYS) {
+        true => u64::MAX,
+        false => MOST_BYTES,
+    };
+    let body = body(endpoint, &mut successful(endpoint, answer)?, most)?;
     serde_json::from_slice(&body).map_err(|source| CtlError::NotUnderstood {
         endpoint: endpoint.to_owned(),
         source,
@@ -369,11 +389,14 @@ fn read_token(path: &Path) -> Result<String, CtlError> {
         path: path.to_owned(),
         source,
     })?;
-    let token = text.trim_end_matches(['\r', '\n']);
+    // As in a credential.
+    let token = text.trim_ascii_end();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let unseen = Unseen::find(token).map(|unseen| format!(", and this text {unseen}"));
         let why = format!(
-            "{} holds no token: one line of letters, digits and signs is wanted",
-            path.display()
+            "{} holds no token: one line of letters, digits and signs is wanted{}",
+            path.display(),
+            unseen.unwrap_or_default()
         );
         return Err(CtlError::Usage(why));
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
@@ -69,9 +70,8 @@ pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
         rows.push(row(id, known.leader, member, node));
     }
     if json {
-        let nodes: Vec<_> = rows.iter().map(Row::json).collect();
         output::json(
-            &json!({ "leader": known.leader, "members": nodes, "problems": problems, "unasked": unasked }),
+            &json!({ "leader": known.leader, "members": rows, "problems": problems, "unasked": unasked }),
         )?;
     } else {
         let cells: Vec<_> = rows.into_iter().map(Row::cells).collect();
@@ -137,6 +137,7 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
 }
 
 /// A member, as it is shown.
+#[derive(Serialize)]
 struct Row {
     id: u64,
     role: String,
@@ -239,14 +240,6 @@ fn problem_of_unasked(
 }
 
 impl Row {
-    fn json(&self) -> Value {
-        json!({
-            "id": self.id, "role": self.role, "ready": self.ready, "version": self.version,
-            "backend": self.backend, "last_applied": self.last_applied, "lag": self.lag,
-            "last_heard_ms": self.last_heard_ms, "address": self.address,
-        })
-    }
-
     fn cells(self) -> [String; 9] {
         [
             self.id.to_string(),
@@ -308,7 +301,7 @@ pub(super) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool
             if json {
                 output::json(&json!({ "id": id, "removed": false }))?;
             }
-            eprintln!("aspenctl: node {id} is no member");
+            output::remark(&format!("aspenctl: node {id} is no member"));
             Ok(false)
         }
         members => show_members(&members?, json),

@@ -6,17 +6,18 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::client::{Client, Request, each};
+use super::client::{Client, Request, each, understood};
 use super::error::CtlError;
 use super::output;
 use super::survey::{Survey, status_of};
-use crate::format::api::answers::Digest;
+use crate::format::api::answers::{Digest, NODE_ID_HEADER};
+use crate::telemetry;
 
 /// How long it is tried to find all members at one entry, not counting the reading.
 const COMPARE_TIME: Duration = Duration::from_secs(60);
 /// How far ahead of the last entry the nodes are asked, measured by the rate of writes: all are
 /// asked well before they are there, and none has to wait long.
-const AHEAD_MS: u64 = 500;
+const LEAD_TIME_MS: u64 = 500;
 /// The pause before the nodes are asked about another entry.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -63,11 +64,11 @@ pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared,
     }
 }
 
-/// How many entries come within [`AHEAD_MS`], judged by the last two looks.
+/// How many entries come within [`LEAD_TIME_MS`], judged by the last two polls.
 fn ahead(before: Option<(Instant, u64)>, last: u64) -> u64 {
     let Some((at, index)) = before else { return 0 };
-    let passed = u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
-    last.saturating_sub(index).saturating_mul(AHEAD_MS) / passed.max(1)
+    let passed = telemetry::milliseconds(at.elapsed());
+    last.saturating_sub(index).saturating_mul(LEAD_TIME_MS) / passed.max(1)
 }
 
 /// The digests at entry `at`; `None` if a node has gone past it, or does not come to it.
@@ -78,16 +79,25 @@ fn all_at(
 ) -> Result<Option<Vec<(String, Digest)>>, CtlError> {
     let target = &format!("/admin/digest?at={at}");
     let answers = each(endpoints, |endpoint| {
-        client.ask_long(endpoint, Request::get(target))
+        let answer = client.send_long(endpoint, Request::get(target))?;
+        let id = answer.headers().get(NODE_ID_HEADER).cloned();
+        Ok((id, understood(endpoint, Request::get(target), answer)?))
     });
-    let mut nodes = Vec::new();
+    let (mut nodes, mut answered) = (Vec::new(), BTreeMap::new());
     for (endpoint, answer) in endpoints.iter().zip(answers) {
-        match answer {
+        let (id, digest) = match answer {
             Err(CtlError::Refused { code, .. }) if code == "not_there" || code == "busy" => {
                 return Ok(None);
             }
-            answer => nodes.push((endpoint.clone(), answer?)),
+            answer => answer?,
+        };
+        if let Some(other) = id.and_then(|id| answered.insert(id, endpoint)) {
+            return Err(CtlError::Stopped(format!(
+                "one node answers at {other} and at {endpoint}, so that another is not compared; \
+                 name the nodes themselves with --endpoint, and no load balancer"
+            )));
         }
+        nodes.push((endpoint.clone(), digest));
     }
     Ok(Some(nodes))
 }
@@ -144,9 +154,10 @@ mod tests {
     #[test]
     fn nodes_are_asked_as_far_ahead_as_the_cluster_writes_in_half_a_second() {
         assert_eq!(ahead(None, 1000), 0);
-        let second_ago = Instant::now().checked_sub(Duration::from_secs(1));
-        let before = second_ago.map(|at| (at, 1000));
+        // So long ago that a pause of this test changes little.
+        let long_ago = Instant::now().checked_sub(Duration::from_secs(1000));
+        let before = long_ago.map(|at| (at, 1000));
         assert_eq!(ahead(before, 1000), 0);
-        assert!((450..=500).contains(&ahead(before, 2000)));
+        assert!((450..=500).contains(&ahead(before, 1_001_000)));
     }
 }

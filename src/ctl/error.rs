@@ -10,10 +10,10 @@ use crate::format::sqlite::OpenError;
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::migration::MigrationError;
-use crate::migration::source::SourceError;
-use crate::raft::FoundError;
+use crate::raft::NewClusterError;
+use crate::statefile::reader::SourceError;
 
-/// No node answers (`EX_UNAVAILABLE`): the one code that the programs of a node do not have.
+/// No node answers (`EX_UNAVAILABLE`). Only `aspenctl` ends with this code.
 const UNAVAILABLE: u8 = 69;
 
 /// Why a command failed.
@@ -22,10 +22,10 @@ pub(super) enum CtlError {
     /// No node could be asked.
     #[error("no node answers: {}; check that one runs there (--endpoint names others)", .0.join("; "))]
     NoAnswer(Vec<String>),
-    /// The cluster is not as it must be for what was asked.
+    /// The cluster is not in a state in which this can be done.
     #[error("{0}; nothing was done")]
     NotNow(String),
-    /// Something answers there, and no request can be put to it.
+    /// Something answers there, but cannot be asked.
     #[error("{endpoint} {why}")]
     Unfit {
         /// The node.
@@ -58,7 +58,7 @@ pub(super) enum CtlError {
         /// The reason.
         source: serde_json::Error,
     },
-    /// What was given on the command line means nothing.
+    /// The command line is wrong.
     #[error("{0}")]
     Usage(String),
     /// The data is not what it should be.
@@ -72,7 +72,7 @@ pub(super) enum CtlError {
         /// The reason.
         source: Box<CtlError>,
     },
-    /// It did not work out; asking again may.
+    /// It failed this time; another try may succeed.
     #[error("{0}")]
     Stopped(String),
     /// The target is there already.
@@ -118,14 +118,14 @@ pub(super) enum CtlError {
     Migration(#[from] MigrationError),
     /// The new cluster's log could not be made.
     #[error(transparent)]
-    Found(#[from] FoundError),
+    NewCluster(#[from] NewClusterError),
 }
 
 /// What a node cannot know: which option or command of `aspenctl` helps.
 fn hint(status: u16, code: &str) -> &'static str {
     match (status, code) {
         (401, _) => {
-            "; --token-file names the file that holds it, and a token that is wrong is none"
+            "; name the file that holds it with --token-file, or correct the token in that file"
         }
         (_, "no_leader") => {
             "; bring the other nodes back, or, if a majority is lost for good, see aspenctl \
@@ -136,8 +136,8 @@ fn hint(status: u16, code: &str) -> &'static str {
 }
 
 impl CtlError {
-    /// The error if no node has done what was asked. The answer of one node is worth more than the
-    /// silence of others.
+    /// The error to show if all nodes have failed: that of a node that answered, if there is one. It
+    /// says more than that others did not answer.
     pub(super) fn of_all(failures: Vec<Self>) -> Self {
         let mut silent = Vec::new();
         for failure in failures {
@@ -149,7 +149,7 @@ impl CtlError {
         Self::NoAnswer(silent)
     }
 
-    /// The same about one node of several, of which others answer.
+    /// The text about one node that failed while others answer: it does not say that no node does.
     pub(super) fn of_one(&self) -> String {
         match self {
             Self::NoAnswer(why) => why.join("; "),
@@ -164,7 +164,7 @@ impl CtlError {
             Self::Certificate(error) => error.exit(),
             Self::Refused { status, .. } => match status {
                 401 | 403 => Exit::Permission,
-                408 | 429 | 503 | 504 => Exit::Locked,
+                408 | 429 | 502..=504 => Exit::Locked,
                 400..=499 => Exit::Data,
                 507 => Exit::Io,
                 _ => Exit::Software,
@@ -182,7 +182,7 @@ impl CtlError {
             Self::Open(error) => error.exit(),
             Self::Source(error) => error.exit(),
             Self::Migration(error) => error.exit(),
-            Self::Found(error) => error.exit(),
+            Self::NewCluster(error) => error.exit(),
         }
         .code()
     }

@@ -8,10 +8,11 @@ use serde_json::json;
 
 use super::client::{Client, Request, encoded};
 use super::error::CtlError;
-use super::{backup, output, progress};
+use super::{output, output_file, progress};
 use crate::format::api::answers::{BatchDone, KeyValue, Page, Removed, Written};
 use crate::format::api::requests::{self, Pair, Set};
 use crate::format::limits;
+use crate::telemetry;
 
 /// Most keys in one request: the API's limit.
 const PAGE: usize = 1000;
@@ -21,13 +22,13 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// What a list shows.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shown {
+pub(super) enum ListFormat {
     Pairs,
     Keys,
     Count,
 }
 
-impl Shown {
+impl ListFormat {
     pub(super) fn of(keys_only: bool, count: bool) -> Self {
         match (keys_only, count) {
             (_, true) => Self::Count,
@@ -35,15 +36,6 @@ impl Shown {
             _ => Self::Pairs,
         }
     }
-}
-
-/// Which pairs are asked for.
-#[derive(Clone, Copy)]
-pub(super) struct Wanted<'a> {
-    /// What their keys begin with.
-    pub(super) prefix: &'a str,
-    /// Whether one node is enough, without a majority.
-    pub(super) stale: bool,
 }
 
 fn target(key: &str) -> String {
@@ -62,11 +54,8 @@ pub(super) fn get(client: &Client, key: &str, stale: bool, json: bool) -> Result
     match json {
         true => output::json(&pair)?,
         // Whoever wrote it is not to rule this terminal; into a file it goes as it is.
-        false if io::stdout().is_terminal() => {
-            let lines = pair.value.split('\n').map(output::visible);
-            output::line(&lines.collect::<Vec<_>>().join("\n"))?;
-        }
-        false => output::line(&pair.value)?,
+        false if io::stdout().is_terminal() => output::line(&pair.value)?,
+        false => output::exactly(&pair.value)?,
     }
     Ok(true)
 }
@@ -79,7 +68,7 @@ fn missing(key: &str, json: bool) -> Result<bool, CtlError> {
     if json {
         output::json(&json!({ "key": key, "value": null }))?;
     }
-    eprintln!("aspenctl: there is no key {key:?}");
+    output::remark(&format!("aspenctl: there is no key {key:?}"));
     Ok(false)
 }
 
@@ -120,16 +109,18 @@ pub(super) fn delete(client: &Client, key: &str, json: bool) -> Result<bool, Ctl
     Ok(true)
 }
 
-/// Hands over every pair that is wanted, page by page.
+/// Hands over every pair whose key begins with `prefix`, page by page. For `stale` ones a single
+/// node is enough, without a majority.
 fn each(
     client: &Client,
-    wanted: Wanted<'_>,
+    prefix: &str,
+    stale: bool,
     mut take: impl FnMut(KeyValue<'_>) -> Result<(), CtlError>,
 ) -> Result<u64, CtlError> {
     let (mut after, mut count) = (None::<String>, 0);
     loop {
-        let mut page = format!("/api/kv?limit={PAGE}&prefix={}", encoded(wanted.prefix));
-        if wanted.stale {
+        let mut page = format!("/api/kv?limit={PAGE}&prefix={}", encoded(prefix));
+        if stale {
             page += "&consistency=stale";
         }
         if let Some(after) = &after {
@@ -149,28 +140,29 @@ fn each(
 
 /// `text` such that the end of a line in it cannot be taken for that of the list's.
 fn on_one_line(text: &str) -> String {
-    output::visible(&text.replace('\\', "\\\\"))
+    telemetry::visible(&text.replace('\\', "\\\\"))
 }
 
 pub(super) fn list(
     client: &Client,
-    wanted: Wanted<'_>,
-    shown: Shown,
+    prefix: &str,
+    stale: bool,
+    shown: ListFormat,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let count = each(client, wanted, |pair| match (shown, json) {
-        (Shown::Count, _) => Ok(()),
-        (Shown::Keys, true) => output::json(&json!({ "key": pair.key })),
-        (Shown::Keys, false) => output::line(&on_one_line(&pair.key)),
-        (Shown::Pairs, true) => output::json(&pair),
-        (Shown::Pairs, false) => {
+    let count = each(client, prefix, stale, |pair| match (shown, json) {
+        (ListFormat::Count, _) => Ok(()),
+        (ListFormat::Keys, true) => output::json(&json!({ "key": pair.key })),
+        (ListFormat::Keys, false) => output::exactly(&on_one_line(&pair.key)),
+        (ListFormat::Pairs, true) => output::json(&pair),
+        (ListFormat::Pairs, false) => {
             let (key, value) = (on_one_line(&pair.key), on_one_line(&pair.value));
-            output::line(&format!("{key}\t{value}"))
+            output::exactly(&format!("{key}\t{value}"))
         }
     })?;
     match (shown, json) {
-        (Shown::Count, true) => output::json(&json!({ "count": count }))?,
-        (Shown::Count, false) => output::line(&count.to_string())?,
+        (ListFormat::Count, true) => output::json(&json!({ "count": count }))?,
+        (ListFormat::Count, false) => output::line(&count.to_string())?,
         _ => {}
     }
     Ok(true)
@@ -183,7 +175,6 @@ pub(super) fn export(
     stale: bool,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let wanted = Wanted { prefix: "", stale };
     let write = |out: &mut dyn Write, path: &Path| {
         let mut out = BufWriter::new(out);
         let failed = |source| CtlError::File {
@@ -192,7 +183,7 @@ pub(super) fn export(
             source,
         };
         let bar = progress::keys();
-        let count = each(client, wanted, |pair| {
+        let count = each(client, "", stale, |pair| {
             bar.inc(1);
             let line = serde_json::to_vec(&pair).map_err(io::Error::from);
             let written = line.and_then(|mut line| {
@@ -208,13 +199,13 @@ pub(super) fn export(
     let count = if path == Path::new("-") {
         write(&mut io::stdout().lock(), Path::new("standard output"))?
     } else {
-        let file = backup::create(path)?;
-        backup::complete(path, file, |file, temporary| write(file, temporary))?
+        let file = output_file::create(path)?;
+        output_file::complete(path, file, |file, temporary| write(file, temporary))?
     };
     // Where the keys go to standard output, this does not.
     match json && path != Path::new("-") {
         true => output::json(&json!({ "exported": count }))?,
-        false => eprintln!("{count} keys exported"),
+        false => output::remark(&format!("{count} keys exported")),
     }
     Ok(true)
 }
@@ -247,8 +238,8 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
     };
     let bar = progress::bytes(length);
     let reader = bar.wrap_read(reader);
-    let (mut batch, mut imported, mut left_out) = (Batch::default(), 0, 0_u64);
-    let mut send = |batch: &mut Batch| {
+    let (mut batch, mut imported, mut left_out) = (ImportBatch::default(), 0, 0_u64);
+    let mut send = |batch: &mut ImportBatch| {
         let sent = batch.send(client);
         imported += sent.map_err(|error| CtlError::Import {
             imported,
@@ -275,7 +266,8 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
         };
         if let Err(invalid) = limits::check_pair(&key, &value) {
             left_out += 1;
-            bar.suspend(|| eprintln!("aspenctl: line {number} cannot be imported: {invalid}"));
+            let why = format!("aspenctl: line {number} cannot be imported: {invalid}");
+            bar.suspend(|| output::remark(&why));
             continue;
         }
         let (key, value) = (key.into_owned(), value.into_owned());
@@ -302,12 +294,12 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
 
 /// Pairs that are written in one request. The API refuses a key that occurs twice.
 #[derive(Default)]
-struct Batch {
+struct ImportBatch {
     pairs: std::collections::BTreeMap<String, String>,
     bytes: usize,
 }
 
-impl Batch {
+impl ImportBatch {
     fn takes(&self, pair: &Pair) -> bool {
         let bytes = self.bytes + pair.key.len() + pair.value.len();
         self.pairs.is_empty()

@@ -1,10 +1,11 @@
 //! `aspenctl`: the operator's client, and the tool for the directory of a stopped node.
 //!
 //! - `client`: one request to whichever node answers, repeated where that is safe; `tls`: whom it
-//!   trusts.
+//!   trusts; `silence`: how long it waits in the middle of an answer.
 //! - `survey`: who the members are, as the nodes report it.
 //! - `keys`, `cluster`, `compare_members`, `backup`, `rolling`: what is asked of a cluster that serves.
 //! - `verify_backup`, `restore`: what is done to files while no node uses them.
+//! - `output`: standard output. `output_file`: files that a command makes.
 //!
 //! Standard output has the result alone, as text for people or with `--json` as one
 //! object; standard error has progress and errors.
@@ -16,9 +17,11 @@ mod compare_members;
 mod error;
 mod keys;
 mod output;
+mod output_file;
 mod progress;
 mod restore;
 mod rolling;
+mod silence;
 mod survey;
 mod tls;
 mod verify_backup;
@@ -31,8 +34,9 @@ use serde_json::json;
 
 use self::client::Client;
 use self::error::CtlError;
+use crate::config::{Unseen, is_address, seen_path};
 use crate::format::limits::InvalidWrite;
-use crate::{config, telemetry};
+use crate::{resources, telemetry};
 
 /// Ask and operate an Aspen cluster, or repair the data of a stopped node.
 ///
@@ -59,10 +63,10 @@ struct Connection {
     #[arg(long = "endpoint", value_name = "URL", global = true)]
     endpoints: Vec<String>,
     /// File that holds the token which the API needs
-    #[arg(long, value_name = "FILE", global = true)]
+    #[arg(long, value_name = "FILE", global = true, value_parser = seen_path())]
     token_file: Option<PathBuf>,
     /// PEM file of the authorities to trust for https, in place of this machine's
-    #[arg(long, value_name = "FILE", global = true)]
+    #[arg(long, value_name = "FILE", global = true, value_parser = seen_path())]
     cacert: Option<PathBuf>,
 }
 
@@ -78,7 +82,7 @@ Examples:
   aspenctl put motd 'hello'; aspenctl get motd  write and read a key
   aspenctl backup /var/backups/aspen --keep 7   verified; the newest 7 stay
   aspenctl restore --from BACKUP --data-dir /var/lib/aspen --node-id 1
-                                                begin a new cluster with a backup
+                                                begin a new cluster with a backup, on one node
 
 Exit status:
   0 done, 1 there is no such key, or something is not as it should be,
@@ -139,6 +143,7 @@ enum Command {
     /// Write all keys as JSON lines, {"key":..,"value":..}
     Export {
         /// The file to make; - is standard output
+        #[arg(value_parser = seen_path())]
         file: PathBuf,
         /// Take what one node has, which may be old: it needs no majority
         #[arg(long)]
@@ -147,6 +152,7 @@ enum Command {
     /// Set the keys of a file that export has made; exit 65 if some cannot be written
     Import {
         /// The file; - is standard input
+        #[arg(value_parser = seen_path())]
         file: PathBuf,
     },
     /// List the members, add one, or remove one
@@ -179,11 +185,16 @@ enum Command {
     /// Check a state machine or a backup, offline; exit 65 if it is not whole
     Verify {
         /// The file
+        #[arg(value_parser = seen_path())]
         path: PathBuf,
     },
-    /// Begin a new cluster with a backup, in SQLite and an empty directory, offline
+    /// Begin a new cluster with a backup, offline, on one node only
+    ///
+    /// The node gets its data in SQLite, in an empty directory. The others join it: they start empty, with
+    /// cluster.join = true, and are added with `aspenctl members add`. Each restore begins a cluster of its
+    /// own.
     Restore(restore::FromBackup),
-    /// Have a survivor go on alone as a new cluster after a majority was lost, offline
+    /// Have a survivor go on alone as a new cluster after a majority was lost, offline, on one node only
     NewCluster(restore::Survivor),
 }
 
@@ -216,16 +227,21 @@ fn a_key(text: &str) -> Result<String, InvalidWrite> {
 }
 
 /// Checks the address of a node before it is sent or written anywhere.
-fn an_address(text: &str) -> Result<String, &'static str> {
-    match config::is_address(text) {
-        true => Ok(text.to_owned()),
-        false => Err("other nodes need a host and a port, such as 10.0.0.1:7000"),
+fn an_address(text: &str) -> Result<String, String> {
+    match (Unseen::find(text), is_address(text)) {
+        (Some(unseen), _) => Err(format!("it {unseen}; remove that")),
+        (None, true) => Ok(text.to_owned()),
+        (None, false) => {
+            Err("other nodes need a host and a port, such as 10.0.0.1:7000".to_owned())
+        }
     }
 }
 
 /// Runs the command, and returns the exit code of the process.
 #[must_use]
 pub fn run(arguments: &Arguments) -> ExitCode {
+    // It opens few files: only that a limit of the machine is an error, and no signal, matters.
+    let _ = resources::prepare();
     match carry_out(arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
@@ -268,15 +284,10 @@ fn carry_out(arguments: &Arguments) -> Result<bool, CtlError> {
             keys_only,
             count,
             stale,
-        } => keys::list(
-            &client()?,
-            keys::Wanted {
-                prefix,
-                stale: *stale,
-            },
-            keys::Shown::of(*keys_only, *count),
-            json,
-        ),
+        } => {
+            let shown = keys::ListFormat::of(*keys_only, *count);
+            keys::list(&client()?, prefix, *stale, shown, json)
+        }
         Command::Export { file, stale } => keys::export(&client()?, file, *stale, json),
         Command::Import { file } => keys::import(&client()?, file, json),
         Command::Members { change: None } => cluster::members(&client()?, json),

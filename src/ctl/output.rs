@@ -5,26 +5,22 @@ use std::io::{self, Write as _};
 use serde::Serialize;
 
 use super::error::CtlError;
+use crate::telemetry::visible_lines;
 
-/// Writes one line.
+/// Writes a line for people. Control characters become visible: text from a node or a file must not
+/// control the terminal.
 pub(super) fn line(text: &str) -> Result<(), CtlError> {
+    exactly(&visible_lines(text))
+}
+
+/// Writes a line for programs, as it is.
+pub(super) fn exactly(text: &str) -> Result<(), CtlError> {
     writeln!(io::stdout().lock(), "{text}").map_err(CtlError::Output)
 }
 
-/// `text` without what a terminal obeys or what would look like another line: such characters are
-/// shown as a program would write them, `\n` for the end of a line.
-pub(super) fn visible(text: &str) -> String {
-    text.chars().fold(String::new(), |mut shown, c| {
-        match c {
-            // What is written from right to left would turn around what follows, too.
-            '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
-                shown.extend(c.escape_unicode());
-            }
-            c if c.is_control() => shown.extend(c.escape_default()),
-            c => shown.push(c),
-        }
-        shown
-    })
+/// Writes a remark to standard error. The command goes on even if that fails.
+pub(super) fn remark(text: &str) {
+    let _ = writeln!(io::stderr(), "{}", visible_lines(text));
 }
 
 /// Writes one JSON object on a line.
@@ -59,15 +55,4 @@ pub(super) fn table<const N: usize>(
         line(&row(cells.each_ref().map(String::as_str)))?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nothing_that_a_terminal_obeys_is_shown_as_it_is() {
-        let shown = visible("ä \u{1b}]0;owned\u{7}\nk2\tfake \u{9b}1m \u{202e}a");
-        assert_eq!(shown, r"ä \u{1b}]0;owned\u{7}\nk2\tfake \u{9b}1m \u{202e}a");
-    }
 }

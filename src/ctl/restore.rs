@@ -7,6 +7,7 @@
 //! the commit point. If it is killed before, it leaves a log that does nothing but
 //! found a cluster. The next `restore` recognises that log and replaces it. From the
 //! beginning to the end a mark is there, so that no node starts in between, on nothing.
+//! Beside the mark, a journal without its log is what is left of such a log.
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::net::SocketAddr;
@@ -19,14 +20,15 @@ use serde_json::json;
 use super::error::CtlError;
 use super::progress::Steps;
 use super::{output, verify_backup};
-use crate::format::Kind;
+use crate::config::seen_path;
+use crate::format::{Kind, rfc3339};
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Request, convert};
-use crate::migration::history::{Begun, Verified, rfc3339};
+use crate::migration::history::{Begun, Verified};
 use crate::migration::progress::Control;
-use crate::raft::{self, Founded, Recovery};
+use crate::raft::{self, NewCluster, Recovery};
 
 /// The default of `cluster.peer_listen`.
 const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";
@@ -37,10 +39,10 @@ const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
 #[derive(Args, Debug)]
 pub(super) struct FromBackup {
     /// The backup: a state machine in SQLite or redb
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = seen_path())]
     from: PathBuf,
     /// The data directory, empty or not there yet
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = seen_path())]
     data_dir: PathBuf,
     /// The id of the node that begins the cluster
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
@@ -54,7 +56,7 @@ pub(super) struct FromBackup {
 #[derive(Args, Debug)]
 pub(super) struct Survivor {
     /// The data directory of the surviving node
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = seen_path())]
     data_dir: PathBuf,
     /// Where its peers will reach it
     #[arg(long, value_name = "HOST:PORT", value_parser = super::an_address, default_value = DEFAULT_PEER_LISTEN)]
@@ -104,7 +106,8 @@ pub(super) fn restore(options: &FromBackup, json: bool) -> Result<bool, CtlError
         ..recovery("restore", &begun, from.display().to_string())
     };
     let published = (|| {
-        let founded = raft::found(&log, applied, options.node_id, &options.peer, &recovery)?;
+        let founded =
+            raft::found_cluster(&log, applied, options.node_id, &options.peer, &recovery)?;
         keep_on_record(&dir, &recovery)?;
         let (_, record, _) = converted.publish(&target, false, &control)?;
         Ok::<_, CtlError>((founded, record))
@@ -160,7 +163,12 @@ fn keep_on_record(dir: &DataDir, recovery: &Recovery) -> Result<(), CtlError> {
 /// What a restore makes, whatever the backup is.
 const SQLITE: &str = ", storage_backend = \"sqlite\"";
 
-fn next_steps(founded: &Founded, dir: &Path, peer: &str, settings: &str) -> Result<bool, CtlError> {
+fn next_steps(
+    founded: &NewCluster,
+    dir: &Path,
+    peer: &str,
+    settings: &str,
+) -> Result<bool, CtlError> {
     let id = founded.node_id;
     let is_local = peer
         .parse()
@@ -177,7 +185,8 @@ fn next_steps(founded: &Founded, dir: &Path, peer: &str, settings: &str) -> Resu
          Next steps:\n  \
          1. Start it with node.id = {id}{settings} on {}\n  \
          2. {move_first}Empty the data directories of the other nodes, start them\n     \
-            with cluster.join = true, and add each: aspenctl members add ID HOST:PORT",
+            with cluster.join = true, and add each: aspenctl members add ID HOST:PORT\n\n\
+         Do not run this command for any other node: that would begin another cluster.",
         founded.cluster_id,
         dir.display()
     ))?;
@@ -207,7 +216,8 @@ impl Drop for Unfinished {
     }
 }
 
-/// Fails if the directory holds a node's data. Whether there is the log that a killed `restore` left.
+/// Fails if the directory holds a node's data. Whether there is a log that a killed `restore` left, or a
+/// part of it.
 fn require_empty(dir: &DataDir) -> Result<bool, CtlError> {
     let holds = |path: PathBuf| CtlError::Exists {
         path,
@@ -225,11 +235,11 @@ fn require_empty(dir: &DataDir) -> Result<bool, CtlError> {
         }
         return Ok(true);
     }
-    // It belongs to a log that was moved away, and holds its newest entries.
     let journal = names::raft_log_wal(&log);
     match durable::exists(&journal) {
-        true => Err(holds(journal)),
-        false => Ok(false),
+        // It belongs to a log that was moved away, and holds its newest entries.
+        true if !durable::exists(&dir.restoring()) => Err(holds(journal)),
+        is_left => Ok(is_left),
     }
 }
 
@@ -242,16 +252,16 @@ fn remove_log(log: &Path) -> Result<(), CtlError> {
 pub(super) fn new_cluster(options: &Survivor, json: bool) -> Result<bool, CtlError> {
     let dir = DataDir::new(&options.data_dir);
     let log = dir.raft_log();
-    for (path, what) in [
-        (options.data_dir.clone(), "find"),
-        (log.clone(), "find the Raft log"),
-    ] {
-        path.metadata().map_err(|source| CtlError::File {
-            operation: what,
+    let absent = |operation, path: &Path| {
+        let path = path.to_owned();
+        move |source| CtlError::File {
+            operation,
             path,
             source,
-        })?;
-    }
+        }
+    };
+    durable::require_dir(&options.data_dir).map_err(absent("find", &options.data_dir))?;
+    durable::metadata(&log).map_err(absent("find the Raft log", &log))?;
     let locked = LockedDir::take(dir.clone(), "aspenctl")?;
     let Some((node_id, cluster_id)) = raft::owner(&log)?.node else {
         let log = log.display();
@@ -279,7 +289,7 @@ pub(super) fn new_cluster(options: &Survivor, json: bool) -> Result<bool, CtlErr
         )
     };
     keep_on_record(&dir, &recovery)?;
-    let founded = raft::found(&log, None, node_id, &options.peer, &recovery)?;
+    let founded = raft::found_cluster(&log, None, node_id, &options.peer, &recovery)?;
     drop(locked);
     if json {
         let (id, at) = (&founded.cluster_id, founded.at.index);
@@ -291,12 +301,10 @@ pub(super) fn new_cluster(options: &Survivor, json: bool) -> Result<bool, CtlErr
 
 /// Asks on a terminal; without one nobody can answer.
 fn confirmed(question: &str) -> Result<bool, CtlError> {
-    let mut out = std::io::stderr();
-    writeln!(out, "{question}").map_err(CtlError::Output)?;
-    if !std::io::stdin().is_terminal() {
+    output::remark(question);
+    if !std::io::stdin().is_terminal() || write!(std::io::stderr(), "Go on? [y/N] ").is_err() {
         return Ok(false);
     }
-    write!(out, "Go on? [y/N] ").map_err(CtlError::Output)?;
     let mut answer = String::new();
     let read = std::io::stdin().lock().read_line(&mut answer);
     read.map_err(|source| CtlError::File {

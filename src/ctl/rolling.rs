@@ -9,7 +9,6 @@
 //! all nodes hold the same data; after each restart, that the node serves from SQLite and that all
 //! nodes still hold the same data.
 
-use std::io::Write as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -63,7 +62,7 @@ pub(super) fn restart(client: &Client, options: &Options, json: bool) -> Result<
     for id in rolling.left_out(&nodes)? {
         rolling.print(&format!(
             "Node {id} is a member, but is not restarted: no endpoint leads to it"
-        ))?;
+        ));
     }
     let done = rolling.one_by_one(rolling.endpoints.clone())?;
     rolling.finish(
@@ -107,17 +106,17 @@ impl<'a> Rolling<'a> {
         }
     }
 
-    /// Prints progress.
-    fn print(&self, text: &str) -> Result<(), CtlError> {
-        match self.json {
-            true => writeln!(std::io::stderr(), "{text}").map_err(CtlError::Output),
-            false => output::line(text),
+    /// Prints progress. Whoever read it may have gone: the nodes need the rest all the same.
+    fn print(&self, text: &str) {
+        if self.json {
+            return output::remark(text);
         }
+        let _ = output::line(text);
     }
 
     /// Prints the result: all went well with the nodes `done`.
     fn finish(&self, done: &[u64], text: &str) -> Result<bool, CtlError> {
-        self.print(text)?;
+        self.print(text);
         if self.json {
             output::json(&json!({ "nodes": done, "dry_run": self.options.dry_run }))?;
         }
@@ -161,7 +160,7 @@ impl<'a> Rolling<'a> {
                 ))
             })?;
             let (role, membership) = (&status.role, &status.membership);
-            self.print(&format!("Node {id} at {endpoint}: {role}, {membership}"))?;
+            self.print(&format!("Node {id} at {endpoint}: {role}, {membership}"));
             seen.push(status);
         }
         Ok(seen)
@@ -197,7 +196,7 @@ impl<'a> Rolling<'a> {
                 asked.map_err(|error: CtlError| CtlError::NotNow(error.of_one()))?;
             let (backend, keys) = (&found.backend, found.keys);
             if backend == "sqlite" {
-                self.print(&format!("{endpoint} serves from SQLite already"))?;
+                self.print(&format!("{endpoint} serves from SQLite already"));
                 continue;
             }
             if backend != "redb" {
@@ -205,7 +204,7 @@ impl<'a> Rolling<'a> {
             }
             let found = found.problems.iter();
             problems.extend(found.map(|problem| format!("{endpoint}: {problem}")));
-            self.print(&format!("{endpoint}: dry run over {keys} keys"))?;
+            self.print(&format!("{endpoint}: dry run over {keys} keys"));
             left.push(endpoint.clone());
         }
         match problems.is_empty() {
@@ -224,7 +223,8 @@ impl<'a> Rolling<'a> {
                  \"When members differ\" in operations.md what to do"
             )));
         }
-        self.print(&format!("  all hold the same at entry {at}"))
+        self.print(&format!("  all hold the same at entry {at}"));
+        Ok(())
     }
 
     /// Restarts the nodes in `left`. After a failure, the error names those that are done.
@@ -265,7 +265,7 @@ impl<'a> Rolling<'a> {
     fn restart_one(&self, endpoint: &str, done: &mut Vec<u64>) -> Result<(), CtlError> {
         let status = status_of(self.client, endpoint)?;
         let (id, role) = (status.node_id, &status.role);
-        self.print(&format!("Node {id} at {endpoint} ({role})"))?;
+        self.print(&format!("Node {id} at {endpoint} ({role})"));
         self.wait("it may restart", || self.may_restart(endpoint))?;
         let command = self.options.restart.as_deref().unwrap_or_default();
         let command = command
@@ -273,10 +273,10 @@ impl<'a> Rolling<'a> {
             .replace("{url}", endpoint);
         if self.options.dry_run {
             if role == "leader" {
-                self.print("  would hand leadership over")?;
+                self.print("  would hand leadership over");
             }
             if !command.is_empty() {
-                self.print(&format!("  would run: {command}"))?;
+                self.print(&format!("  would run: {command}"));
             }
             done.push(id);
             return Ok(());
@@ -284,7 +284,7 @@ impl<'a> Rolling<'a> {
         if role == "leader" {
             self.hand_over(endpoint)?;
         }
-        self.print(&format!("  {command}"))?;
+        self.print(&format!("  {command}"));
         let asked = Instant::now();
         // What it prints is no result of this program.
         let mut shell = Command::new("sh");
@@ -303,7 +303,7 @@ impl<'a> Rolling<'a> {
         self.wait("it serves and has caught up", || {
             self.is_back(endpoint, asked)
         })?;
-        self.print("  back")?;
+        self.print("  back");
         if self.migrates {
             self.require_migrated(endpoint)?;
         }
@@ -328,7 +328,7 @@ impl<'a> Rolling<'a> {
                 Err(error) => Err(error.to_string()),
             }
         })?;
-        self.print("  leadership handed over")?;
+        self.print("  leadership handed over");
         self.wait("it may restart", || self.may_restart(endpoint))
     }
 
@@ -354,7 +354,7 @@ impl<'a> Rolling<'a> {
                 return Err(CtlError::Stopped(why));
             }
             if !std::mem::replace(&mut printed, true) {
-                self.print(&format!("  waiting until {what}"))?;
+                self.print(&format!("  waiting until {what}"));
             }
             std::thread::sleep(PAUSE);
         }

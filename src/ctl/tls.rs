@@ -25,6 +25,7 @@ use ureq::unversioned::transport::{
 
 use super::error::CtlError;
 use crate::certificate;
+use crate::fs::durable;
 
 /// Encrypts the connections to https.
 #[derive(Clone, Debug)]
@@ -70,7 +71,7 @@ impl Tls {
         let mut chain = chain.map_err(|error| ureq::Error::Other(error.into()))?;
         let certificate = chain.swap_remove(0);
         let config = config(|provider, builder| {
-            let exactly = Exactly {
+            let exactly = PinnedCertificate {
                 certificate,
                 provider,
             };
@@ -93,14 +94,16 @@ fn config(
     Ok(Arc::new(verify(provider, builder).with_no_client_auth()))
 }
 
-#[allow(clippy::disallowed_methods)] // certificates are often reached through links, and only read
+/// Most bytes of a file of authorities: many times what a machine trusts.
+const MAX_BYTES: u64 = 16 << 20;
+
 fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, CtlError> {
     let failed = |source| CtlError::File {
         operation: "read the authorities in",
         path: path.to_owned(),
         source,
     };
-    let pem = std::fs::read(path).map_err(failed)?;
+    let pem = durable::read_configured(path, MAX_BYTES).map_err(failed)?;
     let found: Vec<_> = CertificateDer::pem_slice_iter(&pem).flatten().collect();
     match found.is_empty() {
         true => Err(failed(io::Error::other("there is no certificate in it"))),
@@ -114,12 +117,12 @@ fn failed(error: rustls::Error) -> ureq::Error {
 
 /// Accepts one certificate. Whoever shows it has to prove that it has the key, as always.
 #[derive(Debug)]
-struct Exactly {
+struct PinnedCertificate {
     certificate: CertificateDer<'static>,
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Exactly {
+impl ServerCertVerifier for PinnedCertificate {
     fn verify_server_cert(
         &self,
         shown: &CertificateDer<'_>,

@@ -12,13 +12,12 @@ use crate::format::api::answers::Position;
 use crate::format::digest::{Digest, Digester};
 use crate::format::idempotency;
 use crate::format::sqlite::backup::{self, Contents};
-use crate::fs::{durable, names};
-use crate::migration::refusal;
-use crate::migration::source::{Holds, Source};
+use crate::fs::{durable, names, shell};
+use crate::statefile::reader::{FileRole, Source, SourceError};
 
 /// A state machine that was read from end to end.
 #[derive(Serialize)]
-pub(super) struct Examined {
+pub(super) struct VerifiedBackup {
     pub(super) path: String,
     /// `sqlite`, or `redb` with its format version.
     pub(super) format: String,
@@ -68,30 +67,28 @@ pub(super) fn require_alone(path: &Path) -> Result<(), CtlError> {
          is of no use any more: {}",
         first.display(),
         path.display(),
-        refusal::remove(&beside)
+        shell::remove(&beside)
     )))
 }
 
 /// Reads all of `path`, checksums and indexes included.
-pub(super) fn examine(path: &Path) -> Result<Examined, CtlError> {
+pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     crate::fs::sqlite_vfs::install();
     let path = &named(path)?;
     let mut source = Source::open(path, Arc::default())?;
-    source.check_integrity(Holds::StateMachine)?;
+    source.sort_in(durable::parent(path));
+    source.check_integrity(FileRole::StateMachine)?;
     let metadata = source.metadata()?;
-    let (mut pairs, mut remembered) = (Digester::default(), Digester::default());
-    let bar = progress::keys();
-    source.scan(&mut |key, value| {
-        pairs.row(key.as_bytes(), value.as_bytes());
-        bar.inc(1);
-        Ok(())
+    let pairs = digest_of_pairs(&source).or_else(|error| {
+        source.engine_may_know_better(error)?;
+        digest_of_pairs(&source)
     })?;
-    bar.finish_and_clear();
+    let mut remembered = Digester::default();
     source.scan_idempotency(&mut |index, key, record| {
         idempotency::digest(&mut remembered, index, key, record);
         Ok(())
     })?;
-    let (pairs, remembered): (Digest, Digest) = (pairs.finish(), remembered.finish());
+    let remembered = remembered.finish();
     let rows = source.rows()?;
     if rows != pairs.rows {
         let (path, found) = (path.display(), pairs.rows);
@@ -106,7 +103,7 @@ pub(super) fn examine(path: &Path) -> Result<Examined, CtlError> {
     let record = record.and_then(|text| serde_json::from_str::<serde_json::Value>(&text).ok());
     let cluster_id = metadata.cluster_id().map(str::to_owned);
     let members = metadata.membership.map(|stored| stored.membership.nodes);
-    Ok(Examined {
+    Ok(VerifiedBackup {
         path: path.display().to_string(),
         format: match (identity.kind, identity.version) {
             (Kind::Sqlite, _) => "sqlite".to_owned(),
@@ -129,6 +126,17 @@ pub(super) fn examine(path: &Path) -> Result<Examined, CtlError> {
             Some(format!("{program} at {at}"))
         }),
     })
+}
+
+fn digest_of_pairs(source: &Source) -> Result<Digest, SourceError> {
+    let (mut pairs, bar) = (Digester::default(), progress::keys());
+    source.scan(&mut |key, value| {
+        pairs.row(key.as_bytes(), value.as_bytes());
+        bar.inc(1);
+        Ok(())
+    })?;
+    bar.finish_and_clear();
+    Ok(pairs.finish())
 }
 
 pub(super) fn verify(path: &Path, json: bool) -> Result<bool, CtlError> {

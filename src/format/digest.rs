@@ -3,15 +3,16 @@
 //!
 //! It is xxh3-128 over the rows in ascending byte order of their keys, each as
 //! `key length (u64 LE), key, value length (u64 LE), value`. xxh3 finds damage,
-//! not forgery; whoever can forge a row can as well replace the file.
+//! not forgery; whoever can forge a row can also replace the file.
 
 use std::fmt;
 
 use xxhash_rust::xxh3::Xxh3;
 
-/// Bytes that precede each key and each value.
+/// Bytes of the length before each key and each value.
 const LENGTH: usize = size_of::<u64>();
-/// Bytes that [`Digester::drain`] lets gather: they stay in the processor's cache.
+/// How long a batch must be before [`Digester::drain`] hashes it. So many bytes stay in the
+/// processor's cache.
 const DRAIN_BYTES: usize = 64 << 10;
 
 /// The digest of a number of rows.
@@ -46,7 +47,7 @@ impl Digester {
         self.hash.update(value);
     }
 
-    /// Adds the rows of a batch once it holds enough to be worth it, and empties it.
+    /// If a batch is long enough, adds its rows and empties it. Else does nothing.
     pub fn drain(&mut self, batch: &mut Batch) {
         if batch.bytes() >= DRAIN_BYTES {
             self.batch(batch);
@@ -54,7 +55,7 @@ impl Digester {
         }
     }
 
-    /// Adds the rows of a batch, which holds them as they are hashed.
+    /// Adds the rows of a batch. Its bytes are already in the form that is hashed.
     pub fn batch(&mut self, batch: &Batch) {
         self.rows += batch.rows.len() as u64;
         self.hash.update(&batch.bytes);
@@ -71,8 +72,8 @@ impl Digester {
 }
 
 /// Rows on their way from one engine to another, in one allocation, laid out
-/// as [`Digester`] hashes them: one long update costs a tenth of four short
-/// ones for each row.
+/// as [`Digester`] hashes them. To hash them all at once takes a tenth of the
+/// time of four short updates for each row.
 #[derive(Default)]
 pub struct Batch {
     bytes: Vec<u8>,
@@ -81,7 +82,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Appends a row; both are UTF-8.
+    /// Appends a row; key and value are UTF-8.
     pub fn push(&mut self, key: &[u8], value: &[u8]) {
         self.bytes
             .extend_from_slice(&(key.len() as u64).to_le_bytes());
@@ -122,7 +123,8 @@ impl Batch {
         self.bytes.len()
     }
 
-    /// Forgets the rows and keeps the memory, unless one huge row had swollen it past `keep` bytes.
+    /// Removes the rows and keeps the memory, but at most `keep` bytes of it: one huge row may have
+    /// taken more.
     pub fn clear(&mut self, keep: usize) {
         self.rows.clear();
         self.bytes.clear();

@@ -133,7 +133,7 @@ impl Idempotent {
     /// The request that makes `change` once under `key`.
     ///
     /// # Errors
-    /// Never for what can be built in memory; bincode's signature has it.
+    /// Never in practice, though bincode's functions can fail.
     pub fn new(key: String, change: Plain) -> Result<Self, RecordError> {
         let fingerprint = xxhash_rust::xxh3::xxh3_128(&record::encode("request", &change)?);
         Ok(Self {
@@ -279,7 +279,7 @@ impl Entry {
     /// Its bytes in the log.
     ///
     /// # Errors
-    /// Never for what can be built in memory; bincode's signature has it.
+    /// Never in practice, though bincode's functions can fail.
     pub fn encode(&self) -> Result<Vec<u8>, RecordError> {
         record::encode("entry", self)
     }

@@ -12,9 +12,11 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
 use xxhash_rust::xxh3::xxh3_128;
+
+use crate::fs::durable;
 
 /// The first bytes of every redb file.
 pub const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
@@ -30,6 +32,8 @@ const TWO_PHASE_COMMIT_BIT: u8 = 4;
 /// Five numbers of four bytes: page size, pages of a region's header and of its
 /// data, full regions, and data pages of the last one, which is not full.
 const LAYOUT_OFFSET: usize = 12;
+/// In format 2, the number of the page that says which regions have free pages.
+const TRACKER_OFFSET: usize = 32;
 const SLOT_OFFSETS: [usize; 2] = [64, 192];
 const SLOT_BYTES: usize = 128;
 /// Bytes of a tree's root: page number, checksum, number of rows.
@@ -64,6 +68,20 @@ impl Commit {
     }
 }
 
+/// Pages of a full region, which no release of redb lets its users change.
+const REGION_PAGES: u64 = 1 << 20;
+/// The most pages before those of a region. Since format 3 there need be none.
+const MOST_REGION_HEAD: u64 = 130;
+/// How often the page of [`TRACKER_OFFSET`] may be doubled, to 1 MiB: 16 TiB need 32 KiB.
+const MOST_TRACKER_DOUBLED: u64 = 8;
+
+/// Bytes up to which a file may have no more than a header. redb takes memory for all regions of a
+/// file, 270 KB for each 4 GiB, whatever is in them.
+const MOST_HOLLOW: u64 = 1 << 30;
+/// How many times as long a longer file may be as what it takes on the disk. redb doubles a file that
+/// is full, and a file system may compress it.
+const MOST_SPARSE: u64 = 1024;
+
 /// Where in a file its pages are.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
@@ -73,11 +91,22 @@ pub struct Layout {
     region_head: u64,
     /// Pages of a full region.
     region_pages: u64,
+    /// The number at [`TRACKER_OFFSET`].
+    tracker: u64,
     /// Bytes of the file.
     pub file_bytes: u64,
 }
 
 impl Layout {
+    /// Whether a release of redb has chosen the regions. No checksum protects these numbers, and redb
+    /// 2.6.4 takes as much memory as they ask for.
+    #[must_use]
+    pub fn has_usual_regions(&self) -> bool {
+        self.region_pages == REGION_PAGES
+            && self.region_head <= MOST_REGION_HEAD
+            && doubled(self.tracker) <= MOST_TRACKER_DOUBLED
+    }
+
     /// The first byte and the length of the page that is written as `number`:
     /// 20 bits of its place in the region, 20 of the region, and at the top 5
     /// that say how often the smallest page was doubled. None where the file has
@@ -85,7 +114,7 @@ impl Layout {
     #[must_use]
     pub fn place(&self, number: u64) -> Option<(u64, u64)> {
         const PLACE: u64 = 0xf_ffff;
-        let doubled = number >> 59;
+        let doubled = doubled(number);
         let (region, nth) = ((number >> 20) & PLACE, number & (PLACE >> doubled));
         let first = nth << doubled;
         if first + (1 << doubled) > self.region_pages {
@@ -99,6 +128,11 @@ impl Layout {
         );
         (at.checked_add(length)? <= self.file_bytes).then_some((at, length))
     }
+}
+
+/// How often the smallest page was doubled to make the page `number`.
+pub(super) fn doubled(number: u64) -> u64 {
+    number >> 59
 }
 
 /// A redb file's header.
@@ -131,6 +165,16 @@ pub enum HeaderError {
         /// The newer one beside it.
         secondary: u64,
     },
+    /// Nearly all of the file is a hole.
+    #[error(
+        "it is {length} bytes long, and nearly all of that is a hole: it has {on_disk} bytes on the disk"
+    )]
+    Hollow {
+        /// Its length.
+        length: u64,
+        /// What it has on the disk.
+        on_disk: u64,
+    },
     /// The file ends before its last page.
     #[error(
         "it has {length} bytes and should have {expected}, as if a copy of it had been cut short"
@@ -144,12 +188,19 @@ pub enum HeaderError {
 }
 
 impl Header {
-    /// Reads the header of `file`; its position does not move.
+    /// Reads the header of `file`.
     ///
     /// # Errors
     /// When the file cannot be read, is too short, or is no redb database.
     pub fn read(file: &File) -> Result<Self, HeaderError> {
-        let length = file.metadata().map_err(HeaderError::Read)?.len();
+        let about = file.metadata().map_err(HeaderError::Read)?;
+        let (length, on_disk) = (about.len(), about.blocks() * 512);
+        let fewest = length / MOST_SPARSE;
+        // Some file systems do not tell, and say zero. Others tell it late.
+        let seems_hollow = length > MOST_HOLLOW && on_disk > 0 && on_disk < fewest;
+        if seems_hollow && !durable::has_data(file, fewest) {
+            return Err(HeaderError::Hollow { length, on_disk });
+        }
         let mut bytes = [0; HEADER_BYTES];
         match file.read_exact_at(&mut bytes, 0) {
             Ok(()) => Self::parse(bytes, length),
@@ -306,10 +357,13 @@ impl Header {
     #[must_use]
     pub fn layout(&self) -> Layout {
         let [page_bytes, region_head, region_pages, ..] = self.numbers();
+        let mut tracker = [0; 8];
+        tracker.copy_from_slice(&self.bytes[TRACKER_OFFSET..TRACKER_OFFSET + 8]);
         Layout {
             page_bytes,
             region_head,
             region_pages,
+            tracker: u64::from_le_bytes(tracker),
             file_bytes: self.length,
         }
     }

@@ -1,11 +1,11 @@
 //! What is remembered of idempotent writes: for each key that a client gave,
 //! which request it was, which entry of the log applied it, and what came of it.
 //!
-//! What is remembered is part of the replicated state: it changes with entries of the log and
-//! nothing else, no clock among them, so that every node answers a repetition alike. It is bounded
-//! twice, by number and by bytes; the oldest go first, and only another idempotent write makes
-//! them go. For that each record carries running totals, so that the oldest and the newest tell how
-//! much there is.
+//! What is remembered is part of the replicated state. Only entries of the log change it, never a
+//! clock, so that every node answers a repetition alike. Its number and its bytes are limited. When
+//! a new idempotent write goes over a limit, the oldest ones are removed; nothing else removes any.
+//! Each record has running totals. The difference between those of the newest and of the oldest
+//! tells how much there is.
 //!
 //! The encoding is [`record`]'s; variants are only ever appended. Keys are looked up and
 //! remembered in `src/storage/apply.rs`.
@@ -16,17 +16,18 @@ use super::digest::Digester;
 use super::entry::Outcome;
 use super::record::{self, RecordError};
 
-/// Idempotent writes that are remembered: at 10,000 a second those of the last 26 s, more
-/// than twice as long as a node tries to have one confirmed. With usual keys they take about
-/// 40 MB in a file and 60 MB in memory.
+/// The most idempotent writes that are remembered. At 10,000 a second, these are the writes of the
+/// last 26 s: more than twice the time in which a node tries to have one confirmed. With usual keys
+/// they take about 40 MB in a file and 60 MB in memory.
 #[cfg(not(test))]
 pub const MAX_RECORDS: u64 = 1 << 18;
 /// So few that a test reaches it.
 #[cfg(test)]
 pub const MAX_RECORDS: u64 = 24;
 
-/// Bytes of all remembered writes together, without the oldest. This bounds memory and snapshots
-/// even if all of them are conflicts with the longest values: 15,000 of these fit.
+/// The most bytes of all remembered writes together; the oldest one does not count. This bounds
+/// memory and snapshots even if all of them are conflicts with the longest values: 15,000 of these
+/// fit.
 #[cfg(not(test))]
 pub const MAX_BYTES: u64 = 64 << 20;
 /// So few that a test reaches it.
@@ -38,7 +39,7 @@ const RECORD_BYTES: usize = 64;
 
 /// What is remembered of one idempotent write, beside its key and the index of its entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct IdempotencyRecord {
     /// Which request it was; see [`Idempotent`](super::entry::Idempotent).
     pub fingerprint: u128,
     /// How many idempotent writes there have been, this one included.
@@ -54,7 +55,7 @@ pub struct Record {
 pub enum RecordedOutcome {
     /// As [`Outcome::Done`].
     Applied {
-        /// Number of keys that existed and were gone.
+        /// Number of keys that existed and were removed.
         deleted: u64,
     },
     /// As [`Outcome::Conflict`].
@@ -66,8 +67,8 @@ pub enum RecordedOutcome {
     LargeConflict,
 }
 
-impl Record {
-    /// What is remembered of a write after `newest`, the newest so far.
+impl IdempotencyRecord {
+    /// The record of a new write. `newest` is the newest record before it.
     #[must_use]
     pub fn after(
         newest: Option<&Self>,
@@ -92,7 +93,7 @@ impl Record {
         }
     }
 
-    /// Whether `oldest` has to go, with this one being the newest.
+    /// Whether `oldest` must be removed once this is the newest record.
     #[must_use]
     pub fn displaces(&self, oldest: &Self) -> bool {
         self.total_count.saturating_sub(oldest.total_count) >= MAX_RECORDS
@@ -102,7 +103,7 @@ impl Record {
     /// Its bytes.
     ///
     /// # Errors
-    /// Never for what can be built in memory; bincode's signature has it.
+    /// Never in practice, though bincode's functions can fail.
     pub fn encode(&self) -> Result<Vec<u8>, RecordError> {
         record::encode("idempotent write", self)
     }
@@ -133,7 +134,7 @@ impl From<&Outcome> for RecordedOutcome {
     }
 }
 
-/// Adds one to the digest of all, which are taken in the order of the log.
+/// Adds an idempotent write to the digest of all of them. They must come in the order of the log.
 pub fn digest(digester: &mut Digester, index: u64, key: &str, record: &[u8]) {
     digester.row(key.as_bytes(), &[&index.to_le_bytes(), record].concat());
 }
@@ -144,8 +145,8 @@ mod tests {
     use super::*;
     use crate::format::entry::MAX_CONFLICT_VALUE_BYTES;
 
-    fn record(result: RecordedOutcome) -> Record {
-        Record {
+    fn record(result: RecordedOutcome) -> IdempotencyRecord {
+        IdempotencyRecord {
             fingerprint: 7,
             total_count: 2,
             total_bytes: 300,
@@ -182,9 +183,12 @@ mod tests {
             let bytes = [&head[..], &tail].concat();
             let record = record(result);
             assert_eq!(record.encode().unwrap(), bytes);
-            assert_eq!(Record::decode(&bytes).unwrap(), record);
+            assert_eq!(IdempotencyRecord::decode(&bytes).unwrap(), record);
             for length in 0..bytes.len() {
-                assert!(Record::decode(&bytes[..length]).is_err(), "{length} bytes");
+                assert!(
+                    IdempotencyRecord::decode(&bytes[..length]).is_err(),
+                    "{length} bytes"
+                );
             }
         }
     }
@@ -203,9 +207,9 @@ mod tests {
 
     #[test]
     fn the_oldest_goes_when_there_are_too_many_or_they_are_too_long() {
-        let first = Record::after(None, "k", 0, RecordedOutcome::Applied { deleted: 0 });
+        let first = IdempotencyRecord::after(None, "k", 0, RecordedOutcome::Applied { deleted: 0 });
         assert_eq!((first.total_count, first.total_bytes), (1, 65));
-        let nth = |total_count, total_bytes| Record {
+        let nth = |total_count, total_bytes| IdempotencyRecord {
             total_count,
             total_bytes,
             ..first.clone()

@@ -3,8 +3,10 @@
 //!
 //! Nothing here decides or changes anything on disk.
 
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
 pub(crate) mod api;
-pub mod compatibility;
 pub mod digest;
 pub mod entry;
 mod file_kind;
@@ -18,5 +20,14 @@ mod redb_page;
 pub mod redb_tree;
 pub mod sqlite;
 pub mod tables;
+pub mod versions;
 
 pub use self::file_kind::Kind;
+
+/// `YYYY-MM-DDTHH:MM:SS.ffffffZ`.
+#[must_use]
+pub fn rfc3339(at: OffsetDateTime) -> String {
+    let at = at.replace_nanosecond(at.microsecond() * 1000).unwrap_or(at);
+    at.format(&Rfc3339)
+        .unwrap_or_else(|_| at.unix_timestamp().to_string())
+}

@@ -1,7 +1,7 @@
 //! What nodes say to each other, in the encoding of [`record`]:
-//! bincode 1.3, little-endian, fixed-width. There are versions of it ([`release`](super::compatibility)).
+//! bincode 1.3, little-endian, fixed-width. There are [versions](super::versions) of it.
 //! Two nodes speak the highest that both know, so that a message never has to be guessed
-//! at. Variants are only ever appended within a version.
+//! at. Variants are only ever appended, and sent to those only whose version has them.
 //!
 //! Nothing here has been checked beyond its shape: who sent it may still lie.
 
@@ -10,6 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::entry::{Entry, Outcome, Request, Vote};
 use super::record::{self, LogId, RecordError, StoredMembership};
+
+/// From this version on, a node tells which vote it gave last: [`Call::ReadIndexWithVote`] and
+/// [`Call::LastVote`].
+pub const TELLS_VOTES: u32 = 3;
 
 /// Which data a node has, and which process works on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,6 +117,18 @@ pub enum Verdict {
     },
     /// There will be no connection, and the one who connected takes no part any more.
     Barred(String),
+    /// There will be no connection yet: the one who listens migrates its data.
+    Migrating(MigrationProgress),
+}
+
+/// How far a node's migration is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MigrationProgress {
+    /// What is done of it, in percent.
+    pub percent: u8,
+    /// About how many seconds it still takes, once that can be told.
+    #[serde(default)]
+    pub seconds_left: Option<u64>,
 }
 
 /// A request for a vote.
@@ -159,6 +175,10 @@ pub enum Call {
     Compared(Comparison),
     /// How are you; answered by [`Answer::Condition`].
     Condition,
+    /// As [`Call::ReadIndex`], and the vote that the one who asks gave last.
+    ReadIndexWithVote(Option<Vote>),
+    /// Which vote did you give last; answered by [`Answer::LastVote`].
+    LastVote,
 }
 
 /// What a node says of itself, for an operator who asks another one.
@@ -172,6 +192,8 @@ pub struct MemberCondition {
     pub applied: Option<u64>,
     /// Bytes that are free on its disk, for others than root.
     pub free_bytes: Option<u64>,
+    /// When a backup of it was last kept, in seconds since 1970.
+    pub last_backup: Option<u64>,
 }
 
 /// What a comparison of members has found.
@@ -231,11 +253,11 @@ pub enum Answer {
     /// To a transfer.
     Transferred(Transferred),
     /// To writes: what became of each, in their order.
-    Written(Vec<Fate>),
+    Written(Vec<WriteResult>),
     /// The entry that has to be applied before a read; `None` from one who does not lead.
     ReadIndex(Option<LogId>),
     /// To a command.
-    Commanded(Result<Commanded, Refusal>),
+    Commanded(Result<CommandOutcome, Refusal>),
     /// To one who is not a member, according to the membership at this index.
     NoMember(u64),
     /// About this node's disk.
@@ -251,13 +273,15 @@ pub enum Answer {
     Noted,
     /// How this node is.
     Condition(MemberCondition),
+    /// The vote that this node gave last.
+    LastVote(Option<Vote>),
 }
 
 /// What came of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Commanded {
+pub enum CommandOutcome {
     /// Who leads now, and in which term.
-    Leads {
+    Leadership {
         /// Its id.
         leader: u64,
         /// Its term.
@@ -317,7 +341,7 @@ pub enum Transferred {
 
 /// What became of a forwarded write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Fate {
+pub enum WriteResult {
     /// It is durable on a majority and applied on the leader.
     Written {
         /// Its index in the log.
@@ -392,7 +416,7 @@ pub enum SnapshotAnswer {
 /// A message's bytes.
 ///
 /// # Errors
-/// Never for what can be built in memory; bincode's signature has it.
+/// Never in practice, though bincode's functions can fail.
 pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, RecordError> {
     record::encode("message", message)
 }

@@ -1,16 +1,16 @@
-//! The legacy records: Raft metadata as bincode 1.3 (little-endian,
-//! fixed-width integers) wrote it, which every release must go on reading.
+//! The legacy records: Raft metadata in the encoding of bincode 1.3 (little-endian,
+//! fixed-width integers). Every release must be able to read them.
 //!
-//! Keys and values are no records: they are text, and stored as such.
+//! Keys and values are no records: they are stored as plain text.
 //!
-//! bincode 1.3.3 is finished and pinned; nothing outside this module names it.
+//! bincode 1.3.3 is pinned and gets no new releases; nothing outside this module names it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::compatibility;
+use super::versions;
 
 /// Key of the last applied log id in the metadata tables of both engines.
 pub const LAST_APPLIED: &str = "last_applied_log";
@@ -18,11 +18,41 @@ pub const LAST_APPLIED: &str = "last_applied_log";
 pub const LAST_MEMBERSHIP: &str = "last_membership";
 
 /// Key of the cluster's id in the metadata tables of both engines: text, once the cluster has
-/// agreed on it. Legacy nodes have none, and pass over it.
+/// agreed on it. Legacy nodes have none, and ignore it.
 pub const CLUSTER: &str = "aspen_cluster";
 
 /// Key of the cluster's feature level in the metadata tables of both engines, once it was raised.
 pub const FEATURE_LEVEL: &str = "aspen_feature_level";
+
+/// Most bytes of all records in a table of metadata. The largest record, a membership, takes about a
+/// hundred for each member.
+const MAX_METADATA_BYTES: usize = 4 << 20;
+/// What each record takes in memory beside its bytes.
+const OVERHEAD_BYTES: usize = 64;
+
+/// Counts the memory that the records of a table of metadata take, and limits it: somebody else may
+/// have made the file.
+#[derive(Debug, Default)]
+pub struct MetadataSize(usize);
+
+/// There is more metadata than any node writes.
+#[derive(Debug, thiserror::Error)]
+#[error("its metadata has more than {MAX_METADATA_BYTES} bytes, which no node writes")]
+pub struct TooMuchMetadata;
+
+impl MetadataSize {
+    /// Adds a record. `bytes` is the length of its key and its value together.
+    ///
+    /// # Errors
+    /// When all records together have too many bytes.
+    pub fn add(&mut self, bytes: usize) -> Result<(), TooMuchMetadata> {
+        self.0 = self.0.saturating_add(bytes).saturating_add(OVERHEAD_BYTES);
+        match self.0 > MAX_METADATA_BYTES {
+            true => Err(TooMuchMetadata),
+            false => Ok(()),
+        }
+    }
+}
 
 /// The position of an entry in the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -48,7 +78,7 @@ pub struct NodeAddress {
     pub addr: String,
 }
 
-/// Who votes and who listens.
+/// The members: voters and learners.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     /// One set of voters, or two during a joint change.
@@ -127,10 +157,7 @@ pub fn cluster(bytes: &[u8]) -> Result<String, RecordError> {
 /// # Errors
 /// When the bytes are not exactly one such record, or this release does not read that level.
 pub fn feature_level(bytes: &[u8]) -> Result<u32, RecordError> {
-    let (found, known) = (
-        decode(FEATURE_LEVEL, bytes)?,
-        compatibility::feature_level(),
-    );
+    let (found, known) = (decode(FEATURE_LEVEL, bytes)?, versions::feature_level());
     match found <= known {
         true => Ok(found),
         false => Err(RecordError::LaterRelease { found, known }),
@@ -148,7 +175,7 @@ pub fn encode_feature_level(level: u32) -> Result<Vec<u8>, RecordError> {
 /// Encodes [`LAST_APPLIED`].
 ///
 /// # Errors
-/// Never in practice; bincode's signature has it.
+/// Never in practice, though bincode's functions can fail.
 pub fn encode_last_applied(id: Option<LogId>) -> Result<Vec<u8>, RecordError> {
     encode(LAST_APPLIED, &id)
 }
@@ -177,7 +204,7 @@ pub fn encode_position(name: &'static str, id: LogId) -> Result<Vec<u8>, RecordE
     encode(name, &id)
 }
 
-/// The bytes of another type in this encoding, to compare it with a record here.
+/// Encodes a type of the consensus library, to compare its bytes with those of a record.
 #[cfg(test)]
 pub(crate) fn encode_as_consensus_does<T: Serialize>(value: &T) -> Result<Vec<u8>, RecordError> {
     encode("consensus", value)
@@ -216,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_legacy_log_id_is_25_bytes_and_these() {
+    fn a_legacy_log_id_has_these_25_bytes() {
         let mut golden = vec![1];
         for field in [5_u64, 2, 1235] {
             golden.extend_from_slice(&field.to_le_bytes());
@@ -251,6 +278,15 @@ mod tests {
         };
         let bytes = bincode::serialize(&stored).unwrap();
         assert_eq!(membership(&bytes).unwrap(), stored);
+    }
+
+    #[test]
+    fn metadata_may_have_neither_many_bytes_nor_many_records() {
+        let mut size = MetadataSize::default();
+        assert!(size.add(1 << 20).is_ok());
+        assert!(size.add(usize::MAX).is_err());
+        let mut size = MetadataSize::default();
+        assert!((0..100_000).any(|_| size.add(0).is_err()));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use std::io;
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::redb_page::{self, LEAF, Next, PAGE_BYTES, PageSet, Read, Tree};
+use super::redb_page::{self, LEAF, Next, PAGE_BYTES, PageSet, ReadAt, Tree};
 
 /// Bytes read at once, unless a leaf is longer.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -157,7 +157,7 @@ impl Leaves {
     /// When the file cannot be read, or `sink` fails.
     pub fn read(
         &self,
-        read: Read<'_>,
+        read: ReadAt<'_>,
         sink: &mut dyn FnMut(&Leaf<'_>) -> io::Result<()>,
     ) -> io::Result<bool> {
         let Some(tree) = self.tree.filter(|_| !self.has_longer) else {

@@ -7,7 +7,7 @@
 use std::io;
 
 /// Reads at a byte of the file.
-pub(super) type Read<'a> = &'a mut dyn FnMut(u64, &mut [u8]) -> io::Result<()>;
+pub(super) type ReadAt<'a> = &'a mut dyn FnMut(u64, &mut [u8]) -> io::Result<()>;
 
 /// redb's page size: both releases that are linked here take no other.
 pub(super) const PAGE_BYTES: u64 = 4096;
@@ -28,16 +28,18 @@ pub(super) struct Tree {
     pub(super) key: Option<usize>,
     /// Bytes of a value, if all have the same.
     pub(super) value: Option<usize>,
-    pub(super) holds: Holds,
+    pub(super) holds: ValueKind,
 }
 
 /// What the values of a tree are.
 #[derive(Clone, Copy)]
-pub(super) enum Holds {
+pub(super) enum ValueKind {
     /// Bytes that mean nothing here.
     Rows,
     /// The same, in leaves that are left for later.
     RowsForLater,
+    /// The same, and only the first page is looked at.
+    RowsUnread,
     /// Definitions of the user's tables or of redb's own, each with the root of its
     /// tree. Those of the user's are not followed where only tables are wanted.
     Tables { follow: bool, of_user: bool },

@@ -1,11 +1,12 @@
 //! A walk over the B-trees of a redb file, without redb: it verifies every
 //! checksum, and that the pages form trees that redb can follow.
 //!
-//! Checksums say that pages are what somebody wrote, not that they make sense.
-//! redb follows a tree by recursion. Release 2.6.4 does so without a limit: a
-//! tree of valid pages that is 60,000 levels deep overflows its stack, and one
-//! of 60 levels in which all pages of a level share a child keeps it busy for
-//! ever. So a file that somebody else may have made is walked here first.
+//! A valid checksum shows that a page is as it was written, not that it makes
+//! sense. redb follows a tree by recursion. Release 2.6.4 does so without a
+//! limit: a tree of valid pages that is 60,000 levels deep overflows its stack.
+//! One of 60 levels, in which each branch refers to the same child twice, keeps
+//! it busy for ever. So a file that somebody else may have made is walked here
+//! first.
 //!
 //! Invariants: no recursion; no page is visited twice, so that the time is
 //! bounded by the length of the file; no path has more than [`MAX_DEPTH`] pages;
@@ -16,17 +17,17 @@
 //! leaves of one table can be left for later, to be read in the order of the
 //! file ([`Leaves`]).
 //!
-//! Source of the definitions of tables: `tree_store/table_tree_base.rs` of redb 2.6.4 and 4.6.0.
+//! redb 2.6.4 and 4.6.0 define tables in `tree_store/table_tree_base.rs`.
 
 use std::io;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::header::{Commit, Layout, ROOT_BYTES};
+use super::header::{Commit, Header, Layout, ROOT_BYTES, doubled};
 use super::redb_leaves::Leaves;
 use super::redb_page::{
-    BRANCH, BRANCH_HEAD, Holds, Next, PAGE_BYTES, PageSet, Read, Tree, checksum, content, count,
-    key, number, value,
+    BRANCH, BRANCH_HEAD, Next, PAGE_BYTES, PageSet, ReadAt, Tree, ValueKind, checksum, content,
+    count, key, number, value,
 };
 
 /// The most pages between a root and a leaf, both included. redb 4.6.0 has the
@@ -34,13 +35,21 @@ use super::redb_page::{
 /// comes near it.
 pub const MAX_DEPTH: u8 = 128;
 
+/// The longest page in a file that Aspen made. SQLite takes no longer row, so no node does.
+pub const LONGEST_PAGE_BYTES: u64 = 1 << 30;
+
+/// The most tables in a file that Aspen made; it makes seven.
+const MOST_TABLES: usize = 16;
+/// The table in which redb keeps savepoints. Each savepoint refers to further trees.
+const SAVEPOINTS: &[u8] = b"persistent_savepoints";
+
 /// The longest file that is walked, 16 TiB: a bit for each page of it is 512 MiB.
 const MAX_FILE_BYTES: u64 = 16 << 40;
 
 /// The first byte of a table's definition.
 const TABLE: u8 = 3;
 const MULTIMAP_TABLE: u8 = 4;
-/// The first byte of a multimap's values that have a tree of their own.
+/// The first byte of a multimap's values, if these have a tree of their own.
 const SUBTREE: u8 = 3;
 
 /// Why redb must not follow the trees of a file.
@@ -80,16 +89,30 @@ pub enum TreeError {
         /// The length of the file.
         length: u64,
     },
+    /// A page is longer than [`LONGEST_PAGE_BYTES`].
+    #[error("the page at byte {0} is longer than any row that a node takes")]
+    TooLong(u64),
+    /// It has more trees than Aspen makes.
+    #[error(
+        "it has savepoints, sets of values, or more than {MOST_TABLES} tables, as no release of Aspen makes"
+    )]
+    Foreign,
+    /// The header describes regions that no redb makes.
+    #[error("its header divides it into regions that no release of redb makes")]
+    Regions,
 }
 
 /// How much of a commit is walked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum Scope {
     /// All of it.
     Everything,
     /// What redb reads to open a file and to list its tables: all but the rows
     /// of the user's tables.
     Tables,
+    /// The same of a file that only Aspen writes, and the first page of each table. The file may have
+    /// few trees only: redb 4.6.0 may read all of it for each, before it finds that it is no tree.
+    OwnTables,
 }
 
 /// Walks the trees of `commit` through `read`, and fails where redb could not
@@ -102,10 +125,54 @@ pub enum Part {
 pub fn walk(
     commit: &Commit,
     layout: Layout,
-    part: Part,
-    read: Read<'_>,
+    scope: Scope,
+    read: ReadAt<'_>,
 ) -> Result<Option<u64>, TreeError> {
-    walk_trees(commit, layout, part, None, read)
+    walk_trees(commit, layout, scope, None, read)
+}
+
+/// Walks `scope` of `commit`, the one that readers of the file with this `header` must see. Walks the
+/// other commits, too, that redb may follow when it opens the file.
+///
+/// # Errors
+/// As [`walk`]. Also when a page of `commit` does not match its checksum, unless redb would then go
+/// back to an earlier commit.
+pub fn walk_all(
+    header: &Header,
+    commit: &Commit,
+    scope: Scope,
+    read: ReadAt<'_>,
+) -> Result<(), TreeError> {
+    let mut walk = |commit: &Commit| walk(commit, header.layout(), scope, &mut *read);
+    if let Some(newer) = header.rolled_back_commit() {
+        // A checksum that fails here is no error: it is why redb rolls this commit back.
+        walk(&newer)?;
+    }
+    let Some(page) = walk(commit)? else {
+        return Ok(());
+    };
+    match header.fallback() {
+        None => Err(TreeError::Checksum(page)),
+        // redb itself finds out whether that commit is whole.
+        Some(before) => walk(&before).map(drop),
+    }
+}
+
+/// The numbers of the pages that `page` refers to, in key order; none if it is no branch.
+pub fn children(page: &[u8]) -> impl Iterator<Item = u64> {
+    let children = match page.first() {
+        Some(&BRANCH) => count(page) + 1,
+        _ => 0,
+    };
+    let numbers = BRANCH_HEAD + 16 * children;
+    (0..children).filter_map(move |child| number(page, numbers + 8 * child))
+}
+
+/// Bytes of the longest page that `page` refers to; 0 if it is no branch.
+#[must_use]
+pub fn longest_child(page: &[u8]) -> u64 {
+    let lengths = children(page).map(|number| PAGE_BYTES << doubled(number));
+    lengths.max().unwrap_or(0)
 }
 
 /// Walks everything except the leaves of the user's table `name`, and returns where
@@ -117,10 +184,10 @@ pub fn walk_to_leaves(
     commit: &Commit,
     layout: Layout,
     name: &str,
-    read: Read<'_>,
+    read: ReadAt<'_>,
 ) -> Result<Leaves, TreeError> {
     let mut leaves = Leaves::new(layout.file_bytes, name);
-    match walk_trees(commit, layout, Part::Everything, Some(&mut leaves), read)? {
+    match walk_trees(commit, layout, Scope::Everything, Some(&mut leaves), read)? {
         None => Ok(leaves),
         Some(page) => Err(TreeError::Checksum(page)),
     }
@@ -129,32 +196,38 @@ pub fn walk_to_leaves(
 fn walk_trees(
     commit: &Commit,
     layout: Layout,
-    part: Part,
+    scope: Scope,
     later: Option<&mut Leaves>,
-    read: Read<'_>,
+    read: ReadAt<'_>,
 ) -> Result<Option<u64>, TreeError> {
     let length = layout.file_bytes;
     if layout.page_bytes != PAGE_BYTES || length > MAX_FILE_BYTES {
         let page_bytes = layout.page_bytes;
         return Err(TreeError::Layout { page_bytes, length });
     }
+    if !layout.has_usual_regions() {
+        return Err(TreeError::Regions);
+    }
     let mut walk = Walk {
         layout,
         seen: PageSet::new(length),
         pending: Vec::new(),
         later,
+        is_own: scope == Scope::OwnTables,
+        tables: 0,
+        damaged: None,
     };
     let tables = |follow, of_user| Tree {
         key: None,
         value: None,
-        holds: Holds::Tables { follow, of_user },
+        holds: ValueKind::Tables { follow, of_user },
     };
     let freed = Tree {
         key: Some(16),
         value: None,
-        holds: Holds::Rows,
+        holds: ValueKind::Rows,
     };
-    let everything = part == Part::Everything;
+    let everything = scope == Scope::Everything;
     // In the order of `Commit::roots`: the user's tables, redb's own, freed pages (format 2).
     let trees = [tables(everything, true), tables(true, false), freed];
     for (root, tree) in commit.roots.iter().zip(trees) {
@@ -162,21 +235,25 @@ fn walk_trees(
             walk.push_root(root, tree)?;
         }
     }
-    let (mut page, mut damaged) = (Vec::new(), None);
+    let mut page = Vec::new();
     while let Some(next) = walk.pending.pop() {
         if walk.is_for_later(&next) {
             continue;
         }
-        page.resize(usize::try_from(next.length).map_err(io::Error::other)?, 0);
+        let length = usize::try_from(next.length).map_err(io::Error::other)?;
+        // A row may have gigabytes. Without the memory for it, this is an error and no abort.
+        page.try_reserve_exact(length.saturating_sub(page.len()))
+            .map_err(io::Error::from)?;
+        page.resize(length, 0);
         read(next.at, &mut page)?;
         let content = content(&page, next.tree);
         if content.is_some_and(|content| xxh3_128(content) == next.checksum) {
             walk.follow(&page, &next)?;
         } else {
-            damaged = damaged.or(Some(next.at));
+            walk.damaged = walk.damaged.or(Some(next.at));
         }
     }
-    Ok(damaged)
+    Ok(walk.damaged)
 }
 
 struct Walk<'a> {
@@ -185,6 +262,12 @@ struct Walk<'a> {
     seen: PageSet,
     pending: Vec<Next>,
     later: Option<&'a mut Leaves>,
+    /// Whether the file must be one that Aspen made: [`Scope::OwnTables`].
+    is_own: bool,
+    /// The user's tables so far.
+    tables: usize,
+    /// The offset of the first page that does not match its checksum.
+    damaged: Option<u64>,
 }
 
 impl Walk<'_> {
@@ -192,7 +275,7 @@ impl Walk<'_> {
     /// taken for a leaf without a look at it; [`Leaves::read`] notices if it is none.
     fn is_for_later(&mut self, next: &Next) -> bool {
         match (&mut self.later, next.tree.holds) {
-            (Some(leaves), Holds::RowsForLater) if leaves.depth() == Some(next.depth) => {
+            (Some(leaves), ValueKind::RowsForLater) if leaves.depth() == Some(next.depth) => {
                 leaves.add(next);
                 true
             }
@@ -213,8 +296,17 @@ impl Walk<'_> {
         depth: u8,
         tree: Tree,
     ) -> Result<(), TreeError> {
-        let place = self.layout.place(number);
-        let (at, length) = place.ok_or(TreeError::Outside(number))?;
+        let Some((at, length)) = self.layout.place(number) else {
+            if self.is_own {
+                // After a power cut, a file may lack its new length and have the commit that needs it.
+                self.damaged = self.damaged.or(Some(self.layout.file_bytes));
+                return Ok(());
+            }
+            return Err(TreeError::Outside(number));
+        };
+        if self.is_own && length > LONGEST_PAGE_BYTES {
+            return Err(TreeError::TooLong(at));
+        }
         if depth > MAX_DEPTH {
             return Err(TreeError::TooDeep(at));
         }
@@ -235,6 +327,9 @@ impl Walk<'_> {
     /// looks at the whole page, though the checksum may cover only a part of it.
     fn follow(&mut self, page: &[u8], from: &Next) -> Result<(), TreeError> {
         let malformed = |what| TreeError::Malformed { at: from.at, what };
+        if matches!(from.tree.holds, ValueKind::RowsUnread) {
+            return Ok(());
+        }
         if page.first() == Some(&BRANCH) {
             let children = count(page) + 1;
             // Pushed from the last to the first, so that `pop` visits them in their order.
@@ -249,42 +344,67 @@ impl Walk<'_> {
             return Ok(());
         }
         match (from.tree.holds, &mut self.later) {
-            (Holds::RowsForLater, Some(leaves)) => leaves.add(from),
-            (Holds::Tables { .. } | Holds::Sets { .. }, _) => self.follow_values(page, from)?,
+            (ValueKind::RowsForLater, Some(leaves)) => leaves.add(from),
+            (ValueKind::Tables { .. } | ValueKind::Sets { .. }, _) => {
+                self.follow_values(page, from)?
+            }
             _ => {}
         }
         Ok(())
     }
 
-    /// Notes the trees that the values of a leaf refer to.
+    /// Queues the trees that the values of a leaf refer to.
     fn follow_values(&mut self, page: &[u8], from: &Next) -> Result<(), TreeError> {
         let malformed = |what| TreeError::Malformed { at: from.at, what };
         for n in 0..count(page) {
             let value = value(page, from.tree, n);
             let value = value.ok_or_else(|| malformed("has a value that lies outside the page"))?;
             let subtree = match from.tree.holds {
-                Holds::Tables { follow, of_user } => {
+                ValueKind::Tables { follow, of_user } => {
                     let table = tree_of_table(value);
                     let table = table.ok_or_else(|| malformed("defines an invalid table"))?;
-                    let is_for_later = of_user && self.is_wanted_later(key(page, from.tree, n));
-                    table
-                        .filter(|_| follow)
-                        .map(|(root, tree)| match tree.holds {
-                            Holds::Rows if is_for_later => {
-                                let holds = Holds::RowsForLater;
-                                (root, Tree { holds, ..tree })
-                            }
-                            _ => (root, tree),
-                        })
+                    let name = key(page, from.tree, n);
+                    if self.is_own {
+                        self.require_own(of_user, name, table.as_ref().map(|(_, tree)| *tree))?;
+                    }
+                    let is_for_later = of_user && self.is_wanted_later(name);
+                    let table = table.filter(|_| follow || self.is_own);
+                    table.map(|(root, tree)| {
+                        let holds = match tree.holds {
+                            _ if !follow => ValueKind::RowsUnread,
+                            ValueKind::Rows if is_for_later => ValueKind::RowsForLater,
+                            holds => holds,
+                        };
+                        (root, Tree { holds, ..tree })
+                    })
                 }
-                Holds::Sets { value: width } => tree_of_values(value, width),
-                Holds::Rows | Holds::RowsForLater => None,
+                ValueKind::Sets { value: width } => tree_of_values(value, width),
+                ValueKind::Rows | ValueKind::RowsForLater | ValueKind::RowsUnread => None,
             };
             if let Some((root, tree)) = subtree {
                 self.push_root(root, tree)?;
             }
         }
         Ok(())
+    }
+
+    /// Fails if Aspen makes no file with such a table. `of_user` is false for redb's own tables.
+    fn require_own(
+        &mut self,
+        of_user: bool,
+        name: Option<&[u8]>,
+        tree: Option<Tree>,
+    ) -> Result<(), TreeError> {
+        self.tables += usize::from(of_user);
+        let is_foreign = match tree {
+            Some(tree) if of_user => matches!(tree.holds, ValueKind::Sets { .. }),
+            Some(_) => name == Some(SAVEPOINTS),
+            None => false,
+        };
+        match is_foreign || self.tables > MOST_TABLES {
+            true => Err(TreeError::Foreign),
+            false => Ok(()),
+        }
     }
 
     fn is_wanted_later(&self, table: Option<&[u8]>) -> bool {
@@ -310,12 +430,12 @@ fn tree_of_table(definition: &[u8]) -> Option<Option<(&[u8; ROOT_BYTES], Tree)>>
         TABLE => Tree {
             key,
             value,
-            holds: Holds::Rows,
+            holds: ValueKind::Rows,
         },
         MULTIMAP_TABLE => Tree {
             key,
             value: None,
-            holds: Holds::Sets { value },
+            holds: ValueKind::Sets { value },
         },
         _ => return None,
     };
@@ -329,7 +449,7 @@ fn tree_of_values(values: &[u8], width: Option<usize>) -> Option<(&[u8; ROOT_BYT
     let tree = Tree {
         key: width,
         value: Some(0),
-        holds: Holds::Rows,
+        holds: ValueKind::Rows,
     };
     root.map(|root| (root, tree))
 }

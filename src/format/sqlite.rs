@@ -20,8 +20,10 @@ use std::time::Duration;
 
 use nix::unistd::AccessFlags;
 use rusqlite::config::DbConfig;
+use rusqlite::types::{Type, ValueRef};
 use rusqlite::{Connection, OpenFlags, ffi};
 
+use super::record::MetadataSize;
 use crate::exit::Exit;
 use crate::fs::names::{unused, with_suffix};
 use crate::fs::{durable, shell};
@@ -46,7 +48,7 @@ pub const MAX_ROW_BYTES: u64 = 1_000_000_000;
 pub const ROW_OVERHEAD_BYTES: u64 = 32;
 
 /// How long a statement waits for another connection's lock: longer than any
-/// checkpoint, shorter than a client's patience.
+/// checkpoint, shorter than a client's timeout.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Page cache of one connection.
 const CACHE_KIB: i64 = 8 * 1024;
@@ -66,7 +68,7 @@ CREATE TABLE IF NOT EXISTS aspen_migrations(
   record TEXT NOT NULL
 );";
 
-/// The statement that makes the table of idempotent writes, when there is the first.
+/// The statement that makes the table of idempotent writes. It runs at the first such write.
 pub const IDEMPOTENCY_SCHEMA: &str = "\
 CREATE TABLE IF NOT EXISTS aspen_idempotency(
   log_index INTEGER PRIMARY KEY,
@@ -77,7 +79,7 @@ CREATE TABLE IF NOT EXISTS aspen_idempotency(
 /// A state machine file that cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The file is missing or its permissions forbid.
+    /// The file is missing, or its permissions deny access.
     #[error("Failed to open SQLite database {}; {}", path.display(), cure(source, "check that it is there and that this user may read and write it and its directory (ls -l)"))]
     File {
         /// The database.
@@ -85,6 +87,9 @@ pub enum OpenError {
         /// The operating system's reason.
         source: std::io::Error,
     },
+    /// The file has lost all its bytes.
+    #[error("Failed to open SQLite database {}: the file is empty; restore it from a backup", .0.display())]
+    Empty(PathBuf),
     /// SQLite refuses the file.
     #[error("Failed to open SQLite database {}; {}", path.display(), advice(path, source))]
     Sqlite {
@@ -93,7 +98,7 @@ pub enum OpenError {
         /// SQLite's reason.
         source: rusqlite::Error,
     },
-    /// The write-ahead log beside it is that of another state of the database.
+    /// The write-ahead log belongs to an older or newer state of the database.
     #[error(
         "{} belongs to another state of {} than the one that is there: an older copy was put back, or one \
          of the two files was copied at another time. Together they would mix old and new values. Put \
@@ -121,12 +126,12 @@ pub enum OpenError {
         /// The table that is missing.
         table: &'static str,
     },
-    /// A state machine, and something besides that no release wrote.
+    /// A state machine whose schema has an object that no release of Aspen creates.
     #[error("Failed to open SQLite database {}: it holds {found}, which no release of Aspen wrote; {cure}", path.display())]
     Foreign {
         /// The database.
         path: PathBuf,
-        /// What there is too much.
+        /// The unexpected object.
         found: String,
         /// What to do about it.
         cure: String,
@@ -143,7 +148,8 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
                 directory to a local one, such as ext4 or XFS";
     }
     use rusqlite::ErrorCode::{
-        CannotOpen, DatabaseBusy, DatabaseLocked, PermissionDenied, ReadOnly, SystemIoFailure,
+        CannotOpen, DatabaseBusy, DatabaseLocked, FileLockingProtocolFailed, OutOfMemory,
+        PermissionDenied, ReadOnly, SystemIoFailure,
     };
     match error.sqlite_error_code() {
         Some(CannotOpen) if durable::free_inodes(durable::parent(path)) == Some(0) => {
@@ -152,19 +158,27 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
         Some(PermissionDenied | ReadOnly | CannotOpen) => {
             "check that this user may read and write it and its directory (ls -l)"
         }
-        Some(DatabaseBusy | DatabaseLocked) => "another process uses it: stop that, then try again",
+        Some(DatabaseBusy | DatabaseLocked | FileLockingProtocolFailed) => {
+            "another process uses it: stop that, then try again"
+        }
         Some(SystemIoFailure) => "check the disk and the space on it (df -h)",
+        Some(OutOfMemory) => Exhausted::Memory.cure(),
         _ => "the file is damaged or not a database: restore it from a backup",
     }
 }
 
-/// Whether it is only that there is no room, of whatever kind: see [`crate::resources`].
+/// Whether the error means a lack of space of any kind: see [`crate::resources`].
 #[must_use]
 pub fn is_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
-        // The log's index is a file as well, and has its own code for no space.
-        error.code == rusqlite::ErrorCode::DiskFull
-            || error.extended_code == ffi::SQLITE_IOERR_SHMSIZE
+        match error.extended_code {
+            // The log's index is a file as well, and has its own code for no space.
+            ffi::SQLITE_IOERR_SHMSIZE => true,
+            ffi::SQLITE_CANTOPEN | ffi::SQLITE_IOERR_SHMOPEN | ffi::SQLITE_IOERR_TRUNCATE => {
+                Exhausted::kept_length_from_sqlite()
+            }
+            _ => error.code == rusqlite::ErrorCode::DiskFull,
+        }
     })
 }
 
@@ -186,7 +200,10 @@ impl OpenError {
                 }
                 _ => Exit::Io,
             },
-            Self::OtherLog { .. } | Self::NoTable { .. } | Self::Foreign { .. } => Exit::Data,
+            Self::Empty(_)
+            | Self::OtherLog { .. }
+            | Self::NoTable { .. }
+            | Self::Foreign { .. } => Exit::Data,
         }
     }
 }
@@ -196,11 +213,11 @@ impl OpenError {
 pub enum Access {
     /// The one connection that writes.
     Write,
-    /// One of the pool.
+    /// A read-only connection of the pool.
     Read,
 }
 
-/// Opens a state machine as the node does. It must exist and be one.
+/// Opens a state machine as the node does. The file must exist and have its tables.
 ///
 /// # Errors
 /// When the file is missing, empty, forbidden, damaged or something else.
@@ -212,7 +229,7 @@ pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
     // SQLite says only "unable to open"; the operating system says why. And SQLite
     // takes an empty file for an empty database, which here would be lost data.
     // Nor does it name the link or pipe that somebody has put in place of a file.
-    // Asked by name: opening and closing the file here would drop every lock that
+    // The checks use the path: opening and closing the file here would drop every lock that
     // this process's connections hold on it (<https://sqlite.org/howtocorrupt.html>).
     let wanted = match access {
         Access::Write => AccessFlags::R_OK | AccessFlags::W_OK,
@@ -221,7 +238,7 @@ pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
     let length = durable::require_file(path).map_err(file)?.len();
     nix::unistd::access(path, wanted).map_err(|errno| file(errno.into()))?;
     if length == 0 {
-        return Err(file(std::io::Error::other("the file is empty")));
+        return Err(OpenError::Empty(path.to_owned()));
     }
     let mode = match access {
         Access::Write => OpenFlags::SQLITE_OPEN_READ_WRITE,
@@ -237,8 +254,7 @@ pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
     Ok(connection)
 }
 
-/// Opens a database. Every connection begins here, but for those that need a
-/// file system layer of their own.
+/// Opens a database. All connections are opened here, except those that need their own VFS.
 ///
 /// # Errors
 /// When SQLite cannot open it.
@@ -249,14 +265,14 @@ pub fn connect(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-/// `path` such that SQLite takes it for a path: `file:x.db` would be a URI, and
-/// `:memory:` no file at all.
+/// Makes `path` absolute. Otherwise SQLite would read `file:x.db` as a URI, and `:memory:` as an
+/// in-memory database.
 #[must_use]
 pub fn file_name(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| Path::new(".").join(path))
 }
 
-/// Has nothing that stands in a file run by itself, whoever wrote the file
+/// Keeps SQLite from running triggers, views and other code in an untrusted file
 /// (<https://sqlite.org/security.html>).
 ///
 /// # Errors
@@ -273,8 +289,8 @@ pub fn harden(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Has a file that is still being made written without a journal, which the
-/// defensive mode forbids.
+/// Turns off the rollback journal of a file that is still being built. Defensive mode forbids this
+/// change, so it is suspended for the one statement.
 ///
 /// # Errors
 /// When SQLite refuses.
@@ -285,8 +301,8 @@ pub fn without_journal(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Takes back the transaction in which a killed program left `path`, by SQLite
-/// itself, as any program does that opens the database for writing.
+/// Lets SQLite roll back the transaction that a killed program left open in `path`. Any program
+/// that opens the database for writing does the same.
 ///
 /// # Errors
 /// When SQLite cannot open or read it.
@@ -348,10 +364,20 @@ pub fn has_table(connection: &Connection, table: &str) -> rusqlite::Result<bool>
 /// All metadata records, as they are in one commit.
 ///
 /// # Errors
-/// When the table cannot be read.
+/// When the table cannot be read, or is larger than any node makes it.
 pub fn metadata(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Vec<u8>>> {
     let mut select = connection.prepare_cached("SELECT key, value FROM state_machine_meta")?;
-    let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    let mut size = MetadataSize::default();
+    let rows = select.query_map([], |row| {
+        let bytes = |column: usize| match row.get_ref(column) {
+            Ok(ValueRef::Text(bytes) | ValueRef::Blob(bytes)) => bytes.len(),
+            _ => 0,
+        };
+        size.add(bytes(0) + bytes(1)).map_err(|error| {
+            rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, Box::new(error))
+        })?;
+        Ok((row.get(0)?, row.get(1)?))
+    })?;
     rows.collect()
 }
 
@@ -359,7 +385,7 @@ pub fn metadata(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Ve
 /// the index of its entry, the client's key, its record. An error ends the walk.
 ///
 /// # Errors
-/// When the table cannot be read; that it is not there is none.
+/// When the table cannot be read. A missing table is not an error.
 pub fn scan_idempotency<E>(
     connection: &Connection,
     mut sink: impl FnMut(u64, &str, &[u8]) -> Result<(), E>,
@@ -380,7 +406,7 @@ pub fn scan_idempotency<E>(
     Ok(())
 }
 
-/// An index of the log as SQLite takes it; the log ends long before the largest.
+/// Converts a log index to SQLite's signed integer. No log reaches `i64::MAX`.
 #[must_use]
 pub fn log_index(index: u64) -> i64 {
     i64::try_from(index).unwrap_or(i64::MAX)

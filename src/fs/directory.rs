@@ -34,9 +34,10 @@ mod tests;
 /// All held directories: an operation on a path looks up the handle of its directory here.
 static HELD: RwLock<Vec<Weak<HeldDirectory>>> = RwLock::new(Vec::new());
 
-/// The kernel takes a lease from its holder after 45 seconds (/proc/sys/fs/lease-break-time).
+/// How long to try to open a file on which another program has a lease. The kernel ends the lease
+/// after 45 seconds (/proc/sys/fs/lease-break-time).
 const LEASE: Duration = Duration::from_secs(60);
-/// Between two tries to open a file that somebody has a lease on.
+/// The pause between two such tries.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// Device and inode: what a name leads to.
@@ -64,6 +65,7 @@ pub(super) struct HeldDirectory {
 
 impl HeldDirectory {
     /// Opens `dir`. Until the value is dropped, all paths in `dir` are resolved through it.
+    #[allow(clippy::disallowed_methods)] // the path of a directory may contain links
     pub(super) fn open(dir: &Path) -> io::Result<Arc<Self>> {
         let held = Arc::new(Self {
             handle: open_directory(dir)?,
@@ -76,6 +78,7 @@ impl HeldDirectory {
     }
 
     /// Whether its path, as it was given, still leads to this directory.
+    #[allow(clippy::disallowed_methods)] // as above
     pub(super) fn has_its_path(&self) -> io::Result<bool> {
         assert_may_wait();
         let held = self.handle.metadata()?;
@@ -130,7 +133,7 @@ fn metadata_at(dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<Metadata> {
 /// not exist.
 pub(super) fn watch(path: &Path) -> io::Result<()> {
     let entry = Entry::of(path)?;
-    if let Directory::HeldDirectory(_) = entry.directory {
+    if let Directory::Held(_) = entry.directory {
         let mut watched = watched();
         match entry.metadata() {
             Ok(about) => watched.insert(entry.key()?, identity(&about)),
@@ -144,6 +147,7 @@ pub(super) fn watch(path: &Path) -> io::Result<()> {
 /// A path of at most `room` bytes for a library that opens files by path. If the directory is held,
 /// or if the plain path is longer than `room`, the result leads through a handle that is never
 /// closed: the library may use the path until the process ends.
+#[allow(clippy::disallowed_methods)] // the path of a directory may contain links, as /proc does
 pub(super) fn lasting_path(path: &Path, room: usize) -> io::Result<PathBuf> {
     static KEPT: Mutex<Vec<File>> = Mutex::new(Vec::new());
     let entry = Entry::of(path)?;
@@ -168,18 +172,20 @@ pub(super) fn lasting_path(path: &Path, room: usize) -> io::Result<PathBuf> {
     let through = PathBuf::from(format!("/proc/self/fd/{handle}"));
     match through.metadata() {
         Ok(there) if identity(&there) == dir => Ok(through.join(entry.name)),
-        // Without /proc.
+        // There is no /proc.
         _ => Ok(full),
     }
 }
 
-fn open_directory(path: &Path) -> io::Result<File> {
+/// Opens the directory that `path` leads to, only to reach what is in it.
+pub(super) fn open_directory(path: &Path) -> io::Result<File> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     Ok(nix::fcntl::open(path, flags, Mode::empty())?.into())
 }
 
+/// The directory of a path: one that is held, or one that was opened for this operation.
 enum Directory {
-    HeldDirectory(Arc<HeldDirectory>),
+    Held(Arc<HeldDirectory>),
     Opened(File),
 }
 
@@ -187,14 +193,14 @@ impl Directory {
     fn of(path: &Path) -> io::Result<Self> {
         assert_may_wait();
         Ok(match HeldDirectory::of(path)? {
-            Some(held) => Self::HeldDirectory(held),
+            Some(held) => Self::Held(held),
             None => Self::Opened(open_directory(path)?),
         })
     }
 
     fn file(&self) -> &File {
         match self {
-            Self::HeldDirectory(held) => &held.handle,
+            Self::Held(held) => &held.handle,
             Self::Opened(file) => file,
         }
     }
@@ -306,28 +312,50 @@ impl<'p> Entry<'p> {
             let _ = self.unlink();
         })?;
         if file.metadata()?.mode() & 0o777 != mode {
-            // The umask took a part of it.
-            file.set_permissions(std::fs::Permissions::from_mode(mode))?;
+            // The umask has taken some bits away. Or the mount has one mode for all files on it, as
+            // with CIFS or FAT, and refuses to change it.
+            match file.set_permissions(std::fs::Permissions::from_mode(mode)) {
+                Err(error) if is_refusal(&error) => {}
+                changed => changed?,
+            }
         }
         Ok(file)
     }
 
-    /// Makes a directory for the owner of this one, unless there is one of its name.
+    /// Makes a directory of this name, unless there is one. It belongs to the owner of the directory
+    /// that holds it.
     pub(super) fn create_dir(&self, mode: u32) -> io::Result<()> {
-        let made = nix::sys::stat::mkdirat(self.dir(), self.name, Mode::from_bits_truncate(mode));
-        let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        match made {
-            Err(nix::Error::EEXIST) => Ok(()),
+        match nix::sys::stat::mkdirat(self.dir(), self.name, Mode::from_bits_truncate(mode)) {
+            Err(nix::Error::EEXIST) => self.require_directory(),
             Err(error) => Err(error.into()),
             Ok(()) if !nix::unistd::geteuid().is_root() => Ok(()),
-            Ok(()) => {
-                let made = openat(self.dir(), self.name, flags, Mode::empty())?;
-                self.give_to_owner(&made.into())
-            }
+            Ok(()) => self.give_to_owner(&self.open_dir()?),
         }
     }
 
-    /// What root has made belongs to the owner of the directory.
+    /// Opens the directory of this name. Follows no link: one may have replaced the new directory.
+    fn open_dir(&self) -> io::Result<File> {
+        let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        Ok(openat(self.dir(), self.name, flags, Mode::empty())?.into())
+    }
+
+    /// Fails unless it is a directory, or a link to one.
+    fn require_directory(&self) -> io::Result<()> {
+        let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+        match openat(self.dir(), self.name, flags, Mode::empty()) {
+            Err(nix::Error::ENOENT) => Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                format!(
+                    "it is a symbolic link to {}, and nothing is there; mount the disk that holds it, \
+                     or correct the link",
+                    self.target().unwrap_or_default().display()
+                ),
+            )),
+            opened => Ok(opened.map(drop)?),
+        }
+    }
+
+    /// Gives what root has made to the owner of the directory.
     fn give_to_owner(&self, made: &File) -> io::Result<()> {
         if nix::unistd::geteuid().is_root() {
             let (dir, made_as) = (self.directory.file().metadata()?, made.metadata()?);
@@ -397,13 +425,26 @@ impl<'p> Entry<'p> {
         )?)
     }
 
-    /// Takes the name away.
+    /// Removes the name.
     pub(super) fn unlink(&self) -> io::Result<()> {
         let key = self.key()?;
         let mut watched = watched();
         unlinkat(self.dir(), self.name, UnlinkatFlags::NoRemoveDir)?;
         watched.remove(&key);
         Ok(())
+    }
+
+    /// Fails if this user may not remove or rename the file. Changes nothing: it asks the system to
+    /// remove a *directory* of this name. The system first checks the permission, and then refuses,
+    /// because this is a file.
+    pub(super) fn may_unlink(&self) -> io::Result<()> {
+        self.require_file()?;
+        match unlinkat(self.dir(), self.name, UnlinkatFlags::RemoveDir) {
+            Err(nix::Error::ENOTDIR) => Ok(()),
+            // Somebody has just put an empty directory there.
+            Ok(()) => Err(not_regular()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// What the link leads to.
@@ -430,6 +471,14 @@ impl<'p> Entry<'p> {
             target.display()
         ))
     }
+}
+
+/// Whether the file system does not support an operation, or does not allow it to this user.
+fn is_refusal(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported
+    )
 }
 
 fn not_regular() -> io::Error {

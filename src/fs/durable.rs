@@ -8,9 +8,10 @@
 //!   holds either the old content or the new, complete one.
 //! - A path leads through the directory that holds it, and no link is followed
 //!   (`directory`).
-//! - Operations pass *crash points*, and a debug build can be told to act at the n-th one: to kill
-//!   itself (`ASPEN_TEST_CRASH_AT`), to get SIGTERM (`ASPEN_TEST_STOP_AT`), or to stand still until
-//!   SIGCONT (`ASPEN_TEST_PAUSE_AT`). So `crash_matrix.rs`, `interruptions.rs` and `actors.rs` in
+//! - Operations pass *crash points*, and a debug build can be told to act at the n-th one, or at the
+//!   first that does something to a file: to kill itself (`ASPEN_TEST_CRASH_AT`), to get SIGTERM
+//!   (`ASPEN_TEST_STOP_AT`), to stand still until SIGCONT (`ASPEN_TEST_PAUSE_AT`), or to panic
+//!   (`ASPEN_TEST_PANIC_AT`). So `crash_matrix.rs`, `interruptions.rs` and `actors.rs` in
 //!   `tests/migration` show that a start may be killed, stopped or disturbed anywhere.
 
 mod copy;
@@ -24,6 +25,8 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::{OFlag, RenameFlags};
 use nix::libc;
+use nix::sys::stat::futimens;
+use nix::sys::time::TimeSpec;
 
 pub use self::reflink::reflink;
 use super::directory::{self, Entry};
@@ -32,12 +35,13 @@ use crate::exit::Exit;
 use crate::resources::Exhausted;
 
 pub use self::copy::{
-    COPY_CHUNK, Copied, WriteBehind, copy, drop_page_cache, forget, read_ahead,
-    read_no_more_than_asked, start_writeback, write_back,
+    COPY_CHUNK, Copied, WriteBehind, copy, drop_page_cache, forget, has_data, read_again,
+    read_ahead, read_no_more_than_asked, start_writeback, write_back,
 };
 pub use self::existing::{
-    exists, follow, is_name_of, list, metadata, open, open_log, open_to_append, open_to_write,
-    require_file,
+    exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open, open_log,
+    open_to_append, open_to_write, read_configured, read_given, require_dir, require_file,
+    resolved_dir,
 };
 
 /// Mode of the files that Aspen makes: only their owner may use them.
@@ -55,12 +59,6 @@ pub struct DurableError {
 }
 
 impl DurableError {
-    /// What failed, in words that follow "cannot".
-    #[must_use]
-    pub fn operation(&self) -> &'static str {
-        self.operation
-    }
-
     /// The operating system's reason.
     #[must_use]
     pub fn io(&self) -> &io::Error {
@@ -99,15 +97,16 @@ pub(super) fn explained(error: io::Error, path: &Path) -> io::Error {
     }
 }
 
-/// Kills, stops or pauses the process here if a test asked for it; in debug builds only.
+/// Kills, stops or pauses the process here, or panics, if a test asked for it; in debug builds only.
 #[cfg(debug_assertions)]
 #[allow(clippy::disallowed_methods)] // the trace is a test's own file
 pub(super) fn crash_point(operation: &str, path: &Path) {
-    use nix::sys::signal::{Signal, kill};
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use nix::sys::signal::{Signal, kill, raise};
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
     /// Long enough for a signal to be noticed, so that a test sees what it changes.
     const NOTICED: std::time::Duration = std::time::Duration::from_millis(50);
     static PASSED: AtomicU64 = AtomicU64::new(0);
+    static PAUSED: AtomicBool = AtomicBool::new(false);
     let n = PASSED.fetch_add(1, Ordering::SeqCst) + 1;
     if let Some(trace) = std::env::var_os("ASPEN_TEST_CRASH_TRACE")
         && let Ok(mut file) = File::options().append(true).create(true).open(trace)
@@ -116,16 +115,22 @@ pub(super) fn crash_point(operation: &str, path: &Path) {
         let line = format!("{n} {operation} {}\n", path.display());
         let _ = file.write_all(line.as_bytes());
     }
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let what = format!("{operation} {name}");
+    // Such as `3`, `rename state-machine.db`, or `link state-machine.redb.backup-` at any time.
     let is_chosen = |variable| {
-        let chosen = std::env::var(variable).ok();
-        chosen.and_then(|at| at.parse::<u64>().ok()) == Some(n)
+        std::env::var(variable).is_ok_and(|chosen| {
+            let begins = chosen.ends_with('-') && what.starts_with(&chosen);
+            chosen.parse() == Ok(n) || chosen == what || begins
+        })
     };
     if is_chosen("ASPEN_TEST_CRASH_AT") {
         let _ = kill(nix::unistd::getpid(), Signal::SIGKILL);
     }
-    if is_chosen("ASPEN_TEST_PAUSE_AT") {
-        // Goes on once somebody sends SIGCONT.
-        let _ = kill(nix::unistd::getpid(), Signal::SIGSTOP);
+    assert!(!is_chosen("ASPEN_TEST_PANIC_AT"), "a test asked for this");
+    if is_chosen("ASPEN_TEST_PAUSE_AT") && !PAUSED.swap(true, Ordering::SeqCst) {
+        // Goes on once somebody sends SIGCONT. Sent to this thread, it comes before the operation.
+        let _ = raise(Signal::SIGSTOP);
     }
     if is_chosen("ASPEN_TEST_STOP_AT") {
         let _ = kill(nix::unistd::getpid(), Signal::SIGTERM);
@@ -242,20 +247,14 @@ fn unlink(path: &Path) -> io::Result<bool> {
 /// # Errors
 /// When it cannot be created, or something else has its name.
 pub fn create_dir(path: &Path) -> Result<()> {
-    if path.is_dir() {
+    if is_dir(path) {
         return Ok(());
     }
+    create_dir(parent(path))?;
     crash_point("create directory", path);
-    context(create_dirs(path), "create directory", path)?;
+    let created = Entry::of(path).and_then(|entry| entry.create_dir(DIR_MODE));
+    context(created, "create directory", path)?;
     fsync_parent(path)
-}
-
-fn create_dirs(path: &Path) -> io::Result<()> {
-    let dir = parent(path);
-    if !dir.is_dir() {
-        create_dirs(dir)?;
-    }
-    Entry::of(path)?.create_dir(DIR_MODE)
 }
 
 /// Makes a file's content and length durable.
@@ -266,6 +265,17 @@ pub fn fsync(file: &File, path: &Path) -> Result<()> {
     assert_may_wait();
     crash_point("fsync", path);
     context(file.sync_all(), "fsync", path)
+}
+
+/// Waits while nothing can be written to the disk of `file`, because it hangs or its file system is
+/// frozen. To be called before memory is written that a file is mapped to.
+///
+/// Whoever writes to such memory waits, too. But kernels before 6.7 then keep the process from mapping
+/// anything else, so that all its threads soon wait, the event loop among them.
+pub fn wait_for_disk(file: &File) {
+    assert_may_wait();
+    // It is only there to wait: that is what the kernel does before it notes the time.
+    let _ = futimens(file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_OMIT);
 }
 
 /// Makes the names in the directory that holds `path` durable.
@@ -279,7 +289,12 @@ pub fn fsync_parent(path: &Path) -> Result<()> {
 }
 
 fn sync_names(dir: &Path) -> Result<()> {
-    let synced = directory::open_to_read(dir).and_then(|dir| dir.sync_all());
+    let synced = directory::open_to_read(dir).and_then(|dir| match dir.sync_all() {
+        // Some file systems of other machines (CIFS, shared folders) have no such thing: names are
+        // what their server makes of them.
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
+        synced => synced,
+    });
     context(synced, "fsync directory", dir)
 }
 
@@ -316,11 +331,9 @@ pub fn rename_new(from: &Path, to: &Path) -> Result<()> {
     context(renamed, "rename into place", to)
 }
 
-/// Renames, replacing what is there. Durable after [`fsync_parent`].
-///
-/// # Errors
-/// When the file system refuses.
-pub fn rename_over(from: &Path, to: &Path) -> Result<()> {
+/// Renames, replacing what is there, whatever it is: the caller has looked. Durable after
+/// [`fsync_parent`].
+pub(super) fn rename_over(from: &Path, to: &Path) -> Result<()> {
     crash_point("rename over", to);
     let renamed =
         Entry::of(from).and_then(|from| from.rename(&Entry::of(to)?, RenameFlags::empty()));
@@ -377,7 +390,24 @@ pub fn free_space(dir: &Path) -> Result<Option<u64>> {
 #[must_use]
 pub fn free_inodes(dir: &Path) -> Option<u64> {
     let stat = nix::sys::statvfs::statvfs(dir).ok()?;
+    let free = (stat.blocks_available(), stat.files_available());
+    limited_inodes(stat.files(), free)
+}
+
+/// The inodes that are left, by how many there are, and how many blocks and inodes are free.
+fn limited_inodes(all: u64, (blocks, inodes): (u64, u64)) -> Option<u64> {
     // btrfs has no limit. XFS makes inodes of free blocks: without any, it is space that is missing.
-    let is_limited = stat.files() > 0 && stat.blocks_available() > 0;
-    is_limited.then(|| stat.files_available())
+    (all > 0 && blocks > 0).then_some(inodes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inodes_are_missing_only_where_there_is_space_and_a_limit() {
+        assert_eq!(limited_inodes(1000, (1, 0)), Some(0));
+        assert_eq!(limited_inodes(1000, (0, 0)), None, "a full XFS");
+        assert_eq!(limited_inodes(0, (1, 0)), None, "btrfs");
+    }
 }

@@ -9,7 +9,9 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nix::fcntl::OFlag;
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::libc::{SEEK_SET, flock};
 
 use crate::exit::Exit;
 use crate::fs::directory::{Entry, HeldDirectory};
@@ -176,6 +178,32 @@ fn owner(file: &File) -> String {
     }
 }
 
+/// Locks bytes of a file, by where they begin and how many they are, for as long as this descriptor is
+/// open. `false` if a lock of another program, or of another descriptor, is in the way.
+///
+/// # Errors
+/// When the file system has no locks.
+pub fn lock_range(file: &File, kind: i32, bytes: (i64, i64)) -> io::Result<bool> {
+    match fcntl(file, FcntlArg::F_OFD_SETLK(&range(kind, bytes)?)) {
+        Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
+        locked => Ok(locked.map(|_| true)?),
+    }
+}
+
+/// What `fcntl(2)` takes for such a lock.
+///
+/// # Errors
+/// Never on Linux, where the constants fit.
+pub fn range(kind: i32, (start, length): (i64, i64)) -> io::Result<flock> {
+    Ok(flock {
+        l_type: i16::try_from(kind).map_err(io::Error::other)?,
+        l_whence: i16::try_from(SEEK_SET).map_err(io::Error::other)?,
+        l_start: start,
+        l_len: length,
+        l_pid: 0,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -211,5 +239,12 @@ mod tests {
         let other = LockedDir::take(DataDir::new(dir.path()), "aspen-node").unwrap();
         assert!(matches!(lock.check(), Err(LockError::Lost { .. })));
         assert!(other.check().is_ok());
+    }
+
+    #[test]
+    fn an_error_gets_advice_unless_it_has_its_own() {
+        let denied = io::ErrorKind::PermissionDenied;
+        assert!(advice(&denied.into()).contains("may write"));
+        assert_eq!(advice(&io::Error::new(denied, "remove the link")), "");
     }
 }

@@ -104,7 +104,7 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 pub fn unused(path: PathBuf) -> PathBuf {
     let others = (2_u32..).map(|n| with_suffix(&path, &format!("-{n}")));
     let mut names = std::iter::once(path.clone()).chain(others);
-    let free = names.find(|name| name.symlink_metadata().is_err());
+    let free = names.find(|name| !super::durable::exists(name));
     free.unwrap_or(path)
 }
 

@@ -10,6 +10,7 @@ use std::path::Path;
 use nix::libc;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
+use super::directory::{self, Entry};
 use super::durable::{FILE_MODE, parent};
 
 /// Why a name can be neither taken from a file nor given to another.
@@ -23,6 +24,8 @@ pub enum Fixed {
     AppendOnly,
     /// It is another user's in a directory with the sticky bit.
     Sticky,
+    /// The system says no, and not why.
+    Refused,
 }
 
 /// Whether `file` is on a network file system, where locks of `flock` and of `fcntl` exclude each
@@ -36,8 +39,8 @@ pub fn is_on_network_fs(file: &File) -> bool {
     about.is_ok_and(|about| REMOTE.contains(&(about.filesystem_type().0 as u32)))
 }
 
-/// Why `path` can be neither renamed nor removed although its directory can be written to. `None`
-/// also where the system does not tell.
+/// Why `path` can be neither renamed nor removed although its directory can be written to. The
+/// system is asked, as by the rename itself. `None` also where only the rename would tell.
 #[must_use]
 pub fn fixed(path: &Path) -> Option<Fixed> {
     let found = attributes(path)?;
@@ -47,7 +50,7 @@ pub fn fixed(path: &Path) -> Option<Fixed> {
         (StatxAttributes::APPEND, Fixed::AppendOnly),
     ];
     let of_file = of_file.into_iter().find(|(flag, _)| found.contains(*flag));
-    of_file.map(|(_, why)| why).or_else(|| sticky(path))
+    of_file.map(|(_, why)| why).or_else(|| refused(path))
 }
 
 /// Why no file in `dir` can be renamed or removed, whatever the mode of `dir` allows.
@@ -71,11 +74,67 @@ fn attributes(path: &Path) -> Option<StatxAttributes> {
     about.ok().map(|about| about.stx_attributes)
 }
 
-fn sticky(path: &Path) -> Option<Fixed> {
-    let (dir, file) = (parent(path).metadata().ok()?, path.symlink_metadata().ok()?);
+fn refused(path: &Path) -> Option<Fixed> {
+    let asked = Entry::of(path).and_then(|entry| entry.may_unlink());
+    // EACCES is about the directory, which is looked at by itself.
+    let is_refused = asked.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM));
+    let dir = directory::open_directory(parent(path)).and_then(|dir| dir.metadata());
+    let is_sticky = dir.is_ok_and(|dir| dir.mode() & libc::S_ISVTX != 0);
+    is_refused.then_some(match is_sticky {
+        true => Fixed::Sticky,
+        false => Fixed::Refused,
+    })
+}
+
+/// Why `file` cannot get another name in the directory of `spare`; `None` if it can. Tried with the
+/// name `spare`, which is gone again at once.
+#[must_use]
+pub fn no_link(file: &File, spare: &Path) -> Option<io::Error> {
+    let tried = Entry::of(spare).and_then(|spare| {
+        spare.link_to(file)?;
+        spare.unlink()
+    });
+    // A node that serves may be making a file of that name, which stays. Then nothing is known.
+    let why = tried.err();
+    why.filter(|error| error.kind() != io::ErrorKind::AlreadyExists)
+}
+
+/// Bytes that this user and its group may still write in `dir` by their quotas. `None` if they have
+/// none there, or the system does not tell. Quotas of directories count as [`super::durable::free_space`].
+#[must_use]
+pub fn quota_left(dir: &Path) -> Option<u64> {
+    let dir = directory::open_to_read(dir).ok()?;
+    let about = dir.metadata().ok()?;
     let user = nix::unistd::geteuid();
-    let may = user.is_root() || [dir.uid(), file.uid()].contains(&user.as_raw());
-    (dir.mode() & libc::S_ISVTX != 0 && !may).then_some(Fixed::Sticky)
+    if user.is_root() {
+        // No quota holds root.
+        return None;
+    }
+    let group = match about.mode() & libc::S_ISGID {
+        0 => nix::unistd::getegid().as_raw(),
+        _ => about.gid(),
+    };
+    let left = [(libc::USRQUOTA, user.as_raw()), (libc::GRPQUOTA, group)];
+    left.into_iter()
+        .filter_map(|(kind, id)| left_of(&dir, kind, id))
+        .min()
+}
+
+/// See `quotactl_fd(2)`.
+fn left_of(dir: &File, kind: libc::c_int, id: u32) -> Option<u64> {
+    /// Bytes in which limits are counted.
+    const BLOCK: u64 = 1024;
+    // SAFETY: plain numbers, for which zeros are valid.
+    let mut found: libc::dqblk = unsafe { std::mem::zeroed() };
+    let command = (libc::Q_GETQUOTA << 8) | kind;
+    // SAFETY: the descriptor is open, and the kernel writes no more than this structure.
+    let asked = unsafe {
+        let call = libc::SYS_quotactl_fd;
+        libc::syscall(call, dir.as_raw_fd(), command, id, &raw mut found)
+    };
+    let has_limit = asked == 0 && found.dqb_bhardlimit > 0;
+    let limit = found.dqb_bhardlimit.saturating_mul(BLOCK);
+    has_limit.then(|| limit.saturating_sub(found.dqb_curspace))
 }
 
 /// Whether several processes can map a file in `dir` into their memory, which SQLite's write-ahead
@@ -122,6 +181,7 @@ fn refuses_to_share(file: &File) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::fs::durable;
 
     #[test]
     fn an_ordinary_file_has_nothing_in_its_way() {
@@ -130,6 +190,26 @@ mod tests {
         std::fs::write(&path, "").unwrap();
         assert_eq!((fixed(&path), fixed_inside(dir.path())), (None, None));
         assert!(shares_memory(dir.path(), &spare) && !spare.exists());
+        let file = File::open(&path).unwrap();
+        assert!(no_link(&file, &spare).is_none() && !spare.exists());
+        assert_eq!(std::fs::read(&path).unwrap(), b"");
+        // What a node that serves is making.
+        std::fs::write(&spare, "kept").unwrap();
+        assert!(no_link(&file, &spare).is_none());
+        assert_eq!(std::fs::read(&spare).unwrap(), b"kept");
+    }
+
+    #[test]
+    fn a_file_that_can_get_no_other_name_says_why() {
+        let dir = tempfile::tempdir().unwrap();
+        // One without a name can get none, and neither can a file of another file system.
+        let unnamed = durable::create_unnamed(dir.path()).unwrap();
+        let elsewhere = File::open("/proc/self/comm").unwrap();
+        for file in [unnamed, elsewhere] {
+            let why = no_link(&file, &dir.path().join("spare")).unwrap();
+            assert!(why.raw_os_error().is_some(), "{why}");
+        }
+        assert!(durable::list(dir.path()).unwrap().is_empty());
     }
 
     #[test]

@@ -154,10 +154,25 @@ impl ExaminedFile {
         context(exchange(new, path), "rename over", path)?;
         Ok(false)
     }
+
+    /// Gives the file `new` the name `path` in place of this one, which then has none. Durable after
+    /// [`durable::fsync_parent`]. False if `path` leads to another file, which keeps it.
+    ///
+    /// # Errors
+    /// When the file system refuses.
+    pub fn give_way(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
+        let replaced = self.replace(path, new)?;
+        if replaced {
+            // A start removes what is left under the name `new`, which is a temporary one.
+            let _ = durable::remove(new);
+        }
+        Ok(replaced)
+    }
+
     /// Puts a file with these bytes in place of this one, whose name is `path`, at once and durably.
     /// `temporary` is a name beside it; what has it is removed. `prepare` gets the new file while it
     /// is empty, to set its owner and mode. False if somebody has saved the file since it was
-    /// examined: then theirs keeps the name.
+    /// examined, or has put another file in place of the new one: then what is there keeps the name.
     ///
     /// # Errors
     /// When any step fails. `path` then has its old content, or the new one if only the last sync
@@ -169,13 +184,49 @@ impl ExaminedFile {
         bytes: &[u8],
         prepare: impl FnOnce(&File) -> io::Result<()>,
     ) -> Result<bool, DurableError> {
+        self.replace_with(path, temporary, |mut file| {
+            context(prepare(file), "set owner and mode of", temporary)?;
+            context(file.write_all(bytes), "write", temporary)
+        })
+    }
+
+    /// Puts a copy of the file `path` in its place, durably, so that what is written there does not
+    /// show under other names that the file has. `temporary` is as for [`Self::replace_content`], and
+    /// `on_progress` as for [`durable::copy`]. False if somebody has changed the file meanwhile.
+    ///
+    /// # Errors
+    /// As [`Self::replace_content`], or when `on_progress` says to stop.
+    pub fn break_hard_link(
+        path: &Path,
+        temporary: &Path,
+        on_progress: &mut dyn FnMut(u64) -> io::Result<()>,
+    ) -> Result<bool, DurableError> {
+        let held = durable::open(path).and_then(Self::new);
+        let held = context(held, "open", path)?;
+        held.replace_with(path, temporary, |file| {
+            if let Ok(about) = held.file().metadata() {
+                // What root copies stays that user's, and nobody else reads it. For others the call
+                // fails, or changes nothing.
+                let _ = std::os::unix::fs::fchown(file, Some(about.uid()), Some(about.gid()));
+            }
+            durable::copy(held.file(), file, temporary, on_progress).map(|_| ())
+        })
+    }
+
+    fn replace_with(
+        &self,
+        path: &Path,
+        temporary: &Path,
+        fill: impl FnOnce(&File) -> Result<(), DurableError>,
+    ) -> Result<bool, DurableError> {
         durable::remove(temporary)?;
-        let mut file = durable::create_new(temporary)?;
+        let file = durable::create_new(temporary)?;
         let replaced = (|| {
-            context(prepare(&file), "set owner and mode of", temporary)?;
-            context(file.write_all(bytes), "write", temporary)?;
+            fill(&file)?;
             durable::fsync(&file, temporary)?;
-            Ok(context(self.is_unchanged(), "look at", path)? && self.replace(path, temporary)?)
+            let is_new = context(durable::is_name_of(temporary, &file), "look at", temporary)?;
+            let is_unchanged = context(self.is_unchanged(), "look at", path)?;
+            Ok(is_new && is_unchanged && self.replace(path, temporary)?)
         })();
         // The reason of a failure matters more than that of a failed clean-up.
         let removed = durable::remove(temporary);
@@ -289,6 +340,22 @@ mod tests {
     }
 
     #[test]
+    fn what_somebody_puts_in_place_of_the_new_file_does_not_get_the_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, temporary, aside] = ["name", "temporary", "aside"].map(|n| dir.path().join(n));
+        write(&path, "examined").unwrap();
+        let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
+        let plant = |_: &File| {
+            std::fs::rename(&temporary, &aside)?;
+            std::os::unix::fs::symlink("/nonexistent", &temporary)
+        };
+        let replaced = held.replace_content(&path, &temporary, b"edited", plant);
+        assert!(!replaced.unwrap());
+        assert_eq!(read(&path).unwrap(), b"examined");
+        assert!(!path.is_symlink() && !temporary.is_symlink());
+    }
+
+    #[test]
     fn a_file_with_a_name_in_another_directory_keeps_its_mode() {
         let (dir, snapshots) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let [path, backup] = ["name", "backup"].map(|name| dir.path().join(name));
@@ -321,5 +388,14 @@ mod tests {
         assert!(held.is_unchanged().unwrap());
         write(&path, "written!").unwrap();
         assert!(!held.is_unchanged().unwrap());
+    }
+
+    #[test]
+    fn a_private_file_that_is_read_only_stays_so() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::set_permissions(&file, Permissions::from_mode(0o400)).unwrap();
+        let held = ExaminedFile::new(File::open(&file).unwrap()).unwrap();
+        held.keep_private(file.path()).unwrap();
+        assert_eq!(file.path().metadata().unwrap().mode() & 0o777, 0o400);
     }
 }

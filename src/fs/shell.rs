@@ -1,7 +1,7 @@
 //! Paths and names as a shell takes them: every command that a message prints
 //! can be pasted.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// `path` as one word of a command line.
 #[must_use]
@@ -12,6 +12,13 @@ pub fn path(path: &Path) -> String {
         true => word(&format!("./{text}")),
         false => word(&text),
     }
+}
+
+/// The command that removes `paths`.
+#[must_use]
+pub fn remove(paths: &[PathBuf]) -> String {
+    let words: Vec<_> = paths.iter().map(|path| self::path(path)).collect();
+    format!("rm -f {}", words.join(" "))
 }
 
 /// `text` as one word of a command line.

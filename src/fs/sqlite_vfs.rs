@@ -5,7 +5,8 @@
 //! - It reads page by page, backwards too. Here a thread can have it read in pieces that suit a
 //!   disk ([`in_large_pieces`]).
 //! - It knows one error for missing room, ENOSPC, and takes every other for a broken disk. So a
-//!   quota that is used up and a file that may not grow are reported as ENOSPC too.
+//!   quota that is used up and a file that may not grow are reported as ENOSPC too. Where SQLite has
+//!   no such error at all, [`Exhausted`] remembers why a file could not be made.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
@@ -39,8 +40,8 @@ thread_local! {
     static PIECE: RefCell<Option<Piece>> = const { RefCell::new(None) };
 }
 
-/// Does `work`, and has SQLite read databases in large pieces meanwhile. No other thread may write
-/// to them.
+/// Does `work`, and has SQLite read databases in large pieces meanwhile. No page that it reads
+/// may change: nobody else writes, or all of `work` lies within a read transaction that has begun.
 ///
 /// SQLite reads page by page, and its own check goes through a tree from the last page to the
 /// first. No kernel reads ahead in that direction, so that a database that is not in memory would
@@ -128,16 +129,19 @@ pub fn install() {
             type ReadAt = unsafe extern "C" fn(c_int, *mut c_void, usize, off_t) -> isize;
             type Write = unsafe extern "C" fn(c_int, *const c_void, usize) -> isize;
             type WriteAt = unsafe extern "C" fn(c_int, *const c_void, usize, off_t) -> isize;
+            type Truncate = unsafe extern "C" fn(c_int, off_t) -> c_int;
             let open = std::mem::transmute::<Open, Call>(open);
             let open_directory = std::mem::transmute::<OpenDirectory, Call>(open_directory);
             let unlink = std::mem::transmute::<Unlink, Call>(unlink);
             let read_at = std::mem::transmute::<ReadAt, Call>(read_at);
             let write = std::mem::transmute::<Write, Call>(write);
             let write_at = std::mem::transmute::<WriteAt, Call>(write_at);
+            let truncate = std::mem::transmute::<Truncate, Call>(truncate);
             set(vfs, c"open".as_ptr(), Some(open));
             set(vfs, c"openDirectory".as_ptr(), Some(open_directory));
             set(vfs, c"unlink".as_ptr(), Some(unlink));
             set(vfs, c"write".as_ptr(), Some(write));
+            set(vfs, c"ftruncate".as_ptr(), Some(truncate));
             // Of each pair this build of SQLite uses one; to set the other has no effect.
             set(vfs, c"pread".as_ptr(), Some(read_at));
             set(vfs, c"pread64".as_ptr(), Some(read_at));
@@ -203,7 +207,28 @@ unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: c_int) -> c_i
         access if make.is_empty() => entry.open(access),
         access => entry.open_or_create(access, mode),
     });
+    if make.contains(OFlag::O_CREAT) {
+        // Missing inodes are told by whoever looks at the error.
+        let has_inodes = || durable::free_inodes(durable::parent(file)) != Some(0);
+        note_length(opened.as_ref().err().filter(|_| has_inodes()));
+    }
     answer(opened.map(|file| file.into_raw_fd()))
+}
+
+/// See [`Exhausted::note_length_for_sqlite`].
+fn note_length(error: Option<&io::Error>) {
+    let no_room = error.filter(|error| durable::is_full(error));
+    let number = no_room.and_then(io::Error::raw_os_error);
+    Exhausted::note_length_for_sqlite(number.map(Errno::from_raw));
+}
+
+/// `ftruncate(2)`, which also makes files longer.
+unsafe extern "C" fn truncate(file: c_int, length: off_t) -> c_int {
+    // SAFETY: the caller's arguments, unchanged.
+    let done = unsafe { libc::ftruncate(file, length) };
+    let error = (done != 0).then(io::Error::last_os_error);
+    note_length(error.as_ref());
+    done
 }
 
 /// Opens the directory that holds a file, for SQLite to sync and close.
@@ -295,5 +320,20 @@ mod tests {
             PIECE.with_borrow(|piece| piece.as_ref().unwrap().bytes.len() as u64)
         });
         assert_eq!(read, path.metadata().unwrap().len());
+    }
+
+    #[test]
+    fn a_piece_of_one_file_is_not_taken_for_that_of_another() {
+        let texts = [b"first", b"other"];
+        let files = texts.map(|text| {
+            let mut file = tempfile::tempfile().unwrap();
+            std::io::Write::write_all(&mut file, text).unwrap();
+            file
+        });
+        let mut piece = Piece::default();
+        for (file, text) in files.iter().zip(texts) {
+            let file = std::os::fd::AsRawFd::as_raw_fd(file);
+            assert_eq!(piece.get(file, text.len(), 0), Some(&text[..]));
+        }
     }
 }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::auth::Auth;
 use super::tls::{Tls, TlsError};
+use super::tokens::Auth;
 use crate::config::settings::Http;
 
 /// TLS, tokens and limits of one listener. Clones share them.
 #[derive(Clone)]
-pub struct Edge(Arc<Inner>);
+pub struct Access(Arc<Inner>);
 
 struct Inner {
     tls: Option<Tls>,
@@ -17,7 +17,7 @@ struct Inner {
     max_connections: AtomicUsize,
 }
 
-impl Edge {
+impl Access {
     /// Applies the settings of `[http]`. Returns warnings about the certificate and its key, too,
     /// one sentence each.
     ///
@@ -31,13 +31,13 @@ impl Edge {
             }
             None => (None, Vec::new()),
         };
-        let edge = Self(Arc::new(Inner {
+        let access = Self(Arc::new(Inner {
             tls,
             auth: Auth::default(),
             max_connections: AtomicUsize::default(),
         }));
-        edge.set(settings);
-        Ok((edge, warnings))
+        access.set(settings);
+        Ok((access, warnings))
     }
 
     /// Applies the tokens and the limit of newer settings, and reads the certificate again. The

@@ -9,44 +9,45 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::MethodRouter;
 
-use super::Shared;
+use super::AppState;
 use super::error::ApiError;
 use super::metrics::{self, Series};
 
-/// The gate of one route.
+/// Admission control for one route.
 struct Admission {
-    shared: Shared,
+    shared: AppState,
     series: Series,
     /// Whether it is answered however many requests there are: monitoring matters most when the
     /// node is busy.
     always: bool,
 }
 
-/// Puts a gate before all methods of a route, and before the refusal of others.
+/// Adds admission control to all methods of a route, including those that it refuses.
 pub(super) fn before(
-    methods: MethodRouter<Shared>,
-    shared: &Shared,
+    methods: MethodRouter<AppState>,
+    shared: &AppState,
     template: &str,
     always: bool,
-) -> MethodRouter<Shared> {
-    let gate = Arc::new(Admission {
+) -> MethodRouter<AppState> {
+    let admission = Arc::new(Admission {
         shared: shared.clone(),
         series: shared.metrics().route(template),
         always,
     });
-    methods.layer(middleware::from_fn_with_state(gate, pass))
+    methods.layer(middleware::from_fn_with_state(admission, pass))
 }
 
-async fn pass(State(gate): State<Arc<Admission>>, request: Request, next: Next) -> Response {
+async fn pass(State(admission): State<Arc<Admission>>, request: Request, next: Next) -> Response {
     let began = Instant::now();
     let method = metrics::index(request.method());
     // Dropped when the client goes away too.
-    let (_in_flight, too_many) = gate.shared.limits().enter();
-    let response = match too_many && !gate.always {
+    let (_in_flight, too_many) = admission.shared.limits().enter();
+    let response = match too_many && !admission.always {
         false => next.run(request).await,
         true => ApiError::overloaded().into_response(),
     };
-    gate.series
+    admission
+        .series
         .answered(method, response.status(), began.elapsed());
     response
 }

@@ -35,15 +35,17 @@ pub(super) fn encoded(status: StatusCode, bytes: impl Into<Bytes>) -> Response {
 }
 
 /// The same, giving `share` back once the client has it, or is gone. A small answer has none.
-pub(super) fn held(status: StatusCode, bytes: Vec<u8>, share: Option<Share>) -> Response {
+pub(super) fn with_share(status: StatusCode, bytes: Vec<u8>, share: Option<Share>) -> Response {
     match share {
         None => encoded(status, bytes),
         Some(share) => {
-            let held = Held {
+            let held = BudgetedBytes {
                 bytes,
                 _share: share,
             };
-            encoded(status, Bytes::from_owner(held))
+            let mut response = encoded(status, Bytes::from_owner(held));
+            response.extensions_mut().insert(HoldsMemory);
+            response
         }
     }
 }
@@ -57,14 +59,18 @@ pub(super) fn with_type(status: StatusCode, content_type: HeaderValue, body: Bod
     response
 }
 
+/// Marks an answer that holds its share until the client has it.
+#[derive(Clone, Copy)]
+pub(super) struct HoldsMemory;
+
 /// Bytes that hold their share of the memory. A body cannot hold it: the connection drops the body
 /// while most bytes still wait in its own queue.
-struct Held {
+struct BudgetedBytes {
     bytes: Vec<u8>,
     _share: Share,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for BudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

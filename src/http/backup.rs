@@ -20,13 +20,13 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use utoipa::ToSchema;
 
-use super::Shared;
+use super::AppState;
 use super::answer::{self, Share};
-use super::error::{ApiError, Code};
+use super::error::ApiError;
 use super::openapi::{Files, Inner};
 use crate::blocking::{DropInBackground, blocking};
 use crate::raft::RequestError;
-use crate::telemetry::{counters, events};
+use crate::telemetry::{counters, events, milliseconds};
 
 /// Bytes that are read and sent at a time: few enough system calls, little memory.
 const CHUNK_BYTES: u64 = 256 << 10;
@@ -57,7 +57,7 @@ pub(super) struct Database(Vec<u8>);
         Files,
     ))]
 pub(super) async fn backup(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     method: Method,
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;
@@ -78,25 +78,13 @@ pub(super) async fn backup(
             "A backup could not be made: {error}"
         );
     })?;
-    let length = backup.file.metadata().map_err(|error| {
-        counters::BACKUPS_FAILED.inc();
-        tracing::error!(
-            MESSAGE_ID = events::BACKUP_FAILED,
-            "A finished backup cannot be read: {error}"
-        );
-        ApiError::new(
-            Code::Storage,
-            "the backup cannot be read; see the node's log",
-        )
-    })?;
-    let length = length.len();
     let applied = backup.last_applied.map(|id| id.index);
-    let taken = Taken {
+    let sending = BackupTransfer {
         began,
         applied,
         _slot: slot,
     };
-    let body = Body::new(Stream::of(backup.file, length, taken));
+    let body = Body::new(Stream::of(backup.file, backup.length, sending));
     let mut response = answer::with_type(StatusCode::OK, SQLITE, body);
     let headers = response.headers_mut();
     let name = format!(
@@ -123,11 +111,11 @@ pub(super) struct Kept {
 /// the newest one.
 #[utoipa::path(post, path = "/admin/backup", tag = "storage",
     responses((status = 200, description = "It is noted", body = Kept), Inner))]
-pub(super) async fn kept(State(shared): State<Shared>) -> Result<Response, ApiError> {
-    shared.node()?;
+pub(super) async fn kept(State(shared): State<AppState>) -> Result<Response, ApiError> {
+    let node = shared.node()?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let kept_at = now.unwrap_or_default().as_secs();
-    counters::LAST_BACKUP.set(kept_at);
+    node.note_backup(kept_at).await;
     Ok(answer::json(StatusCode::OK, &Kept { kept_at }))
 }
 
@@ -138,9 +126,9 @@ struct Stream {
 }
 
 impl Stream {
-    fn of(file: DropInBackground<File>, length: u64, taken: Taken) -> Self {
+    fn of(file: DropInBackground<File>, length: u64, sending: BackupTransfer) -> Self {
         let (sender, chunks) = mpsc::channel(WAITING_CHUNKS);
-        tokio::spawn(send(file, length, sender, taken));
+        tokio::spawn(send(file, length, sender, sending));
         let left = length;
         Self { chunks, left }
     }
@@ -152,7 +140,7 @@ async fn send(
     mut file: DropInBackground<File>,
     length: u64,
     sender: mpsc::Sender<io::Result<Bytes>>,
-    taken: Taken,
+    sending: BackupTransfer,
 ) {
     let mut left = length;
     while left > 0 {
@@ -170,27 +158,27 @@ async fn send(
         let failed = read.as_ref().err().map(ToString::to_string);
         if sender.send_timeout(read, STALL_TIME).await.is_err() {
             let why = "its client went away or took nothing for too long";
-            return taken.broke_off(why);
+            return sending.broke_off(why);
         }
         if let Some(error) = failed {
-            return taken.broke_off(&format!("its file cannot be read: {error}"));
+            return sending.broke_off(&format!("its file cannot be read: {error}"));
         }
     }
-    taken.complete(length);
+    sending.complete(length);
 }
 
 /// What the log tells at the end of a backup, and the slot that the backup holds until then.
-struct Taken {
+struct BackupTransfer {
     began: Instant,
     applied: Option<u64>,
     _slot: Share,
 }
 
-impl Taken {
+impl BackupTransfer {
     fn complete(self, bytes: u64) {
         let took = self.began.elapsed();
         counters::BACKUPS.observe(took);
-        let milliseconds = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+        let milliseconds = milliseconds(took);
         tracing::info!(
             MESSAGE_ID = events::BACKUP_SENT,
             ASPEN_BYTES = bytes,
@@ -245,6 +233,7 @@ mod tests {
     use std::io::{Seek as _, Write as _};
 
     use super::*;
+    use crate::http::error::Code;
     use crate::http::limits::Limits;
 
     fn file(bytes: &[u8]) -> DropInBackground<File> {
@@ -254,8 +243,8 @@ mod tests {
         DropInBackground::new(file)
     }
 
-    fn taken(slot: Share) -> Taken {
-        Taken {
+    fn sending(slot: Share) -> BackupTransfer {
+        BackupTransfer {
             began: Instant::now(),
             applied: None,
             _slot: slot,
@@ -267,8 +256,8 @@ mod tests {
         let limits = Limits::default();
         for length in [0, 1, 262_144, 1_000_000_u32] {
             let bytes: Vec<u8> = (0..length).map(|n| n.to_le_bytes()[1]).collect();
-            let taken = taken(limits.backup().unwrap());
-            let body = Body::new(Stream::of(file(&bytes), length.into(), taken));
+            let sending = sending(limits.backup().unwrap());
+            let body = Body::new(Stream::of(file(&bytes), length.into(), sending));
             assert_eq!(body.size_hint().exact(), Some(length.into()));
             let sent = axum::body::to_bytes(body, usize::MAX).await.unwrap();
             assert_eq!(sent, bytes);
@@ -281,8 +270,8 @@ mod tests {
     #[tokio::test]
     async fn a_file_that_is_shorter_than_it_was_breaks_the_stream_off() {
         let limits = Limits::default();
-        let taken = taken(limits.backup().unwrap());
-        let body = Body::new(Stream::of(file(&[7; 1000]), 2000, taken));
+        let sending = sending(limits.backup().unwrap());
+        let body = Body::new(Stream::of(file(&[7; 1000]), 2000, sending));
         assert!(axum::body::to_bytes(body, usize::MAX).await.is_err());
     }
 
@@ -291,8 +280,8 @@ mod tests {
         let limits = Limits::default();
         let _other = limits.backup().unwrap();
         let bytes = vec![7; 4 << 20];
-        let taken = taken(limits.backup().unwrap());
-        let mut stream = Stream::of(file(&bytes), 4 << 20, taken);
+        let sending = sending(limits.backup().unwrap());
+        let mut stream = Stream::of(file(&bytes), 4 << 20, sending);
         assert_eq!(limits.backup().unwrap_err().code(), Code::Busy);
         while limits.backup().is_err() {
             tokio::time::sleep(STALL_TIME).await;

@@ -1,6 +1,6 @@
 //! One connection: HTTP/1, with a deadline for everything that the client has to do.
 //!
-//! A client can occupy a connection without using it in four ways, each with a limit in [`Times`]:
+//! A client can occupy a connection without using it in five ways, each with a limit in [`Timeouts`]:
 //!
 //! | the client | limit | then |
 //! |---|---|---|
@@ -8,6 +8,7 @@
 //! | sends no next request | `idle` | closed |
 //! | does not send the rest of a body that is asked for | `stall` | the body ends in an error of the kind [`TimedOut`](io::ErrorKind::TimedOut), so that the route can answer; if it does not, closed |
 //! | does not take the bytes of an answer | `stall` | closed |
+//! | takes them slowly, although they hold a part of the memory for all answers | `stall`, and `mebibyte` for each MiB | closed |
 //!
 //! Invariants:
 //! - [`Activity`] knows what the client has to do from the bytes and from the calls of the service
@@ -23,6 +24,8 @@
 //! hyper's own `header_read_timeout` is not used: it counts the idle time too.
 //! Nor is `pipeline_flush`: it holds an answer back while half of a next request
 //! is in the buffer, and then buffers answers without a limit.
+
+mod activity;
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -46,41 +49,43 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 use tower_service::Service as _;
 
+use self::activity::{Activity, Stage};
+use super::answer::HoldsMemory;
 use super::error::Code;
 use super::request_guard::RequestGuard;
+use crate::lingering_close::{Drain, LINGER_TIME};
 
 /// Most bytes of a request's line and headers together, as most servers have it.
 pub(super) const MAX_HEAD: usize = 16 * 1024;
 /// Most bytes that a connection buffers in each direction: a few full reads of a body.
 const MAX_BUFFER: usize = 64 * 1024;
-/// Most bytes that are read after the last answer: many clients send everything before they read.
-const MAX_DRAINED: usize = 64 << 20;
-/// After each so many of them `linger` begins again: a client that sends more slowly is cut off.
-const DRAINED_EACH_TIME: usize = 256 << 10;
 
 /// How long a client may take.
 #[derive(Clone, Copy, Debug)]
-pub struct Times {
+pub struct Timeouts {
     /// From the first byte of a head (or the connection) to its last; for TLS the handshake too.
     pub head: Duration,
     /// Between an answer and the next request.
     pub idle: Duration,
     /// Between bytes of a body, in either direction.
     pub stall: Duration,
+    /// For each MiB of an answer that waits in memory, beside one `stall`.
+    pub mebibyte: Duration,
     /// For reading on after the last answer. Replaces the other limits once the node stops.
     pub linger: Duration,
 }
 
-impl Default for Times {
+impl Default for Timeouts {
     /// A slow-loris attack holds a connection for 10 s only. Load balancers keep idle connections
     /// for 60 s, and should be the first to close. No network pauses for 45 s; routes wait less
-    /// than that for a body, so that they can still answer.
+    /// than that for a body, so that they can still answer. An answer may be taken at 0.5 Mbit/s.
     fn default() -> Self {
         Self {
             head: Duration::from_secs(10),
             idle: Duration::from_secs(75),
             stall: Duration::from_secs(45),
-            linger: Duration::from_secs(1),
+            mebibyte: Duration::from_secs(16),
+            linger: LINGER_TIME,
         }
     }
 }
@@ -90,17 +95,17 @@ pub(super) async fn drive<S>(
     stream: S,
     router: Router,
     guard: Arc<RequestGuard>,
-    times: Times,
+    times: Timeouts,
     stop: impl Future<Output = ()>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let activity = Shared::new(Mutex::new(Activity::new()));
-    let io = TokioIo::new(Watched {
+    let activity = SharedActivity::new(Mutex::new(Activity::new()));
+    let io = TokioIo::new(TrackedStream {
         stream,
         activity: activity.clone(),
-        shut: false,
-        drained: 0,
+        drain: None,
+        linger: times.linger,
     });
     let of_service = activity.clone();
     let service = service_fn(move |request| {
@@ -109,6 +114,7 @@ pub(super) async fn drive<S>(
             router.clone(),
             Arc::clone(&guard),
             of_service.clone(),
+            times,
         )
     });
     let mut connection = pin!(
@@ -176,7 +182,8 @@ fn answer(
     mut request: Request<Incoming>,
     mut router: Router,
     guard: Arc<RequestGuard>,
-    activity: Shared,
+    activity: SharedActivity,
+    times: Timeouts,
 ) -> impl Future<Output = Result<Response<Download>, Infallible>> + use<> {
     let whole = request.body().is_end_stream();
     activity.lock().begin(whole);
@@ -197,147 +204,30 @@ fn answer(
             Err(refused) => refused,
         };
         guard.seal(response.headers_mut());
-        Ok(response.map(|body| Download { body, activity }))
-    }
-}
-
-/// What the connection waits for the client to do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    /// To send the rest of a head.
-    Head,
-    /// Nothing: the node is at work.
-    Answering,
-    /// To send a next request.
-    Idle,
-    /// To stop sending; the last answer is out.
-    Closing,
-}
-
-/// Which deadline a client has missed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Owed {
-    /// For the rest of a body: the route gets an error, and can answer.
-    Body,
-    /// Anything else.
-    Else,
-}
-
-/// What is going on, and since when.
-#[derive(Debug)]
-struct Activity {
-    stage: Stage,
-    since: Instant,
-    /// Since when the route waits for the next bytes of the body, if it does.
-    upload: Option<Instant>,
-    /// The route got an error, because the rest of the body did not come.
-    expired: bool,
-    /// Since when the client reads nothing, if so.
-    blocked: Option<Instant>,
-    /// Part of a request has not been read.
-    unread: bool,
-}
-
-impl Activity {
-    fn new() -> Self {
-        Self {
-            stage: Stage::Head,
-            since: Instant::now(),
-            upload: None,
-            expired: false,
-            blocked: None,
-            unread: false,
-        }
-    }
-
-    fn enter(&mut self, stage: Stage) {
-        (self.stage, self.since) = (stage, Instant::now());
-    }
-
-    /// Bytes have come.
-    fn received(&mut self) {
-        if self.stage == Stage::Idle {
-            self.enter(Stage::Head);
-        }
-        if self.stage == Stage::Head {
-            self.unread = true;
-        }
-    }
-
-    /// A head is complete; `whole` when the request has no body.
-    fn begin(&mut self, whole: bool) {
-        self.enter(Stage::Answering);
-        (self.upload, self.expired, self.unread) = (None, false, !whole);
-    }
-
-    /// How a write went.
-    fn sent<T>(&mut self, polled: &Poll<T>) {
-        match polled {
-            Poll::Ready(_) => self.blocked = None,
-            Poll::Pending => {
-                self.blocked.get_or_insert_with(Instant::now);
-            }
-        }
-    }
-
-    /// How a write of an answer went. hyper is done with a body before the client has all of it.
-    fn wrote(&mut self, polled: &Poll<io::Result<usize>>) {
-        self.sent(polled);
-        if self.stage == Stage::Idle && polled.is_ready() {
-            self.since = Instant::now();
-        }
-    }
-
-    /// Whether what has come is no more than a part of a head.
-    fn half_sent(&self) -> bool {
-        self.stage == Stage::Head && self.unread
-    }
-
-    /// The next deadline, and for what.
-    fn deadline(&self, times: &Times, stopping: bool) -> Option<(Instant, Owed)> {
-        let limit = |time: Duration| if stopping { times.linger } else { time };
-        let stage = match self.stage {
-            Stage::Head => Some(limit(times.head)),
-            Stage::Idle => Some(limit(times.idle)),
-            Stage::Closing => Some(times.linger),
-            Stage::Answering => None,
-        };
-        let stall = limit(times.stall);
-        let all = [
-            (self.upload.map(|since| since + stall), Owed::Body),
-            (self.blocked.map(|since| since + stall), Owed::Else),
-            (stage.map(|limit| self.since + limit), Owed::Else),
-        ];
-        let all = all.into_iter().filter_map(|(at, owed)| Some((at?, owed)));
-        all.min_by_key(|(at, _)| *at)
-    }
-
-    /// A deadline has passed; false when the connection has to end.
-    fn expire(&mut self, owed: Owed) -> bool {
-        if self.expired || owed == Owed::Else {
-            return false;
-        }
-        // The route hears of it when it is polled next, which is now.
-        (self.expired, self.upload) = (true, Some(Instant::now()));
-        true
+        let holds_memory = response.extensions().get::<HoldsMemory>().is_some();
+        let times = holds_memory.then_some(times);
+        Ok(response.map(|body| Download {
+            body,
+            activity,
+            times,
+        }))
     }
 }
 
 /// [`Activity`], shared by the parts of one connection. They run in one task, so nobody waits for
 /// the lock, unless a route reads the body in another task.
-type Shared = Arc<Mutex<Activity>>;
+type SharedActivity = Arc<Mutex<Activity>>;
 
 /// A stream that tells `Activity` about its bytes.
-struct Watched<S> {
+struct TrackedStream<S> {
     stream: S,
-    activity: Shared,
-    /// The writing side is closed.
-    shut: bool,
-    /// Bytes read since.
-    drained: usize,
+    activity: SharedActivity,
+    /// Set once the writing side is closed.
+    drain: Option<Drain>,
+    linger: Duration,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -352,7 +242,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -379,44 +269,34 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_flush(cx);
-        self.activity.lock().sent(&polled);
+        self.activity.lock().flushed(&polled);
         polled
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.shut {
-            let polled = Pin::new(&mut self.stream).poll_shutdown(cx);
-            self.activity.lock().sent(&polled);
-            ready!(polled)?;
-            self.shut = true;
-            let mut activity = self.activity.lock();
-            if !activity.unread {
-                return Poll::Ready(Ok(()));
+        let this = &mut *self;
+        let drain = match &mut this.drain {
+            Some(drain) => drain,
+            None => {
+                let polled = Pin::new(&mut this.stream).poll_shutdown(cx);
+                let mut activity = this.activity.lock();
+                activity.sent(&polled);
+                ready!(polled)?;
+                if !activity.unread {
+                    return Poll::Ready(Ok(()));
+                }
+                activity.enter(Stage::Closing);
+                this.drain.insert(Drain::new(this.linger))
             }
-            activity.enter(Stage::Closing);
-        }
-        let mut scratch = [0; 16 << 10];
-        while self.drained < MAX_DRAINED {
-            let mut buffer = ReadBuf::new(&mut scratch);
-            let read = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer));
-            let length = buffer.filled().len();
-            if read.is_err() || length == 0 {
-                break;
-            }
-            let before = self.drained;
-            self.drained += length;
-            if before / DRAINED_EACH_TIME < self.drained / DRAINED_EACH_TIME {
-                self.activity.lock().enter(Stage::Closing);
-            }
-        }
-        Poll::Ready(Ok(()))
+        };
+        drain.poll(&mut this.stream, cx).map(Ok)
     }
 }
 
 /// The body of a request, which notices when it is waited for.
 struct Upload {
     body: Incoming,
-    activity: Shared,
+    activity: SharedActivity,
 }
 
 impl HttpBody for Upload {
@@ -468,7 +348,9 @@ impl Drop for Upload {
 /// The body of an answer; once it is gone, the next request may come.
 struct Download {
     body: Body,
-    activity: Shared,
+    activity: SharedActivity,
+    /// For an answer that holds a part of the memory for all answers.
+    times: Option<Timeouts>,
 }
 
 impl HttpBody for Download {
@@ -479,7 +361,12 @@ impl HttpBody for Download {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        if let (Some(times), Poll::Ready(Some(Ok(frame)))) = (&self.times, &polled) {
+            let bytes = frame.data_ref().map_or(0, Bytes::len);
+            self.activity.lock().hold(bytes, times);
+        }
+        polled
     }
 
     fn is_end_stream(&self) -> bool {
@@ -498,3 +385,6 @@ impl Drop for Download {
         activity.enter(Stage::Idle);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -122,11 +122,11 @@ pub struct ApiError {
 
 /// The answer to a compare-and-set that found something else.
 #[derive(Serialize, ToSchema)]
-pub(super) struct Conflict<'a> {
+pub(super) struct Conflict {
     pub(super) error: Reason,
     /// What the key holds; null where it does not exist.
     #[schema(required)]
-    pub(super) current: Option<&'a str>,
+    pub(super) current: Option<String>,
 }
 
 impl ApiError {
@@ -264,7 +264,7 @@ mod tests {
     use super::*;
     use crate::storage::StorageError;
 
-    async fn told(error: ApiError) -> (u16, Option<String>, String) {
+    async fn rendered(error: ApiError) -> (u16, Option<String>, String) {
         let response = error.into_response();
         let retry = response.headers().get(header::RETRY_AFTER);
         let retry = retry.map(|value| value.to_str().unwrap().to_owned());
@@ -320,7 +320,7 @@ mod tests {
             (RequestError::Stopping, 503, "unavailable", true),
             (storage, 500, "storage_failed", false),
         ] {
-            let (found, retry, body) = told(error.into()).await;
+            let (found, retry, body) = rendered(error.into()).await;
             assert_eq!(found, status, "{body}");
             assert!(
                 body.starts_with(&format!(r#"{{"error":{{"code":"{code}","message":""#)),

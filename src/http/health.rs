@@ -22,7 +22,7 @@ use utoipa::ToSchema;
 
 use super::error::ApiError;
 use super::openapi::{Always, Outer, OuterQuery};
-use super::{Phase, Progress, Shared, Step, answer, input};
+use super::{AppState, KeptFile, Phase, Progress, Step, answer, input};
 use crate::format::api::answers::{Check, Checks, Ready};
 use crate::format::limits::LARGE_WAL_BYTES;
 use crate::raft::{Node, RequestError, Status};
@@ -59,6 +59,9 @@ pub(super) struct Health {
     /// How far a migration is.
     #[serde(skip_serializing_if = "Option::is_none")]
     percent: Option<u8>,
+    /// About how many seconds a migration still takes, once that can be told.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seconds_left: Option<u64>,
     /// What there is to say when the node is not healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     checks: Option<Checks>,
@@ -77,6 +80,9 @@ pub(super) struct Live {
     /// Of a migration that is under way, in their order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     steps: Vec<Step>,
+    /// The files that a migration reads, and keeps.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    files: Vec<KeptFile>,
 }
 
 impl Standing {
@@ -100,34 +106,42 @@ impl Standing {
 
 /// Whether the node is well, on what storage, and how far it has applied.
 #[utoipa::path(get, path = "/health", tag = "health", responses(
-    (status = 200, description = "Healthy", body = Health),
+    (status = 200, description = "Healthy", body = Health,
+        example = json!({"status": "healthy", "storage": "sqlite", "last_applied": 1234})),
     (status = 503, description = "Degraded, unhealthy, or migrating", body = Health,
         headers(("Retry-After" = u32, description = "Seconds after which to ask again"))),
     Outer,
 ))]
-pub(super) async fn health(State(shared): State<Shared>) -> Result<Response, ApiError> {
+pub(super) async fn health(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let health = match shared.phase() {
         Phase::Serving(_) => serving(&shared.status().await?),
         Phase::Migrating(progress) => migrating(&progress),
         phase => not_open(Standing::Unhealthy, phase.name()),
     };
-    Ok(told(health.status == Standing::Healthy, &health))
+    Ok(answered(health.status == Standing::Healthy, &health))
 }
 
 /// Whether the process answers at all.
 #[utoipa::path(get, path = "/livez", tag = "health",
     params(("verbose" = Option<bool>, Query, description = "Tells more; the name alone means `true`")),
-    responses((status = 200, description = "It does", body = Live), Always))]
-pub(super) async fn livez(State(shared): State<Shared>, uri: Uri) -> Result<Response, ApiError> {
+    responses(
+        (status = 200, description = "It does", body = Live, example = json!({"status": "live"})),
+        Always,
+    ))]
+pub(super) async fn livez(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let verbose = input::verbose(uri.query())?;
+    let phase = shared.phase();
+    let name = phase.name();
+    let (steps, files) = match phase {
+        Phase::Migrating(progress) if verbose => (progress.steps, progress.files),
+        _ => Default::default(),
+    };
     let live = Live {
         status: "live",
-        phase: verbose.then(|| shared.phase().name()),
+        phase: verbose.then_some(name),
         uptime_seconds: verbose.then(|| shared.uptime().as_secs_f64()),
-        steps: match shared.phase() {
-            Phase::Migrating(progress) if verbose => progress.steps,
-            _ => Vec::new(),
-        },
+        steps,
+        files,
     };
     Ok(answer::json(StatusCode::OK, &live))
 }
@@ -139,12 +153,12 @@ pub(super) async fn livez(State(shared): State<Shared>, uri: Uri) -> Result<Resp
     params(("restart" = Option<bool>, Query, description = "Asks about a restart; the name alone means `true`"),
         ("verbose" = Option<bool>, Query, description = "Tells more; the name alone means `true`")),
     responses(
-        (status = 200, description = "They are", body = Ready),
+        (status = 200, description = "They are", body = Ready, example = json!({"status": "ready"})),
         (status = 503, description = "They are not", body = Ready,
             headers(("Retry-After" = u32, description = "Seconds after which to ask again"))),
         OuterQuery,
     ))]
-pub(super) async fn readyz(State(shared): State<Shared>, uri: Uri) -> Result<Response, ApiError> {
+pub(super) async fn readyz(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let (verbose, about_restart) = input::probe(uri.query())?;
     let (is_ready, checks) = match shared.phase() {
         Phase::Serving(node) => {
@@ -156,7 +170,7 @@ pub(super) async fn readyz(State(shared): State<Shared>, uri: Uri) -> Result<Res
             let restart = restart.map(restart_check);
             // Only a verbose answer needs the status.
             if verbose {
-                let (status, ready) = look(&shared, &node).await?;
+                let (status, ready) = status_and_readiness(&shared, &node).await?;
                 let (_, mut checks) = checks(&status, Some(&ready));
                 checks.restart = restart;
                 (ready.is_ok() && may, Some(checks))
@@ -169,7 +183,7 @@ pub(super) async fn readyz(State(shared): State<Shared>, uri: Uri) -> Result<Res
     };
     let status = if is_ready { "ready" } else { "not_ready" }.into();
     let checks = checks.filter(|_| verbose);
-    Ok(told(is_ready, &Ready { status, checks }))
+    Ok(answered(is_ready, &Ready { status, checks }))
 }
 
 /// Why the node must not restart now, as far as anybody can tell.
@@ -193,15 +207,15 @@ async fn confirmed(node: &Node) -> Result<(), RequestError> {
     confirmed.unwrap_or(Err(RequestError::Timeout))
 }
 
-async fn look(
-    shared: &Shared,
+async fn status_and_readiness(
+    shared: &AppState,
     node: &Node,
 ) -> Result<(Status, Result<(), RequestError>), ApiError> {
     let (status, ready) = tokio::join!(shared.status(), confirmed(node));
     Ok((status?, ready))
 }
 
-fn told<T: Serialize>(well: bool, value: &T) -> Response {
+fn answered<T: Serialize>(well: bool, value: &T) -> Response {
     if well {
         return answer::json(StatusCode::OK, value);
     }
@@ -220,6 +234,7 @@ fn serving(status: &Status) -> Health {
         last_applied: Some(status.last_applied.map(|id| id.index)),
         phase: None,
         percent: None,
+        seconds_left: None,
         checks: (standing != Standing::Healthy).then_some(checks),
     }
 }
@@ -246,8 +261,8 @@ fn checks(status: &Status, ready: Option<&Result<(), RequestError>>) -> (Standin
         bytes if bytes > LARGE_WAL_BYTES => (Degraded, bytes),
         bytes => (Healthy, bytes),
     });
-    let disk_said = status.full.clone().or_else(|| status.stalled.clone());
-    let disk = if disk_said.is_some() {
+    let disk_problem = status.full.clone().or_else(|| status.stalled.clone());
+    let disk = if disk_problem.is_some() {
         Degraded
     } else {
         Healthy
@@ -283,7 +298,7 @@ fn checks(status: &Status, ready: Option<&Result<(), RequestError>>) -> (Standin
             }
         }),
         lock: Some(lock.check(status.locked.clone())),
-        disk: Some(disk.check(disk_said)),
+        disk: Some(disk.check(disk_problem)),
         data: Some(data.check(status.difference.clone())),
     };
     (worst, checks)
@@ -293,6 +308,7 @@ fn migrating(progress: &Progress) -> Health {
     let mut health = not_open(Standing::Migrating, "migrating");
     health.phase = Some(progress.phase);
     health.percent = Some(progress.percent);
+    health.seconds_left = progress.seconds_left;
     if let Some(checks) = &mut health.checks {
         checks.storage.phase = Some(progress.phase.into());
         checks.storage.done = Some(progress.done);
@@ -312,6 +328,7 @@ fn not_open(standing: Standing, storage: &'static str) -> Health {
         last_applied: None,
         phase: None,
         percent: None,
+        seconds_left: None,
         checks: Some(Checks {
             storage,
             ..Checks::default()
@@ -352,12 +369,12 @@ mod tests {
         ] {
             let mut status = status();
             status.sizes.wal = Some(bytes);
-            let told = json(&serving(&status));
-            assert_eq!(told["status"], expected, "{bytes}");
+            let rendered = json(&serving(&status));
+            assert_eq!(rendered["status"], expected, "{bytes}");
             if expected != "healthy" {
-                assert_eq!(told["checks"]["wal"]["status"], expected);
-                assert_eq!(told["checks"]["wal"]["bytes"], bytes);
-                assert_eq!(told["checks"]["disk"]["status"], "healthy");
+                assert_eq!(rendered["checks"]["wal"]["status"], expected);
+                assert_eq!(rendered["checks"]["wal"]["bytes"], bytes);
+                assert_eq!(rendered["checks"]["disk"]["status"], "healthy");
             }
         }
     }
@@ -391,11 +408,11 @@ mod tests {
             (different, "degraded", "data"),
             (failed, "unhealthy", "storage"),
         ] {
-            let told = json(&serving(&status));
-            assert_eq!(told["status"], expected, "{told}");
-            assert_eq!(told["checks"][check]["status"], expected, "{told}");
-            assert_eq!(told["storage"], "sqlite");
-            assert_eq!(told["last_applied"], 1234);
+            let rendered = json(&serving(&status));
+            assert_eq!(rendered["status"], expected, "{rendered}");
+            assert_eq!(rendered["checks"][check]["status"], expected, "{rendered}");
+            assert_eq!(rendered["storage"], "sqlite");
+            assert_eq!(rendered["last_applied"], 1234);
         }
     }
 
@@ -409,8 +426,8 @@ mod tests {
             (Err(storage), "unhealthy", "storage"),
         ] {
             let (standing, checks) = checks(&status(), Some(&ready));
-            let told = serde_json::to_value(&checks).unwrap();
-            assert_eq!(told[check]["status"], expected, "{told}");
+            let rendered = serde_json::to_value(&checks).unwrap();
+            assert_eq!(rendered[check]["status"], expected, "{rendered}");
             assert_eq!(standing == Standing::Healthy, check == "raft");
         }
         assert_eq!(json(&serving(&status()))["status"], "healthy");
@@ -421,12 +438,13 @@ mod tests {
         let progress = Progress {
             phase: "copy",
             percent: 40,
+            seconds_left: Some(70),
             done: 3,
             total: 9,
-            steps: Vec::new(),
+            ..Progress::default()
         };
         let expected = serde_json::json!({
-            "status": "migrating", "phase": "copy", "percent": 40,
+            "status": "migrating", "phase": "copy", "percent": 40, "seconds_left": 70,
             "checks": {"storage": {"status": "migrating", "phase": "copy", "done": 3, "total": 9}},
         });
         assert_eq!(json(&migrating(&progress)), expected);
@@ -438,8 +456,8 @@ mod tests {
             last_applied: None,
             ..status()
         };
-        let told = json(&serving(&status));
-        assert_eq!(told["last_applied"], serde_json::Value::Null);
-        assert!(told.get("last_applied").is_some());
+        let rendered = json(&serving(&status));
+        assert_eq!(rendered["last_applied"], serde_json::Value::Null);
+        assert!(rendered.get("last_applied").is_some());
     }
 }

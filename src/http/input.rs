@@ -16,9 +16,9 @@ use serde::de::DeserializeOwned;
 
 use super::error::{ApiError, Code};
 use super::limits::{MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES, USUAL_PAGE};
-use crate::config::is_address;
 use crate::config::settings::MIN_NODE_ID;
-use crate::format::api::requests::{self, Role};
+use crate::config::{Unseen, is_address};
+use crate::format::api::requests::{self, Object, Role};
 use crate::format::entry::Plain;
 use crate::format::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
 use crate::raft::Consistency;
@@ -119,10 +119,18 @@ pub fn set(key: String, bytes: &[u8]) -> Result<Plain, ApiError> {
 /// When the body is not understood, a key must not be written or stands twice,
 /// or a limit is passed.
 pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
-    let requests::Batch { set, delete } = body(bytes)?;
-    let set = set.into_iter().map(|pair| (pair.key, pair.value)).collect();
+    let requests::ReadBatch { set, delete } = body(bytes)?;
+    let refused = |invalid| refused(invalid, Code::KeyTooLong);
+    let others = set.others + delete.others;
+    if others > 0 {
+        let count = set.items.len() + delete.items.len() + others;
+        return Err(refused(InvalidWrite::ManyKeys(count)));
+    }
+    let set = set.items.into_iter();
+    let set = set.map(|Object(pair)| (pair.key, pair.value)).collect();
+    let delete = delete.items;
     let change = Plain::Batch { set, delete };
-    limits::check_plain(&change).map_err(|invalid| refused(invalid, Code::KeyTooLong))?;
+    limits::check_plain(&change).map_err(refused)?;
     Ok(change)
 }
 
@@ -185,6 +193,10 @@ pub fn member(bytes: &[u8]) -> Result<NewMember, ApiError> {
         return Err(ApiError::bad_request(format!(
             "an id is at least {MIN_NODE_ID}"
         )));
+    }
+    if let Some(unseen) = Unseen::find(&peer) {
+        let message = format!("peer is {peer:?}, which {unseen}; remove that");
+        return Err(ApiError::bad_request(message));
     }
     if !is_address(&peer) {
         let message = "peer is not a host and a port, such as \"10.0.0.4:7000\"";

@@ -6,10 +6,10 @@ use axum::response::Response;
 use tokio::time::timeout;
 
 use super::error::ApiError;
-use super::kv::{idempotency_key, json_body, marked, sized, written};
-use super::limits::{NODE_TIME, Taken};
+use super::kv::{asked, computed, idempotency_key, json_body, marked, sized, written};
+use super::limits::{NODE_TIME, ReceivedBody};
 use super::openapi::{Freshness, OnceHeader, ReadPage, WriteBatch};
-use super::{Shared, answer, input};
+use super::{AppState, answer, input};
 use crate::format::api::answers::{BatchDone, KeyValue, Page};
 use crate::format::api::requests;
 use crate::format::entry::{Outcome, Plain};
@@ -18,53 +18,63 @@ use crate::raft::RequestError;
 /// A page of keys and values.
 #[utoipa::path(get, path = "/api/kv", tag = "keys",
     params(
-        ("prefix" = Option<String>, Query, description = "What the keys begin with"),
-        ("after" = Option<String>, Query, description = "The key after which the page begins; it need not exist"),
-        ("limit" = Option<u16>, Query, description = "The most pairs, 100 unless told; a page ends sooner at 1 MiB", minimum = 1, maximum = 1000),
+        ("prefix" = Option<String>, Query, description = "What the keys begin with", example = "user/"),
+        ("after" = Option<String>, Query, description = "The key after which the page begins; it need not exist", example = "user/17"),
+        ("limit" = Option<u16>, Query, description = "The most pairs, 100 unless told; a page ends sooner at 1 MiB", minimum = 1, maximum = 1000, example = 100),
         Freshness,
     ),
-    responses((status = 200, description = "The page, in one consistent view", body = Page), ReadPage))]
-pub(super) async fn list(State(shared): State<Shared>, uri: Uri) -> Result<Response, ApiError> {
+    responses(
+        (status = 200, description = "The page, in one consistent view", body = Page,
+            example = json!({"pairs": [{"key": "user/18", "value": "hello"}], "next": null})),
+        ReadPage,
+    ))]
+pub(super) async fn list(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let (range, consistency) = input::range(uri.query())?;
     let read = timeout(NODE_TIME, node.scan(range, consistency)).await;
     let page = read.unwrap_or(Err(RequestError::Timeout))?;
-    let pairs = page.pairs.iter().map(|(key, value)| KeyValue {
+    let last = page.pairs.last().filter(|_| page.more);
+    let next = last.map(|(key, _)| key.clone().into());
+    let pairs = page.pairs.into_iter().map(|(key, value)| KeyValue {
         key: key.into(),
         value: value.into(),
     });
     let pairs: Vec<_> = pairs.collect();
     let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len());
     let bytes = bytes.sum();
-    let last = page.pairs.last().filter(|_| page.more);
-    let next = last.map(|(key, _)| key.into());
-    sized(&shared, StatusCode::OK, bytes, &Page { pairs, next })
+    sized(&shared, StatusCode::OK, bytes, Page { pairs, next }).await
 }
 
 /// Sets and deletes keys, all or none.
 #[utoipa::path(post, path = "/api/kv", tag = "keys",
     params(OnceHeader),
-    request_body = requests::Batch,
+    request_body(content = requests::Batch,
+        example = json!({"set": [{"key": "greeting", "value": "hello"}], "delete": ["user/17"]})),
     responses(
         (status = 200, description = "Durable on a majority", body = BatchDone,
-            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise"))),
+            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
+            example = json!({"index": 1237, "set": 1, "deleted": 1})),
         WriteBatch,
     ))]
 pub(super) async fn batch(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let (parts, body) = request.into_parts();
     let once = idempotency_key(&parts.headers)?;
-    let Taken { bytes, share } = json_body(&shared, &parts, body).await?;
-    let write = input::batch(&bytes)?;
-    drop(bytes);
-    let set = match &write {
-        Plain::Batch { set, .. } => set.len(),
-        _ => 0,
-    };
-    let written = written(&shared, &node, write, once).await?;
+    let ReceivedBody { bytes, share } = json_body(&shared, &parts, body).await?;
+    let understood = computed(bytes.len(), move || {
+        let write = input::batch(&bytes)?;
+        drop(bytes);
+        let set = match &write {
+            Plain::Batch { set, .. } => set.len(),
+            _ => 0,
+        };
+        Ok((asked(write, once)?, set))
+    });
+    let (write, set) = understood.await?;
+    let written = written(&shared, &node, write).await?;
     drop(share);
     let deleted = match written.outcome {
         Outcome::Done { deleted } => deleted,

@@ -11,9 +11,10 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use super::error::{ApiError, Code, Conflict};
-use super::limits::{NODE_TIME, Taken};
+use super::limits::{NODE_TIME, ReceivedBody};
 use super::openapi::{Freshness, OnceHeader, ReadKey, RemoveKey, WriteKey};
-use super::{Shared, answer, input};
+use super::{AppState, answer, input};
+use crate::blocking::compute;
 use crate::format::api::answers::{self, KeyValue, Reason, Removed};
 use crate::format::api::requests;
 use crate::format::entry::{Idempotent, Outcome, Plain, Request as Write};
@@ -28,11 +29,15 @@ const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-repl
 /// The value of a key.
 #[utoipa::path(get, path = "/api/kv/{*key}", tag = "keys",
     params(
-        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded"),
+        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded", example = "greeting"),
         Freshness,
     ),
-    responses((status = 200, description = "The key exists", body = KeyValue), ReadKey))]
-pub(super) async fn get(State(shared): State<Shared>, uri: Uri) -> Result<Response, ApiError> {
+    responses(
+        (status = 200, description = "The key exists", body = KeyValue,
+            example = json!({"key": "greeting", "value": "hello"})),
+        ReadKey,
+    ))]
+pub(super) async fn get(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let key = input::key(uri.path())?;
     let consistency = input::consistency(uri.query())?;
@@ -40,7 +45,7 @@ pub(super) async fn get(State(shared): State<Shared>, uri: Uri) -> Result<Respon
     let value = value.ok_or_else(ApiError::no_key)?;
     let stored = key.len() + value.len();
     let (key, value) = (key.into(), value.into());
-    sized(&shared, StatusCode::OK, stored, &KeyValue { key, value })
+    sized(&shared, StatusCode::OK, stored, KeyValue { key, value }).await
 }
 
 async fn read(node: &Node, key: &str, how: Consistency) -> Result<Option<String>, RequestError> {
@@ -51,18 +56,19 @@ async fn read(node: &Node, key: &str, how: Consistency) -> Result<Option<String>
 /// Sets a key.
 #[utoipa::path(post, path = "/api/kv/{*key}", operation_id = "post", tag = "keys",
     params(
-        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded; at most 4096 bytes without U+0000"),
+        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded; at most 4096 bytes without U+0000", example = "greeting"),
         OnceHeader,
     ),
-    request_body = requests::Set,
+    request_body(content = requests::Set, example = json!({"value": "hello"})),
     responses(
         (status = 200, description = "Durable on a majority", body = answers::Written,
-            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise"))),
+            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
+            example = json!({"key": "greeting", "value": "hello", "index": 1235})),
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
         WriteKey,
     ))]
 pub(super) async fn post(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     request: Request,
 ) -> Result<Response, ApiError> {
     set(&shared, request).await
@@ -71,18 +77,19 @@ pub(super) async fn post(
 /// Sets a key; the same as POST.
 #[utoipa::path(put, path = "/api/kv/{*key}", operation_id = "put", tag = "keys",
     params(
-        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded; at most 4096 bytes without U+0000"),
+        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded; at most 4096 bytes without U+0000", example = "greeting"),
         OnceHeader,
     ),
-    request_body = requests::Set,
+    request_body(content = requests::Set, example = json!({"value": "hello"})),
     responses(
         (status = 200, description = "Durable on a majority", body = answers::Written,
-            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise"))),
+            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
+            example = json!({"key": "greeting", "value": "hello", "index": 1235})),
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
         WriteKey,
     ))]
 pub(super) async fn put(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     request: Request,
 ) -> Result<Response, ApiError> {
     set(&shared, request).await
@@ -91,16 +98,17 @@ pub(super) async fn put(
 /// Removes a key.
 #[utoipa::path(delete, path = "/api/kv/{*key}", tag = "keys",
     params(
-        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded"),
+        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded", example = "greeting"),
         OnceHeader,
     ),
     responses(
         (status = 200, description = "It existed and is gone, durably on a majority", body = Removed,
-            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise"))),
+            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
+            example = json!({"key": "greeting", "deleted": true, "index": 1236})),
         RemoveKey,
     ))]
 pub(super) async fn delete(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
@@ -113,8 +121,8 @@ pub(super) async fn delete(
         return Err(ApiError::bad_request(message));
     }
     let once = idempotency_key(&headers)?;
-    let write = Plain::Delete { key: key.clone() };
-    let written = written(&shared, &node, write, once).await?;
+    let write = asked(Plain::Delete { key: key.clone() }, once)?;
+    let written = written(&shared, &node, write).await?;
     let index = written.index;
     let answered = match written.outcome {
         Outcome::Done { deleted: 0 } => Err(ApiError::no_key()),
@@ -133,27 +141,31 @@ pub(super) async fn delete(
     Ok(marked(answered, written.replayed))
 }
 
-async fn set(shared: &Shared, request: Request) -> Result<Response, ApiError> {
+async fn set(shared: &AppState, request: Request) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let (parts, body) = request.into_parts();
     let key = input::key(parts.uri.path())?;
     let once = idempotency_key(&parts.headers)?;
-    let Taken { bytes, share } = json_body(shared, &parts, body).await?;
-    let write = input::set(key, &bytes)?;
-    drop(bytes);
-    let echo = Echo::of(&write);
-    let written = written(shared, &node, write, once).await?;
+    let ReceivedBody { bytes, share } = json_body(shared, &parts, body).await?;
+    let understood = computed(bytes.len(), move || {
+        let write = input::set(key, &bytes)?;
+        drop(bytes);
+        let answer_body = AnswerBody::of(&write);
+        Ok((asked(write, once)?, answer_body))
+    });
+    let (write, answer_body) = understood.await?;
+    let written = written(shared, &node, write).await?;
     let answered = match written.outcome {
-        Outcome::Conflict { current } => conflict(shared, current.as_deref()),
+        Outcome::Conflict { current } => conflict(shared, current).await,
         Outcome::LargeConflict => {
             let key = input::key(parts.uri.path())?;
             let current = read(&node, &key, Consistency::Linearizable).await?;
-            conflict(shared, current.as_deref())
+            conflict(shared, current).await
         }
         // The answer is about as long as the body was.
-        _ => Ok(answer::held(
+        _ => Ok(answer::with_share(
             StatusCode::OK,
-            echo.with(written.index),
+            answer_body.with_index(written.index),
             share,
         )),
     };
@@ -161,15 +173,15 @@ async fn set(shared: &Shared, request: Request) -> Result<Response, ApiError> {
 }
 
 /// The answer to a compare-and-set that found `current` and changed nothing.
-fn conflict(shared: &Shared, current: Option<&str>) -> Result<Response, ApiError> {
+async fn conflict(shared: &AppState, current: Option<String>) -> Result<Response, ApiError> {
     let (code, status) = (Code::Conflict, Code::Conflict.status());
     let message = "the key does not hold what was expected; nothing was changed";
     let error = Reason {
         code: code.name().into(),
         message: message.into(),
     };
-    let stored = current.map_or(0, str::len);
-    let answer = sized(shared, status, stored, &Conflict { error, current })?;
+    let stored = current.as_ref().map_or(0, String::len);
+    let answer = sized(shared, status, stored, Conflict { error, current }).await?;
     code.count();
     Ok(answer)
 }
@@ -203,39 +215,49 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Api
 pub(super) fn marked(answered: Result<Response, ApiError>, replayed: bool) -> Response {
     let mut response = answered.into_response();
     if replayed {
-        let told = HeaderValue::from_static("true");
-        response.headers_mut().insert(IDEMPOTENT_REPLAYED, told);
+        let flag = HeaderValue::from_static("true");
+        response.headers_mut().insert(IDEMPOTENT_REPLAYED, flag);
     }
     response
 }
 
 /// The body of a request that must be JSON and has no query.
 pub(super) async fn json_body(
-    shared: &Shared,
+    shared: &AppState,
     parts: &Parts,
     body: Body,
-) -> Result<Taken, ApiError> {
+) -> Result<ReceivedBody, ApiError> {
     input::nothing(parts.uri.query())?;
     input::declared_json(&parts.headers)?;
     input::not_encoded(&parts.headers)?;
     shared.limits().body(body).await
 }
 
-/// Has the node carry out a write, as an idempotent one if there is a key for it, and counts it.
-pub(super) async fn written(
-    shared: &Shared,
-    node: &Node,
-    write: Plain,
-    once: Option<String>,
-) -> Result<Written, ApiError> {
-    let write = match once {
-        None => write.into(),
-        Some(key) => {
-            let once = Idempotent::new(key, write);
-            let once = once.map_err(|error| ApiError::bad_request(error.to_string()))?;
-            Write::Idempotent(Box::new(once))
-        }
+/// Does `work` on so many bytes where it holds up no other request.
+pub(super) async fn computed<T: Send + 'static>(
+    bytes: usize,
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let done = compute(bytes, work).await;
+    done.map_err(|_| RequestError::Stopping)?
+}
+
+/// The write that a client asks for: an idempotent one if there is a key for it.
+pub(super) fn asked(write: Plain, once: Option<String>) -> Result<Write, ApiError> {
+    let Some(key) = once else {
+        return Ok(write.into());
     };
+    let once = Idempotent::new(key, write);
+    let once = once.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    Ok(Write::Idempotent(Box::new(once)))
+}
+
+/// Has the node carry out a write, and counts it.
+pub(super) async fn written(
+    shared: &AppState,
+    node: &Node,
+    write: Write,
+) -> Result<Written, ApiError> {
     let began = Instant::now();
     let written = timeout(NODE_TIME, node.write(write)).await;
     shared.metrics().wrote(began.elapsed());
@@ -243,22 +265,30 @@ pub(super) async fn written(
 }
 
 /// An answer of stored data, which may be of any size; `stored` bytes of it.
-pub(super) fn sized<T: Serialize>(
-    shared: &Shared,
+pub(super) async fn sized<T: Serialize + Send + 'static>(
+    shared: &AppState,
     status: StatusCode,
     stored: usize,
-    value: &T,
+    value: T,
 ) -> Result<Response, ApiError> {
     // First, because encoding takes as much memory again.
     let share = shared.limits().answer(stored)?;
-    Ok(answer::held(status, answer::encode(value), share))
+    let encoded = computed(stored, move || {
+        let bytes = answer::encode(&value);
+        drop(share);
+        Ok(bytes)
+    });
+    let bytes = encoded.await?;
+    // An escape can have six times the length of what it stands for.
+    let share = shared.limits().answer(bytes.len())?;
+    Ok(answer::with_share(status, bytes, share))
 }
 
 /// The answer to a write without its index, which only the write knows. Encoded before the write,
 /// which consumes key and value. Clients read it as [`answers::Written`].
-struct Echo(Vec<u8>);
+struct AnswerBody(Vec<u8>);
 
-impl Echo {
+impl AnswerBody {
     fn of(write: &Plain) -> Self {
         let (key, value) = match write {
             Plain::Set { key, value } | Plain::CompareAndSet { key, value, .. } => (key, value),
@@ -268,7 +298,7 @@ impl Echo {
         Self(answer::encode(&KeyValue { key, value }))
     }
 
-    fn with(self, index: u64) -> Vec<u8> {
+    fn with_index(self, index: u64) -> Vec<u8> {
         let Self(mut bytes) = self;
         // The brace that closes the pair.
         bytes.pop();
@@ -287,8 +317,8 @@ mod tests {
     #[test]
     fn a_write_is_answered_with_key_value_and_index() {
         let (key, value) = ("k\"".to_owned(), "v\n".to_owned());
-        let echo = Echo::of(&Plain::Set { key, value });
-        let answer = String::from_utf8(echo.with(u64::MAX)).unwrap();
+        let body = AnswerBody::of(&Plain::Set { key, value });
+        let answer = String::from_utf8(body.with_index(u64::MAX)).unwrap();
         let expected = r#"{"key":"k\"","value":"v\n","index":18446744073709551615}"#;
         assert_eq!(answer, expected);
     }

@@ -1,4 +1,6 @@
-//! Limits of each request, and of all requests together.
+//! Limits of each request, and of all requests together: bodies, answers, pages, requests, backups and
+//! digests at a time, and the descriptors that clients leave free. How long a connection may take is
+//! in `connection`.
 //!
 //! A request over a limit of its own gets a 4xx and never reaches the node. If others use up the
 //! memory, a large request gets 503 and nothing is done; a large body waits for a moment before
@@ -17,6 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody as _};
+use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -51,6 +54,11 @@ const MAX_BACKUPS: usize = 2;
 /// Digests at the same time; each reads the whole state machine, and holds on to its view.
 const MAX_DIGESTS: usize = 1;
 
+/// Descriptors that are left to storage, peers and backups, however many clients come:
+/// connections of both listeners, a pool of usual size with two files for each reader, and files
+/// that are open for a moment.
+const OWN_DESCRIPTORS: usize = 256;
+
 /// How long a body may take to arrive: 16 MiB at 5 Mbit/s.
 const BODY_TIME: Duration = Duration::from_secs(30);
 /// How long a large request waits for others to finish.
@@ -79,7 +87,7 @@ impl Drop for InFlight<'_> {
 
 /// A body that has arrived.
 #[derive(Debug)]
-pub(super) struct Taken {
+pub(super) struct ReceivedBody {
     pub(super) bytes: Bytes,
     /// To be kept until the request is done: what is made of the body is as large.
     pub(super) share: Option<Share>,
@@ -140,12 +148,12 @@ impl Limits {
     }
 
     /// Takes in a body, within its size and its time.
-    pub(super) async fn body(&self, body: Body) -> Result<Taken, ApiError> {
+    pub(super) async fn body(&self, body: Body) -> Result<ReceivedBody, ApiError> {
         let arrived = timeout(BODY_TIME, self.collect(body)).await;
         arrived.unwrap_or_else(|_| Err(body_too_slow()))
     }
 
-    async fn collect(&self, mut body: Body) -> Result<Taken, ApiError> {
+    async fn collect(&self, mut body: Body) -> Result<ReceivedBody, ApiError> {
         let declared = body.size_hint();
         // A length that was not declared may turn out to be any.
         let most = declared.exact().unwrap_or(MAX_BODY_BYTES as u64);
@@ -184,7 +192,7 @@ impl Limits {
             // What a body of undeclared length did not need is for others.
             drop(share.split(share.num_permits().saturating_sub(bytes.len())));
         }
-        Ok(Taken { bytes, share })
+        Ok(ReceivedBody { bytes, share })
     }
 
     /// The share of a body that is `length` long so far and may become `most`.
@@ -202,6 +210,21 @@ impl Limits {
             _ => Err(ApiError::overloaded()),
         }
     }
+}
+
+/// Connections that the limit of open files has room for.
+pub(super) fn connections_that_fit() -> usize {
+    match getrlimit(Resource::RLIMIT_NOFILE) {
+        Ok((limit, _)) => fitting_into(usize::try_from(limit).unwrap_or(usize::MAX)),
+        // An unknown limit counts as none.
+        Err(_) => usize::MAX,
+    }
+}
+
+/// Connections that clients may have where `limit` files may be open: at least half, if the limit
+/// is very low.
+fn fitting_into(limit: usize) -> usize {
+    limit.saturating_sub(OWN_DESCRIPTORS).max(limit / 2)
 }
 
 /// One permit is a byte. Data of legacy nodes may be larger than the whole
@@ -376,5 +399,14 @@ mod tests {
         assert!(limits.enter().1);
         drop(entered);
         assert_eq!(limits.in_flight(), 0);
+    }
+
+    /// With a limit of 1024 files, which is usual, clients could take every
+    /// descriptor: backups and other nodes then failed for want of one.
+    #[test]
+    fn clients_cannot_take_all_descriptors() {
+        for (limit, room) in [(0, 0), (64, 32), (1024, 768), (65_536, 65_280)] {
+            assert_eq!(fitting_into(limit), room, "{limit}");
+        }
     }
 }

@@ -3,7 +3,8 @@
 //! Counting must cost a request next to nothing: each route resolves its
 //! series when the router is built, each status when it is first answered, and
 //! from then on counting is an addition to a known place. What the node knows
-//! of itself is asked for only when somebody collects.
+//! of itself is asked for only when somebody collects. `recent` is for those who
+//! do not collect: how many requests failed in the last minutes.
 //!
 //! Names follow the conventions of Prometheus: base units, `_total` for what
 //! only grows, `_info` for what is told in labels. The values that a label can
@@ -17,114 +18,25 @@ mod format;
 mod histogram;
 mod node;
 mod process;
-
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+mod recent;
+mod requests;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::Response;
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
-use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::{Registry, Unit};
 
-use self::histogram::Timed;
+pub(super) use self::requests::{Metrics, Series, index};
 use super::error::ApiError;
 use super::openapi::Watched;
-use super::{Phase, Shared, answer};
+use super::{AppState, Phase, answer};
 use crate::blocking::PROCESS;
 use crate::raft::Status;
-use crate::telemetry::counters::Times;
-
-/// The methods that are told apart; anything else is `other`.
-const METHODS: [&str; 6] = ["GET", "HEAD", "POST", "PUT", "DELETE", "other"];
-/// The lowest and highest status that is told apart.
-const STATUSES: std::ops::RangeInclusive<u16> = 200..=511;
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Answered {
-    method: &'static str,
-    route: Arc<str>,
-    status: u16,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Asked {
-    method: &'static str,
-    route: Arc<str>,
-}
-
-type Seconds = Family<Asked, Timed<Arc<Times>>>;
-
-/// All that is counted.
-pub(super) struct Metrics {
-    registry: Registry,
-    requests: Family<Answered, Counter>,
-    seconds: Seconds,
-    write_seconds: Timed<Arc<Times>>,
-    in_flight: Gauge,
-}
 
 impl Metrics {
-    /// Nothing counted yet. `started` is in seconds since 1970.
-    pub(super) fn new(version: &'static str, started: f64) -> Self {
-        let requests = Family::<Answered, Counter>::default();
-        let seconds = Seconds::default();
-        let (write_seconds, in_flight) = (Timed::default(), Gauge::default());
-        let mut registry = Registry::default();
-        let help = "When the process started, in seconds since 1970";
-        let name = "process_start_time";
-        registry.register_with_unit(name, help, Unit::Seconds, ConstGauge::new(started));
-        let aspen = registry.sub_registry_with_prefix("aspen");
-        let build = Info::new([("version", version)]);
-        aspen.register("build", "The program that runs", build);
-        let http = aspen.sub_registry_with_prefix("http");
-        let help = "Requests that were answered";
-        http.register("requests", help, requests.clone());
-        let help = "Time from a request's head to the head of its answer";
-        let name = "request_duration";
-        http.register_with_unit(name, help, Unit::Seconds, seconds.clone());
-        let help = "Requests under way";
-        http.register("requests_in_flight", help, in_flight.clone());
-        let help = "Time until a write was durable on a majority and applied, or refused";
-        let name = "write_duration";
-        aspen.register_with_unit(name, help, Unit::Seconds, write_seconds.clone());
-        Self {
-            registry,
-            requests,
-            seconds,
-            write_seconds,
-            in_flight,
-        }
-    }
-
-    /// The series of a route, by its template.
-    pub(super) fn route(&self, template: &str) -> Series {
-        let route = Arc::<str>::from(template);
-        Series(METHODS.map(|method| OfMethod {
-            asked: Asked {
-                method,
-                route: Arc::clone(&route),
-            },
-            requests: self.requests.clone(),
-            all_seconds: self.seconds.clone(),
-            counters: STATUSES.map(|_| OnceLock::new()).collect(),
-            seconds: OnceLock::new(),
-        }))
-    }
-
-    /// Counts a write.
-    pub(super) fn wrote(&self, time: Duration) {
-        self.write_seconds.0.observe(time);
-    }
-
     /// Everything, in the format of OpenMetrics.
-    fn text(&self, shared: &Shared, status: Option<&Status>) -> Result<String, std::fmt::Error> {
+    fn text(&self, shared: &AppState, status: Option<&Status>) -> Result<String, std::fmt::Error> {
         let in_flight = shared.limits().in_flight();
         self.in_flight
             .set(i64::try_from(in_flight).unwrap_or(i64::MAX));
@@ -138,55 +50,6 @@ impl Metrics {
     }
 }
 
-/// The series of one route.
-pub(super) struct Series([OfMethod; METHODS.len()]);
-
-struct OfMethod {
-    asked: Asked,
-    requests: Family<Answered, Counter>,
-    all_seconds: Seconds,
-    counters: Box<[OnceLock<Counter>]>,
-    seconds: OnceLock<Timed<Arc<Times>>>,
-}
-
-impl Series {
-    /// Counts an answer. `method` is what [`index`] made of the request's.
-    pub(super) fn answered(&self, method: usize, status: StatusCode, time: Duration) {
-        let Some(series) = self.0.get(method) else {
-            return;
-        };
-        series
-            .seconds
-            .get_or_init(|| series.all_seconds.get_or_create_owned(&series.asked))
-            .0
-            .observe(time);
-        let status = status.as_u16();
-        let place = status.checked_sub(*STATUSES.start()).map(usize::from);
-        let Some(counter) = place.and_then(|place| series.counters.get(place)) else {
-            return;
-        };
-        let labels = || Answered {
-            method: series.asked.method,
-            route: Arc::clone(&series.asked.route),
-            status,
-        };
-        let counter = counter.get_or_init(|| series.requests.get_or_create_owned(&labels()));
-        counter.inc();
-    }
-}
-
-/// The place of a method's series.
-pub(super) fn index(method: &Method) -> usize {
-    match *method {
-        Method::GET => 0,
-        Method::HEAD => 1,
-        Method::POST => 2,
-        Method::PUT => 3,
-        Method::DELETE => 4,
-        _ => 5,
-    }
-}
-
 /// Metrics for Prometheus.
 #[utoipa::path(get, path = "/metrics", tag = "node", responses(
     (status = 200, description = "OpenMetrics text where `Accept` names it, else the text format of Prometheus",
@@ -194,7 +57,7 @@ pub(super) fn index(method: &Method) -> usize {
     Watched,
 ))]
 pub(super) async fn metrics(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let status = match shared.phase() {
@@ -216,13 +79,17 @@ pub(super) async fn metrics(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::time::Duration;
+
+    use axum::http::Method;
+
     use super::*;
     use crate::http::tests::status;
 
     #[test]
     fn every_answer_is_counted_by_route_method_and_status() {
         let metrics = Metrics::new("1.2.3", 1_700_000_000.5);
-        let shared = Shared::default();
+        let shared = AppState::default();
         let _under_way = shared.limits().enter();
         let series = metrics.route("/api/kv/{key}");
         let time = Duration::from_micros(300);
@@ -232,6 +99,11 @@ mod tests {
         series.answered(index(&Method::PUT), StatusCode::INSUFFICIENT_STORAGE, time);
         series.answered(index(&Method::PATCH), StatusCode::METHOD_NOT_ALLOWED, time);
         metrics.wrote(time);
+        metrics
+            .route("/health")
+            .answered(0, StatusCode::SERVICE_UNAVAILABLE, time);
+        let recent = metrics.recent();
+        assert_eq!((recent.total, recent.failed), (5, 1));
         let text = metrics.text(&shared, None).unwrap();
         for line in [
             r#"aspen_http_requests_total{method="GET",route="/api/kv/{key}",status="200"} 3"#,
@@ -256,7 +128,7 @@ mod tests {
     #[test]
     fn positions_and_sizes_are_told_and_what_is_unknown_is_left_out() {
         let metrics = Metrics::new("1", 0.0);
-        let text = metrics.text(&Shared::default(), Some(&status())).unwrap();
+        let text = metrics.text(&AppState::default(), Some(&status())).unwrap();
         for line in [
             "aspen_raft_term 5",
             "aspen_raft_is_leader 1",
@@ -288,7 +160,7 @@ mod tests {
 
     #[test]
     fn a_migration_is_told_while_it_lasts() {
-        let shared = Shared::default();
+        let shared = AppState::default();
         shared.set(Phase::Migrating(crate::http::Progress {
             phase: "copy",
             percent: 37,
@@ -312,7 +184,7 @@ mod tests {
     #[test]
     fn every_series_has_its_help_and_its_type_once() {
         let text = Metrics::new("1", 0.0)
-            .text(&Shared::default(), Some(&status()))
+            .text(&AppState::default(), Some(&status()))
             .unwrap();
         let lines = || text.lines().filter(|line| !line.starts_with('#'));
         assert!(lines().count() > 15, "{text}");

@@ -8,8 +8,9 @@
 //!   file per resource. Each function carries its own description, from which `openapi` makes
 //!   `/openapi.json`. A route without a description does not compile.
 //! - `server`, `connection`, `tls`: the listener, its connections and their deadlines.
-//! - `request_guard`, `auth`, `access`: which requests are admitted. `version`: the prefix `/v1`.
+//! - `request_guard`, `tokens`, `access`: which requests are admitted. `version`: the prefix `/v1`.
 //!   `admission`: the layer before every route.
+//! - `app_state`: what all routes share, and what the service tells them.
 //!
 //! Nothing here depends on the engine. No log message holds a key or a value.
 
@@ -17,7 +18,7 @@ mod access;
 mod admin;
 mod admission;
 mod answer;
-mod auth;
+mod app_state;
 mod backup;
 mod connection;
 mod error;
@@ -32,9 +33,9 @@ mod openapi;
 mod page;
 mod request_guard;
 mod server;
-mod shared;
 mod status;
 mod tls;
+mod tokens;
 mod version;
 
 use std::future::Future;
@@ -47,11 +48,11 @@ use tokio::net::TcpListener;
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
-pub use self::access::Edge;
-pub use self::connection::Times;
+pub use self::access::Access;
+pub use self::app_state::{AppState, KeptFile, Phase, ProcessInfo, Progress, Step};
+pub use self::connection::Timeouts;
 #[doc(hidden)]
 pub use self::error::{ApiError, Code};
-pub use self::shared::{About, Phase, Progress, Shared, Step};
 pub use self::tls::TlsError;
 
 /// The route under which metrics count requests that match none.
@@ -63,17 +64,17 @@ const NOWHERE: &str = "none";
 /// When the listener fails.
 pub async fn serve(
     listener: TcpListener,
-    shared: Shared,
-    edge: Edge,
+    shared: AppState,
+    access: Access,
     stop: impl Future<Output = ()>,
 ) -> std::io::Result<()> {
-    server::serve(listener, router(shared), edge, Times::default(), stop).await
+    server::serve(listener, router(shared), access, Timeouts::default(), stop).await
 }
 
 /// All routes, and with them `/openapi.json`, which says what they are. What
 /// protects them is in [`server`] and [`request_guard`].
-fn router(shared: Shared) -> Router {
-    let at = |methods, always| behind_gate(methods, &shared, always);
+fn router(shared: AppState) -> Router {
+    let at = |methods, always| with_admission(methods, &shared, always);
     let (routes, description) = OpenApiRouter::with_openapi(openapi::base())
         .routes(at(routes!(page::page), true))
         .routes(at(routes!(health::health), true))
@@ -106,11 +107,11 @@ fn router(shared: Shared) -> Router {
 }
 
 /// The methods of one path, with our answer to all others.
-fn behind_gate(
-    (schemas, paths, methods): UtoipaMethodRouter<Shared>,
-    shared: &Shared,
+fn with_admission(
+    (schemas, paths, methods): UtoipaMethodRouter<AppState>,
+    shared: &AppState,
     always: bool,
-) -> UtoipaMethodRouter<Shared> {
+) -> UtoipaMethodRouter<AppState> {
     let path = paths.paths.keys().next();
     let path = path.map_or(NOWHERE.to_owned(), |path| openapi::template(path));
     let methods = methods.fallback(|| async { ApiError::method() });
@@ -121,7 +122,7 @@ fn behind_gate(
     )
 }
 
-async fn nowhere(State(shared): State<Shared>) -> Result<Response, ApiError> {
+async fn nowhere(State(shared): State<AppState>) -> Result<Response, ApiError> {
     shared.node()?;
     Err(ApiError::no_route())
 }

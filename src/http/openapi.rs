@@ -7,6 +7,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
+use serde_json::Value;
 use utoipa::openapi::header::HeaderBuilder;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn, Paths};
 use utoipa::openapi::schema::{ObjectBuilder, Type};
@@ -17,7 +18,7 @@ use utoipa::{IntoParams, IntoResponses, OpenApi, ToSchema};
 
 use super::error::{ApiError, Code};
 use super::limits::MAX_LAG_MS;
-use super::{Shared, answer, version};
+use super::{AppState, answer, version};
 use crate::format::api::answers::Failure;
 use crate::format::idempotency;
 use crate::format::limits::MAX_IDEMPOTENCY_KEY_BYTES;
@@ -99,7 +100,7 @@ pub(super) fn template(path: &str) -> String {
     (status = 200, description = "This description", body = Object),
     Inner,
 ))]
-pub(super) async fn document(State(shared): State<Shared>) -> Result<Response, ApiError> {
+pub(super) async fn document(State(shared): State<AppState>) -> Result<Response, ApiError> {
     shared.node()?;
     Ok(answer::encoded(StatusCode::OK, shared.description()))
 }
@@ -140,13 +141,14 @@ pub(super) struct Freshness;
 
 impl IntoParams for Freshness {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
-        let query = |name: &str, about: String, schema: ObjectBuilder| {
+        let query = |name: &str, about: String, schema: ObjectBuilder, example: Value| {
             ParameterBuilder::new()
                 .name(name)
                 .parameter_in(ParameterIn::Query)
                 .required(Required::False)
                 .description(Some(about))
                 .schema(Some(schema))
+                .example(Some(example))
                 .build()
         };
         let consistency = "`linearizable`, the default: confirmed by a majority for this read. `lease`: the \
@@ -162,8 +164,8 @@ impl IntoParams for Freshness {
             .minimum(Some(0))
             .maximum(Some(MAX_LAG_MS as f64));
         vec![
-            query("consistency", consistency.to_owned(), text),
-            query("max_lag", max_lag.to_owned(), number),
+            query("consistency", consistency.to_owned(), text, "stale".into()),
+            query("max_lag", max_lag.to_owned(), number, 1000.into()),
         ]
     }
 }

@@ -22,7 +22,7 @@ use utoipa::ToSchema;
 
 use super::error::ApiError;
 use super::openapi::Outer;
-use super::{Phase, Shared, answer};
+use super::{AppState, Phase, answer};
 use crate::format::api::answers::Failure;
 
 const PAGE: &str = include_str!("page/page.html");
@@ -35,12 +35,12 @@ const POLICY: HeaderName = header::CONTENT_SECURITY_POLICY;
 const RETRY_AFTER: HeaderValue = HeaderValue::from_static("5");
 
 /// The page and its policy.
-struct Whole {
+struct RenderedPage {
     page: Bytes,
     policy: HeaderValue,
 }
 
-static WHOLE: LazyLock<Whole> = LazyLock::new(|| {
+static WHOLE: LazyLock<RenderedPage> = LazyLock::new(|| {
     let page = PAGE.replacen("/*STYLE*/", STYLE, 1);
     let page = page.replacen("/*SCRIPT*/", SCRIPT, 1);
     let policy = format!(
@@ -49,7 +49,7 @@ static WHOLE: LazyLock<Whole> = LazyLock::new(|| {
         hash(SCRIPT),
         hash(STYLE)
     );
-    Whole {
+    RenderedPage {
         page: page.into(),
         // It is visible ASCII, so this does not fail. If it did, the page could do nothing.
         policy: HeaderValue::try_from(policy)
@@ -100,7 +100,7 @@ const INDEX: Index = Index {
     Outer,
 ))]
 pub(super) async fn page(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let serves = matches!(shared.phase(), Phase::Serving(_));
@@ -111,10 +111,10 @@ pub(super) async fn page(
             answer::json(StatusCode::OK, &INDEX)
         }
     };
-    let told = response.headers_mut();
-    told.insert(header::VARY, HeaderValue::from_static("accept"));
+    let response_headers = response.headers_mut();
+    response_headers.insert(header::VARY, HeaderValue::from_static("accept"));
     if !serves {
-        told.insert(header::RETRY_AFTER, RETRY_AFTER);
+        response_headers.insert(header::RETRY_AFTER, RETRY_AFTER);
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     }
     Ok(response)
@@ -144,7 +144,7 @@ mod tests {
         if let Some(accept) = accept {
             headers.insert(header::ACCEPT, accept.parse().unwrap());
         }
-        page(State(Shared::default()), headers).await
+        page(State(AppState::default()), headers).await
     }
 
     #[test]

@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Request, Uri, header};
 
-use super::access::Edge;
+use super::access::Access;
 use super::error::{ApiError, Code};
 use super::version;
 
 /// A part of the server and not a layer of the router, so that no route can be reached without it.
 pub(super) struct RequestGuard {
-    edge: Edge,
+    access: Access,
     /// Whether the request must name this machine: a web page can have its own name resolve to
     /// loopback (DNS rebinding). With TLS, the certificate is not for that name.
     local_only: bool,
@@ -23,20 +23,20 @@ pub(super) struct RequestGuard {
 const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
 
 impl RequestGuard {
-    pub(super) fn new(listening: SocketAddr, edge: Edge) -> Self {
+    pub(super) fn new(listening: SocketAddr, access: Access) -> Self {
         let loopback = listening.ip().to_canonical().is_loopback();
         Self {
-            local_only: loopback && edge.tls().is_none(),
+            local_only: loopback && access.tls().is_none(),
             over_the_limit: false,
-            edge,
+            access,
         }
     }
 
     /// The same for connections over the limit: one request each, and only a probe passes.
-    pub(super) fn over_the_limit(listening: SocketAddr, edge: Edge) -> Self {
+    pub(super) fn over_the_limit(listening: SocketAddr, access: Access) -> Self {
         Self {
             over_the_limit: true,
-            ..Self::new(listening, edge)
+            ..Self::new(listening, access)
         }
     }
 
@@ -59,14 +59,15 @@ impl RequestGuard {
             return Err(ApiError::too_many_connections());
         }
         // An image in a page of another site can send this request, without an `Origin`. The page
-        // does not see the answer, but the node may read all its data for it.
+        // does not see the answer, but the node may read all its data for it. Browsers say whose
+        // page it is to loopback and over TLS only: elsewhere, `http.insecure` has let all pages in.
         let of_page = request.headers().get("sec-fetch-site");
         if path.starts_with("/admin") && of_page.is_some_and(|site| site == "cross-site") {
             let message =
                 "this request comes from a web page of another site; open the address directly";
             return Err(ApiError::new(Code::HostNotAllowed, message));
         }
-        self.edge.auth().admit(path, request.headers())
+        self.access.auth().admit(path, request.headers())
     }
 
     /// The headers of every answer: browsers must not guess its type, and nobody may cache it.

@@ -10,6 +10,8 @@
 //!   tried again after a growing pause. Connections that end free descriptors. Clients alone cannot
 //!   cause it, because some descriptors are kept for storage and peers.
 //! - Accepting fails for one connection: the next is accepted at once.
+//! - It fails again and again for another reason, such as a security module that forbids it: this is
+//!   logged, and tried again after a growing pause, too.
 //! - It fails for good: [`serve`] returns the error.
 //! - [`serve`] is dropped: no more is accepted, connections stop as if asked to.
 
@@ -21,30 +23,27 @@ use std::time::Duration;
 
 use axum::Router;
 use nix::errno::Errno;
-use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::access::Edge;
-use super::connection::{Times, drive};
+use super::access::Access;
+use super::connection::{Timeouts, drive};
 use super::error::Code;
+use super::limits;
 use super::request_guard::RequestGuard;
+use crate::telemetry::log_limit::RateLimit;
 use crate::telemetry::{counters, events};
 
 /// The pauses after accepting has failed, first and longest.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 /// Connections over the limit that get an answer at a time; more are just closed.
 const MAX_OVER: usize = 64;
-/// Descriptors that are left to storage, peers and backups, however many clients come:
-/// connections of both listeners, a pool of usual size with two files for each reader, and files
-/// that are open for a moment.
-const OWN_DESCRIPTORS: usize = 256;
 /// How often the log tells that connections are turned away, or cannot be accepted.
 const TELL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Serves `router` on `listener`, behind `edge`, until `stop` resolves; then
+/// Serves `router` on `listener`, behind `access`, until `stop` resolves; then
 /// finishes the requests under way and returns once the last connection is
 /// closed. How long requests may take is for the caller to limit.
 ///
@@ -53,37 +52,37 @@ const TELL_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) async fn serve(
     listener: TcpListener,
     router: Router,
-    edge: Edge,
-    times: Times,
+    access: Access,
+    times: Timeouts,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let guard = Arc::new(RequestGuard::new(listener.local_addr()?, edge.clone()));
+    let guard = Arc::new(RequestGuard::new(listener.local_addr()?, access.clone()));
     // Holds a receiver for each connection, and so counts them, tells them to
     // stop, and knows when the last is gone.
     let (connections, _) = watch::channel(false);
-    let mut full = Full::new(&listener, &router, &edge, times)?;
-    let mut short = Told::default();
-    let room = room();
+    let mut full = Full::new(&listener, &router, &access, times)?;
+    let mut shortage = RateLimit::new(TELL_INTERVAL);
+    let room = limits::connections_that_fit();
     let mut stop = pin!(stop);
     loop {
         let stream = tokio::select! {
             biased;
             () = &mut stop => break,
-            accepted = accept(&listener, &mut short) => accepted?,
+            accepted = accept(|| listener.accept(), &mut shortage) => accepted?,
         };
-        let most = edge.max_connections().min(room);
+        let most = access.max_connections().min(room);
         counters::CONNECTIONS_MOST.set(most as u64);
         if connections.receiver_count() >= most {
             full.answer_once(stream, most);
             continue;
         }
-        let (router, guard, edge) = (router.clone(), Arc::clone(&guard), edge.clone());
+        let (router, guard, access) = (router.clone(), Arc::clone(&guard), access.clone());
         let stopping = connections.subscribe();
         tokio::spawn(async move {
             let _open = counters::CONNECTIONS.held();
             // Kept to the end: it is what counts this connection.
             let mut counted = stopping;
-            serve_one(stream, router, guard, &edge, times, &mut counted).await;
+            serve_one(stream, router, guard, &access, times, &mut counted).await;
         });
     }
     drop(listener);
@@ -96,8 +95,8 @@ async fn serve_one(
     stream: TcpStream,
     router: Router,
     guard: Arc<RequestGuard>,
-    edge: &Edge,
-    times: Times,
+    access: &Access,
+    times: Timeouts,
     stopping: &mut watch::Receiver<bool>,
 ) {
     prepare(&stream, times);
@@ -105,7 +104,7 @@ async fn serve_one(
         // The sender is gone only when the server is.
         let _ = stopping.wait_for(|stop| *stop).await;
     });
-    let Some(tls) = edge.tls() else {
+    let Some(tls) = access.tls() else {
         return drive(stream, router, guard, times, stop).await;
     };
     let handshake = tls.acceptor().accept(stream);
@@ -127,48 +126,21 @@ async fn serve_one(
 }
 
 /// Sets options of a socket. If that fails the connection is gone, which its first use shows.
-fn prepare(stream: &TcpStream, times: Times) {
+fn prepare(stream: &TcpStream, times: Timeouts) {
     let _ = stream.set_nodelay(true);
     // After a connection is closed, the kernel still sends what is left. This limits for how long.
     let give_up = u32::try_from(2 * times.stall.as_millis()).unwrap_or(u32::MAX);
     let _ = setsockopt(stream, sockopt::TcpUserTimeout, &give_up);
 }
 
-/// Connections that the limit of open files has room for.
-fn room() -> usize {
-    match getrlimit(Resource::RLIMIT_NOFILE) {
-        Ok((limit, _)) => within(usize::try_from(limit).unwrap_or(usize::MAX)),
-        // An unknown limit counts as none.
-        Err(_) => usize::MAX,
-    }
-}
-
-/// Connections that clients may have where `limit` files may be open: at least half, if the limit
-/// is very low.
-fn within(limit: usize) -> usize {
-    limit.saturating_sub(OWN_DESCRIPTORS).max(limit / 2)
-}
-
-/// When something was last logged that is logged only now and then.
-#[derive(Default)]
-struct Told(Option<Instant>);
-
-impl Told {
-    /// Whether it is time to log it again. If so, notes that it was logged.
-    fn is_due(&mut self) -> bool {
-        let due = self.0.is_none_or(|told| told.elapsed() >= TELL_INTERVAL);
-        if due {
-            self.0 = Some(Instant::now());
-        }
-        due
-    }
-}
-
-/// The next connection, whatever happens to others.
-async fn accept(listener: &TcpListener, short: &mut Told) -> io::Result<TcpStream> {
+/// The next connection from `next`, whatever happens to others.
+async fn accept<F>(next: impl Fn() -> F, rate_limit: &mut RateLimit) -> io::Result<TcpStream>
+where
+    F: Future<Output = io::Result<(TcpStream, std::net::SocketAddr)>>,
+{
     let mut pause = PAUSES.0;
     loop {
-        let error = match listener.accept().await {
+        let error = match next().await {
             Ok((stream, _)) => return Ok(stream),
             Err(error) => error,
         };
@@ -176,46 +148,56 @@ async fn accept(listener: &TcpListener, short: &mut Told) -> io::Result<TcpStrea
             Some(Errno::EBADF | Errno::EINVAL | Errno::ENOTSOCK | Errno::EFAULT) => {
                 return Err(error);
             }
-            Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOBUFS | Errno::ENOMEM) => {
-                if short.is_due() {
-                    tracing::warn!(
-                        MESSAGE_ID = events::DESCRIPTORS_EXHAUSTED,
-                        "No connection can be accepted: {error}; they wait until others end. \
-                         Raise the limit of open files (LimitNOFILE=), or lower http.max_connections"
-                    );
-                }
-                sleep(pause).await;
-                pause = (2 * pause).min(PAUSES.1);
+            // The connection was gone before it was accepted.
+            Some(Errno::ECONNABORTED) => {
+                tracing::debug!("A connection was not accepted: {error}");
+                continue;
             }
-            // The connection was gone before it was accepted (see accept(2)).
-            _ => tracing::debug!("A connection was not accepted: {error}"),
+            _ if rate_limit.allow().is_none() => {}
+            Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOBUFS | Errno::ENOMEM) => tracing::warn!(
+                MESSAGE_ID = events::DESCRIPTORS_EXHAUSTED,
+                "No connection can be accepted: {error}; they wait until others end. \
+                 Raise the limit of open files (LimitNOFILE=), or lower http.max_connections"
+            ),
+            // It may be the fault of one connection (see accept(2)), or happen to all.
+            _ => tracing::warn!(
+                MESSAGE_ID = events::DESCRIPTORS_EXHAUSTED,
+                "A connection was not accepted: {error}; this is tried again"
+            ),
         }
+        sleep(pause).await;
+        pause = (2 * pause).min(PAUSES.1);
     }
 }
 
 /// Gives connections over the limit one answer, and tells of them now and then.
 struct Full {
-    told: Told,
+    log_limit: RateLimit,
     count: u64,
     places: Arc<Semaphore>,
     guard: Arc<RequestGuard>,
     router: Router,
-    edge: Edge,
-    times: Times,
+    access: Access,
+    times: Timeouts,
 }
 
 impl Full {
-    fn new(listener: &TcpListener, router: &Router, edge: &Edge, times: Times) -> io::Result<Self> {
-        let guard = RequestGuard::over_the_limit(listener.local_addr()?, edge.clone());
+    fn new(
+        listener: &TcpListener,
+        router: &Router,
+        access: &Access,
+        times: Timeouts,
+    ) -> io::Result<Self> {
+        let guard = RequestGuard::over_the_limit(listener.local_addr()?, access.clone());
         Ok(Self {
-            told: Told::default(),
+            log_limit: RateLimit::new(TELL_INTERVAL),
             count: 0,
             places: Arc::new(Semaphore::new(MAX_OVER)),
             guard: Arc::new(guard),
             router: router.clone(),
-            edge: edge.clone(),
+            access: access.clone(),
             // Short limits: a client that has a request sends it at once.
-            times: Times {
+            times: Timeouts {
                 head: times.linger,
                 stall: times.linger,
                 ..times
@@ -225,7 +207,7 @@ impl Full {
 
     fn answer_once(&mut self, stream: TcpStream, most: usize) {
         self.count += 1;
-        if self.told.is_due() {
+        if self.log_limit.allow().is_some() {
             tracing::warn!(
                 MESSAGE_ID = events::CONNECTIONS_EXHAUSTED,
                 ASPEN_CONNECTIONS = most,
@@ -240,12 +222,12 @@ impl Full {
             return;
         };
         let (router, guard) = (self.router.clone(), Arc::clone(&self.guard));
-        let (edge, times) = (self.edge.clone(), self.times);
+        let (access, times) = (self.access.clone(), self.times);
         tokio::spawn(async move {
             let _place = place;
             // A stop does not wait for it.
             let (_serving, mut stopping) = watch::channel(false);
-            serve_one(stream, router, guard, &edge, times, &mut stopping).await;
+            serve_one(stream, router, guard, &access, times, &mut stopping).await;
         });
     }
 }

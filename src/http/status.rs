@@ -6,16 +6,17 @@ use axum::response::Response;
 
 use super::error::ApiError;
 use super::openapi::Inner;
-use super::{Shared, answer};
+use super::{AppState, answer};
 use crate::format::api::answers;
-use crate::migration::history::{Record, rfc3339};
+use crate::format::rfc3339;
+use crate::migration::history::Record;
 use crate::raft::{Member, Recovery, Status};
 use crate::telemetry::recent::{RecentEvent, recent};
 
 /// The state of this node, and what it knows of the others.
 #[utoipa::path(get, path = "/status", tag = "node",
     responses((status = 200, description = "The state of this node", body = answers::Status), Inner))]
-pub(super) async fn status(State(shared): State<Shared>) -> Result<Response, ApiError> {
+pub(super) async fn status(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let status = shared.status().await?;
     let seconds = shared.uptime().as_secs_f64();
     let mut body = body(status, shared.version(), seconds, shared.migration());
@@ -23,6 +24,7 @@ pub(super) async fn status(State(shared): State<Shared>) -> Result<Response, Api
         member.http = shared.address(member.id).map(str::to_owned);
     }
     body.events = recent().into_iter().map(event).collect();
+    body.requests = shared.metrics().recent();
     Ok(answer::json(StatusCode::OK, &body))
 }
 
@@ -40,6 +42,7 @@ fn body(
         node_id: status.node_id,
         cluster_id: Some(status.cluster_id).filter(|id| !id.is_empty()),
         feature_level: status.feature_level,
+        feature_level_waits_for: status.feature_level_waits_for,
         membership: status.membership.to_owned(),
         barred: status.barred,
         role: status.role.to_owned(),
@@ -69,6 +72,7 @@ fn body(
         migration: migration.cloned().map(self::migration),
         recovery: status.recovery.map(recovery),
         events: Vec::new(),
+        requests: answers::RecentRequests::default(),
     }
 }
 
@@ -89,7 +93,9 @@ pub(super) fn member(member: Member) -> answers::Member {
         lag: member.lag,
         last_heard_ms: member.last_heard_ms,
         reachable: member.reachable,
+        protocol: member.protocol,
         condition: None,
+        migrating: None,
     }
 }
 
@@ -132,17 +138,17 @@ mod tests {
     #[test]
     fn an_operator_is_told_all_there_is() {
         let bytes = answer::encode(&body(status(), "1.2.3", 4.5, None));
-        let told: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
+        let rendered: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let expected = serde_json::json!({
             "version": "1.2.3", "uptime_seconds": 4.5, "node_id": 1, "cluster_id": "c",
-            "feature_level": 0,
+            "feature_level": 0, "feature_level_waits_for": [2],
             "membership": "voter", "barred": null,
             "role": "leader", "term": 5, "leader": 1,
             "members": [
                 {"id": 1, "address": "127.0.0.1:7000", "http": null, "voter": true, "lag": null,
                     "last_heard_ms": 0, "reachable": true},
                 {"id": 2, "address": "127.0.0.1:7001", "http": null, "voter": false, "lag": 3,
-                    "last_heard_ms": 11000, "reachable": false},
+                    "last_heard_ms": 11000, "reachable": false, "protocol": 2},
             ],
             "last_log_index": 1236, "last_log_term": 5, "last_log_leader": 1, "committed": 1235, "last_applied": 1234, "lag": 1,
             "last_purged": null, "snapshot": null, "quorum_age_ms": 7,
@@ -152,7 +158,8 @@ mod tests {
             "disk_full": null, "storage_locked": null, "disk_stalled": null, "members_differ": null,
             "failed": null,
             "migration": null, "recovery": null, "events": [],
+            "requests": {"seconds": 0, "total": 0, "failed": 0},
         });
-        assert_eq!(told, expected);
+        assert_eq!(rendered, expected);
     }
 }

@@ -25,11 +25,13 @@ pub(super) fn status() -> Status {
         lag,
         last_heard_ms: Some(if id == 1 { 0 } else { 11_000 }),
         reachable: Some(id == 1),
+        protocol: (id == 2).then_some(2),
     };
     Status {
         node_id: 1,
         cluster_id: "c".to_owned(),
         feature_level: 0,
+        feature_level_waits_for: vec![2],
         membership: "voter",
         barred: None,
         role: "leader",
@@ -85,7 +87,7 @@ async fn json(response: Response) -> Value {
 }
 
 fn description() -> Value {
-    let shared = Shared::default();
+    let shared = AppState::default();
     let _ = router(shared.clone());
     serde_json::from_slice(&shared.description()).unwrap()
 }
@@ -106,7 +108,7 @@ fn described() -> BTreeMap<String, BTreeSet<String>> {
 
 #[tokio::test]
 async fn every_route_takes_the_methods_that_are_described_and_says_so() {
-    let router = router(Shared::default());
+    let router = router(AppState::default());
     let described = described();
     assert!(described.len() >= 12, "{described:?}");
     for (path, methods) in described {
@@ -123,7 +125,7 @@ async fn every_route_takes_the_methods_that_are_described_and_says_so() {
 
 #[tokio::test]
 async fn before_the_node_serves_all_but_health_is_told_to_come_back() {
-    let shared = Shared::default();
+    let shared = AppState::default();
     let router = router(shared.clone());
     for phase in [
         Phase::Starting,
@@ -159,7 +161,7 @@ async fn before_the_node_serves_all_but_health_is_told_to_come_back() {
 
 #[tokio::test]
 async fn probes_tell_more_when_asked_and_refuse_what_they_do_not_know() {
-    let router = router(Shared::default());
+    let router = router(AppState::default());
     let (_, response) = ask(&router, &Method::GET, "/livez").await;
     assert_eq!(json(response).await, serde_json::json!({"status": "live"}));
     let (_, response) = ask(&router, &Method::GET, "/livez?verbose").await;
@@ -286,10 +288,63 @@ fn the_description_says_to_generators_what_is_binary_what_is_one_of_few_and_wher
         .iter()
         .map(|tag| tag["name"].as_str())
         .collect();
-    for item in paths.as_object().unwrap().values() {
-        for operation in item.as_object().unwrap().values() {
-            let own = operation["tags"].as_array().unwrap();
-            assert!(own.len() == 1 && tags.contains(&own[0].as_str()), "{own:?}");
-        }
+    for (path, item) in paths.as_object().unwrap() {
+        let operations = item.as_object().unwrap().values();
+        let own: BTreeSet<_> = operations
+            .flat_map(|operation| operation["tags"].as_array().unwrap())
+            .map(Value::as_str)
+            .collect();
+        assert!(own.len() == 1 && own.is_subset(&tags), "{path}: {own:?}");
     }
+}
+
+/// Whether the node takes this body.
+fn is_understood(path: &str, body: &str) -> bool {
+    let body = body.as_bytes();
+    match path {
+        "/api/kv/{key}" => input::set("key".to_owned(), body).is_ok(),
+        "/api/kv" => input::batch(body).is_ok(),
+        _ => false,
+    }
+}
+
+/// Pages that are made of the description have people begin with these. They began with
+/// `"expect": "string"`, and each write was refused.
+#[test]
+fn what_is_asked_and_answered_about_keys_and_health_has_an_example_that_holds() {
+    let description = description();
+    let operations = description["paths"].as_object().unwrap().iter();
+    let operations = operations.flat_map(|(path, item)| {
+        let methods = item.as_object().unwrap().values();
+        methods.map(move |operation| (path, operation))
+    });
+    // Nobody should do what the others do as an example.
+    let shown = ["keys", "health"];
+    let shown = operations.filter(|(_, of)| shown.contains(&of["tags"][0].as_str().unwrap()));
+    let mut count = 0;
+    for (path, operation) in shown {
+        let parameters = operation["parameters"].as_array().into_iter().flatten();
+        // The header that makes a write happen once has to be another one each time.
+        for parameter in parameters.filter(|parameter| parameter["in"] != "header") {
+            let is_flag = parameter["schema"].to_string().contains("boolean");
+            let told = is_flag || !parameter["example"].is_null();
+            assert!(told, "{path}: {parameter}");
+        }
+        let body = &operation["requestBody"]["content"]["application/json"];
+        let taken = body.is_null() || is_understood(path, &body["example"].to_string());
+        assert!(taken, "{path}: {body}");
+        let answer = &operation["responses"]["200"]["content"]["application/json"];
+        let schema = answer["schema"]["$ref"].as_str().unwrap();
+        let schema = &description["components"]["schemas"][schema.rsplit('/').next().unwrap()];
+        let example = answer["example"].as_object().expect(path);
+        let mut required = schema["required"].as_array().into_iter().flatten();
+        assert!(required.all(|name| example.contains_key(name.as_str().unwrap())));
+        assert!(
+            example
+                .keys()
+                .all(|name| !schema["properties"][name].is_null())
+        );
+        count += 1;
+    }
+    assert!(count > 8, "{count}");
 }

@@ -13,50 +13,17 @@ use time::{Duration, OffsetDateTime, PrimitiveDateTime};
 
 use super::original::Original;
 use super::progress::{Control, Event, Phase};
-use super::source::{Identity, identify};
+use super::step_error::BackupError;
 use crate::config::settings::BackupKind;
-use crate::exit::Exit;
 use crate::format::Kind;
 use crate::fs::durable::{self, COPY_CHUNK, DurableError};
 use crate::fs::names;
 use crate::fs::same_file::ExaminedFile;
+use crate::statefile::reader::{Identity, identify};
 
 /// The guide's `date +%Y%m%d-%H%M%S`, in UTC.
 const STAMP: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]-[hour][minute][second]");
-/// No backup is removed before it is this old (the guide's advice).
-pub const KEEP_AT_LEAST: Duration = Duration::days(7);
-
-/// Why there is no backup.
-#[derive(Debug, thiserror::Error)]
-pub enum BackupError {
-    /// A file operation failed.
-    #[error(transparent)]
-    Durable(#[from] DurableError),
-    /// The directory or an older backup cannot be read.
-    #[error("cannot read {}", path.display())]
-    Read {
-        /// What was read.
-        path: PathBuf,
-        /// The reason.
-        source: io::Error,
-    },
-    /// Told to stop.
-    #[error("stopped")]
-    Stopped,
-}
-
-impl BackupError {
-    /// The exit code that fits.
-    #[must_use]
-    pub fn exit(&self) -> Exit {
-        match self {
-            Self::Durable(error) => error.exit(),
-            Self::Read { source, .. } => Exit::of_io(source),
-            Self::Stopped => Exit::Ok,
-        }
-    }
-}
 
 /// A backup under its final name.
 #[derive(Clone, Debug)]
@@ -101,7 +68,7 @@ impl Backup {
 }
 
 /// The redb file that has the name `path` itself, not through a symbolic link.
-fn look(path: &Path) -> Option<(ExaminedFile, Identity)> {
+pub(super) fn identify_redb(path: &Path) -> Option<(ExaminedFile, Identity)> {
     let (file, identity) = identify(path).ok()?;
     let held = ExaminedFile::new(file).ok()?;
     let is_redb = identity.kind == Kind::Redb;
@@ -113,7 +80,8 @@ fn look(path: &Path) -> Option<(ExaminedFile, Identity)> {
 #[must_use]
 pub fn of(source: &Path, fingerprint: &str) -> Option<PathBuf> {
     let mut backups = list(source).ok()?.into_iter().map(|(_, path)| path);
-    backups.find(|path| look(path).is_some_and(|(_, found)| found.fingerprint == fingerprint))
+    backups
+        .find(|path| identify_redb(path).is_some_and(|(_, found)| found.fingerprint == fingerprint))
 }
 
 /// Whether `leftover` had the name `path` until an interrupted run gave that to
@@ -121,7 +89,7 @@ pub fn of(source: &Path, fingerprint: &str) -> Option<PathBuf> {
 /// backup, then.
 #[must_use]
 pub(super) fn was_displaced(path: &Path, leftover: &Path) -> bool {
-    let (Some((_, left)), Some((_, named))) = (look(leftover), look(path)) else {
+    let (Some((_, left)), Some((_, named))) = (identify_redb(leftover), identify_redb(path)) else {
         return false;
     };
     // Where a legacy file has the name, none has been displaced yet.
@@ -168,7 +136,7 @@ pub(super) fn free_name(source: &Path, at: OffsetDateTime) -> PathBuf {
             .format(STAMP)
             .unwrap_or_else(|_| at.unix_timestamp().to_string());
         let path = names::with_suffix(source, &format!("{}{stamp}", names::BACKUP_INFIX));
-        if path.symlink_metadata().is_err() {
+        if !durable::exists(&path) {
             return path;
         }
         // Two sources within one second: the names stay unique and sorted.
@@ -325,28 +293,25 @@ fn hold(path: &Path, file: io::Result<File>) -> Result<ExaminedFile, BackupError
 /// A backup with the same content as `original`, byte for byte, made durable.
 ///
 /// # Errors
-/// When a candidate cannot be read, or `stopped` says so.
+/// When the directory cannot be read, the backup cannot be made durable, or `stopped` says so.
 pub(crate) fn find(
     original: &Original,
     control: &Control<'_>,
     stopped: &dyn Fn() -> bool,
 ) -> Result<Option<Backup>, BackupError> {
     for (_, path) in list(original.path())? {
-        let Some((held, identity)) = look(&path) else {
+        let Some((held, identity)) = identify_redb(&path) else {
             continue;
         };
         if identity.fingerprint != original.fingerprint() {
             continue;
         }
         let same = same_bytes(original.held(), &held, control, stopped);
-        let same = same.map_err(|source| match stopped() {
-            true => BackupError::Stopped,
-            false => BackupError::Read {
-                path: path.clone(),
-                source,
-            },
-        })?;
-        if same {
+        if stopped() {
+            return Err(BackupError::Stopped);
+        }
+        // What cannot be read is no backup.
+        if same.unwrap_or(false) {
             // A copy by hand may still be in memory only, and so may its name.
             durable::fsync(held.file(), &path)?;
             durable::fsync_parent(&path)?;
@@ -397,38 +362,9 @@ pub(super) fn name_for(source: &Path, recorded: Option<&Path>, at: OffsetDateTim
     let recorded = recorded.filter(|path| {
         stamp_of(source, path).is_some()
             && path.parent() == source.parent()
-            && path.symlink_metadata().is_err()
+            && !durable::exists(path)
     });
     recorded.map_or_else(|| free_name(source, at), Path::to_owned)
-}
-
-/// Removes all but the `keep` newest backups of `source`, but none that is
-/// younger than [`KEEP_AT_LEAST`] at `now`, none with the content that `current`
-/// stands for, under whatever name, and nothing that is no redb file.
-///
-/// # Errors
-/// When the directory cannot be read or a file cannot be removed.
-pub fn prune(
-    source: &Path,
-    keep: u32,
-    current: &str,
-    now: OffsetDateTime,
-) -> Result<Vec<PathBuf>, BackupError> {
-    let keep = usize::try_from(keep).unwrap_or(usize::MAX);
-    let mut backups = list(source)?;
-    backups.retain(|(_, path)| look(path).is_some());
-    let mut removed = Vec::new();
-    for (at, path) in backups.into_iter().skip(keep) {
-        let old = now - at >= KEEP_AT_LEAST;
-        if old && look(&path).is_some_and(|(_, found)| found.fingerprint != current) {
-            durable::remove(&path)?;
-            removed.push(path);
-        }
-    }
-    if !removed.is_empty() {
-        durable::fsync_parent(source)?;
-    }
-    Ok(removed)
 }
 
 #[cfg(test)]
@@ -436,47 +372,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use time::macros::datetime;
-
-    /// Makes a redb file that holds `value`, and tells what identifies it.
-    fn write(path: &Path, value: &str) -> String {
-        let database = redb::Database::create(path).unwrap();
-        let write = database.begin_write().unwrap();
-        let table = redb::TableDefinition::<&str, &str>::new("table");
-        let mut table = write.open_table(table).unwrap();
-        table.insert("key", value).unwrap();
-        drop(table);
-        write.commit().unwrap();
-        drop(database);
-        identify(path).unwrap().1.fingerprint
-    }
-
-    #[test]
-    fn pruning_keeps_the_newest_the_young_the_current_and_everything_that_is_no_backup() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = |name: &str| dir.path().join(name);
-        let backup = |stamp| path(&format!("state-machine.redb.backup-{stamp}"));
-        for stamp in ["20260101-000000", "20260201-000000", "20260301-000000"] {
-            write(&backup(stamp), stamp);
-        }
-        write(&backup("20260310-120000"), "young");
-        let current = write(&backup("19700101-000005"), "current");
-        for no_backup in ["manual", "20261399-000000", "20250101-000000"] {
-            std::fs::write(backup(no_backup), "SQLite format 3\0").unwrap();
-        }
-        std::os::unix::fs::symlink(backup("manual"), backup("20240101-000000")).unwrap();
-        write(&path("other.redb.backup-20200101-000000"), "another's");
-
-        let source = path("state-machine.redb");
-        let now = datetime!(2026-03-10 12:00 UTC);
-        let removed = prune(&source, 2, &current, now).unwrap();
-        assert_eq!(
-            removed,
-            [backup("20260201-000000"), backup("20260101-000000")]
-        );
-        let earlier = datetime!(2026-03-05 12:00 UTC);
-        assert!(prune(&source, 1, &current, earlier).unwrap().is_empty());
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 8);
-    }
 
     #[test]
     fn two_backups_in_one_second_get_two_names() {
@@ -496,5 +391,15 @@ mod tests {
         assert_eq!(name_for(source.as_ref(), Some(beside), at), beside);
         let elsewhere = Path::new("/state-machine.redb.backup-20250101-000000");
         assert_ne!(name_for(source.as_ref(), Some(elsewhere), at), elsewhere);
+    }
+
+    #[test]
+    fn only_a_backup_by_copy_needs_space_where_a_link_can_be_made() {
+        let source = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&source, [1; 8192]).unwrap();
+        let about = source.path().metadata().unwrap();
+        let needed = |kind| bytes_of_new(Some(kind), source.path(), &about);
+        assert_eq!(needed(BackupKind::Auto), 0);
+        assert_eq!(needed(BackupKind::Copy), bytes_needed(&about));
     }
 }

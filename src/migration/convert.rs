@@ -19,20 +19,20 @@ use std::time::Instant;
 
 use super::MigrationError;
 use super::backup::{self, Backup};
-use super::history::{self, Begun, Copy, Record, Seconds, Verified};
+use super::history::{self, Begun, CopyDetails, Record, Seconds, Verified};
 use super::original::Original;
-use super::preflight::{self, Problem, Problems, Room, Wanted};
+use super::preflight::{self, PlannedWrites, Problem, Problems, Room};
 use super::progress::{Control, Event, Phase};
 use super::redb_progress;
-use super::row_stream::{self, Read, SampledRow};
-use super::source::{Holds, Metadata, Source, SourceError};
-use super::target::{self, Expected, TargetError};
 use super::temporary::Temporary;
 use crate::config::settings::BackupKind;
 use crate::format::Kind;
 use crate::format::digest::Digest;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
 use crate::fs::durable;
+use crate::statefile::copy_rows::{self, ReadSummary, SampledRow};
+use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
+use crate::statefile::writer::{self, Expected, TargetError};
 use crate::threads::{self, SetOnDrop};
 
 /// What to copy where.
@@ -59,8 +59,8 @@ pub struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    fn wanted(&self) -> Wanted<'a> {
-        Wanted {
+    fn planned_writes(&self) -> PlannedWrites<'a> {
+        PlannedWrites {
             target: self.target,
             kind: self.target_kind,
             backup: self.backup,
@@ -161,7 +161,11 @@ pub(super) struct NewBackup {
 }
 
 impl NewBackup {
-    pub(super) fn new(backup: Backup, original: &Arc<Original>) -> Self {
+    pub(super) fn new(backup: Backup, original: &Arc<Original>, control: &Control<'_>) -> Self {
+        control.observer.event(&Event::BackupMade {
+            source: original.path(),
+            backup: &backup.path,
+        });
         let (original, kept) = (Arc::clone(original), !backup.new);
         Self {
             backup,
@@ -210,7 +214,7 @@ fn run(
     original: &Arc<Original>,
     control: &Control<'_>,
 ) -> Result<Converted, MigrationError> {
-    let wanted = request.wanted();
+    let wanted = request.planned_writes();
     source.sort_in(durable::parent(request.target));
     let (room, mut problems) = preflight::check(&source, wanted)?;
 
@@ -219,13 +223,13 @@ fn run(
     let make_backup = || {
         let make = |kind| backup::make(original, kind, request.begun.at(), control, &halt);
         let made = request.backup.map(make).transpose();
-        made.map(|backup| backup.map(|backup| NewBackup::new(backup, original)))
+        made.map(|backup| backup.map(|backup| NewBackup::new(backup, original, control)))
     };
     let checked = Instant::now();
     // Who has to solve one problem wants to know of all.
     let tight = room == Room::Tight || !problems.is_empty();
     if tight {
-        redb_progress::check(&mut source, Holds::StateMachine, control)?;
+        redb_progress::check(&mut source, FileRole::StateMachine, control)?;
         problems.extend(preflight::measured(&mut source, wanted)?);
         refuse(problems)?;
         seconds.check = checked.elapsed().as_secs_f64();
@@ -235,7 +239,7 @@ fn run(
         let copied = (|| {
             let failed = SetOnDrop(&halt);
             if !tight {
-                redb_progress::check(&mut source, Holds::StateMachine, control)?;
+                redb_progress::check(&mut source, FileRole::StateMachine, control)?;
                 seconds.check = checked.elapsed().as_secs_f64();
                 if request.target_kind == Kind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES)
                 {
@@ -252,7 +256,7 @@ fn run(
         seconds.backup = waiting.elapsed().as_secs_f64();
         let (temporary, read, metadata) = copied?;
         let backup = backup?;
-        let record = request.begun.record(&Copy {
+        let record = request.begun.record(&CopyDetails {
             source: request.source,
             identity: source.identity(),
             target: request.target,
@@ -291,9 +295,9 @@ pub fn survey(request: &Request<'_>, control: &Control<'_>) -> Result<Record, Mi
     let surveyed = (|| {
         control.observer.event(&Event::Opening);
         let mut source = redb_progress::open(request.source, control)?;
-        let wanted = request.wanted();
+        let wanted = request.planned_writes();
         let (_, mut problems) = preflight::check(&source, wanted)?;
-        redb_progress::check(&mut source, Holds::StateMachine, control)?;
+        redb_progress::check(&mut source, FileRole::StateMachine, control)?;
         problems.extend(preflight::measured(&mut source, wanted)?);
         refuse(problems)?;
         let rows = source.rows()?;
@@ -301,7 +305,7 @@ pub fn survey(request: &Request<'_>, control: &Control<'_>) -> Result<Record, Mi
         let metadata = source.metadata()?;
         source.require_unchanged()?;
         control.observer.event(&Event::Metadata(&metadata));
-        Ok(request.begun.record(&Copy {
+        Ok(request.begun.record(&CopyDetails {
             source: request.source,
             identity: source.identity(),
             target: request.target,
@@ -329,7 +333,7 @@ fn copy_and_verify(
     request: &Request<'_>,
     seconds: &mut Seconds,
     control: &Control<'_>,
-) -> Result<(Temporary, Read, Metadata), MigrationError> {
+) -> Result<(Temporary, ReadSummary, Metadata), MigrationError> {
     let observer = control.observer;
     let rows = source.rows()?;
     observer.event(&Event::Counted(rows));
@@ -374,17 +378,17 @@ fn copy_and_verify(
     Ok((temporary, read, metadata))
 }
 
-/// Makes the copy. Where rows were sorted, and are not what redb reads, it is made once
-/// more, of what redb reads.
+/// Makes the copy. Where rows were sorted, and are not what the source's engine reads, it is made
+/// once more, of what that reads.
 pub(super) fn copy(
     source: &mut Source,
     rows: u64,
     metadata: &Metadata,
     request: &Request<'_>,
     control: &Control<'_>,
-) -> Result<(Temporary, Read), MigrationError> {
+) -> Result<(Temporary, ReadSummary), MigrationError> {
     loop {
-        if let Some(why) = source.left_to_redb() {
+        if let Some(why) = source.left_to_engine() {
             let source = source.path();
             let event = Event::ReadInKeyOrder { source, why };
             control.observer.event(&event);
@@ -393,14 +397,16 @@ pub(super) fn copy(
         temporary.give_to_owner_of(source.path(), source.file());
         control.observer.work(Phase::Copy, 0, rows);
         let (path, file, stop) = (temporary.path(), temporary.file(), &control.stop);
-        let copied = row_stream::stream(source, rows, control, |feed| match request.target_kind {
-            Kind::Sqlite => target::sqlite::build(path, feed, metadata, stop),
-            _ if request.for_legacy => target::legacy::build(path, file, feed, metadata, stop),
-            _ => target::redb::build(path, file, feed, metadata, stop),
+        let copied = copy_rows::stream(source, rows, &control.of_copy(), |feed| {
+            match request.target_kind {
+                Kind::Sqlite => writer::sqlite::build(path, feed, metadata, stop),
+                _ if request.for_legacy => writer::legacy::build(path, file, feed, metadata, stop),
+                _ => writer::redb::build(path, file, feed, metadata, stop),
+            }
         });
         match copied {
             Ok(((), read)) => return Ok((temporary, read)),
-            Err(TargetError::Source(error)) => source.redb_may_know_better(error)?,
+            Err(TargetError::Source(error)) => source.engine_may_know_better(error)?,
             Err(error) => return Err(error.into()),
         }
     }
@@ -414,15 +420,15 @@ fn verify(
     sample: Option<&[SampledRow]>,
     control: &Control<'_>,
 ) -> Result<(), TargetError> {
-    let (path, file) = (copy.path(), copy.file());
+    let (path, file, control) = (copy.path(), copy.file(), &control.of_copy());
     match (request.target_kind, sample) {
         _ if request.verify == Verified::None => Ok(()),
-        _ if request.for_legacy => target::legacy::verify(path, file, expected, control),
-        (Kind::Sqlite, None) => target::sqlite::verify(path, expected, control),
+        _ if request.for_legacy => writer::legacy::verify(path, file, expected, control),
+        (Kind::Sqlite, None) => writer::sqlite::verify(path, expected, control),
         (Kind::Sqlite, Some(sample)) => {
-            target::sqlite::verify_sample(path, expected, sample, control)
+            writer::sqlite::verify_sample(path, expected, sample, control)
         }
-        (_, sample) => target::redb::verify(path, file, expected, sample, control),
+        (_, sample) => writer::redb::verify(path, file, expected, sample, control),
     }
 }
 
@@ -445,3 +451,6 @@ fn store_record(path: &Path, record: &Record) -> Result<(), MigrationError> {
     connection.close().map_err(|(_, source)| failed(source))?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

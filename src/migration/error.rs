@@ -2,19 +2,40 @@
 
 use std::path::{Path, PathBuf};
 
-use super::backup::BackupError;
-use super::for_legacy::ForLegacyError;
 use super::history::HistoryError;
 use super::inspect::InspectError;
-use super::preflight::{MeasureError, Problem, Problems};
-use super::raft_log::RaftLogError;
-use super::refusal::Refused;
-use super::source::SourceError;
-use super::target::TargetError;
+use super::plan::Refusal;
+use super::preflight::{Problem, Problems};
+use super::step_error::{BackupError, ForLegacyError, RaftLogError};
 use crate::exit::Exit;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::{self, DurableError};
 use crate::resources::Exhausted;
+use crate::statefile::reader::SourceError;
+use crate::statefile::writer::TargetError;
+
+/// A refusal to start, with its explanation.
+#[derive(Debug, thiserror::Error)]
+#[error("{explanation}")]
+pub struct Refused {
+    /// Why.
+    pub refusal: Refusal,
+    pub(super) explanation: String,
+}
+
+impl Refused {
+    /// The exit code that fits.
+    #[must_use]
+    pub fn exit(&self) -> Exit {
+        match self.refusal {
+            Refusal::Conflict
+            | Refusal::OrphanedLog
+            | Refusal::BackupInPlace
+            | Refusal::RestoreUnfinished => Exit::Data,
+            Refusal::MigratedAway | Refusal::RollbackUnfinished => Exit::Config,
+        }
+    }
+}
 
 /// Why a migration ended. Unless the variant says otherwise, source and
 /// configuration are as they were and nothing half-made is left.
@@ -24,7 +45,7 @@ pub enum MigrationError {
     #[error("the migration was stopped; the data is as it was, and the next start begins again")]
     Stopped,
     /// The target exists.
-    #[error("Target database already exists: {}; remove it, or choose another path", .0.display())]
+    #[error("Target database already exists: {}; move it away, or choose another path", .0.display())]
     TargetExists(PathBuf),
     /// What is on disk cannot be judged.
     #[error(transparent)]
@@ -98,15 +119,6 @@ pub enum MigrationError {
     },
 }
 
-impl From<MeasureError> for MigrationError {
-    fn from(error: MeasureError) -> Self {
-        match error {
-            MeasureError::Source(error) => Self::Source(error),
-            MeasureError::Durable(error) => Self::Durable(error),
-        }
-    }
-}
-
 impl MigrationError {
     pub(super) fn record(path: &Path, source: rusqlite::Error) -> Self {
         Self::Record {
@@ -126,7 +138,7 @@ impl MigrationError {
                 InspectError::Open(error) => error.exit(),
                 InspectError::Sqlite(error) => error.exit(),
                 InspectError::NotRegular(_) => Exit::Config,
-                InspectError::Look { source, .. } => Exit::of_io(source),
+                InspectError::Stat { source, .. } => Exit::of_io(source),
             },
             Self::Refused(error) => error.exit(),
             Self::InTheWay(_) => Exit::Data,
@@ -245,6 +257,19 @@ mod tests {
         let path = PathBuf::from("/data/state-machine.db.aspen-tmp");
         let error = TargetError::Open(OpenError::Sqlite { path, source });
         MigrationError::Target(error).seen_from(Path::new("/data/state-machine.db"), 1 << 20)
+    }
+
+    #[test]
+    fn the_file_that_has_to_be_looked_at_is_named_whoever_met_the_error() {
+        let path = Path::new("/data/raft-log.redb");
+        let missing = || SourceError::Missing(path.to_owned());
+        for error in [
+            MigrationError::Source(missing()),
+            MigrationError::Inspect(InspectError::Redb(missing())),
+            MigrationError::Target(TargetError::Source(missing())),
+        ] {
+            assert_eq!(error.source_path(), Some(path), "{error}");
+        }
     }
 
     #[test]

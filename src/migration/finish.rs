@@ -8,15 +8,16 @@ use time::OffsetDateTime;
 
 use super::MigrationError;
 use super::backup::{self, Backup};
+use super::backup_retention;
 use super::history::{self, Record};
 use super::original::Original;
 use super::progress::{Control, Event};
-use super::source::identify;
 use crate::config::rewrite::{Migrated, Outcome, record_migration};
 use crate::config::settings::Backend;
 use crate::format::sqlite::{self, Access};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
+use crate::statefile::reader::{hold, identify};
 
 use super::Options;
 
@@ -36,7 +37,7 @@ pub(super) fn retire_source(
 ) -> Result<Record, MigrationError> {
     let redb = dir.redb();
     let (file, identity) = identify(&redb)?;
-    super::source::hold(&redb, &file)?;
+    hold(&redb, &file)?;
     let original = Original::new(&redb, Ok(file), &identity)?;
     original.check()?;
     if original.fingerprint() != record.source_fingerprint {
@@ -97,7 +98,7 @@ pub(super) fn finish(
     let observer = control.observer;
     let record = with_backup(dir, database, record, control);
     // A source that is still to become the backup is recorded once it has.
-    if record.backup.is_some() || !dir.redb().exists() {
+    if record.backup.is_some() || !durable::exists(&dir.redb()) {
         match history::append_once(&dir.history(), &record) {
             Ok(true) => observer.event(&Event::Recorded(&record)),
             Ok(false) => {}
@@ -124,10 +125,10 @@ pub(super) fn prune_backups(
     control: &Control<'_>,
 ) {
     let now = OffsetDateTime::now_utc();
-    match backup::prune(source, options.keep_backups, current, now) {
+    match backup_retention::prune(source, options.keep_backups, current, now) {
         Ok(removed) if removed.is_empty() => {}
         Ok(removed) => control.observer.event(&Event::BackupsRemoved(&removed)),
-        Err(error) => control.observer.event(&Event::PruneFailed(&error.into())),
+        Err(error) => control.observer.event(&Event::PruneFailed(&error)),
     }
 }
 

@@ -6,11 +6,11 @@
 //! 2. [`convert`](super::convert::convert) makes the state machine in redb's
 //!    format v2, under a temporary name, and reads it back.
 //! 3. [`publish`] makes the log, which has no entries: it begins after the last
-//!    applied one. The log gets its name first, the state machine second: where
-//!    that is, both are whole.
+//!    applied one. The log gets its name first, the state machine second: so if
+//!    the state machine is there, both are whole.
 //!
-//! The same two files may be put on every node of a cluster: they say nothing of
-//! the node that they come from but its vote, which binds no other one to less.
+//! The same two files may be put on every node of a cluster. All that they hold
+//! of the node that they come from is its vote, which does no harm on another.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,55 +19,14 @@ use super::MigrationError;
 use super::convert::Converted;
 use super::history::Record;
 use super::progress::Control;
-use super::source::{Enough, Source};
-use super::target::legacy;
+use super::step_error::ForLegacyError;
 use super::temporary::Temporary;
-use crate::exit::Exit;
 use crate::format::entry::{COMMITTED, Entry, JOURNAL, LAST_PURGED, Payload, VOTE, Vote};
 use crate::format::record::{self, LogId, RecordError};
 use crate::fs::durable;
 use crate::fs::names;
-
-/// Why a state machine cannot go back to the legacy release as it is.
-#[derive(Debug, thiserror::Error)]
-pub enum ForLegacyError {
-    /// The node was killed.
-    #[error(
-        "the node was not stopped cleanly: its newest writes may be in no file but the journal of \
-         {}; start it once more, stop it, then try again",
-        .0.display()
-    )]
-    NotStopped(PathBuf),
-    /// The log holds writes that the state machine lacks.
-    #[error(
-        "{writes} writes in {} are not applied to the state machine, and would be lost; start the \
-         node once more (in a cluster: all nodes), wait until nothing writes and all have applied \
-         the same (aspenctl status), stop it, then try again",
-        log.display()
-    )]
-    Unapplied {
-        /// The log.
-        log: PathBuf,
-        /// How many.
-        writes: u64,
-    },
-    /// A record or an entry of the log is damaged.
-    #[error("the Raft log {} cannot be read", log.display())]
-    Damaged {
-        /// The log.
-        log: PathBuf,
-        /// What is wrong.
-        source: RecordError,
-    },
-}
-
-impl ForLegacyError {
-    /// The exit code that fits.
-    #[must_use]
-    pub fn exit(&self) -> Exit {
-        Exit::Data
-    }
-}
+use crate::statefile::reader::{Enough, Source};
+use crate::statefile::writer::legacy;
 
 /// What the Raft log beside a state machine says, if there is one.
 #[derive(Debug, Default)]
@@ -87,7 +46,10 @@ impl Log {
     ) -> Result<Self, MigrationError> {
         let log = durable::parent(source).join(names::RAFT_LOG);
         if !durable::exists(&log) {
-            return Ok(Self::default());
+            return match durable::exists(&names::raft_log_wal(&log)) {
+                true => Err(ForLegacyError::Missing(log).into()),
+                false => Ok(Self::default()),
+            };
         }
         let damaged = |source| ForLegacyError::Damaged {
             log: log.clone(),
@@ -148,6 +110,20 @@ impl Log {
 #[must_use]
 pub fn log_of(target: &Path) -> PathBuf {
     durable::parent(target).join(names::RAFT_LOG)
+}
+
+/// Fails if a Raft log, or what is left of one, lies where that of `target` would be. It is not told as
+/// a target that exists: whoever removed it would lose writes.
+///
+/// # Errors
+/// See above.
+pub fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
+    let log = log_of(target);
+    let parts = [log.clone(), names::raft_log_wal(&log)];
+    match parts.into_iter().find(|part| durable::exists(part)) {
+        Some(part) => Err(ForLegacyError::LogExists(part)),
+        None => Ok(()),
+    }
 }
 
 /// Makes the Raft log beside `target`, and gives both files their names.

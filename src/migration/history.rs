@@ -7,13 +7,12 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, ffi};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
-use super::source::{Identity, Metadata};
-use crate::format::Kind;
 use crate::format::digest::Digest;
 use crate::format::record::LogId;
+use crate::format::{Kind, rfc3339};
 use crate::fs::durable::{self, DurableError};
+use crate::statefile::reader::{Identity, Metadata};
 
 /// Bytes at the end of the history in which a record is looked for before it
 /// is written again; far more than the longest line.
@@ -119,14 +118,6 @@ pub struct Begun {
     program: String,
 }
 
-/// `YYYY-MM-DDTHH:MM:SS.ffffffZ`.
-#[must_use]
-pub fn rfc3339(at: OffsetDateTime) -> String {
-    let at = at.replace_nanosecond(at.microsecond() * 1000).unwrap_or(at);
-    at.format(&Rfc3339)
-        .unwrap_or_else(|_| at.unix_timestamp().to_string())
-}
-
 impl Begun {
     /// Begins now. `program` is name and version.
     #[must_use]
@@ -145,7 +136,7 @@ impl Begun {
 
     /// The record of the copy of `source` to `target`.
     #[must_use]
-    pub fn record(&self, copy: &Copy<'_>) -> Record {
+    pub fn record(&self, copy: &CopyDetails<'_>) -> Record {
         let now = OffsetDateTime::now_utc();
         let started_at = rfc3339(self.at);
         let fingerprint = &copy.identity.fingerprint;
@@ -180,7 +171,7 @@ impl Begun {
 }
 
 /// What a [`Record`] tells of the copy itself.
-pub struct Copy<'a> {
+pub struct CopyDetails<'a> {
     /// The source's path.
     pub source: &'a Path,
     /// What the source is.

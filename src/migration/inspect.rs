@@ -1,19 +1,19 @@
-//! What is on disk, found out without changing it and in a time that does not
-//! depend on how much data there is. One exception: a SQLite state machine that is
-//! to be used, and whose writer was killed in a transaction, is first brought back
-//! by SQLite, since nothing that it says can be trusted before.
+//! Finds out what is on disk. This changes nothing, and takes no longer the more
+//! data there is. One exception: if a SQLite state machine is to be used, and its
+//! writer was killed in a transaction, SQLite first rolls that transaction back.
+//! Before, nothing in the file can be trusted.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::history::Record;
-use super::source::sqlite::{SqliteError, SqliteReader, hot_journal};
-use super::source::{Identity, SourceError, identify};
 use crate::config::settings::Backend;
 use crate::format::Kind;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
+use crate::statefile::reader::sqlite::{SqliteError, SqliteReader, hot_journal};
+use crate::statefile::reader::{Identity, SourceError, identify};
 
 /// The data directory, as far as a decision needs it.
 #[derive(Clone, Debug, Default)]
@@ -69,7 +69,7 @@ pub enum InspectError {
     NotRegular(PathBuf),
     /// A file cannot be looked at.
     #[error("cannot look at {}", path.display())]
-    Look {
+    Stat {
         /// The file.
         path: PathBuf,
         /// The reason.
@@ -114,8 +114,14 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
         regular(&companion)?;
     }
     if regular(&dir.sqlite())?.is_some() {
+        // Whether it is damaged does not matter to a rollback, which is refused while it is there.
+        let tolerated = backend == Backend::Redb && inventory.redb.is_some();
         let backup = is_backup(&dir.sqlite())?;
-        if inventory.redb.is_some() && !backup && holds_nothing(&dir.sqlite())? {
+        let is_empty = || match holds_nothing(&dir.sqlite()) {
+            Err(_) if tolerated => Ok(false),
+            found => found,
+        };
+        if inventory.redb.is_some() && !backup && is_empty()? {
             // A start has made it before the state machine in redb was put back.
             let empty = present(names::with_companions(&dir.sqlite()))?;
             // The database last: a start refuses a write-ahead log without one.
@@ -126,7 +132,10 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
             // What lies beside a backup is not its own, and must not be read with it.
             record: match backup {
                 true => None,
-                false => record(&dir.sqlite(), backend)?,
+                false => match record(&dir.sqlite(), backend) {
+                    Err(_) if tolerated => None,
+                    found => found?,
+                },
             },
             backup,
         });
@@ -155,7 +164,7 @@ fn redb(path: &Path) -> Result<Identity, InspectError> {
 fn present(paths: impl IntoIterator<Item = PathBuf>) -> Result<Vec<PathBuf>, InspectError> {
     let mut found = Vec::new();
     for path in paths {
-        if look(&path)?.is_some() {
+        if metadata_if_exists(&path)?.is_some() {
             found.push(path);
         }
     }
@@ -166,14 +175,9 @@ fn present(paths: impl IntoIterator<Item = PathBuf>) -> Result<Vec<PathBuf>, Ins
 /// judged without it, as a file that legacy nodes made.
 fn record(path: &Path, backend: Backend) -> Result<Option<Record>, InspectError> {
     if durable::metadata(path).is_ok_and(|about| about.len() == 0) {
-        let empty = std::io::Error::other("the file is empty");
-        return Err(OpenError::File {
-            path: path.to_owned(),
-            source: empty,
-        }
-        .into());
+        return Err(OpenError::Empty(path.to_owned()).into());
     }
-    let journal = hot_journal(path).map_err(|source| InspectError::Look {
+    let journal = hot_journal(path).map_err(|source| InspectError::Stat {
         path: path.to_owned(),
         source,
     })?;
@@ -199,17 +203,17 @@ fn holds_nothing(path: &Path) -> Result<bool, InspectError> {
 
 fn is_backup(path: &Path) -> Result<bool, InspectError> {
     let marked = durable::open(path).and_then(|file| sqlite::backup::is_marked(&file));
-    marked.map_err(|source| InspectError::Look {
+    marked.map_err(|source| InspectError::Stat {
         path: path.to_owned(),
         source,
     })
 }
 
-fn look(path: &Path) -> Result<Option<std::fs::Metadata>, InspectError> {
+fn metadata_if_exists(path: &Path) -> Result<Option<std::fs::Metadata>, InspectError> {
     match durable::metadata(path) {
         Ok(about) => Ok(Some(about)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(InspectError::Look {
+        Err(source) => Err(InspectError::Stat {
             path: path.to_owned(),
             source,
         }),
@@ -217,8 +221,28 @@ fn look(path: &Path) -> Result<Option<std::fs::Metadata>, InspectError> {
 }
 
 fn regular(path: &Path) -> Result<Option<std::fs::Metadata>, InspectError> {
-    match look(path)? {
+    match metadata_if_exists(path)? {
         Some(about) if !about.is_file() => Err(InspectError::NotRegular(path.to_owned())),
         about => Ok(about),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_database_that_was_cut_off_or_has_a_hot_journal_does_not_count_as_unused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state-machine.db");
+        std::fs::write(&path, "").unwrap();
+        assert!(!holds_nothing(&path).unwrap());
+        let database = rusqlite::Connection::open(&path).unwrap();
+        database.execute_batch(sqlite::SCHEMA).unwrap();
+        drop(database);
+        assert!(holds_nothing(&path).unwrap());
+        std::fs::write(names::with_suffix(&path, "-journal"), "hot").unwrap();
+        assert!(!holds_nothing(&path).unwrap());
     }
 }

@@ -6,7 +6,7 @@
 //! 1. [`inspect`]: what is there. Reads only.
 //! 2. Remove what an interrupted run left half-made: reserved names only.
 //! 3. [`plan`]: decide. Pure.
-//! 4. [`raft_log`]: check a legacy Raft log from end to end. Reads only.
+//! 4. [`take_over_raft_log`]: check a legacy Raft log from end to end. Reads only.
 //! 5. [`convert`](mod@convert): check, back up, copy, verify, into a temporary file.
 //! 6. Take the Raft log over: back up, copy, verify, rename. A commit point of
 //!    its own: the same log in the current file format, which fits the state
@@ -14,7 +14,7 @@
 //! 7. Publish: rename. **The commit point.** Before it the source is the data,
 //!    after it the copy is.
 //! 8. Retire the source: the durable backup is what is left of it.
-//! 9. Record: a line in the history; old backups go.
+//! 9. Record: add a line to the history; remove old backups.
 //! 10. Rewrite the configuration.
 //!
 //! Safe to die at any point: before 6 nothing has changed that anybody reads,
@@ -32,49 +32,52 @@
 //! been migrated cannot be opened by mistake.
 
 pub mod backup;
+pub mod backup_retention;
 pub mod convert;
 pub mod for_legacy;
 pub mod history;
 pub mod inspect;
 pub mod original;
-pub mod overlay;
 pub mod plan;
 pub mod preflight;
 pub mod progress;
-pub mod raft_log;
-pub mod refusal;
-pub mod row_stream;
-pub mod source;
-pub mod target;
+pub mod take_over_raft_log;
 
 mod error;
 mod finish;
-mod leftovers;
 mod redb_progress;
+mod refusal;
+mod remove_leftovers;
+mod step_error;
 mod temporary;
 
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use nix::libc::F_WRLCK;
 
 use self::backup::Backup;
 use self::convert::{Converted, Request, convert};
 use self::history::{Begun, Record, Verified};
 use self::inspect::Inventory;
-use self::original::Original;
 use self::plan::{Decision, decide};
+use self::preflight::RESERVE_BYTES;
 use self::progress::{Control, Event};
-use self::raft_log::Examined;
-use self::refusal::Refused;
+use self::take_over_raft_log::LegacyLog;
 use self::temporary::Temporary;
 use crate::config::rewrite::records_migration;
 use crate::config::settings::{Backend, BackupKind, Verify};
 use crate::format::Kind;
 use crate::fs::durable;
-use crate::fs::lock::LockedDir;
-use crate::fs::names::DataDir;
+use crate::fs::lock::{self, LockedDir};
+use crate::fs::names::{self, DataDir};
+use crate::fs::same_file::ExaminedFile;
+use crate::statefile::reader::identify;
+use crate::statefile::writer;
 
-pub use self::error::MigrationError;
+pub use self::error::{MigrationError, Refused};
 
 /// Bytes that an empty state machine takes at most: redb makes 1.6 MB of it.
 const EMPTY_BYTES: u64 = 4 << 20;
@@ -102,7 +105,7 @@ pub struct Prepared {
     storage: Storage,
     /// The migration that made it, in this start or an earlier one.
     pub record: Option<Record>,
-    /// Whether it was this start.
+    /// Whether this start did the migration.
     pub migrated_now: bool,
 }
 
@@ -137,10 +140,10 @@ pub fn prepare(
 ) -> Result<Prepared, MigrationError> {
     let dir = locked.dir();
     if options.backend != Backend::Memory {
-        leftovers::put_back(dir)?;
+        remove_leftovers::put_back(dir)?;
     }
     let inventory = inspect::inspect(dir, options.backend)?;
-    leftovers::remove(dir, &inventory.leftovers)?;
+    remove_leftovers::remove(dir, &inventory.leftovers)?;
     if !inventory.leftovers.is_empty() {
         control
             .observer
@@ -148,7 +151,7 @@ pub fn prepare(
     }
     let decision = decide(options.backend, &inventory);
     if let Decision::Refuse(refusal) = decision {
-        return Err(Refused::explain(refusal, dir, &inventory).into());
+        return Err(refusal::explain(refusal, dir, &inventory).into());
     }
     if !inventory.orphans.is_empty() {
         let left = Event::CompanionsLeft(&inventory.orphans);
@@ -165,19 +168,14 @@ pub fn prepare(
     let log = legacy_log.map(|identity| {
         let (path, bytes) = (&dir.raft_log(), identity.length);
         control.observer.event(&Event::LogFound { path, bytes });
-        raft_log::examine(path, options.backup, control)
+        take_over_raft_log::examine(path, options.backup, control)
     });
-    let mut prepared = carry_out(
-        decision,
-        dir,
-        &inventory,
-        log.transpose()?,
-        options,
-        control,
-    )?;
-    if has_several_names(&dir.raft_log()) {
-        unlink(&dir.raft_log(), control)?;
+    let log = log.transpose()?;
+    if matches!(decision, Decision::OpenSqlite | Decision::FinishRetiring) {
+        break_database_hard_links(&dir.sqlite(), control)?;
     }
+    let mut prepared = carry_out(decision, dir, &inventory, log, options, control)?;
+    break_hard_link(&dir.raft_log(), control)?;
     if let (Storage::Sqlite(path), Some(record)) = (&prepared.storage, prepared.record.take()) {
         prepared.record = Some(finish::finish(dir, path, record, options, control));
     }
@@ -190,7 +188,7 @@ fn carry_out(
     decision: Decision,
     dir: &DataDir,
     inventory: &Inventory,
-    log: Option<Examined>,
+    log: Option<LegacyLog>,
     options: &Options,
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
@@ -200,7 +198,11 @@ fn carry_out(
         Decision::Migrate | Decision::UpgradeRedb => (log, None),
         _ => (None, log),
     };
-    log_alone.as_ref().map_or(Ok(()), Examined::require_room)?;
+    let require_room = || log_alone.as_ref().map_or(Ok(()), LegacyLog::require_room);
+    // To retire the source may free the room that the log needs.
+    if decision != Decision::FinishRetiring {
+        require_room()?;
+    }
     let earlier = inventory
         .sqlite
         .as_ref()
@@ -221,7 +223,7 @@ fn carry_out(
             unlink_first: false,
         } => {}
         Decision::FreshRedb => fresh(&redb, Kind::Redb)?,
-        Decision::OpenRedb { unlink_first: true } => unlink(&redb, control)?,
+        Decision::OpenRedb { unlink_first: true } => break_hard_link(&redb, control)?,
         Decision::UpgradeRedb => upgrade(&redb, log, &begun, options, control)?,
         Decision::FreshSqlite => fresh(&sqlite, Kind::Sqlite)?,
         Decision::OpenSqlite => prepared.record = earlier,
@@ -233,6 +235,7 @@ fn carry_out(
         Decision::FinishRetiring => {
             let record = earlier.map(|record| finish::retire_source(dir, record, control));
             prepared.record = record.transpose()?;
+            require_room()?;
         }
     }
     if let Some(log) = log_alone {
@@ -245,23 +248,13 @@ fn carry_out(
 fn migrate(
     redb: &Path,
     sqlite: &Path,
-    log: Option<Examined>,
+    log: Option<LegacyLog>,
     begun: &Begun,
     options: &Options,
     control: &Control<'_>,
 ) -> Result<Record, MigrationError> {
-    let request = Request {
-        source: redb,
-        target: sqlite,
-        target_kind: Kind::Sqlite,
-        for_legacy: false,
-        backup: Some(options.backup),
-        verify: verified(options.verify),
-        besides: log.as_ref().map_or(0, Examined::needed),
-        retires: &retired(redb, log.as_ref()),
-        begun,
-    };
-    let (converted, control) = convert_beside(&request, log, options, control)?;
+    let target = (sqlite, Kind::Sqlite);
+    let (converted, control) = convert_beside(redb, target, log, begun, options, control)?;
     let original = Arc::clone(converted.original());
     // It keeps the lock until the source is out of the way.
     let (_source, mut record, backup) = converted.publish(sqlite, false, &control)?;
@@ -282,55 +275,54 @@ fn migrate(
 /// Replaces a redb file of format v2 by one of v3 with the same rows.
 fn upgrade(
     redb: &Path,
-    log: Option<Examined>,
+    log: Option<LegacyLog>,
     begun: &Begun,
     options: &Options,
     control: &Control<'_>,
 ) -> Result<(), MigrationError> {
-    let request = Request {
-        source: redb,
-        target: redb,
-        target_kind: Kind::Redb,
-        for_legacy: false,
-        backup: Some(options.backup),
-        verify: verified(options.verify),
-        besides: log.as_ref().map_or(0, Examined::needed),
-        retires: &retired(redb, log.as_ref()),
-        begun,
-    };
-    let (converted, control) = convert_beside(&request, log, options, control)?;
+    let target = (redb, Kind::Redb);
+    let (converted, control) = convert_beside(redb, target, log, begun, options, control)?;
     converted.publish(redb, true, &control)?;
     Ok(())
 }
 
-/// The files that a run takes out of the way or replaces.
-fn retired(redb: &Path, log: Option<&Examined>) -> Vec<PathBuf> {
-    let all = [Some(redb), log.map(Examined::path)];
-    all.into_iter().flatten().map(Path::to_owned).collect()
-}
-
-/// Converts the state machine, then takes `log` over: all that is left is to
+/// Converts the state machine `redb` into `target`, then takes `log` over: all that is left is to
 /// publish, with a control that no longer stops once the log has changed.
 fn convert_beside<'a>(
-    request: &Request<'_>,
-    log: Option<Examined>,
+    redb: &Path,
+    (target, target_kind): (&Path, Kind),
+    log: Option<LegacyLog>,
+    begun: &Begun,
     options: &Options,
     control: &Control<'a>,
 ) -> Result<(Converted, Control<'a>), MigrationError> {
-    let converted = convert(request, control)?;
+    let replaced = [Some(redb), log.as_ref().map(LegacyLog::path)];
+    let replaced: Vec<_> = replaced.into_iter().flatten().map(Path::to_owned).collect();
+    let request = Request {
+        source: redb,
+        target,
+        target_kind,
+        for_legacy: false,
+        backup: Some(options.backup),
+        verify: verified(options.verify),
+        besides: log.as_ref().map_or(0, LegacyLog::needed),
+        retires: &replaced,
+        begun,
+    };
+    let converted = convert(&request, control)?;
     let mut control = control.clone();
     if let Some(log) = log {
         converted.original().check()?;
-        take_over(log, request.begun, options, &control)?;
+        take_over(log, begun, options, &control)?;
         control.stop = Arc::default();
     }
     Ok((converted, control))
 }
 
-/// Takes `log` over. Older backups of it go at once, if it comes to that: no
-/// later start knows any more which one the log was made from.
+/// Takes `log` over. Surplus backups of the log are removed now, because a later start cannot tell
+/// which backup the log was made from.
 fn take_over(
-    log: Examined,
+    log: LegacyLog,
     begun: &Begun,
     options: &Options,
     control: &Control<'_>,
@@ -347,10 +339,10 @@ fn take_over(
 /// # Errors
 /// When the log is in use or damaged.
 pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationError> {
-    if !durable::exists(path) || !source::identify(path)?.1.is_legacy() {
+    if !durable::exists(path) || !identify(path)?.1.is_legacy() {
         return Ok(0);
     }
-    Ok(raft_log::examine(path, BackupKind::Auto, control)?.needed())
+    Ok(take_over_raft_log::examine(path, BackupKind::Auto, control)?.needed())
 }
 
 fn verified(verify: Verify) -> Verified {
@@ -362,45 +354,94 @@ fn verified(verify: Verify) -> Verified {
 
 /// Makes an empty state machine.
 fn fresh(path: &Path, kind: Kind) -> Result<(), MigrationError> {
-    make(path, None, EMPTY_BYTES, |temporary| {
+    make(path, EMPTY_BYTES, |temporary| {
         match kind {
-            Kind::Sqlite => target::sqlite::create_empty(temporary.path())?,
-            _ => target::redb::create_empty(temporary.path(), temporary.file())?,
+            Kind::Sqlite => writer::sqlite::create_empty(temporary.path())?,
+            _ => writer::redb::create_empty(temporary.path(), temporary.file())?,
         }
         Ok(())
     })
 }
 
-/// Whether what is written to `path` would show under another name too.
-fn has_several_names(path: &Path) -> bool {
-    let about = path.symlink_metadata();
-    about.is_ok_and(|about| about.is_file() && about.nlink() > 1)
+/// Replaces a hard-linked file by a copy. Otherwise writes would also change the other link, which
+/// may be an operator's backup.
+fn break_hard_link(path: &Path, control: &Control<'_>) -> Result<(), MigrationError> {
+    break_hard_link_via(path, &names::temporary(path), 0, control)
 }
 
-/// Gives a file that shares its blocks with a backup blocks of its own.
-fn unlink(path: &Path, control: &Control<'_>) -> Result<(), MigrationError> {
-    let (file, identity) = source::identify(path)?;
-    let original = Original::new(path, Ok(file), &identity)?;
-    make(path, Some(&original), identity.length, |temporary| {
-        let file = original.held().file();
-        temporary.give_to_owner_of(path, file);
-        let (to, name) = (temporary.file(), temporary.path());
-        let copied = durable::copy(file, to, name, &mut |_| match control.stopped() {
-            true => Err(std::io::ErrorKind::Interrupted.into()),
+/// The same, with `temporary` as the name of the copy. Does nothing unless `besides` bytes stay
+/// free.
+fn break_hard_link_via(
+    path: &Path,
+    temporary: &Path,
+    besides: u64,
+    control: &Control<'_>,
+) -> Result<(), MigrationError> {
+    let about = durable::metadata(path);
+    let Some(about) = about
+        .ok()
+        .filter(|about| about.is_file() && about.nlink() > 1)
+    else {
+        return Ok(());
+    };
+    let bytes = about.len().min(512 * about.blocks());
+    let free = durable::free_space(durable::parent(path)).ok().flatten();
+    let is_short = free.is_some_and(|free| free < bytes + besides);
+    let mut done = 0;
+    let parted = ExaminedFile::break_hard_link(path, temporary, &mut |more| {
+        done += more;
+        match control.stopped() {
+            true => Err(ErrorKind::Interrupted.into()),
+            // A reflink copies everything in one step, and needs no space.
+            false if is_short && done < about.len() => Err(ErrorKind::StorageFull.into()),
             false => Ok(()),
-        });
-        match copied {
-            Err(_) if control.stopped() => Err(MigrationError::Stopped),
-            copied => Ok(copied.map(|_| ())?),
         }
-    })
+    });
+    match parted {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(MigrationError::Replaced(path.to_owned())),
+        Err(_) if control.stopped() => Err(MigrationError::Stopped),
+        Err(error) => Err(MigrationError::from(error).seen_from(path, about.len() + besides)),
+    }
 }
 
-/// Has `fill` make a file of `bytes` at most, and gives it the name `path`, in
-/// place of `original` if there is one.
+/// As [`break_hard_link`], for a SQLite database and its write-ahead log, which fits the copy too. Not while
+/// another program has it open, which would go on with the old file.
+///
+/// Its other name is no backup of ours. So a node whose disk has no room for a copy serves all the same.
+fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(), MigrationError> {
+    /// What every open connection locks: <https://sqlite.org/src/file/src/os.h>.
+    const SHARED: (i64, i64) = (0x4000_0002, 510);
+    let Ok(file) = durable::open_to_write(database) else {
+        return Ok(());
+    };
+    if !lock::lock_range(&file, F_WRLCK, SHARED).is_ok_and(|locked| locked) {
+        return Ok(());
+    }
+    let temporary = names::temporary(database);
+    let ([log, ..], [temporary_log, ..]) = (
+        names::sqlite_companions(database),
+        names::sqlite_companions(&temporary),
+    );
+    // Both or neither: an older database beside the node's newer log would be worth nothing.
+    let besides = RESERVE_BYTES + durable::metadata(&log).map_or(0, |about| about.len());
+    let parted = break_hard_link_via(database, &temporary, besides, control)
+        .and_then(|()| break_hard_link_via(&log, &temporary_log, 0, control));
+    match parted {
+        Err(error @ MigrationError::DiskFull { .. }) => {
+            let error = &error;
+            control
+                .observer
+                .event(&Event::StaysShared { database, error });
+            Ok(())
+        }
+        parted => parted,
+    }
+}
+
+/// Has `fill` make a file of `bytes` at most, and gives it the name `path`.
 fn make(
     path: &Path,
-    original: Option<&Original>,
     bytes: u64,
     fill: impl FnOnce(&Temporary) -> Result<(), MigrationError>,
 ) -> Result<(), MigrationError> {
@@ -408,8 +449,7 @@ fn make(
         let mut temporary = Temporary::create(path)?;
         fill(&temporary)?;
         durable::fsync(temporary.file(), temporary.path())?;
-        original.map_or(Ok(()), Original::check)?;
-        temporary.publish(path, original)?;
+        temporary.publish(path, None)?;
         Ok(durable::fsync_parent(path)?)
     })();
     made.map_err(|error: MigrationError| error.seen_from(path, bytes))

@@ -11,12 +11,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::MigrationError;
-use super::source::{Identity, Source, SourceError};
 use crate::format::Kind;
 use crate::format::header::Header;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names;
 use crate::fs::same_file::ExaminedFile;
+use crate::statefile::reader::{Identity, Source, SourceError};
 
 /// A source, by what it is.
 #[derive(Debug)]
@@ -189,7 +189,7 @@ fn read(path: &Path, source: io::Error) -> SourceError {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::migration::source::identify;
+    use crate::statefile::reader::identify;
 
     #[test]
     fn an_error_is_told_as_it_is_unless_somebody_wrote_to_the_source() {
@@ -199,12 +199,27 @@ mod tests {
         let (file, identity) = identify(&path).unwrap();
         let original = Original::new(&path, Ok(file), &identity).unwrap();
         let error = || MigrationError::Source(SourceError::Missing("other".into()));
-        let told = |error| original.explain(error, false);
-        assert!(matches!(told(error()), MigrationError::Source(_)));
+        let explained = |error| original.explain(error, false);
+        assert!(matches!(explained(error()), MigrationError::Source(_)));
         std::fs::write(&path, "of somebody else").unwrap();
-        assert!(matches!(told(error()), MigrationError::Replaced(_)));
+        assert!(matches!(explained(error()), MigrationError::Replaced(_)));
         // Who told it to stop need not know.
-        let stopped = told(MigrationError::Stopped);
+        let stopped = explained(MigrationError::Stopped);
         assert!(matches!(stopped, MigrationError::Stopped));
+    }
+
+    #[test]
+    fn a_source_that_cannot_be_renamed_is_not_retired_and_one_that_is_gone_is() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, backup] = ["source", "backup"].map(|name| dir.path().join(name));
+        drop(redb::Database::create(&path).unwrap());
+        let (file, identity) = identify(&path).unwrap();
+        let original = Original::new(&path, Ok(file), &identity).unwrap();
+        let retire = || original.retire(Some(&backup), PathBuf::new);
+        std::fs::create_dir(names::retired(&path)).unwrap();
+        assert!(retire().is_err() && path.exists());
+        std::fs::remove_dir(names::retired(&path)).unwrap();
+        std::fs::rename(&path, &backup).unwrap();
+        assert_eq!(retire().unwrap(), backup);
     }
 }

@@ -1,7 +1,9 @@
-//! What can be known to fail is found before a byte is written, and all of it
-//! is reported together.
+//! Finds what is sure to fail, before a byte is written, and reports all of it
+//! together.
 
 mod problem;
+#[cfg(test)]
+mod tests;
 
 use std::path::{Path, PathBuf};
 
@@ -9,8 +11,8 @@ use nix::errno::Errno;
 use nix::unistd::AccessFlags;
 
 pub use self::problem::{Problem, Problems};
+use super::MigrationError;
 use super::backup;
-use super::source::{Source, SourceError, Unsortable};
 use crate::config::settings::BackupKind;
 use crate::format::Kind;
 use crate::format::idempotency;
@@ -18,6 +20,7 @@ use crate::format::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names;
 use crate::fs::obstacles;
+use crate::statefile::reader::{Source, SourceError, Unsortable, identify};
 use crate::threads;
 
 /// Bytes that stay free: the node that starts next has a log to write.
@@ -39,7 +42,7 @@ pub enum Room {
 
 /// What is going to be written.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted<'a> {
+pub struct PlannedWrites<'a> {
     /// The copy's path.
     pub target: &'a Path,
     /// The copy's engine.
@@ -56,7 +59,10 @@ pub struct Wanted<'a> {
 ///
 /// # Errors
 /// When the file system cannot be asked.
-pub fn check(source: &Source, wanted: Wanted<'_>) -> Result<(Room, Vec<Problem>), DurableError> {
+pub fn check(
+    source: &Source,
+    wanted: PlannedWrites<'_>,
+) -> Result<(Room, Vec<Problem>), DurableError> {
     let dir = durable::parent(wanted.target);
     let problems = surroundings(wanted);
     // Not proven yet: where the count is wrong, the check will say so.
@@ -65,19 +71,20 @@ pub fn check(source: &Source, wanted: Wanted<'_>) -> Result<(Room, Vec<Problem>)
         + wanted.besides
         + copy_at_most(source.identity().length, rows)
         + source.sorting_bytes();
-    let room = match durable::free_space(dir)? {
-        Some(free) if free < most.saturating_add(RESERVE_BYTES) => Room::Tight,
+    let room = match left(dir)? {
+        Some((free, _)) if free < most.saturating_add(RESERVE_BYTES) => Room::Tight,
         _ => Room::Plenty,
     };
     Ok((room, problems))
 }
 
 /// What is in the way whatever the source holds.
-fn surroundings(wanted: Wanted<'_>) -> Vec<Problem> {
+fn surroundings(wanted: PlannedWrites<'_>) -> Vec<Problem> {
     let dir = durable::parent(wanted.target);
     let mut problems = directory(dir);
     problems.extend(no_inodes(dir));
-    problems.extend(wanted.retires.iter().filter_map(|path| fixed(path)));
+    let retired = wanted.retires.iter();
+    problems.extend(retired.flat_map(|path| fixed(path, wanted.backup)));
     if wanted.kind == Kind::Sqlite
         && !obstacles::shares_memory(dir, &names::temporary(wanted.target))
     {
@@ -99,7 +106,7 @@ fn copy_at_most(source_bytes: u64, rows: u64) -> u64 {
 /// Most bytes that backup and copy of `source` can take.
 #[must_use]
 pub fn upper_bound(source: &Path, backup: Option<BackupKind>) -> u64 {
-    source.metadata().map_or(0, |about| {
+    durable::metadata(source).map_or(0, |about| {
         backup::bytes_of_new(backup, source, &about) + copy_at_most(about.len(), 0)
     })
 }
@@ -132,20 +139,13 @@ pub struct Rehearsal {
 /// When `scan` fails, or the file system cannot be asked.
 pub fn rehearse<E: From<DurableError>>(
     redb: &Path,
-    wanted: Wanted<'_>,
+    wanted: PlannedWrites<'_>,
     scan: impl FnOnce(&mut dyn FnMut(&str, &str)) -> Result<(), E>,
 ) -> Result<Rehearsal, E> {
     let mut problems = surroundings(wanted);
     let mut size = CopySize::default();
-    scan(&mut |key, value| {
-        let bytes = (key.len() + value.len()) as u64;
-        size.add(key.len() as u64, bytes);
-        if bytes + ROW_OVERHEAD_BYTES > MAX_ROW_BYTES {
-            let number = size.rows;
-            problems.push(Problem::HugeRow { number, bytes });
-        }
-    })?;
-    let about = redb.metadata();
+    scan(&mut |key, value| problems.extend(size.add_row(wanted.kind, key, value)))?;
+    let about = durable::metadata(redb);
     let backup = about
         .as_ref()
         .map_or(0, |about| backup::bytes_of_new(wanted.backup, redb, about));
@@ -168,10 +168,13 @@ pub fn rehearse<E: From<DurableError>>(
 ///
 /// # Errors
 /// When the source or the file system fails.
-pub fn measured(source: &mut Source, wanted: Wanted<'_>) -> Result<Vec<Problem>, MeasureError> {
+pub fn measured(
+    source: &mut Source,
+    wanted: PlannedWrites<'_>,
+) -> Result<Vec<Problem>, MigrationError> {
     let (needed, mut problems) = match measure(source, wanted) {
         Err(error) => {
-            source.redb_may_know_better(error)?;
+            source.engine_may_know_better(error)?;
             measure(source, wanted)?
         }
         Ok(measured) => measured,
@@ -181,7 +184,7 @@ pub fn measured(source: &mut Source, wanted: Wanted<'_>) -> Result<Vec<Problem>,
     let sorting = source.sorting_bytes();
     if short.is_some() && sorting > 0 {
         // It takes longer without, and may be possible.
-        source.leave_to_redb(Unsortable::NoRoom(sorting));
+        source.leave_to_engine(Unsortable::NoRoom(sorting));
         short = no_room(dir, needed, wanted.backup)?;
     }
     problems.splice(0..0, short);
@@ -189,17 +192,11 @@ pub fn measured(source: &mut Source, wanted: Wanted<'_>) -> Result<Vec<Problem>,
 }
 
 /// The bytes that are needed, and the rows that SQLite cannot hold.
-fn measure(source: &Source, wanted: Wanted<'_>) -> Result<(u64, Vec<Problem>), SourceError> {
+fn measure(source: &Source, wanted: PlannedWrites<'_>) -> Result<(u64, Vec<Problem>), SourceError> {
     let mut problems = Vec::new();
     let mut size = CopySize::default();
-    let mut number = 0;
     source.scan(&mut |key, value| {
-        number += 1;
-        let bytes = (key.len() + value.len()) as u64;
-        size.add(key.len() as u64, bytes);
-        if wanted.kind == Kind::Sqlite && bytes + ROW_OVERHEAD_BYTES > MAX_ROW_BYTES {
-            problems.push(Problem::HugeRow { number, bytes });
-        }
+        problems.extend(size.add_row(wanted.kind, key, value));
         Ok(())
     })?;
     let mut remembered = 0;
@@ -232,7 +229,7 @@ pub(super) fn replaceable(
 ) -> Result<Vec<Problem>, DurableError> {
     let dir = durable::parent(path);
     let mut problems = directory(dir);
-    problems.extend(fixed(path));
+    problems.extend(fixed(path, Some(backup)));
     problems.extend(no_room(dir, bytes + RESERVE_BYTES, Some(backup))?);
     Ok(problems)
 }
@@ -250,9 +247,26 @@ fn directory(dir: &Path) -> Vec<Problem> {
     }
 }
 
-fn fixed(path: &Path) -> Option<Problem> {
+/// What keeps `path` from being taken away, or from getting the second name that its backup is to be.
+fn fixed(path: &Path, backup: Option<BackupKind>) -> Option<Problem> {
     let path = path.to_owned();
-    obstacles::fixed(&path).map(|why| Problem::Fixed { path, why })
+    match obstacles::fixed(&path) {
+        Some(why) => Some(Problem::Fixed { path, why }),
+        None if backup == Some(BackupKind::Link) => no_link(path),
+        None => None,
+    }
+}
+
+/// Whether the hard link that `migration.backup = "link"` insists on cannot be made.
+fn no_link(path: PathBuf) -> Option<Problem> {
+    // What cannot be read is told by whoever needs to read it.
+    let (file, identity) = identify(&path).ok()?;
+    if backup::of(&path, &identity.fingerprint).is_some() {
+        return None;
+    }
+    let why = obstacles::no_link(&file, &names::temporary_backup(&path))?;
+    let why = why.to_string();
+    Some(Problem::NoLink { path, why })
 }
 
 /// Tries to have as many threads at once as a migration.
@@ -266,13 +280,22 @@ fn no_room(
     needed: u64,
     backup: Option<BackupKind>,
 ) -> Result<Option<Problem>, DurableError> {
-    let found = durable::free_space(dir)?.filter(|found| *found < needed);
-    Ok(found.map(|found| Problem::Space {
+    let left = left(dir)?.filter(|(found, _)| *found < needed);
+    Ok(left.map(|(found, by_quota)| Problem::Space {
         dir: dir.to_owned(),
         needed,
         found,
+        by_quota,
         backup,
     }))
+}
+
+/// Bytes that can still be written in `dir`, and whether a quota sets the limit; `None` if nobody
+/// knows.
+fn left(dir: &Path) -> Result<Option<(u64, bool)>, DurableError> {
+    let on_disk = durable::free_space(dir)?.map(|free| (free, false));
+    let in_quota = obstacles::quota_left(dir).map(|left| (left, true));
+    Ok(on_disk.into_iter().chain(in_quota).min())
 }
 
 fn no_inodes(dir: &Path) -> Option<Problem> {
@@ -290,17 +313,6 @@ pub(super) fn redb_at_most(rows: u64, content: u64) -> u64 {
     /// Offsets of key and value, and their share of the page's own bytes.
     const ROW: u64 = 18;
     4 * (content + ROW * rows)
-}
-
-/// Why the rows could not be measured.
-#[derive(Debug, thiserror::Error)]
-pub enum MeasureError {
-    /// The source failed.
-    #[error(transparent)]
-    Source(#[from] SourceError),
-    /// The file system could not be asked.
-    #[error(transparent)]
-    Durable(#[from] DurableError),
 }
 
 /// Bytes of a page of the copy.
@@ -323,6 +335,15 @@ struct CopySize {
 }
 
 impl CopySize {
+    /// Adds the next row in key order. Answers the problem if `kind` cannot hold it.
+    fn add_row(&mut self, kind: Kind, key: &str, value: &str) -> Option<Problem> {
+        let bytes = (key.len() + value.len()) as u64;
+        self.add(key.len() as u64, bytes);
+        let number = self.rows;
+        let is_huge = kind == Kind::Sqlite && bytes + ROW_OVERHEAD_BYTES > MAX_ROW_BYTES;
+        is_huge.then_some(Problem::HugeRow { number, bytes })
+    }
+
     fn add(&mut self, key: u64, row: u64) {
         self.rows += 1;
         self.content += row;
@@ -369,5 +390,5 @@ fn varint(number: u64) -> u64 {
 pub(super) fn in_the_way(target: &Path) -> Option<PathBuf> {
     names::sqlite_companions(target)
         .into_iter()
-        .find(|path| path.symlink_metadata().is_ok())
+        .find(|path| durable::exists(path))
 }

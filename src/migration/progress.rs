@@ -1,16 +1,17 @@
 //! What the steps report, and how they are told to stop.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::MigrationError;
 use super::history::{HistoryError, Record};
 use super::plan::Decision;
-use super::source::{Metadata, Unsortable};
 use crate::config::rewrite::RewriteError;
 use crate::format::digest::Digest;
+use crate::statefile::copy_control::{CopyControl, CopyObserver, VerifiedPart};
+use crate::statefile::reader::{Metadata, Unsortable};
 
 /// A part of the work that takes time. Several may run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -143,21 +144,17 @@ pub enum Event<'a> {
     Copied(Digest),
     /// Verification begins, or is left out.
     Verifying(bool),
-    /// The counts agree.
-    CountVerified(u64),
-    /// Rows were compared.
-    RowsVerified {
-        /// How many of a sample were compared; `None` when all were.
-        sampled: Option<u64>,
-        /// How many there are.
-        of: u64,
-    },
-    /// The metadata agrees.
-    MetadataVerified,
-    /// The digests of all rows agree.
-    DigestVerified(Digest),
+    /// A part of the copy agrees with the source.
+    PartVerified(VerifiedPart),
     /// All that was to be verified agrees.
     Verified,
+    /// A backup is durable under its name. It goes again if the migration fails.
+    BackupMade {
+        /// What it is a backup of.
+        source: &'a Path,
+        /// The backup.
+        backup: &'a Path,
+    },
     /// The backup is there to stay.
     BackedUp {
         /// What it is a backup of.
@@ -185,6 +182,13 @@ pub enum Event<'a> {
     /// Files that belong to a SQLite database that is gone: in the way of the next
     /// one, and of nothing else.
     CompanionsLeft(&'a [PathBuf]),
+    /// A database keeps its second name: there is no room for a file of its own.
+    StaysShared {
+        /// The database.
+        database: &'a Path,
+        /// How much is missing.
+        error: &'a (dyn Error + 'static),
+    },
     /// What is going to be done.
     Decided(&'a Decision),
     /// The source that the data in use was made from cannot be taken out of the way.
@@ -192,18 +196,18 @@ pub enum Event<'a> {
         /// The source.
         source: &'a Path,
         /// Why.
-        error: &'a MigrationError,
+        error: &'a (dyn Error + 'static),
     },
     /// The history has a new line.
     Recorded(&'a Record),
     /// The history could not be written.
     HistoryFailed(&'a HistoryError),
     /// The record in the database could not be completed.
-    RecordFailed(&'a MigrationError),
+    RecordFailed(&'a (dyn Error + 'static)),
     /// Old backups were removed.
     BackupsRemoved(&'a [PathBuf]),
     /// Old backups could not be removed.
-    PruneFailed(&'a MigrationError),
+    PruneFailed(&'a (dyn Error + 'static)),
     /// The data directory is empty, though the configuration file records a migration into it.
     DataMissing(&'a Path),
     /// The configuration file says what was done.
@@ -251,6 +255,20 @@ impl Observer for OnLog<'_> {
     }
 }
 
+impl CopyObserver for &dyn Observer {
+    fn copying(&self, done: u64, total: u64) {
+        self.work(Phase::Copy, done, total);
+    }
+
+    fn verifying(&self, done: u64, total: u64) {
+        self.work(Phase::Verify, done, total);
+    }
+
+    fn verified(&self, part: VerifiedPart) {
+        self.event(&Event::PartVerified(part));
+    }
+}
+
 /// The observer and the stop flag, handed to every step.
 #[derive(Clone)]
 pub struct Control<'a> {
@@ -261,9 +279,33 @@ pub struct Control<'a> {
 }
 
 impl Control<'_> {
+    /// The same for whoever copies or verifies rows.
+    pub(super) fn of_copy(&self) -> CopyControl<'_> {
+        CopyControl {
+            observer: &self.observer,
+            stop: Arc::clone(&self.stop),
+        }
+    }
+
     /// Whether to stop.
     #[must_use]
     pub fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_phases_of_a_file_are_all_of_the_work_on_it() {
+        use Phase::*;
+        let sum = |phases: &[Phase]| phases.iter().map(|phase| phase.percent()).sum::<f64>();
+        assert_eq!(sum(&[Check, Backup, Copy, Verify]), 100.0);
+        assert_eq!(
+            sum(&[LogCheck, LogRead, LogBackup, LogCopy, LogVerify]),
+            100.0
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Watching redb at work: it reads for seconds or minutes and says nothing,
-//! but what it has read can be counted, and counting is progress.
+//! Reports the progress of redb, which reads for seconds or minutes and reports
+//! nothing itself: the bytes that it has read are counted.
 
 use std::fs::File;
 use std::path::Path;
@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::backup;
-use super::overlay::Overlay;
 use super::progress::{Control, Event, Phase};
-use super::source::{Holds, Identity, LockedSource, Source, SourceError};
+use crate::statefile::overlay::Overlay;
+use crate::statefile::reader::{FileRole, Identity, LockedSource, Source, SourceError};
 use crate::threads::{self, SetOnDrop};
 
 /// How often bytes read by the integrity check are reported.
@@ -20,7 +20,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// takes as long as the check.
 pub(super) fn open(path: &Path, control: &Control<'_>) -> Result<Source, SourceError> {
     let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
-    let watched = Watched {
+    let watched = ProgressProbe {
         overlay: locked.overlay(),
         interrupter: None,
         total: bytes_to_read(locked.identity(), locked.file()),
@@ -31,10 +31,10 @@ pub(super) fn open(path: &Path, control: &Control<'_>) -> Result<Source, SourceE
 /// Verifies the source's own checksums, and that it holds what it should.
 pub(super) fn check(
     source: &mut Source,
-    holds: Holds,
+    holds: FileRole,
     control: &Control<'_>,
 ) -> Result<(), SourceError> {
-    let watched = Watched {
+    let watched = ProgressProbe {
         overlay: source.overlay(),
         interrupter: source.interrupter(),
         total: bytes_to_read(source.identity(), source.file()),
@@ -66,7 +66,7 @@ fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
 }
 
 /// What shows how far a long step is, and what ends it early.
-struct Watched {
+struct ProgressProbe {
     overlay: Option<Overlay>,
     interrupter: Option<rusqlite::InterruptHandle>,
     total: u64,
@@ -75,11 +75,11 @@ struct Watched {
 /// Does `work` while another thread reports the bytes that redb has read, and
 /// a third has the kernel read ahead.
 fn while_watched<T: Send>(
-    watched: Watched,
+    watched: ProgressProbe,
     control: &Control<'_>,
     work: impl FnOnce() -> Result<T, SourceError>,
 ) -> Result<T, SourceError> {
-    let Watched {
+    let ProgressProbe {
         overlay,
         interrupter,
         total,
@@ -145,15 +145,19 @@ mod tests {
             stop: Arc::default(),
         };
         let overlay = Overlay::new(file, Arc::default()).unwrap();
-        let watched = Watched {
+        let watched = ProgressProbe {
             overlay: Some(overlay.clone()),
             interrupter: None,
             total: 100,
         };
         let work = || {
             overlay.read_at(0, &mut [0; 4096]).unwrap();
-            std::thread::sleep(3 * REPORT_INTERVAL);
-            Ok(observer.0.load(Ordering::Relaxed))
+            let reported = || observer.0.load(Ordering::Relaxed);
+            let began = std::time::Instant::now();
+            while reported() < 4096 && began.elapsed() < Duration::from_secs(60) {
+                std::thread::sleep(REPORT_INTERVAL);
+            }
+            Ok(reported())
         };
         assert_eq!(while_watched(watched, &control, work).unwrap(), 4096);
     }

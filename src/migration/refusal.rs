@@ -10,106 +10,87 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::backup;
+use super::error::Refused;
 use super::inspect::Inventory;
 use super::plan::Refusal;
-use super::source::Source;
-use crate::exit::Exit;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell;
+use crate::statefile::reader::Source;
 
-/// A refusal with its explanation.
-#[derive(Debug, thiserror::Error)]
-#[error("{explanation}")]
-pub struct Refused {
-    /// Why.
-    pub refusal: Refusal,
-    explanation: String,
-}
+/// Copies a file as `cp` does, but neither from nor to what a link leads to: root may do it in a directory
+/// of another user, who may have put one there.
+const COPY: &str = "cp -PT --remove-destination";
 
-impl Refused {
-    /// The exit code that fits.
-    #[must_use]
-    pub fn exit(&self) -> Exit {
-        match self.refusal {
-            Refusal::Conflict
-            | Refusal::OrphanedLog
-            | Refusal::BackupInPlace
-            | Refusal::RestoreUnfinished => Exit::Data,
-            Refusal::MigratedAway | Refusal::RollbackUnfinished => Exit::Config,
-        }
-    }
-
-    /// Explains `refusal`. Reads, but changes nothing.
-    #[must_use]
-    pub fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) -> Self {
-        let (redb, sqlite) = (dir.redb(), dir.sqlite());
-        let (r, s) = (redb.display(), sqlite.display());
-        // The same for a command line.
-        let redb_aside = shell::path(&names::unused(names::with_suffix(&redb, ".set-aside")));
-        // With its write-ahead log, which would be played into the next database of that name.
-        let aside = shell::path(&names::unused(dir.path().join("set-aside")));
-        let set_sqlite_aside = format!("mkdir {aside} && mv {}* {aside}", shell::path(&sqlite));
-        let (in_redb, in_sqlite) = (shell::path(&redb), shell::path(&sqlite));
-        let explanation = match refusal {
-            Refusal::Conflict => format!(
-                "there are two state machines, and SQLite's was not made from the other as it is now: \
-                 {}, and {}. \
-                 Nothing was changed. Decide which one holds the data, then start again. \
-                 To go on with SQLite: mv {in_redb} {redb_aside}. \
-                 To migrate redb again: {set_sqlite_aside} (its write-ahead log goes with it)",
-                describe(&redb),
-                describe(&sqlite),
-            ),
-            Refusal::MigratedAway => {
-                let mut text = format!(
-                    "storage_backend = \"redb\", but there is no {}: the data is in {}{}. \
-                     To go on with SQLite: set storage_backend = \"sqlite\".",
-                    redb.display(),
-                    sqlite.display(),
-                    migrated_on(inventory),
-                );
-                if let Some(backup) = backup_of(&redb, inventory) {
-                    // Writing to a string cannot fail.
-                    let _ = write!(
-                        text,
-                        " To go back to the state before the migration: {set_sqlite_aside} && cp {} {in_redb}.",
-                        shell::path(&backup)
-                    );
-                }
+/// Explains `refusal`. Reads, but changes nothing.
+pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) -> Refused {
+    let (redb, sqlite) = (dir.redb(), dir.sqlite());
+    let (r, s) = (redb.display(), sqlite.display());
+    // The same for a command line.
+    let redb_aside = shell::path(&names::unused(names::with_suffix(&redb, ".set-aside")));
+    // With its write-ahead log, which would be played into the next database of that name.
+    let aside = shell::path(&names::unused(dir.path().join("set-aside")));
+    let set_sqlite_aside = format!("mkdir {aside} && mv {}* {aside}", shell::path(&sqlite));
+    let (in_redb, in_sqlite) = (shell::path(&redb), shell::path(&sqlite));
+    let explanation = match refusal {
+        Refusal::Conflict => format!(
+            "there are two state machines, and SQLite's was not made from the other as it is now: \
+             {}, and {}. \
+             Nothing was changed. Decide which one holds the data, then start again. \
+             To go on with SQLite: mv {in_redb} {redb_aside}. \
+             To migrate redb again: {set_sqlite_aside} (its write-ahead log goes with it)",
+            describe(&redb),
+            describe(&sqlite),
+        ),
+        Refusal::MigratedAway => {
+            let mut text = format!(
+                "storage_backend = \"redb\", but there is no {}: the data is in {}{}. \
+                 To go on with SQLite: set storage_backend = \"sqlite\".",
+                redb.display(),
+                sqlite.display(),
+                migrated_on(inventory),
+            );
+            if let Some(backup) = backup_of(&redb, inventory) {
+                // Writing to a string cannot fail.
                 let _ = write!(
                     text,
-                    " To go back and keep what was written since: aspen-migrate --source {in_sqlite} \
-                     --target {in_redb} --full-verify, then {set_sqlite_aside}"
+                    " To go back to the state before the migration: {set_sqlite_aside} && \
+                     {COPY} {} {in_redb}.",
+                    shell::path(&backup)
                 );
-                text
             }
-            Refusal::RollbackUnfinished => format!(
-                "storage_backend = \"redb\", and both {r} and {s}{} are there. \
-                 To finish a rollback: {set_sqlite_aside} (with what was written since the migration). \
-                 To go on with SQLite: set storage_backend = \"sqlite\"",
-                migrated_on(inventory),
-            ),
-            Refusal::BackupInPlace => format!(
-                "{s} is a backup that was made of a running node. This node's Raft log does not go on \
-                 from it, and other nodes hold other data. Nothing was changed. \
-                 To begin a new cluster with it: aspenctl restore --from {in_sqlite} --data-dir {} \
-                 --node-id ID. To go on with this node's own data, put its state machine back, or \
-                 empty the directory and add the node again",
-                shell::path(&names::with_suffix(dir.path(), ".restored"))
-            ),
-            Refusal::RestoreUnfinished => unfinished_restore(dir),
-            Refusal::OrphanedLog => format!(
-                "{}, but the database is not there ({s}), and SQLite would play this into a new one. \
-                 If the database was moved, move it back. If it was removed, remove this too: {}",
-                belonging(&inventory.orphans),
-                remove(&inventory.orphans)
-            ),
-        };
-        Self {
-            refusal,
-            explanation,
+            let _ = write!(
+                text,
+                " To go back and keep what was written since: aspen-migrate --source {in_sqlite} \
+                 --target {in_redb} --full-verify, then {set_sqlite_aside}"
+            );
+            text
         }
+        Refusal::RollbackUnfinished => format!(
+            "storage_backend = \"redb\", and both {r} and {s}{} are there. \
+             To finish a rollback: {set_sqlite_aside} (with what was written since the migration). \
+             To go on with SQLite: set storage_backend = \"sqlite\"",
+            migrated_on(inventory),
+        ),
+        Refusal::BackupInPlace => format!(
+            "{s} is a backup that was made of a running node. This node's Raft log does not go on \
+             from it, and other nodes hold other data. Nothing was changed. \
+             To begin a new cluster with it: aspenctl restore --from {in_sqlite} --data-dir {} \
+             --node-id ID. To go on with this node's own data, put its state machine back, or \
+             empty the directory and add the node again",
+            shell::path(&names::with_suffix(dir.path(), ".restored"))
+        ),
+        Refusal::RestoreUnfinished => unfinished_restore(dir),
+        Refusal::OrphanedLog => format!(
+            "{}, but the database is not there ({s}), and SQLite would play this into a new one. \
+             If the database was moved, move it back. If it was removed, remove this too: {}",
+            belonging(&inventory.orphans),
+            shell::remove(&inventory.orphans)
+        ),
+    };
+    Refused {
+        refusal,
+        explanation,
     }
 }
 
@@ -132,7 +113,7 @@ fn unfinished_restore(dir: &DataDir) -> String {
         "a restore into {} was begun and did not finish. Nothing was changed. \
          To finish it: the same aspenctl restore again. To begin with nothing instead: {}",
         dir.path().display(),
-        remove(&begun)
+        shell::remove(&begun)
     )
 }
 
@@ -147,13 +128,6 @@ fn belonging(orphans: &[PathBuf]) -> String {
     format!("{} {verb} to a database", names.join(" and "))
 }
 
-/// The command that removes `paths`.
-#[must_use]
-pub fn remove(paths: &[PathBuf]) -> String {
-    let words: Vec<_> = paths.iter().map(|path| shell::path(path)).collect();
-    format!("rm -f {}", words.join(" "))
-}
-
 fn migrated_on(inventory: &Inventory) -> String {
     let record = inventory
         .sqlite
@@ -166,8 +140,7 @@ fn migrated_on(inventory: &Inventory) -> String {
 
 /// A state machine's path, last applied entry and time of the last change.
 fn describe(path: &Path) -> String {
-    let changed = path
-        .metadata()
+    let changed = durable::metadata(path)
         .and_then(|about| about.modified())
         .map_or_else(
             |_| "at an unknown time".to_owned(),
@@ -187,4 +160,16 @@ fn describe(path: &Path) -> String {
         Err(error) => format!("unreadable: {error}"),
     };
     format!("{} ({applied}, last changed {changed})", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_file_belongs_to_a_database_and_two_belong() {
+        let files = ["a", "b"].map(PathBuf::from);
+        assert_eq!(belonging(&files[..1]), "a belongs to a database");
+        assert_eq!(belonging(&files), "a and b belong to a database");
+    }
 }

@@ -2,16 +2,17 @@
 //! is gone again, with whatever SQLite put beside it, when it is not published.
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::MigrationError;
 use super::original::Original;
 use super::preflight::{self, Problem};
-use super::source::SourceError;
 use crate::format::Kind;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::{names, obstacles};
+use crate::statefile::reader::SourceError;
 
 /// A file on its way to a name.
 pub(super) struct Temporary {
@@ -30,9 +31,7 @@ impl Temporary {
         }
         remove_with_companions(&path)?;
         let file = match durable::create_new(&path) {
-            Err(error) if error.io().kind() == std::io::ErrorKind::AlreadyExists => {
-                return Err(MigrationError::Source(SourceError::InUse(path)));
-            }
+            Err(error) if error.io().kind() == ErrorKind::AlreadyExists => return Err(taken(path)),
             created => created?,
         };
         let made = Self {
@@ -65,12 +64,8 @@ impl Temporary {
     /// in it. For others than root the call fails, and the files are theirs anyway.
     pub(super) fn give_to_owner_of(&self, path: &Path, source: &File) {
         let is_roots = self.file.metadata().is_ok_and(|about| about.uid() == 0);
-        let directory = |path: &Path| {
-            let about = durable::parent(path).metadata();
-            about.map(|about| (about.dev(), about.ino())).ok()
-        };
         if is_roots
-            && directory(path) == directory(&self.path)
+            && durable::is_same_dir(durable::parent(path), durable::parent(&self.path))
             && let Ok(about) = source.metadata()
         {
             let _ = std::os::unix::fs::fchown(&self.file, Some(about.uid()), Some(about.gid()));
@@ -87,9 +82,7 @@ impl Temporary {
     ) -> Result<(), MigrationError> {
         if !self.has_its_name() {
             // Somebody removed it, and may be making another.
-            return Err(MigrationError::Source(SourceError::InUse(
-                self.path.clone(),
-            )));
+            return Err(taken(self.path.clone()));
         }
         let kind = Kind::of(&self.file).map_err(|source| SourceError::Read {
             path: self.path.clone(),
@@ -110,12 +103,7 @@ impl Temporary {
     }
 
     fn has_its_name(&self) -> bool {
-        let same =
-            |a: std::fs::Metadata, b: std::fs::Metadata| (a.dev(), a.ino()) == (b.dev(), b.ino());
-        match (self.file.metadata(), self.path.symlink_metadata()) {
-            (Ok(file), Ok(name)) => same(file, name),
-            _ => false,
-        }
+        durable::is_name_of(&self.path, &self.file).unwrap_or(false)
     }
 }
 
@@ -128,13 +116,24 @@ impl Drop for Temporary {
     }
 }
 
+/// The error that something else has the reserved name `path`: a file that another tool is making, or
+/// what only a person can have put there, such as a link.
+fn taken(path: PathBuf) -> MigrationError {
+    MigrationError::Source(match durable::require_file(&path) {
+        Err(source) if source.kind() == ErrorKind::PermissionDenied => {
+            SourceError::Read { path, source }
+        }
+        _ => SourceError::InUse(path),
+    })
+}
+
 fn lock(file: &File, path: &Path) -> Result<(), MigrationError> {
     if obstacles::is_on_network_fs(file) {
         // It would keep SQLite out. `publish` looks whose file it is.
         return Ok(());
     }
     match fs2::FileExt::try_lock_exclusive(file) {
-        Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
+        Err(error) if error.kind() == ErrorKind::WouldBlock => {
             Err(MigrationError::Source(SourceError::InUse(path.to_owned())))
         }
         // Nor does every file system have locks.
@@ -147,4 +146,23 @@ fn remove_with_companions(path: &Path) -> Result<(), DurableError> {
         durable::remove(&path)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_file_that_another_run_is_making_is_not_taken_for_a_leftover() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("state-machine.db");
+        let first = Temporary::create(&target).unwrap();
+        let error = Temporary::create(&target).err().unwrap();
+        assert!(
+            matches!(error, MigrationError::Source(SourceError::InUse(_))),
+            "{error}"
+        );
+        assert!(first.has_its_name());
+    }
 }

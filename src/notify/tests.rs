@@ -1,4 +1,4 @@
-//! A service manager that listens, or does not.
+//! Tests of `sd_notify` messages, against a socket that stands for the service manager.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -116,7 +116,7 @@ fn the_reason_of_a_failure_stays_the_last_status() {
 }
 
 #[test]
-fn a_status_cannot_smuggle_in_another_word() {
+fn a_status_cannot_inject_another_assignment() {
     let manager = Manager::new();
     manager.notify().status("a\nREADY=1\r\u{1b}[2J\u{85}\0b");
     assert_eq!(manager.heard(), ["STATUS=a READY=1  [2J  b\n"]);
@@ -194,14 +194,13 @@ fn a_service_manager_that_went_away_is_no_error_and_can_come_back() {
     assert_eq!(manager.heard(), ["STATUS=Somebody hears\n"]);
 }
 
-/// A service manager that does not read kept whoever told it something waiting, the event
-/// loop of the node for one.
+/// Regression: a service manager that did not read blocked every sender, even the event loop.
 #[test]
 fn a_service_manager_that_does_not_read_keeps_nobody_waiting_and_hears_the_last_word() {
     let manager = Manager::new();
     let notify = manager.notify();
     notify.ready("Serving");
-    // More than any system has it queue.
+    // More messages than the socket's queue holds on any system.
     for n in 0..20_000 {
         notify.status(&format!("At {n}"));
     }
@@ -226,7 +225,7 @@ fn a_service_manager_that_does_not_read_keeps_nobody_waiting_and_hears_the_last_
     );
 }
 
-/// Runs [`a_service`] as a process of its own, since the environment is the process's.
+/// Runs [`a_service`] in a child process, because all tests of a process share its environment.
 fn service(manager: &Manager) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command

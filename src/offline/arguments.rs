@@ -1,12 +1,10 @@
 //! The command line of `aspen-migrate`.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Parser;
-use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
-use crate::config::Unseen;
+use crate::config::seen_path;
 
 /// Convert an Aspen state machine between redb and SQLite, offline.
 ///
@@ -18,10 +16,10 @@ use crate::config::Unseen;
 #[command(name = "aspen-migrate", version, after_help = EXAMPLES)]
 pub struct Arguments {
     /// Path to the source database
-    #[arg(long, value_name = "PATH", value_parser = OsStringValueParser::new().try_map(path))]
+    #[arg(long, value_name = "PATH", value_parser = seen_path())]
     pub source: PathBuf,
     /// Path to the target database, which must not exist
-    #[arg(long, value_name = "PATH", value_parser = OsStringValueParser::new().try_map(path))]
+    #[arg(long, value_name = "PATH", value_parser = seen_path())]
     pub target: PathBuf,
     /// Verify the copy: counts, metadata, and a sample of the keys
     #[arg(long)]
@@ -42,14 +40,6 @@ pub struct Arguments {
     /// Print nothing but errors
     #[arg(long, short, conflicts_with = "json")]
     pub quiet: bool,
-}
-
-/// Refuses a path with invisible characters, as the node's configuration does.
-fn path(given: OsString) -> Result<PathBuf, String> {
-    match Unseen::find(&given.to_string_lossy()) {
-        Some(unseen) => Err(format!("the path {given:?} {unseen}; remove that")),
-        None => Ok(given.into()),
-    }
 }
 
 const EXAMPLES: &str = "\

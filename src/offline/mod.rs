@@ -14,7 +14,7 @@ use std::time::Duration;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 pub use self::arguments::Arguments;
-use self::output::{Output, Shown};
+use self::output::{Output, OutputFormat};
 use crate::exit::Exit;
 use crate::format::Kind;
 use crate::fs::durable;
@@ -24,13 +24,13 @@ use crate::migration::convert::{Request, convert, survey};
 use crate::migration::for_legacy;
 use crate::migration::history::{Begun, Record, Verified};
 use crate::migration::progress::Control;
-use crate::migration::source::{Source, SourceError, identify};
 use crate::migration::{MigrationError, survey_log};
 use crate::resources;
+use crate::statefile::reader::{Source, SourceError, identify};
 use crate::threads;
 
 /// How often the tool checks whether a signal asked it to stop.
-const LOOK_FOR_STOP: Duration = Duration::from_millis(50);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why the tool failed.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +75,7 @@ pub fn stopped_by_signals() -> Arc<AtomicBool> {
     // If this thread cannot be started, the next one cannot either, and that ends the tool.
     let _ = threads::start("stop", move || {
         while !stopped.load(Ordering::Relaxed) {
-            std::thread::sleep(LOOK_FOR_STOP);
+            std::thread::sleep(STOP_POLL_INTERVAL);
         }
         threads::end_process_unless(&AtomicBool::new(false), Exit::Locked);
     });
@@ -90,9 +90,9 @@ pub fn run(arguments: &Arguments, stop: Arc<AtomicBool>) -> Exit {
         return error.exit();
     }
     let shown = match (arguments.json, arguments.quiet) {
-        (true, _) => Shown::Json,
-        (_, true) => Shown::Nothing,
-        _ => Shown::Text,
+        (true, _) => OutputFormat::Json,
+        (_, true) => OutputFormat::Nothing,
+        _ => OutputFormat::Text,
     };
     let legacy_log = arguments
         .for_legacy
@@ -132,14 +132,14 @@ fn convert_files(
         Kind::Redb if !arguments.for_legacy => Kind::Sqlite,
         _ => Kind::Redb,
     };
-    let log = arguments.for_legacy.then(|| for_legacy::log_of(target));
-    for target in [Some(target), log.as_deref()].into_iter().flatten() {
-        if durable::exists(target) {
-            return Err(MigrationError::TargetExists(target.to_owned()).into());
-        }
+    if arguments.for_legacy {
+        for_legacy::require_no_log(target).map_err(MigrationError::from)?;
+    }
+    if durable::exists(target) {
+        return Err(MigrationError::TargetExists(target.to_owned()).into());
     }
     let dir = durable::parent(target);
-    if !dir.is_dir() {
+    if !durable::is_dir(dir) {
         return Err(OfflineError::NoDirectory(dir.to_owned()));
     }
     output.begin(identity.kind, target_kind);
@@ -217,8 +217,12 @@ fn back_to_legacy(request: &Request<'_>, control: &Control<'_>) -> Result<Record
 /// The source, if the node's next start will retire it: if source and target are the two state
 /// machines of one data directory.
 fn retired_later(source: &Path, target: &Path) -> Vec<PathBuf> {
-    let node = DataDir::new(durable::parent(source).to_owned());
-    let of_the_same_node = source == node.redb() && target == node.sqlite();
+    let has_name = |path: &Path, name: &str| path.file_name().is_some_and(|own| own == name);
+    // One may be given with its directory, and the other without.
+    let [from, to] = [source, target].map(|path| durable::resolved_dir(durable::parent(path)).ok());
+    let of_the_same_node = from == to
+        && has_name(source, names::STATE_MACHINE_REDB)
+        && has_name(target, names::STATE_MACHINE_SQLITE);
     of_the_same_node
         .then(|| source.to_owned())
         .into_iter()
@@ -232,7 +236,7 @@ fn lock_data_directories(source: &Path, target: &Path) -> Result<Vec<LockedDir>,
     let mut dirs: Vec<PathBuf> = [source, target]
         .into_iter()
         .filter(|path| is_in_data_directory(path))
-        .filter_map(|path| durable::parent(path).canonicalize().ok())
+        .filter_map(|path| durable::resolved_dir(durable::parent(path)).ok())
         .collect();
     dirs.sort_unstable();
     dirs.dedup();

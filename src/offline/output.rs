@@ -13,15 +13,16 @@ use crate::format::Kind;
 use crate::migration::MigrationError;
 use crate::migration::history::{Record, Verified};
 use crate::migration::progress::{Event, Observer, Phase, Unit};
-use crate::migration::target::TargetError;
-use crate::telemetry::Chain;
+use crate::statefile::copy_control::VerifiedPart;
+use crate::statefile::writer::TargetError;
+use crate::telemetry::{Chain, visible_lines};
 
 /// Fields of a record that say how a migration went, of which a dry run has none.
 const NOT_IN_A_DRY_RUN: [&str; 4] = ["id", "completed_at", "checksum", "seconds"];
 
 /// In which form results are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shown {
+pub(super) enum OutputFormat {
     Text,
     Json,
     Nothing,
@@ -29,7 +30,7 @@ pub(super) enum Shown {
 
 /// Standard output and standard error of one run.
 pub(super) struct Output {
-    shown: Shown,
+    shown: OutputFormat,
     source: PathBuf,
     target: PathBuf,
     /// The Raft log that is made too, where both are for the legacy release.
@@ -49,7 +50,7 @@ fn spelled(kind: Kind) -> &'static str {
 
 impl Output {
     pub(super) fn new(
-        shown: Shown,
+        shown: OutputFormat,
         source: &Path,
         target: &Path,
         legacy_log: Option<PathBuf>,
@@ -61,7 +62,7 @@ impl Output {
             legacy_log,
             engines: Mutex::new((Kind::Redb, Kind::Sqlite)),
             bar: Mutex::new(None),
-            bars: shown == Shown::Text && std::io::stderr().is_terminal(),
+            bars: shown == OutputFormat::Text && std::io::stderr().is_terminal(),
         }
     }
 
@@ -73,7 +74,7 @@ impl Output {
     /// Prints a line where text is wanted. A reader that has gone is no error.
     fn line(&self, text: &str) {
         self.finish_bar();
-        if self.shown == Shown::Text {
+        if self.shown == OutputFormat::Text {
             let mut out = std::io::stdout().lock();
             let _ = writeln!(out, "{text}").and_then(|()| out.flush());
         }
@@ -103,8 +104,8 @@ impl Output {
     pub(super) fn summary(&self, record: &Record, dry_run: bool) {
         self.finish_bar();
         match self.shown {
-            Shown::Nothing => {}
-            Shown::Json => {
+            OutputFormat::Nothing => {}
+            OutputFormat::Json => {
                 let mut object = json!(record);
                 object["verified"] = (record.verified != Verified::None).into();
                 if dry_run {
@@ -121,13 +122,13 @@ impl Output {
                 }
                 print_json(&object);
             }
-            Shown::Text if dry_run => {
+            OutputFormat::Text if dry_run => {
                 self.line("");
                 self.line(
                     "Dry run: nothing was written, and nothing is in the way of the migration.",
                 );
             }
-            Shown::Text => self.text_summary(record),
+            OutputFormat::Text => self.text_summary(record),
         }
     }
 
@@ -170,7 +171,7 @@ impl Output {
 
     pub(super) fn failure(&self, error: &OfflineError) {
         self.finish_bar();
-        if self.shown == Shown::Json {
+        if self.shown == OutputFormat::Json {
             print_json(&json!({
                 "status": "failed",
                 "exit_code": error.exit().code(),
@@ -179,7 +180,9 @@ impl Output {
                 "target": self.target.display().to_string(),
             }));
         }
-        let _ = writeln!(std::io::stderr(), "Error: {}", Chain(error));
+        // It may name what somebody else wrote into the source.
+        let text = visible_lines(&Chain(error).to_string());
+        let _ = writeln!(std::io::stderr(), "Error: {text}");
         if let OfflineError::Migration(MigrationError::Target(TargetError::Value { key, .. })) =
             error
         {
@@ -217,24 +220,20 @@ impl Observer for Output {
             Event::Verifying(false) => {
                 self.line("[6/6] Skipping verification (use --verify to enable)");
             }
-            Event::CountVerified(rows) => {
-                self.line(&format!("      Count verification: {rows} keys"));
-            }
-            Event::RowsVerified { sampled: None, of } => {
-                self.line(&format!("      Data verification: all {of} keys verified"));
-            }
-            Event::RowsVerified {
-                sampled: Some(sampled),
-                of,
-            } => {
-                self.line(&format!(
-                    "      Data verification: {sampled} of {of} keys sampled"
-                ));
-            }
-            Event::MetadataVerified => self.line("      Metadata verification: passed"),
-            Event::DigestVerified(digest) => {
-                self.line(&format!("      Checksum verification: passed ({digest})"));
-            }
+            Event::PartVerified(part) => self.line(&match part {
+                VerifiedPart::Count(rows) => format!("      Count verification: {rows} keys"),
+                VerifiedPart::Rows { sampled: None, of } => {
+                    format!("      Data verification: all {of} keys verified")
+                }
+                VerifiedPart::Rows {
+                    sampled: Some(sampled),
+                    of,
+                } => format!("      Data verification: {sampled} of {of} keys sampled"),
+                VerifiedPart::Metadata => "      Metadata verification: passed".to_owned(),
+                VerifiedPart::Digest(digest) => {
+                    format!("      Checksum verification: passed ({digest})")
+                }
+            }),
             Event::Verified => self.line("      Verification passed!"),
             Event::ReadInKeyOrder { why, .. } => self.line(&format!(
                 "      Larger than memory, and read in key order, which takes longer: {}",

@@ -1,24 +1,22 @@
 //! What keeps entries from being applied: a full disk, or a lock that another process holds.
-//! `stall` notes here what it sees of the disk.
 //!
-//! Both are waited out: an error would end the node, and nothing is lost by waiting, since
-//! the entries are durable in the log. Writes that come meanwhile are refused before they
-//! enter it: at once on a full disk, and after [`LOCK_TIME`] because of a lock.
+//! The node waits until either is gone. An error would end it, and nothing is lost by waiting, since
+//! the entries are durable in the log. Writes that come meanwhile are refused before they enter the
+//! log: at once on a full disk, and after [`LOCK_TIME`] because of a lock.
+//!
+//! `stall` notes here, too, whether the disk hangs.
 
 use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use crate::storage::enospc_retry::EnospcRetry;
 use crate::storage::{StorageError, Work};
-use crate::telemetry::{Chain, events};
-
-/// How long a full disk is left alone before the next try.
-pub(super) const RETRY_AFTER: Duration = Duration::from_millis(200);
+use crate::telemetry::{events, milliseconds};
 
 /// How long writes wait for another process's lock, counted from the moment when it was noticed:
 /// longer than a statement that a person types, shorter than clients wait.
@@ -44,9 +42,9 @@ impl fmt::Display for Lock {
 }
 
 /// What the state machine tells the node without openraft.
-pub(super) struct Condition {
-    /// Why entries cannot be applied at the moment.
-    full: Mutex<Option<String>>,
+pub(super) struct ApplyCondition {
+    /// Waits for space.
+    space: EnospcRetry,
     lock: watch::Sender<Option<Lock>>,
     disk_progress: watch::Sender<DiskProgress>,
     /// Batches of entries that were to be applied, and those that were.
@@ -54,34 +52,34 @@ pub(super) struct Condition {
     applied: AtomicU64,
     /// Set once openraft runs.
     pub(super) started: AtomicBool,
+    /// Set while the nodes that are to form a cluster look for each other: none leads yet.
+    pub(super) forming_cluster: AtomicBool,
     /// Set when the node is told to stop: no write waits for a lock any longer.
     leaving: AtomicBool,
-    /// Set when the node stops: nothing is waited out any longer.
+    /// Set by [`stop`](Self::stop).
     pub(super) stopping: AtomicBool,
 }
 
-impl Default for Condition {
+impl Default for ApplyCondition {
     fn default() -> Self {
         Self {
-            full: Mutex::default(),
+            space: EnospcRetry::of_applying(),
             lock: watch::channel(None).0,
             disk_progress: watch::channel(DiskProgress::default()).0,
             begun: AtomicU64::default(),
             applied: AtomicU64::default(),
             started: AtomicBool::default(),
+            forming_cluster: AtomicBool::default(),
             leaving: AtomicBool::default(),
             stopping: AtomicBool::default(),
         }
     }
 }
 
-impl Condition {
+impl ApplyCondition {
+    /// Why entries cannot be applied at the moment, if the disk is full.
     pub(super) fn full(&self) -> Option<String> {
-        self.full.lock().clone()
-    }
-
-    fn set_full(&self, why: Option<String>) {
-        *self.full.lock() = why;
+        self.space.reason()
     }
 
     /// What `stall` has seen last.
@@ -132,9 +130,9 @@ impl Condition {
         self.begun.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Applies that batch: `work` until it succeeds, as [`Self::wait_out`].
+    /// Applies that batch: `work` until it succeeds, as [`Self::retry_while_blocked`].
     pub(super) fn apply<T>(&self, work: impl FnMut() -> Result<T, StorageError>) -> io::Result<T> {
-        let done = self.wait_out(work);
+        let done = self.retry_while_blocked(work);
         self.applied.fetch_add(1, Ordering::Relaxed);
         done
     }
@@ -208,22 +206,16 @@ impl Condition {
     }
 
     /// Does `work` until it succeeds, or fails for another reason than a full disk or a lock.
-    pub(super) fn wait_out<T>(
+    pub(super) fn retry_while_blocked<T>(
         &self,
         mut work: impl FnMut() -> Result<T, StorageError>,
     ) -> io::Result<T> {
+        let lacks = |error: &StorageError| error.is_full().then(|| error.exhausted());
         // Others may wait at the same time, for the same or something else.
-        let (mut was_full, mut was_locked) = (false, None);
+        let mut was_locked = None;
         let result = loop {
-            match work() {
+            match self.space.retry(&mut work, lacks) {
                 Err(error) if self.stopping.load(Ordering::Relaxed) => break Err(error),
-                Err(error) if error.is_full() => {
-                    if !was_full {
-                        self.tell_full(&error);
-                    }
-                    was_full = true;
-                    std::thread::sleep(RETRY_AFTER);
-                }
                 Err(error) if error.locked().is_some() => {
                     // It has waited a little already.
                     let since = *was_locked.get_or_insert_with(|| tell_locked(&error));
@@ -233,15 +225,6 @@ impl Condition {
                 done => break done,
             }
         };
-        if was_full {
-            self.set_full(None);
-        }
-        if was_full && result.is_ok() {
-            tracing::info!(
-                MESSAGE_ID = events::DISK_RECOVERED,
-                "The disk has space again, entries are applied"
-            );
-        }
         if let Some(since) = was_locked {
             self.lock.send_replace(None);
             tell_unlocked(since.elapsed(), result.is_ok());
@@ -249,15 +232,10 @@ impl Condition {
         result.map_err(io::Error::other)
     }
 
-    fn tell_full(&self, error: &StorageError) {
-        let why = error.exhausted();
-        tracing::error!(
-            MESSAGE_ID = events::DISK_FULL,
-            "Entries wait to be applied, {why}; {}: {}",
-            why.cure(),
-            Chain(error)
-        );
-        self.set_full(Some(format!("{why}; {}: {error}", why.cure())));
+    /// The node stops: nothing is retried any longer.
+    pub(super) fn stop(&self) {
+        self.stopping.store(true, Ordering::Relaxed);
+        self.space.end();
     }
 }
 
@@ -272,7 +250,7 @@ fn tell_locked(error: &StorageError) -> Instant {
 }
 
 fn tell_unlocked(after: Duration, is_done: bool) {
-    let milliseconds = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
+    let milliseconds = milliseconds(after);
     match is_done {
         true => tracing::info!(
             target: "aspen::storage",

@@ -5,6 +5,9 @@
 //! it into the log. From then on it is in every state machine, snapshot and backup, and tells this
 //! cluster from all others. A cluster of an older release keeps the id that it has.
 //!
+//! A node that is alone writes the id before it serves, if nothing else was ever written. On data of
+//! an older release it writes nothing by itself, and does so when the cluster gets a second member.
+//!
 //! A leader proposes an id only after it has applied an entry of its own term: then it knows all
 //! earlier proposals. If there are two nevertheless, the first one counts everywhere.
 
@@ -17,8 +20,8 @@ use tokio::time::sleep;
 
 use super::Raft;
 use super::client::LeaderClient;
-use super::network::Peers;
-use super::start;
+use super::network::{Local, Peers};
+use super::start::{self, StartError};
 use super::types::to_log_id;
 use crate::format::entry::Request;
 use crate::storage::StateMachine;
@@ -26,8 +29,19 @@ use crate::storage::StateMachine;
 /// How long until the next check.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// Writes the id of a new cluster into its log. This node is the only member, and leads.
+pub(super) async fn name(raft: &Raft, local: &Local) -> Result<(), StartError> {
+    let name = Request::Name {
+        cluster: local.cluster().unwrap_or_else(start::random_id),
+        anew: false,
+    };
+    let written = raft.client_write(name).await;
+    let written = written.map_err(|error| StartError::Raft(error.to_string()));
+    written.map(drop)
+}
+
 /// Has this node learn the cluster's id, and propose one if it leads and there is none. A node that
-/// is alone has nobody to agree with, and writes nothing by itself.
+/// is alone has nobody to agree with.
 pub(super) async fn agree(
     raft: Raft,
     peers: Peers,
@@ -48,7 +62,7 @@ pub(super) async fn agree(
         if let Some(cluster) = applied.and_then(|applied| applied.cluster) {
             // A cluster that was founded on old data has the old id until it has applied its own.
             if local.is_provisional()
-                && let Err(why) = local.settle(&cluster, true).await
+                && let Err(why) = local.record_cluster(&cluster, true).await
             {
                 // If the disk refuses it now, the next start records it.
                 tracing::debug!("The cluster's id {cluster} is not recorded: {why}");

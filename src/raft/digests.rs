@@ -15,14 +15,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::blocking::OPERATORS;
 use crate::format::record::LogId;
-use crate::storage::{Contents, StateMachine, StorageError};
+use crate::storage::{StateDigests, StateMachine, StorageError};
 
 /// How long a node may take to apply the entry that it is asked about.
 const REACH_TIME: Duration = Duration::from_secs(10);
 /// If nothing is applied for so long, nobody writes any more, and the entry does not come.
 const STILL_TIME: Duration = Duration::from_millis(500);
 /// How often the node checks whether it has.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long entries wait for a view at most. Writes wait as long.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
@@ -106,7 +106,7 @@ impl Digests {
     }
 
     /// The digests of what is held now. Reading stops when nobody waits for them any more.
-    pub(super) async fn now(&self) -> Result<Result<Contents, StorageError>, JoinError> {
+    pub(super) async fn now(&self) -> Result<Result<StateDigests, StorageError>, JoinError> {
         let computed = self.compute(None).await?;
         Ok(computed.map(|(held, _)| held))
     }
@@ -116,7 +116,7 @@ impl Digests {
     pub(super) async fn at(
         &self,
         index: u64,
-    ) -> Result<Result<Option<(Contents, Duration)>, StorageError>, JoinError> {
+    ) -> Result<Result<Option<(StateDigests, Duration)>, StorageError>, JoinError> {
         let raised = self.barrier.raise(index);
         let began = Instant::now();
         let (mut before, mut since) = (None, began);
@@ -135,7 +135,7 @@ impl Digests {
             if applied > index || is_late {
                 return Ok(Ok(None));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         let computed = self.compute(Some(raised)).await?;
         Ok(computed.map(|(held, took)| {
@@ -147,10 +147,10 @@ impl Digests {
     async fn compute(
         &self,
         mut raised: Option<Raised>,
-    ) -> Result<Result<(Contents, Duration), StorageError>, JoinError> {
+    ) -> Result<Result<(StateDigests, Duration), StorageError>, JoinError> {
         let unwanted = Arc::new(AtomicBool::new(false));
         let (stop, machine) = (Arc::clone(&unwanted), Arc::clone(&self.machine));
-        let _waits = Unwanted(unwanted);
+        let _waits = CancelOnDrop(unwanted);
         OPERATORS
             .run(move || {
                 let began = Instant::now();
@@ -162,9 +162,9 @@ impl Digests {
 }
 
 /// Says when it is dropped that an answer is no longer waited for.
-struct Unwanted(Arc<AtomicBool>);
+struct CancelOnDrop(Arc<AtomicBool>);
 
-impl Drop for Unwanted {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

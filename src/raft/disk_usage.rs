@@ -1,5 +1,5 @@
-//! Sizes of the node's files and free space, for status and health. While the disk hangs, the last
-//! known values are told.
+//! Sizes of the node's files and free space, for status and health. While the disk hangs, these show
+//! the last known values.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,12 +55,12 @@ impl DiskUsageReader {
         let (machine, gate) = (Arc::clone(&self.state_machine), Arc::clone(&self.gate));
         let last = Arc::clone(&self.last);
         let asked = SIZES.run(move || {
-            let said = DiskUsage {
+            let usage = DiskUsage {
                 state_machine: machine.sizes(),
                 log: gate.log.file_bytes(),
                 free: gate.space.free(),
             };
-            *last.lock() = said;
+            *last.lock() = usage;
         });
         // An answer that comes too late is for the next caller.
         let _ = timeout(ANSWER_TIME, asked).await;

@@ -7,7 +7,7 @@ use crate::storage::StorageError;
 /// Why a request is not answered.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RequestError {
-    /// Nobody leads, this node does not reach the leader, or that one no majority: nothing was done.
+    /// There is no leader, or it is unreachable, or it has no majority: nothing was done.
     #[error("the cluster has no leader at the moment, or this node does not reach it; try again")]
     NoLeader,
     /// This node is no member, or takes no part in its cluster: nothing was done.
@@ -17,7 +17,7 @@ pub enum RequestError {
     #[error("{0}")]
     DiskFull(String),
     /// Another process's lock keeps entries from being applied: nothing was done.
-    #[error("nothing was written: {0}")]
+    #[error("nothing was done: {0}")]
     Locked(String),
     /// The disk of the node that has to answer hangs: nothing was done.
     #[error("nothing was done: {0}")]
@@ -53,7 +53,7 @@ pub enum CommandError {
     /// Nothing was done: the cluster must not change like that.
     #[error("{0}")]
     Refused(String),
-    /// It is not done yet; asked again later, it may be.
+    /// The command is not complete yet. A later retry may succeed.
     #[error("{0}")]
     NotYet(String),
     /// It may or may not happen.

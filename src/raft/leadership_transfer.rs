@@ -10,16 +10,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Leads;
+use super::Leadership;
 use super::Raft;
-use super::client::LeaderClient;
-use super::network::Local;
+use super::network::{Local, Peers};
 use super::types::Types;
-use crate::format::peer::Refusal;
+use crate::format::peer::{Answer, Call, Refusal};
 
 /// Entries that a voter may lack and still count as caught up: under load some
 /// are always on their way, and these take less than an election.
@@ -33,7 +33,7 @@ const MOST_SILENCE: u32 = 1;
 /// comes by itself if that fails. Each takes less than two.
 const TRANSFER_ELECTIONS: u32 = 4;
 
-/// The longest that a transfer may take, however patient elections are.
+/// The longest that a transfer may take, however long the election timeout is.
 const MOST_TRANSFER: Duration = Duration::from_secs(8);
 
 /// How long until the next check whether somebody can lead.
@@ -42,6 +42,11 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// A leader that has had no majority for so many election timeouts leads nobody: by then the others
 /// have elected another, if they can.
 const ALONE_ELECTIONS: u32 = 2;
+
+/// Whether this node is in the leader state. It may have lost its majority: see [`alone`].
+pub(super) fn is_leader(raft: &Raft) -> bool {
+    raft.server_metrics().borrow_watched().state == ServerState::Leader
+}
 
 /// How long this node, which was elected, has heard of no majority; `None` while it leads.
 pub(super) fn alone(metrics: &RaftMetrics<Types>, election: Duration) -> Option<Duration> {
@@ -153,7 +158,7 @@ fn heir(
 /// Waits until there is a successor: a new leader has heard of no voter yet.
 async fn wait_for_heir(
     raft: &Raft,
-    client: &LeaderClient,
+    peers: &Peers,
     to: Option<u64>,
     election: Duration,
 ) -> Result<(u64, RaftMetrics<Types>), Refusal> {
@@ -168,7 +173,7 @@ async fn wait_for_heir(
         }
         match heir(&metrics, to, &silent, election) {
             // It may have died since it was last heard of: then nobody would lead for a while.
-            Ok(heir) if !answers(client, &metrics, heir, election).await => {
+            Ok(heir) if !answers(peers, &metrics, heir, election).await => {
                 silent.insert(heir);
             }
             Ok(heir) => return Ok((heir, metrics)),
@@ -181,21 +186,32 @@ async fn wait_for_heir(
     }
 }
 
-async fn answers(
-    client: &LeaderClient,
-    metrics: &RaftMetrics<Types>,
-    id: u64,
-    election: Duration,
-) -> bool {
+async fn answers(peers: &Peers, metrics: &RaftMetrics<Types>, id: u64, election: Duration) -> bool {
     let membership = metrics.membership_config.membership();
     let address = membership.get_node(&id).map(|node| node.addr.clone());
     let asked = vec![(id, address.unwrap_or_default())];
-    !client.able(asked, election / 2).await.is_empty()
+    !able(peers, asked, election / 2).await.is_empty()
+}
+
+/// Those of these nodes that say within `time_limit` that their disk takes writes, and whether
+/// they could lead.
+async fn able(peers: &Peers, nodes: Vec<(u64, String)>, time_limit: Duration) -> Vec<(u64, bool)> {
+    let asked = nodes.iter().map(|(id, address)| async move {
+        let link = peers.link(*id, address, time_limit).await?;
+        link.call(&Call::Disk, time_limit).await
+    });
+    let answers = join_all(asked).await.into_iter();
+    let able = nodes.iter().zip(answers);
+    let able = able.filter_map(|((id, _), answer)| match answer {
+        Ok(Answer::Disk { writes, leads }) if writes => Some((*id, leads)),
+        _ => None,
+    });
+    able.collect()
 }
 
 /// Asks another voter to lead, if those whose disks take writes are a majority without this node.
 /// Returns whether it asked one, without waiting: if that fails, the others elect a leader.
-pub(super) async fn give_way(raft: &Raft, leader: &LeaderClient, election: Duration) -> bool {
+pub(super) async fn give_way(raft: &Raft, peers: &Peers, election: Duration) -> bool {
     let metrics = raft.metrics().borrow_watched().clone();
     let membership = metrics.membership_config.membership();
     let fit = membership.nodes().filter(|(id, _)| {
@@ -203,7 +219,7 @@ pub(super) async fn give_way(raft: &Raft, leader: &LeaderClient, election: Durat
         **id != metrics.id && is_voter && unfit(&metrics, **id, election).is_none()
     });
     let fit: Vec<_> = fit.map(|(id, node)| (*id, node.addr.clone())).collect();
-    let able = leader.able(fit, election / 2).await;
+    let able = able(peers, fit, election / 2).await;
     let is_majority = |voters: &BTreeSet<u64>| {
         let able = able.iter().filter(|(id, _)| voters.contains(id));
         able.count() > voters.len() / 2
@@ -225,14 +241,14 @@ pub(super) async fn give_way(raft: &Raft, leader: &LeaderClient, election: Durat
 /// Waits for an election timeout at most for a voter that is not reachable or has not caught up.
 pub(super) async fn hand_over(
     raft: &Raft,
-    client: &LeaderClient,
+    peers: &Peers,
     to: Option<u64>,
     election: Duration,
-) -> Result<Leads, Refusal> {
-    let (heir, metrics) = wait_for_heir(raft, client, to, election).await?;
+) -> Result<Leadership, Refusal> {
+    let (heir, metrics) = wait_for_heir(raft, peers, to, election).await?;
     let (me, term) = (metrics.id, metrics.current_term);
     if heir == me {
-        return Ok(Leads { leader: me, term });
+        return Ok(Leadership { leader: me, term });
     }
     tracing::info!("Handing leadership over to node {heir}");
     let triggered = raft.trigger().transfer_leader(heir).await;
@@ -254,13 +270,13 @@ pub(super) async fn hand_over(
 }
 
 /// Who leads in a later term than `term`; `None` when the node stops.
-async fn other_leader(raft: &Raft, term: u64) -> Option<Leads> {
+async fn other_leader(raft: &Raft, term: u64) -> Option<Leadership> {
     // These metrics change last: a status that is asked for afterwards shows the new leader, too.
     let mut changes = raft.metrics();
     loop {
         let vote = changes.borrow_watched().vote;
         if vote.committed && vote.leader_id.term > term {
-            return Some(Leads {
+            return Some(Leadership {
                 leader: vote.leader_id.node_id,
                 term: vote.leader_id.term,
             });

@@ -1,6 +1,6 @@
-//! Shortens the log by bytes, which bound the disk, rather than by entries. openraft's own policy
-//! is off. openraft still guards every purge: nothing goes that a snapshot does not cover or a peer
-//! is being sent.
+//! Decides when the log is shortened. What counts is its bytes, because they fill the disk, and not
+//! the number of its entries. openraft's own policy is off. openraft still checks every purge: an
+//! entry stays if no snapshot covers it, or if it is being sent to a peer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use tokio::task::AbortHandle;
 
 use super::Raft;
 use super::RequestError;
+use super::WriteGate;
 use super::snapshot_files::SnapshotFiles;
 use super::start::StartError;
 use super::types::Types;
@@ -28,7 +29,7 @@ const SLACK: u64 = 4;
 
 /// How many times as much stays while a member gets a snapshot, which may take minutes. The member
 /// then needs the entries that were written meanwhile. Without them it would get another snapshot,
-/// and never catch up.
+/// and never catch up. A disk that fills up does not hold as much.
 const WHILE_SENDING: u64 = 4;
 
 /// Starts looking after the log. A state machine in memory is made again from the whole log at the
@@ -39,8 +40,10 @@ pub(super) fn start(
     backend: &'static str,
     keep: u64,
     snapshots: &Arc<SnapshotFiles>,
+    gate: &Arc<WriteGate>,
 ) -> AbortHandle {
-    let (raft, log, snapshots) = (raft.clone(), log.clone(), Arc::clone(snapshots));
+    let (raft, log) = (raft.clone(), log.clone());
+    let (snapshots, gate) = (Arc::clone(snapshots), Arc::clone(gate));
     let task = tokio::spawn(async move {
         if backend == "memory" {
             return;
@@ -49,7 +52,7 @@ pub(super) fn start(
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let keep = match snapshots.is_sending() {
+            let keep = match snapshots.is_sending() && gate.space.is_ample() {
                 true => keep.saturating_mul(WHILE_SENDING),
                 false => keep,
             };

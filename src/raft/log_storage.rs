@@ -4,8 +4,9 @@
 //! then. With a disk that hangs, a node would not hear of a leader that the others elect meanwhile,
 //! nor tell its own state. So only a vote for this node itself waits until it is durable, because
 //! it counts at once. A vote for another node counts when that node gets it, and answers to other
-//! nodes wait until it is durable ([`Votes`]). The log is written in order. So what openraft takes
-//! for durable because a later vote is saved, is durable when that vote is.
+//! nodes wait until it is durable ([`Votes`]). openraft then takes all that was written before the
+//! vote for durable, too. That is true by the time of the answers, because the log is written in
+//! order.
 
 use std::fmt::Debug;
 use std::io;
@@ -29,6 +30,9 @@ use crate::telemetry::events;
 /// that a peer far behind catches up at the speed of the network, small enough
 /// that a heartbeat never waits long behind it.
 const MAX_MESSAGE_BYTES: u64 = 2 << 20;
+
+/// Entries of so many bytes are soon decoded, if they are in memory.
+const SMALL_BYTES: u64 = 1 << 20;
 
 /// The log as openraft sees it.
 #[derive(Clone)]
@@ -90,7 +94,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// Entries may lie on disk only: reading them must not hold up the event loop.
+    /// Entries that lie on the disk only, and large ones, must not hold up the event loop.
     async fn read(
         &self,
         range: std::ops::Range<u64>,
@@ -99,8 +103,9 @@ impl LogStore {
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        let entries = if self.log.in_memory(range.start) {
-            self.log.read(range, max_bytes)
+        let recent = self.log.read_recent(&range, max_bytes.min(SMALL_BYTES));
+        let entries = if let Some(recent) = recent {
+            recent
         } else {
             let log = self.log.clone();
             blocking(move || log.read(range, max_bytes))
@@ -262,7 +267,7 @@ mod tests {
 
     use super::*;
     use crate::format::entry::Vote;
-    use crate::storage::log::{Disk, Hand, Part};
+    use crate::storage::log::{Disk, DiskFile, Hand};
 
     /// A disk that hangs until it is told to write.
     #[derive(Default)]
@@ -275,7 +280,7 @@ mod tests {
     }
 
     impl Disk for Hanging {
-        fn attach(&self, _: Part, file: FileBackend) -> Box<dyn StorageBackend> {
+        fn attach(&self, _: DiskFile, file: FileBackend) -> Box<dyn StorageBackend> {
             Box::new(file)
         }
 

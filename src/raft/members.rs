@@ -17,11 +17,13 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Raft;
-use super::client::LeaderClient;
 use super::leadership_transfer::{self, unfit};
+use super::member_limits::{MAX_MEMBERS, MAX_VOTERS};
+use super::network::Peers;
 use super::types::Types;
-use super::{MAX_MEMBERS, MAX_VOTERS, Member, REQUEST_TIME};
+use super::{Member, REQUEST_TIME};
 use crate::format::peer::{MemberState, Refusal};
+use crate::telemetry::milliseconds;
 
 /// How long a change waits for a learner to catch up before it says how far that is.
 const CATCH_UP_TIME: Duration = Duration::from_secs(8);
@@ -70,10 +72,6 @@ pub(super) fn members(raft: &Raft, election: Duration) -> Result<(u64, Vec<Membe
     }
 }
 
-pub(super) fn milliseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// The members, as this node knows them: `lag` and `last_heard_ms` only if it was elected.
 pub(super) fn known(metrics: &Metrics) -> Vec<MemberState> {
     let voters = voters(metrics);
@@ -111,6 +109,7 @@ pub(super) fn with_reachable(
             lag: member.lag,
             last_heard_ms: member.last_heard_ms,
             reachable: from_leader.then(|| leadership_transfer::is_reachable(silence, election)),
+            protocol: None,
         }
     });
     members.collect()
@@ -185,7 +184,7 @@ pub(super) async fn set_member(
     voter: bool,
     election: Duration,
 ) -> Result<(), Refusal> {
-    settle(raft).await?;
+    complete_change(raft).await?;
     let metrics = leading(raft)?;
     check_member(&metrics, id, peer, voter)?;
     let membership = metrics.membership_config.membership();
@@ -261,11 +260,11 @@ async fn caught_up(raft: &Raft, id: u64, election: Duration) -> Result<(), Refus
 /// Removes node `id`. A leader hands over first, and another removes it.
 pub(super) async fn remove_member(
     raft: &Raft,
-    client: &LeaderClient,
+    peers: &Peers,
     id: u64,
     election: Duration,
 ) -> Result<(), Refusal> {
-    settle(raft).await?;
+    complete_change(raft).await?;
     let metrics = leading(raft)?;
     if metrics
         .membership_config
@@ -285,7 +284,7 @@ pub(super) async fn remove_member(
     }
     decidable(raft, &after, election).await?;
     if id == metrics.id {
-        leadership_transfer::hand_over(raft, client, None, election).await?;
+        leadership_transfer::hand_over(raft, peers, None, election).await?;
         return Err(Refusal::NotLeader);
     }
     tracing::info!("Removing node {id}, a voter");
@@ -293,7 +292,7 @@ pub(super) async fn remove_member(
 }
 
 /// Completes a change that a leader left halfway: until then every decision needs two majorities.
-pub(super) async fn settle(raft: &Raft) -> Result<(), Refusal> {
+pub(super) async fn complete_change(raft: &Raft) -> Result<(), Refusal> {
     let metrics = leading(raft)?;
     match metrics
         .membership_config
@@ -313,11 +312,11 @@ async fn change(raft: &Raft, change: ChangeMembers<u64, BasicNode>) -> Result<()
         Ok(Ok(done)) => {
             let known =
                 |metrics: &Metrics| *metrics.membership_config.log_id() >= Some(done.log_id);
-            let told = raft
+            let outcome = raft
                 .wait(Some(REQUEST_TIME))
                 .metrics(known, "a membership")
                 .await;
-            return told.map(drop).map_err(|_| Refusal::Unconfirmed);
+            return outcome.map(drop).map_err(|_| Refusal::Unconfirmed);
         }
         Ok(Err(RaftError::APIError(error))) => error,
         Ok(Err(RaftError::Fatal(_))) | Err(_) => return Err(Refusal::Unconfirmed),

@@ -20,7 +20,7 @@ use crate::telemetry::events;
 const INTRODUCTION_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long until a change that was left halfway is completed at another try.
-const SETTLE_RETRY: Duration = Duration::from_secs(1);
+const COMPLETE_RETRY: Duration = Duration::from_secs(1);
 
 /// Starts [`keep`] on a task of its own, and has the cluster agree on its id and feature level.
 pub(super) fn start(
@@ -79,10 +79,10 @@ async fn keep(raft: Raft, peers: Peers, leader: LeaderClient) {
             peers.local().hear_leader();
             let is_halfway = stored.membership().get_joint_config().len() > 1;
             if is_halfway && metrics.committed_membership_config == metrics.membership_config {
-                leader.settle().await;
+                leader.complete_change().await;
                 // A new leader cannot do it before a majority has answered, and may hear of no
                 // change then.
-                match timeout(SETTLE_RETRY, changes.changed()).await {
+                match timeout(COMPLETE_RETRY, changes.changed()).await {
                     Ok(Err(_)) => return,
                     _ => continue,
                 }

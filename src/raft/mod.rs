@@ -1,23 +1,24 @@
-//! The node: consensus on the log, and what it applies. The only module that
-//! names openraft.
+//! The Raft node: it replicates the log and applies its entries. Only this module names openraft.
 //!
 //! - `types`: the types of consensus, and how they map to records.
 //! - `log_storage`, `state_machine`, `network_factory`: openraft's views of the log, the state
 //!   machine and the peers.
 //! - `client`: requests on their way to the leader, this node or another. `reads`: reads in groups.
-//! - `network`: what nodes say to each other, over a `transport`. `snapshot_files`: copies of the
-//!   state machine for them.
-//! - `apply_condition`: what keeps entries from being applied. `stall`: a disk that hangs, and who
-//!   leads then. `disk_usage`: sizes and free space.
-//! - `digests`: one number for all data at an entry. `holdings`: that, for other members.
-//!   `compare`: whether all members hold the same.
-//! - `start`: what is checked before consensus starts. `join`: the cluster that it then forms or
-//!   finds. `new_cluster`: a cluster that begins with old data. `cluster_id`,
-//!   `raise_feature_level`: what a cluster agrees on by itself.
-//! - `election_timing`: how long nodes wait before they elect another leader. `vote_lease`: what
-//!   they had promised before a restart. `leadership_transfer`: how leadership is handed over.
-//! - `members`: how members come and go. `membership_watcher`: what each node does then.
-//!   `leadership_events`: what the text log tells of leaders and members.
+//! - `network`: requests to peers, over a `transport`. `server`: requests from peers.
+//!   `snapshot_files`: copies of the state machine for them.
+//! - `apply_condition`: what keeps entries from being applied. `stall`: detects a hung disk and
+//!   gives up leadership. `disk_usage`: sizes and free space.
+//! - `digests`: one number for all data at an entry. `periodic_comparison`: whether all members hold
+//!   the same. `comparison_state`: this node's digests for that, and the last result.
+//! - `start`: what is checked before consensus starts. `begin_consensus`: the cluster that it then
+//!   forms (`cluster_formation`) or finds. `new_cluster`: a cluster that begins with old data.
+//!   `cluster_id`, `raise_feature_level`: what a cluster agrees on by itself.
+//! - `election_timing`: how long nodes wait before they elect another leader. `vote_lease`: keeps a
+//!   leader's lease valid while a voter restarts. `leadership_transfer`: how leadership is handed
+//!   over.
+//! - `members`: how members come and go. `member_limits`: how many there may be.
+//!   `membership_watcher`: what each node does when that changes. `cluster_text_log`: logs changes
+//!   of members and leader.
 //! - `node`: the node's handle, with `options` and `error`. `log_compaction`: when the log is
 //!   shortened.
 //!
@@ -30,23 +31,24 @@
 //!   have it; a node that is not alone never leads again in a term in which it led
 //!   before a restart.
 //! - The log is purged only up to what the state machine has made durable.
-//! - An error of the disk that is not just a full one ends the node: what it
-//!   would answer afterwards could not be trusted.
+//! - An error of the disk ends the node, because its answers could not be
+//!   trusted afterwards. Only a full disk does not.
 
 mod apply_condition;
+mod begin_consensus;
 mod client;
+mod cluster_formation;
 mod cluster_id;
-mod compare;
+mod cluster_text_log;
+mod comparison_state;
 mod digests;
 mod disk_usage;
 mod election_timing;
 mod error;
-mod holdings;
-mod join;
-mod leadership_events;
 mod leadership_transfer;
 mod log_compaction;
 mod log_storage;
+mod member_limits;
 mod members;
 mod membership_watcher;
 mod network;
@@ -54,14 +56,14 @@ mod network_factory;
 mod new_cluster;
 mod node;
 mod options;
+mod periodic_comparison;
 mod raise_feature_level;
 mod reads;
+mod server;
 mod snapshot_files;
 mod stall;
 mod start;
 mod state_machine;
-#[cfg(test)]
-mod suite;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -74,10 +76,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::apply_condition::Condition;
+use self::apply_condition::ApplyCondition;
 use crate::blocking::DropInBackground;
 use crate::format::entry::Outcome;
-use crate::format::peer::Fate;
+use crate::format::peer::WriteResult;
 use crate::format::record::LogId;
 use crate::resources::mapped_files;
 use crate::storage::Sizes;
@@ -86,12 +88,17 @@ use crate::storage::log::Log;
 use crate::threads::NoThread;
 
 pub use self::error::{CommandError, RequestError};
-pub use self::new_cluster::{FoundError, Founded, Owner, Recovery, found, new_cluster_id, owner};
+pub use self::member_limits::MAX_VOTERS;
+pub use self::network::tls::check_protection;
+pub use self::new_cluster::{
+    NewCluster, NewClusterError, Owner, Recovery, found_cluster, new_cluster_id, owner,
+};
 pub use self::node::Node;
 pub use self::options::Options;
+pub use self::server::tell_of_migration;
 pub use self::start::StartError;
 pub use self::transport::{Connection, Listener, Tcp, Transport};
-pub use crate::format::peer::MemberCondition;
+pub use crate::format::peer::{MemberCondition, MigrationProgress};
 
 /// openraft's handle, with this node's types.
 type Raft = openraft::Raft<types::Types, state_machine::Machine>;
@@ -100,15 +107,8 @@ type Raft = openraft::Raft<types::Types, state_machine::Machine>;
 /// longest timeout that makes sense, and less than clients wait.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
 
-/// How long a request waits for there to be a leader: an election and a second
-/// one, at the timeouts that nodes have unless they are told otherwise.
+/// How long a request waits for a leader: two elections at the default timeouts.
 const LEADER_TIME: Duration = Duration::from_secs(5);
-
-/// Most voters: with more, a write waits for more disks than it is worth.
-pub const MAX_VOTERS: usize = 5;
-
-/// Most members: each voter's replacement can be there before the voter goes.
-pub const MAX_MEMBERS: usize = 2 * MAX_VOTERS;
 
 /// How fresh a read is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,9 +117,9 @@ pub enum Consistency {
     /// majority confirms the leader for it.
     Linearizable,
     /// The same, confirmed by what a majority has told the leader in the last third of an election
-    /// timeout. The head of `client` says how far it relies on clocks.
+    /// timeout. The module comment of `client` says how far this relies on clocks.
     Lease,
-    /// It sees at least what was committed so long before it began.
+    /// It sees every write that was committed at least this long before the read began.
     Bounded(Duration),
     /// It sees what this node has applied.
     Stale,
@@ -158,7 +158,7 @@ impl Written {
 
 /// Who leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leads {
+pub struct Leadership {
     /// Its id.
     pub leader: u64,
     /// Its term.
@@ -170,7 +170,7 @@ struct WriteGate {
     /// This node.
     id: u64,
     log: Log,
-    condition: Arc<Condition>,
+    condition: Arc<ApplyCondition>,
     space: Arc<Space>,
 }
 
@@ -184,20 +184,22 @@ impl WriteGate {
         })
     }
 
-    /// Names this node in what is said of its disk: other nodes tell it, too.
-    fn here(&self, what: impl fmt::Display) -> String {
+    /// Adds this node's id to a message, because other nodes pass the message on to their clients.
+    fn with_node_id(&self, what: impl fmt::Display) -> String {
         format!("on node {}, {what}", self.id)
     }
 
     /// Why no write is taken at the moment.
     fn full(&self) -> Option<String> {
         let low = || self.space.check().err().map(|full| full.to_string());
-        self.waits().or_else(low).map(|why| self.here(why))
+        self.waits_for_space()
+            .or_else(low)
+            .map(|why| self.with_node_id(why))
     }
 
     /// Which lock of another process keeps entries from being applied.
     fn locked(&self) -> Option<String> {
-        self.condition.lock().map(|lock| self.here(lock))
+        self.condition.lock().map(|lock| self.with_node_id(lock))
     }
 
     /// How the disk keeps this node waiting, if it does or did a moment ago.
@@ -205,28 +207,27 @@ impl WriteGate {
         self.condition
             .disk_progress()
             .stall
-            .map(|stall| self.here(stall))
+            .map(|stall| self.with_node_id(stall))
     }
 
-    /// Resolves when entries have not been applied for so long that requests wait no longer, with
-    /// the reason.
+    /// Resolves with the reason when applying has been blocked for so long that requests give up.
     async fn long_blocked(&self) -> RequestError {
         tokio::select! {
-            lock = self.condition.long_locked() => RequestError::Locked(self.here(lock)),
-            stall = self.condition.long_stalled() => RequestError::Stalled(self.here(stall)),
+            lock = self.condition.long_locked() => RequestError::Locked(self.with_node_id(lock)),
+            stall = self.condition.long_stalled() => RequestError::Stalled(self.with_node_id(stall)),
         }
     }
 
     /// Why a write must not enter the log now, if so.
-    fn refusal(&self) -> Option<Fate> {
+    fn refusal(&self) -> Option<WriteResult> {
         let locked = self.condition.long_lock();
-        let locked = locked.map(|lock| Fate::Locked(self.here(lock)));
+        let locked = locked.map(|lock| WriteResult::Locked(self.with_node_id(lock)));
         let stalled = || {
             let stall = self.condition.long_stall();
-            stall.map(|stall| Fate::Stalled(self.here(stall)))
+            stall.map(|stall| WriteResult::Stalled(self.with_node_id(stall)))
         };
         locked
-            .or_else(|| self.full().map(Fate::DiskFull))
+            .or_else(|| self.full().map(WriteResult::DiskFull))
             .or_else(stalled)
     }
 
@@ -236,7 +237,7 @@ impl WriteGate {
         let answers = !disk_progress.falters
             && disk_progress.stall.is_none()
             && self.condition.lock().is_none();
-        answers && self.waits().is_none() && self.space.is_ample()
+        answers && self.waits_for_space().is_none() && self.space.is_ample()
     }
 
     /// Whether its disk takes what a leader sends.
@@ -245,7 +246,7 @@ impl WriteGate {
     }
 
     /// What waits for space at the moment.
-    fn waits(&self) -> Option<String> {
+    fn waits_for_space(&self) -> Option<String> {
         let full = self.log.stalled().or_else(|| self.condition.full());
         full.or_else(mapped_files::waits_for_room)
     }
@@ -262,9 +263,11 @@ pub struct SnapshotDone {
 
 /// A consistent copy of the state machine, as a file without a name.
 #[derive(Debug)]
-pub struct Backup {
-    /// The SQLite database, at its beginning.
+pub struct BackupFile {
+    /// The SQLite database, positioned at its first byte.
     pub file: DropInBackground<File>,
+    /// Bytes of it.
+    pub length: u64,
     /// The last entry it holds.
     pub last_applied: Option<LogId>,
 }
@@ -284,6 +287,17 @@ pub struct Member {
     pub last_heard_ms: Option<u64>,
     /// Whether that was within an election timeout; `None` where unknown.
     pub reachable: Option<bool>,
+    /// The version of the peer protocol that this node speaks with it; `None` without a connection.
+    pub protocol: Option<u32>,
+}
+
+/// What a member says of itself when it is asked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberReport {
+    /// The member runs, in this condition.
+    Runs(MemberCondition),
+    /// It migrates its data, and takes no part until that is done.
+    Migrates(MigrationProgress),
 }
 
 /// The members, as the leader knows them; without a leader, as this node does.
@@ -304,6 +318,8 @@ pub struct Status {
     pub cluster_id: String,
     /// The cluster's feature level, as far as this node has applied its log.
     pub feature_level: u32,
+    /// The members that keep the cluster from the next feature level that this release supports.
+    pub feature_level_waits_for: Vec<u64>,
     /// What this node is to the cluster: `voter`, `learner`, `joining` (not yet a
     /// member), `removed`, or `barred`.
     pub membership: &'static str,

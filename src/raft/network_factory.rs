@@ -17,14 +17,14 @@ use openraft::raft::{
 use openraft::{OptionalSend, Snapshot};
 use tokio::time::{Instant, sleep};
 
-use super::network::{self, Link, PeerError, Peers};
+use super::network::{self, Link, PeerError, Peers, rpc_error};
 use super::snapshot_files::SnapshotFiles;
 use super::state_machine::SnapshotData;
-use super::types::{RaftLeaderId, Types, from_log_id, from_vote, rpc_error, to_log_id, to_vote};
+use super::types::{RaftLeaderId, Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::format::peer::{Answer, Call, Candidacy, Transferred};
 
 /// The least time for connecting to a peer: a heartbeat's own may be shorter.
-const LEAST_PATIENCE: Duration = Duration::from_millis(500);
+const LEAST_TIME: Duration = Duration::from_millis(500);
 
 /// Makes what reaches a peer.
 pub(super) struct Network {
@@ -55,8 +55,8 @@ impl RaftNetworkFactory<Types> for Network {
 
 impl Peer {
     async fn link(&self, option: &RPCOption) -> Result<Link, RPCError<Types>> {
-        let patience = option.soft_ttl().max(LEAST_PATIENCE);
-        let link = self.peers.link(self.id, &self.address, patience).await;
+        let time_limit = option.soft_ttl().max(LEAST_TIME);
+        let link = self.peers.link(self.id, &self.address, time_limit).await;
         link.map_err(rpc_error)
     }
 
@@ -142,12 +142,12 @@ impl RaftNetworkV2<Types> for Peer {
             };
             let link = self.link(&option).await?;
             let input = stream::iter([first]).chain(input);
-            let patience = option.soft_ttl().max(LEAST_PATIENCE);
+            let time_limit = option.soft_ttl().max(LEAST_TIME);
             Ok(network::stream_append(
                 self.peers.clone(),
                 link,
                 input,
-                patience,
+                time_limit,
             ))
         }
         .boxed()

@@ -15,6 +15,7 @@ use super::start::{self, StartError};
 use crate::exit::Exit;
 use crate::format::entry::{Entry, Payload, Request, Vote};
 use crate::format::record::{LogId, Membership, NodeAddress};
+use crate::fs::durable;
 use crate::storage::log::{Log, LogError};
 
 /// Entries that found a cluster.
@@ -62,7 +63,7 @@ pub(super) fn recovery(log: &Log) -> Result<Option<Recovery>, LogError> {
 
 /// Why no cluster could be founded.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundError {
+pub enum NewClusterError {
     /// The log cannot be made, opened or written.
     #[error(transparent)]
     Log(#[from] LogError),
@@ -77,7 +78,7 @@ pub enum FoundError {
     Write(#[source] std::io::Error),
 }
 
-impl FoundError {
+impl NewClusterError {
     /// The exit code that fits.
     #[must_use]
     pub fn exit(&self) -> Exit {
@@ -92,7 +93,7 @@ impl FoundError {
 
 /// The new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Founded {
+pub struct NewCluster {
     /// Its id, drawn at random.
     pub cluster_id: String,
     /// The id of its only member.
@@ -114,7 +115,7 @@ pub struct Owner {
 ///
 /// # Errors
 /// When it cannot be opened or read.
-pub fn owner(log: &Path) -> Result<Owner, FoundError> {
+pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
     let opened = Log::open(log, None)?;
     let identity = identity_records::recorded(&opened, log)?;
     let bounds = opened.bounds();
@@ -140,14 +141,14 @@ pub fn owner(log: &Path) -> Result<Owner, FoundError> {
 ///
 /// # Errors
 /// When the log cannot be opened or written. What it held is then still there.
-pub fn found(
+pub fn found_cluster(
     log: &Path,
     applied: Option<LogId>,
     node_id: u64,
     address: &str,
     recovery: &Recovery,
-) -> Result<Founded, FoundError> {
-    let is_new = !log.exists();
+) -> Result<NewCluster, NewClusterError> {
+    let is_new = !durable::exists(log);
     let opened = Log::open(log, applied)?;
     if is_new {
         // Written first: a log with this mark may be removed, since it holds nothing of a node.
@@ -195,7 +196,7 @@ pub fn found(
     });
     wait(|done| opened.append(entries.collect(), done))?;
     opened.close()?;
-    Ok(Founded {
+    Ok(NewCluster {
         cluster_id: identity.cluster_id,
         node_id,
         at,
@@ -203,7 +204,7 @@ pub fn found(
 }
 
 /// Waits until an operation of the log is durable.
-fn wait(operation: impl FnOnce(crate::storage::log::Done)) -> Result<(), FoundError> {
+fn wait(operation: impl FnOnce(crate::storage::log::Done)) -> Result<(), NewClusterError> {
     let (sender, receiver) = mpsc::channel();
     operation(Box::new(move |done| {
         // Who waits is there until it has heard.
@@ -213,5 +214,5 @@ fn wait(operation: impl FnOnce(crate::storage::log::Done)) -> Result<(), FoundEr
         let gone = "the thread that writes it has gone";
         Err(std::io::Error::other(gone))
     });
-    done.map_err(FoundError::Write)
+    done.map_err(NewClusterError::Write)
 }

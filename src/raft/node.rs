@@ -13,25 +13,26 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use super::Raft;
+use super::begin_consensus::{self, Beginning, Opened, open_log};
 use super::client::{Confirmation, LeaderClient};
+use super::comparison_state::ComparisonState;
 use super::disk_usage::DiskUsageReader;
-use super::holdings::Holdings;
-use super::join::{self, Beginning, Opened, open_log};
 use super::log_storage::LogStore;
-use super::network::{self, Peers, Receiver, Service};
+use super::network::{self, Peers, Receiver};
 use super::network_factory::Network;
 use super::options::Options;
 use super::reads::{Reads, failed};
+use super::server::{self, Service};
 use super::snapshot_files::SnapshotFiles;
-use super::stall::{self, Watched};
-use super::start::StartError;
+use super::stall::{self, StallMonitor};
+use super::start::{StartError, identity_records};
 use super::state_machine::Machine;
 use super::types::to_log_id;
 use super::vote_lease::VoteLease;
 use super::{
-    Backup, Consistency, LEADER_TIME, Recovery, RequestError, SnapshotDone, Status, WriteGate,
-    Written, compare, leadership_events, leadership_transfer, log_compaction, members,
-    membership_watcher,
+    BackupFile, Consistency, LEADER_TIME, Recovery, RequestError, SnapshotDone, Status, WriteGate,
+    Written, cluster_text_log, leadership_transfer, log_compaction, members, membership_watcher,
+    periodic_comparison, raise_feature_level,
 };
 use crate::blocking::{Lane, OPERATORS, SCANS, Worker, blocking};
 use crate::certificate::TlsError;
@@ -39,10 +40,11 @@ use crate::config::settings::Protection;
 use crate::format::entry::Request;
 use crate::format::record::LogId;
 use crate::fs::names::DataDir;
-use crate::storage::{Checkpoint, Contents, Page, Range, StateMachine, StorageError};
+use crate::storage::{Checkpoint, Page, Range, StateDigests, StateMachine, StorageError};
+use crate::telemetry::{counters, milliseconds};
 
-/// How often a node looks whether consensus has failed.
-const LOOK_FOR_FAILURE: Duration = Duration::from_millis(100);
+/// How often a node checks whether consensus has failed.
+const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running node; a cheap handle.
 #[derive(Clone)]
@@ -57,7 +59,7 @@ struct Inner {
     peers: Peers,
     reads: Reads,
     snapshot_files: Arc<SnapshotFiles>,
-    holdings: Holdings,
+    comparison: ComparisonState,
     recovery: Option<Recovery>,
     comparing: AbortHandle,
     compaction: AbortHandle,
@@ -65,7 +67,7 @@ struct Inner {
     service: Arc<Service>,
     listening: AbortHandle,
     watching: AbortHandle,
-    disk: Watched,
+    disk: StallMonitor,
     on_disk: Arc<DiskUsageReader>,
 }
 
@@ -89,13 +91,13 @@ impl Node {
         let recovery = opened.recovery.take();
         let log = opened.log.clone();
         let vote_lease = VoteLease::of(&log, opened.alone, options.election_timeout);
-        let gate = Arc::new(WriteGate::new(options.id, &log, dir.path())?);
+        let gate = gate(dir, &opened, options.id).await?;
         let store = LogStore::new(log.clone(), options.id);
         let votes = store.votes();
-        let holdings = Holdings::new(&state_machine);
-        let machine = machine(dir, &state_machine, &store, &gate, &holdings)?;
+        let comparison = ComparisonState::new(&state_machine);
+        let machine = machine(dir, &state_machine, &store, &gate, &comparison)?;
         let snapshot_files = Arc::new(SnapshotFiles::new(&state_machine, dir.copy()));
-        let peers = join::peers(&options, opened.recorded.as_ref(), &log, dir.raft_log()).await?;
+        let peers = begin_consensus::peers(&options, &opened, dir.raft_log()).await?;
         let has_company = options.join || network::has_others(options.members.keys(), options.id);
         let listener = match has_company {
             true => Some(peers.local().listen(options.peer_listen).await?),
@@ -110,7 +112,6 @@ impl Node {
             machine,
             opened,
             path: dir.raft_log(),
-            vote_lease,
             options: options.clone(),
         };
         let raft = beginning.while_there_is_space(&gate).await?;
@@ -120,24 +121,25 @@ impl Node {
             Arc::clone(&gate),
             options.election_timeout,
         );
+        let receiver = Receiver::new(raft.clone(), Arc::clone(peers.local()), dir.received());
         let service = Arc::new(Service {
             disk_usage: Arc::new(DiskUsageReader::of(&state_machine, &gate)),
-            holdings: holdings.clone(),
+            comparison: comparison.clone(),
             raft: raft.clone(),
             peers: peers.clone(),
             leader: leader.clone(),
-            receiver: Arc::new(Receiver::new(dir.received())),
+            receiver: Arc::new(receiver),
             vote_lease,
             votes,
             leaving: watch::channel(false).0,
         });
-        let disk = stall::watch(&raft, &leader, &gate, vote_lease, options.election_timeout);
-        let serving = network::serve(listener, options.peer_listen, Arc::clone(&service));
+        let disk = stall::watch(&raft, &peers, &gate, vote_lease, options.election_timeout);
+        let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let keeping = membership_watcher::start(&raft, &peers, &leader, &state_machine);
         let (backend, keep) = (state_machine.backend(), options.log_keep);
-        let compaction = log_compaction::start(&raft, &log, backend, keep, &snapshot_files);
-        let watching = leadership_events::start(&raft, peers.local(), options.election_timeout);
-        let comparing = compare::start(&raft, &peers, &holdings, options.compare);
+        let compaction = log_compaction::start(&raft, &log, backend, keep, &snapshot_files, &gate);
+        let watching = cluster_text_log::start(&raft, peers.local(), options.election_timeout);
+        let comparing = periodic_comparison::start(&raft, &peers, &comparison, options.compare);
         let reads = Reads::start(&leader, &state_machine, options.readers);
         Ok(Self(Arc::new(Inner {
             on_disk: Arc::clone(&service.disk_usage),
@@ -149,7 +151,7 @@ impl Node {
             peers,
             reads,
             snapshot_files,
-            holdings,
+            comparison,
             recovery,
             comparing,
             compaction,
@@ -225,7 +227,7 @@ impl Node {
     ///
     /// # Errors
     /// When this node is no member, the state machine fails or the disk is full.
-    pub async fn backup(&self) -> Result<Backup, RequestError> {
+    pub async fn backup(&self) -> Result<BackupFile, RequestError> {
         // The copy may hold nothing, or old data, and somebody would keep it as the newest good
         // backup.
         if let Some(why) = self.0.leader.no_member() {
@@ -237,8 +239,9 @@ impl Node {
             .make_backup()
             .await
             .map_err(unanswered)?;
-        Ok(Backup {
+        Ok(BackupFile {
             file: copy.file,
+            length: copy.length,
             last_applied: copy.applied.last_applied,
         })
     }
@@ -248,8 +251,8 @@ impl Node {
     ///
     /// # Errors
     /// When the state machine fails.
-    pub async fn digest(&self) -> Result<Contents, RequestError> {
-        let computed = self.0.holdings.digests().now().await;
+    pub async fn digest(&self) -> Result<StateDigests, RequestError> {
+        let computed = self.0.comparison.digests().now().await;
         computed
             .map_err(|_| RequestError::Stopping)?
             .map_err(unanswered)
@@ -260,8 +263,8 @@ impl Node {
     ///
     /// # Errors
     /// When the state machine fails.
-    pub async fn digest_at(&self, index: u64) -> Result<Option<Contents>, RequestError> {
-        let computed = self.0.holdings.digests().at(index).await;
+    pub async fn digest_at(&self, index: u64) -> Result<Option<StateDigests>, RequestError> {
+        let computed = self.0.comparison.digests().at(index).await;
         let computed = computed.map_err(|_| RequestError::Stopping)?;
         let held = computed.map_err(unanswered)?;
         Ok(held.map(|(contents, _)| contents))
@@ -310,6 +313,7 @@ impl Node {
             node_id: node.options.id,
             cluster_id: local.agreed_cluster().unwrap_or_default(),
             feature_level: local.feature_level(),
+            feature_level_waits_for: raise_feature_level::waits_for(local, membership),
             membership: standing,
             barred: local.barred(),
             role: match is_alone {
@@ -318,7 +322,15 @@ impl Node {
             },
             term: metrics.current_term,
             leader: leadership_transfer::known_leader(&metrics, local, election),
-            members: members::with_reachable(members::known(&metrics), leads, election),
+            members: {
+                let known = members::known(&metrics);
+                let mut members = members::with_reachable(known, leads, election);
+                for member in &mut members {
+                    let open = node.peers.open(member.id);
+                    member.protocol = open.map(|link| link.protocol());
+                }
+                members
+            },
             last_log_index: metrics.last_log_index,
             last_log_origin: {
                 let last = node.gate.log.bounds().last;
@@ -331,7 +343,7 @@ impl Node {
             quorum_age_ms: match metrics.last_quorum_acked {
                 // The only voter is a majority by itself.
                 _ if leads && voters == [node.options.id] => Some(0),
-                Some(at) if leads => Some(members::milliseconds(at.elapsed())),
+                Some(at) if leads => Some(milliseconds(at.elapsed())),
                 _ => None,
             },
             backend: node.state_machine.backend(),
@@ -343,7 +355,7 @@ impl Node {
             stalled: node.gate.stalled(),
             unreached: node.peers.failures(),
             difference: node
-                .holdings
+                .comparison
                 .difference(|id| membership.get_node(&id).is_some()),
             recovery: node.recovery.clone(),
             failed: metrics.running_state.err().map(|fatal| fatal.to_string()),
@@ -372,10 +384,7 @@ impl Node {
     /// Resolves when the node cannot go on, with the reason.
     pub async fn failed(&self) -> String {
         let mut metrics = self.0.raft.metrics();
-        // The metrics change several times a write, so this looks now and then.
-        let mut looks = tokio::time::interval(LOOK_FOR_FAILURE);
         loop {
-            looks.tick().await;
             let fatal = metrics.borrow_watched().running_state.clone().err();
             if let Some(fatal) = fatal {
                 return fatal.to_string();
@@ -384,6 +393,8 @@ impl Node {
             if let Ok(Err(_)) = timeout(Duration::ZERO, metrics.changed()).await {
                 return "consensus has panicked; the log messages have the reason".to_owned();
             }
+            // The metrics change several times a write, so this looks now and then.
+            tokio::time::sleep(FAILURE_POLL_INTERVAL).await;
         }
     }
 
@@ -410,13 +421,21 @@ impl Node {
     }
 }
 
+/// The gate of writes. It asks the disk for its space.
+async fn gate(dir: &DataDir, opened: &Opened, id: u64) -> Result<Arc<WriteGate>, StartError> {
+    let (log, dir) = (opened.log.clone(), dir.path().to_owned());
+    let gate = blocking(move || WriteGate::new(id, &log, &dir)).await;
+    let gate = gate.map_err(|_| StartError::Raft("a thread ended unexpectedly".into()))?;
+    Ok(Arc::new(gate?))
+}
+
 /// The state machine as consensus sees it, with the thread that applies entries.
 fn machine(
     dir: &DataDir,
     state_machine: &Arc<dyn StateMachine>,
     store: &LogStore,
     gate: &WriteGate,
-    holdings: &Holdings,
+    comparison: &ComparisonState,
 ) -> Result<Machine, StartError> {
     Ok(Machine {
         state_machine: Arc::clone(state_machine),
@@ -424,7 +443,7 @@ fn machine(
         log: gate.log.clone(),
         durable: store.durable(),
         worker: Worker::start("apply")?,
-        barrier: holdings.digests().barrier(),
+        barrier: comparison.digests().barrier(),
         copy: dir.copy(),
     })
 }
@@ -437,8 +456,16 @@ async fn open(
 ) -> Result<Opened, StartError> {
     let options = options.clone();
     let (path, machine) = (dir.raft_log(), Arc::clone(state_machine));
-    let opened = blocking(move || open_log(&path, machine.as_ref(), &options)).await;
-    opened.map_err(|_| StartError::Raft("a thread ended unexpectedly".into()))?
+    let opened = blocking(move || {
+        let opened = open_log(&path, machine.as_ref(), &options)?;
+        if let Some(at) = identity_records::last_backup(&opened.log)? {
+            counters::LAST_BACKUP.set(at);
+        }
+        Ok::<_, StartError>(opened)
+    });
+    opened
+        .await
+        .map_err(|_| StartError::Raft("a thread ended unexpectedly".into()))?
 }
 
 fn unanswered(error: StorageError) -> RequestError {

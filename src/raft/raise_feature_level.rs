@@ -1,27 +1,46 @@
 //! Raises the cluster's feature level once every member, learners too, reads a higher one
-//! (`format::compatibility`).
+//! (`format::versions`).
 //!
 //! The leader has talked to each member, and knows the release of the process that answered last. A
 //! member that goes back to an older release at this very moment is refused from then on, and says
 //! so.
+//!
+//! A member that is gone for good keeps the level as it is until an operator removes it. So the
+//! leader names those for which the cluster waits.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Raft;
 use super::client::LeaderClient;
 use super::cluster_id::leads_and_knows_all;
-use super::network::Peers;
-use crate::format::compatibility;
+use super::network::{Local, Peers};
+use super::types::Members;
 use crate::format::entry::Request;
+use crate::format::versions;
 use crate::storage::StateMachine;
 use crate::telemetry::events;
 
 /// How long until the members' releases are looked at again.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// How long the cluster waits for the same members before the log names them.
+const LOG_AFTER: Duration = Duration::from_secs(60);
+
+/// The members that do not read the next feature level, as far as this node knows; none if its own
+/// release knows no higher one.
+pub(super) fn waits_for(local: &Local, members: &Members) -> Vec<u64> {
+    let next = local.feature_level() + 1;
+    if next > versions::feature_level() {
+        return Vec::new();
+    }
+    let levels = local.feature_levels(members.nodes().map(|(id, _)| *id));
+    let behind = levels.into_iter().filter(|(_, reads)| *reads < Some(next));
+    behind.map(|(id, _)| id).collect()
+}
 
 /// Returns once the cluster is at the level of this release: it cannot go further with this node.
 pub(super) async fn raise(
@@ -32,6 +51,7 @@ pub(super) async fn raise(
 ) {
     let local = peers.local();
     let mut before = None;
+    let mut waiting = LaggingMembers::default();
     loop {
         let level = machine.applied().map_or(0, |applied| applied.feature_level);
         if before.is_some_and(|before| level > before) {
@@ -44,18 +64,49 @@ pub(super) async fn raise(
         }
         before = Some(level);
         local.set_feature_level(level);
-        if level >= compatibility::feature_level() {
+        if level >= versions::feature_level() {
             return;
         }
-        let members = raft.metrics().borrow_watched().membership_config.clone();
-        let members = members.membership().nodes().map(|(id, _)| *id);
-        if let Some(common) = local.common_feature_level(members)
-            && common > level
-            && leads_and_knows_all(&raft)
-        {
-            let level = Request::Level { level: common };
-            leader.propose_as_leader(level).await;
+        let stored = raft.metrics().borrow_watched().membership_config.clone();
+        let members = stored.membership();
+        if leads_and_knows_all(&raft) {
+            let levels = local.feature_levels(members.nodes().map(|(id, _)| *id));
+            if let Some(common) = levels.into_values().min().flatten()
+                && common > level
+            {
+                let level = Request::Level { level: common };
+                leader.propose_as_leader(level).await;
+            }
+            waiting.log_once(waits_for(local, members));
         }
         sleep(PAUSE).await;
+    }
+}
+
+/// The members that do not support the next feature level.
+#[derive(Default)]
+struct LaggingMembers {
+    members: Vec<u64>,
+    /// `None` once the members were logged.
+    since: Option<Instant>,
+}
+
+impl LaggingMembers {
+    /// Logs the members once, after the cluster has waited [`LOG_AFTER`] for them.
+    fn log_once(&mut self, members: Vec<u64>) {
+        if self.members != members {
+            (self.members, self.since) = (members, Some(Instant::now()));
+        }
+        let is_long = self.since.is_some_and(|since| since.elapsed() >= LOG_AFTER);
+        if !is_long || self.members.is_empty() {
+            return;
+        }
+        self.since = None;
+        let members: Vec<_> = self.members.iter().map(u64::to_string).collect();
+        tracing::info!(
+            "The cluster keeps its feature level until this release, or a later one, runs on these \
+             members, too: {}. Remove those that do not come back: aspenctl members remove ID",
+            members.join(", ")
+        );
     }
 }

@@ -21,7 +21,7 @@ const MAX_ROUND: usize = 256;
 
 type Answer = Result<Option<String>, RequestError>;
 
-struct Waiting {
+struct PendingRead {
     key: String,
     answer: oneshot::Sender<Answer>,
 }
@@ -29,9 +29,9 @@ struct Waiting {
 /// Where reads queue, one queue for each way to confirm them.
 #[derive(Clone)]
 pub(super) struct Reads {
-    linearizable: mpsc::UnboundedSender<Waiting>,
-    lease: mpsc::UnboundedSender<Waiting>,
-    stale: mpsc::UnboundedSender<Waiting>,
+    linearizable: mpsc::UnboundedSender<PendingRead>,
+    lease: mpsc::UnboundedSender<PendingRead>,
+    stale: mpsc::UnboundedSender<PendingRead>,
     leader: LeaderClient,
 }
 
@@ -66,14 +66,14 @@ impl Reads {
             None => &self.stale,
         };
         queue
-            .send(Waiting { key, answer })
+            .send(PendingRead { key, answer })
             .map_err(|_| RequestError::Stopping)?;
         answered.await.map_err(|_| RequestError::Stopping)?
     }
 }
 
 async fn serve(
-    mut queue: mpsc::UnboundedReceiver<Waiting>,
+    mut queue: mpsc::UnboundedReceiver<PendingRead>,
     rounds: Arc<Semaphore>,
     leader: LeaderClient,
     state_machine: Arc<dyn StateMachine>,
@@ -114,7 +114,7 @@ async fn serve(
 
 /// Reads on a thread that may wait for the disk, and answers from here: to wake
 /// many tasks from another thread costs more than to read for them.
-async fn answer(state_machine: Arc<dyn StateMachine>, waiting: Vec<Waiting>) {
+async fn answer(state_machine: Arc<dyn StateMachine>, waiting: Vec<PendingRead>) {
     let (mut keys, mut answers): (Vec<_>, Vec<_>) = waiting
         .into_iter()
         .map(|read| (read.key, read.answer))

@@ -16,6 +16,8 @@ use crate::storage::{Applied, StateMachine, StorageError};
 pub(super) struct SnapshotFile {
     /// The SQLite database, at its beginning.
     pub(super) file: DropInBackground<File>,
+    /// Bytes of it.
+    pub(super) length: u64,
     /// How far it is.
     pub(super) applied: Applied,
 }
@@ -76,16 +78,19 @@ fn copy(
 ) -> Result<SnapshotFile, StorageError> {
     let file = DropInBackground::new(durable::create_new(path)?);
     let copied = machine.write_snapshot(path).and_then(|applied| {
-        let marked = mark(&file).map_err(|source| StorageError::File {
+        let marked = mark(&file).and_then(|()| file.metadata());
+        let marked = marked.map_err(|source| StorageError::File {
             path: path.to_owned(),
             source,
         });
-        marked.map(|()| applied)
+        marked.map(|about| (applied, about.len()))
     });
     // Without a name, it is gone when the last handle to it is closed.
     durable::remove(path)?;
+    let (applied, length) = copied?;
     Ok(SnapshotFile {
         file,
-        applied: copied?,
+        length,
+        applied,
     })
 }

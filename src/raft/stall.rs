@@ -14,18 +14,17 @@
 //!   are logged where they are met (`apply_condition`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver as _;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
 use super::Raft;
 use super::WriteGate;
 use super::apply_condition::Stall;
-use super::client::LeaderClient;
-use super::leadership_transfer;
+use super::leadership_transfer::{self, is_leader};
+use super::network::Peers;
 use super::vote_lease::VoteLease;
 use crate::storage::Work;
 use crate::telemetry::events;
@@ -33,19 +32,19 @@ use crate::telemetry::events;
 /// The shortest time without progress that counts, however short the election timeout is:
 /// sound disks take a tenth of a second for a sync now and then.
 const LEAST: Duration = Duration::from_millis(500);
-/// So often progress is checked in the time after which a node has stalled.
-const LOOKS: u32 = 10;
+/// How many times progress is checked within the stall timeout.
+const POLLS_PER_TIMEOUT: u32 = 10;
 /// A stall is over after so many of these times without another one.
 const CALM: u32 = 3;
 
 /// One part of the node, and for how long it has done nothing.
-struct Worker {
+struct ProgressTracker {
     name: &'static str,
     done: u64,
     idle: Duration,
 }
 
-impl Worker {
+impl ProgressTracker {
     fn new(name: &'static str) -> Self {
         Self {
             name,
@@ -54,8 +53,8 @@ impl Worker {
         }
     }
 
-    /// How long nothing was done of what there is to do; `passed` since the last look.
-    fn look(&mut self, work: Work, passed: Duration) -> Duration {
+    /// How long pending work has made no progress. `passed` is the time since the last poll.
+    fn idle_time(&mut self, work: Work, passed: Duration) -> Duration {
         let waits = work.asked > work.done && work.done == self.done;
         self.idle = if waits {
             self.idle + passed
@@ -70,16 +69,16 @@ impl Worker {
 /// Watches log and state machine, and decides whether the node stands for election.
 struct Watch {
     raft: Raft,
-    leader: LeaderClient,
+    peers: Peers,
     gate: Arc<WriteGate>,
     vote_lease: VoteLease,
     election: Duration,
 }
 
 /// The task that watches a node's disk.
-pub(super) struct Watched(AbortHandle);
+pub(super) struct StallMonitor(AbortHandle);
 
-impl Watched {
+impl StallMonitor {
     /// Ends it. After that, it does not have the node stand for election again.
     pub(super) async fn end(&self) {
         self.0.abort();
@@ -92,39 +91,39 @@ impl Watched {
 /// Starts to watch a node, which stands for election once `vote_lease` lets it.
 pub(super) fn watch(
     raft: &Raft,
-    leader: &LeaderClient,
+    peers: &Peers,
     gate: &Arc<WriteGate>,
     vote_lease: VoteLease,
     election: Duration,
-) -> Watched {
+) -> StallMonitor {
     let watch = Watch {
         raft: raft.clone(),
-        leader: leader.clone(),
+        peers: peers.clone(),
         gate: Arc::clone(gate),
         vote_lease,
         election,
     };
-    Watched(tokio::spawn(watch.run()).abort_handle())
+    StallMonitor(tokio::spawn(watch.run()).abort_handle())
 }
 
 impl Watch {
     async fn run(self) {
         let longest = self.election.max(LEAST);
-        let interval = longest / LOOKS;
+        let interval = longest / POLLS_PER_TIMEOUT;
         let stands_from = self.vote_lease.stands_from(self.election);
-        let mut log = Worker::new("the Raft log");
-        let mut machine = Worker::new("the state machine");
-        let (mut looked, mut hung) = (Instant::now(), None);
-        let mut next_transfer = looked;
+        let mut log = ProgressTracker::new("the Raft log");
+        let mut machine = ProgressTracker::new("the state machine");
+        let (mut last_poll, mut hung) = (Instant::now(), None);
+        let mut next_transfer = last_poll;
         loop {
             sleep(interval).await;
             let now = Instant::now();
             // The time in which this process stood still does not count.
-            let passed = (now - looked).min(2 * interval);
-            looked = now;
+            let passed = (now - last_poll).min(2 * interval);
+            last_poll = now;
             let (log_idle, machine_idle) = (
-                log.look(self.gate.log.work(), passed),
-                machine.look(self.gate.condition.applying(), passed),
+                log.idle_time(self.gate.log.work(), passed),
+                machine.idle_time(self.gate.condition.applying(), passed),
             );
             let (part, idle) = match log_idle >= machine_idle {
                 true => (log.name, log_idle),
@@ -141,11 +140,15 @@ impl Watch {
                 disk_progress.log_falters = log_idle >= longest / 2;
                 disk_progress.hangs = hangs;
             });
-            let is_bound = stands_from.is_some_and(|end| now < end);
+            let is_bound = stands_from.is_some_and(|end| now < end)
+                || self.gate.condition.forming_cluster.load(Ordering::Relaxed);
             self.raft.runtime_config().elect(!hangs && !is_bound);
-            if now >= next_transfer && self.leads() && (!is_over || self.gate.full().is_some()) {
+            if now >= next_transfer
+                && is_leader(&self.raft)
+                && (!is_over || self.gate.full().is_some())
+            {
                 let pause =
-                    match leadership_transfer::give_way(&self.raft, &self.leader, self.election)
+                    match leadership_transfer::give_way(&self.raft, &self.peers, self.election)
                         .await
                     {
                         true => leadership_transfer::transfer_time(self.election),
@@ -156,10 +159,6 @@ impl Watch {
         }
     }
 
-    fn leads(&self) -> bool {
-        self.raft.server_metrics().borrow_watched().state == ServerState::Leader
-    }
-
     /// Notes a stall, and tells when it begins and ends.
     fn tell(&self, part: &'static str, idle: Duration, hangs: bool, is_over: bool) {
         let condition = &self.gate.condition;
@@ -167,7 +166,9 @@ impl Watch {
         let stall = match (&before, hangs) {
             (None, false) => return,
             // A full disk and a lock are logged where they are met.
-            (None, true) if self.gate.waits().is_some() || condition.lock().is_some() => return,
+            (None, true) if self.gate.waits_for_space().is_some() || condition.lock().is_some() => {
+                return;
+            }
             (None, true) => Some(Stall {
                 part,
                 waited: idle,
@@ -213,7 +214,7 @@ mod tests {
     #[test]
     fn only_who_has_something_to_do_and_does_none_of_it_is_kept_waiting() {
         let step = Duration::from_millis(100);
-        let mut worker = Worker::new("the Raft log");
+        let mut worker = ProgressTracker::new("the Raft log");
         for (asked, done, waits) in [
             (0, 0, 0),
             // What is done at each look does not wait, however much there is.
@@ -226,7 +227,7 @@ mod tests {
             (12, 12, 0),
             (12, 12, 0),
         ] {
-            let idle = worker.look(Work { asked, done }, step);
+            let idle = worker.idle_time(Work { asked, done }, step);
             assert_eq!(idle, waits * step, "{asked} asked, {done} done");
         }
     }

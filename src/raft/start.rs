@@ -11,15 +11,20 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use self::identity_records::Identity;
-use super::MAX_VOTERS;
+use super::member_limits::MAX_VOTERS;
 use super::options::Options;
 use crate::certificate::TlsError;
+use crate::config;
 use crate::exit::{Exit, cannot_listen};
 use crate::format::record::{LogId, Membership, RecordError};
 use crate::fs::{durable, names, shell};
 use crate::storage::log::{Bounds, LogError};
 use crate::storage::{Applied, StorageError};
 use crate::threads::NoThread;
+
+/// What to do with a node whose data is of no use, in a cluster that serves.
+const NEW_MEMBER: &str = "If other nodes serve, start a node with an empty data directory and a new id as a \
+                          new member";
 
 /// Checks the members of a cluster that is to be formed by node `id` and others.
 pub(super) fn check_initial(members: &BTreeMap<u64, String>, id: u64) -> Result<(), StartError> {
@@ -117,8 +122,8 @@ pub enum StartError {
     /// A state machine of another cluster than the log.
     #[error(
         "the state machine is of cluster {found}, and the Raft log {} of cluster {recorded}: a \
-         backup begins a cluster of its own, it joins none. Put this node's own state machine back, \
-         or begin a new cluster: {restore}",
+         backup begins a cluster of its own, it joins none. Put this node's own state machine back. \
+         Only if no other node is left, begin a new cluster with this one: {restore}",
         log.display()
     )]
     OtherCluster {
@@ -243,7 +248,7 @@ pub(super) fn orphan(
     (options.join || members.len() > 1).then(|| {
         format!(
             "the Raft log {} is missing beside a state machine of the nodes {}: this node has \
-             forgotten what it promised the others, and could take acknowledged writes back. If the \
+             forgotten what it promised the others, and could take confirmed writes back. If the \
              others serve, run `aspenctl members remove {}` on one of them, start this node with an \
              empty data directory, an id that was never used and cluster.join = true, and add it. Only \
              if the others are lost for good, begin a new cluster with what is here: {}",
@@ -262,8 +267,8 @@ pub(super) fn check_cluster(
     log: &Path,
     way_out: &dyn Fn() -> String,
 ) -> Result<(), StartError> {
-    let settled = recorded.filter(|identity| !identity.provisional);
-    let (Some(identity), Some(found)) = (settled, &applied.cluster) else {
+    let definitive = recorded.filter(|identity| !identity.provisional);
+    let (Some(identity), Some(found)) = (definitive, &applied.cluster) else {
         return Ok(());
     };
     let reached = applied.last_applied.map(|last| last.index);
@@ -278,23 +283,32 @@ pub(super) fn check_cluster(
     })
 }
 
-/// The commands by which a new cluster begins with the state machine beside `log`.
+/// The commands by which a new cluster begins with the state machine beside `log`. They move nothing
+/// before the restore has succeeded: in the place of its data, the next start would begin with nothing.
 pub(super) fn restore_command(log: &Path, backend: &str, options: &Options) -> String {
     let dir = log.parent().unwrap_or(Path::new("."));
-    let old = names::unused(names::with_suffix(dir, ".old"));
+    let beside = |suffix| names::unused(names::with_suffix(dir, suffix));
+    let (old, new) = (beside(".old"), beside(".restored"));
     let file = match backend {
         "sqlite" => names::STATE_MACHINE_SQLITE,
         "redb" => names::STATE_MACHINE_REDB,
         _ => names::MEMORY_SNAPSHOT,
     };
+    // Where others reach it, if that is known. It may listen on all addresses.
+    let listen = options.peer_listen.to_string();
+    let mut known = options
+        .members
+        .get(&options.id)
+        .into_iter()
+        .chain([&listen]);
+    let peer = known.find(|address| config::is_address(address));
+    let peer = peer.map_or_else(String::new, |peer| format!(" --peer {}", shell::word(peer)));
+    let from = shell::path(&dir.join(file));
+    let (dir, old, new) = (shell::path(dir), shell::path(&old), shell::path(&new));
     format!(
-        "mv -T {} {} && aspenctl restore --from {} --data-dir {} --node-id {} --peer {}",
-        shell::path(dir),
-        shell::path(&old),
-        shell::path(&old.join(file)),
-        shell::path(dir),
-        options.id,
-        options.peer_listen
+        "aspenctl restore --from {from} --data-dir {new} --node-id {}{peer} && mv -T {dir} {old} && \
+         mv -T {new} {dir}",
+        options.id
     )
 }
 
@@ -319,7 +333,7 @@ pub(super) fn cluster_id(members: &BTreeMap<u64, String>) -> String {
 }
 
 /// What [`check`] compares.
-pub(super) struct Pair<'a> {
+pub(super) struct LogAndState<'a> {
     /// The state machine's engine.
     pub(super) backend: &'static str,
     /// The state machine.
@@ -338,7 +352,7 @@ pub(super) struct Pair<'a> {
 
 /// Whether log and state machine can be of one node: what was applied is in the
 /// log or was purged from it, and what was not applied is still there.
-pub(super) fn check(pair: &Pair<'_>) -> Result<(), StartError> {
+pub(super) fn check(pair: &LogAndState<'_>) -> Result<(), StartError> {
     let Bounds { last_purged, last } = pair.bounds;
     let log = pair.log.display();
     let at = |id: Option<LogId>| id.map_or("nothing".to_owned(), |id| id.to_string());
@@ -349,9 +363,8 @@ pub(super) fn check(pair: &Pair<'_>) -> Result<(), StartError> {
         if !installed && last.is_none_or(|last| last.index < applied.index) {
             return Err(StartError::Inconsistent(format!(
                 "the state machine has applied up to {applied}, but the log {log} ends at {}: it is an \
-                 older one, or of another node. Put the newer one back. If other nodes serve, start a \
-                 node with an empty data directory and a new id as a new member. Else begin a new \
-                 cluster with this state machine, which has more: {}",
+                 older one, or of another node. Put the newer one back. {NEW_MEMBER}. Only if no other \
+                 node is left, begin a new cluster with this state machine, which has more: {}",
                 at(last),
                 (pair.restore)()
             )));
@@ -366,25 +379,41 @@ pub(super) fn check(pair: &Pair<'_>) -> Result<(), StartError> {
     if let Some(purged) = last_purged
         && applied.is_none_or(|applied| applied.index < purged.index)
     {
-        let way_out = match pair.backend {
-            "memory" => {
-                "a state machine in memory begins with memory-snapshot.db, which is missing or \
-                 older; set cluster.storage_backend to the engine that this node had before, or \
-                 start a node with an empty data directory and a new id as a new member"
-            }
-            _ => {
-                "if this state machine was restored from a backup and newer data is at hand in \
-                 SQLite, convert that instead (aspen-migrate --source state-machine.db --target \
-                 state-machine.redb --verify), or restore both from one backup"
-            }
-        };
         return Err(StartError::Inconsistent(format!(
             "the state machine has applied up to {}, but the log {log} was purged up to {purged}: \
-             the entries between are gone; {way_out}",
-            at(applied)
+             the entries between are gone. {}",
+            at(applied),
+            instead_of_older(pair)
         )));
     }
     Ok(())
+}
+
+/// What takes the place of a state machine that is older than the log reaches back.
+fn instead_of_older(pair: &LogAndState<'_>) -> String {
+    let newer = match pair.backend {
+        "memory" => {
+            "A state machine in memory begins with memory-snapshot.db, which is missing or older: set \
+             cluster.storage_backend to the engine that this node had before"
+                .to_owned()
+        }
+        "redb" => {
+            let redb = pair.log.with_file_name(names::STATE_MACHINE_REDB);
+            let beside = |suffix| shell::path(&names::unused(names::with_suffix(&redb, suffix)));
+            let (old, new, redb) = (beside(".set-aside"), beside(".new"), shell::path(&redb));
+            format!(
+                "If newer data is at hand in SQLite, convert that: aspen-migrate --source \
+                 NEWER/state-machine.db --target {new} --full-verify && mv -T {redb} {old} && mv -T \
+                 {new} {redb}"
+            )
+        }
+        _ => "This is an older copy of state-machine.db: put the newer one back".to_owned(),
+    };
+    format!(
+        "{newer}. {NEW_MEMBER}. Only if no other node is left, begin a new cluster with this state \
+         machine, without what was written after it: {}",
+        (pair.restore)()
+    )
 }
 
 #[cfg(test)]

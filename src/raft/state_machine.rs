@@ -7,9 +7,9 @@
 //! many entries, only to have the right to shorten the log, would cost more
 //! than all writes together.
 //!
-//! An entry is applied when it is durable in this node's own log, too: a majority
-//! may consist of others, and after a crash the state machine would be ahead of
-//! the log that it is checked against.
+//! An entry is applied only when it is durable in this node's own log, too. A
+//! majority may consist of others. Without this rule, the state machine could be
+//! ahead of the log after a crash, and the next start would refuse it.
 //!
 //! Entries are applied by a thread of their own, which may wait for the disk or for a
 //! lock; see `apply_condition`. Reads go on meanwhile.
@@ -18,7 +18,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt as _};
 use openraft::alias::{LogIdOf, StoredMembershipOf};
@@ -27,7 +27,7 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::apply_condition::{Condition, RETRY_AFTER};
+use super::apply_condition::ApplyCondition;
 use super::digests::Barrier;
 use super::log_storage::Durable;
 use super::start::identity_records;
@@ -39,6 +39,9 @@ use crate::format::entry::{Entry, Outcome};
 use crate::storage::log::Log;
 use crate::storage::{Applied, StateMachine};
 use crate::telemetry::counters;
+
+/// How often it is checked whether the node stops, while an entry is not durable.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Entries applied in one transaction at most: bounds how long a transaction
 /// takes and what it holds in memory.
@@ -58,7 +61,7 @@ pub(crate) enum SnapshotData {
 /// The state machine as openraft sees it.
 pub(super) struct Machine {
     pub(super) state_machine: Arc<dyn StateMachine>,
-    pub(super) condition: Arc<Condition>,
+    pub(super) condition: Arc<ApplyCondition>,
     /// This node's log, and how far it is durable.
     pub(super) log: Log,
     pub(super) durable: watch::Receiver<Durable>,
@@ -74,7 +77,7 @@ impl Machine {
     /// Runs `work` where blocking is allowed.
     async fn blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&dyn StateMachine, &Condition) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&dyn StateMachine, &ApplyCondition) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
         blocking(move || work(machine.as_ref(), &condition))
@@ -86,7 +89,7 @@ impl Machine {
     async fn durable(&mut self, index: u64) -> io::Result<()> {
         let reached = |durable: &Durable| durable.is_none_or(|next| next > index);
         loop {
-            let waited = timeout(RETRY_AFTER, self.durable.wait_for(reached)).await;
+            let waited = timeout(STOP_POLL_INTERVAL, self.durable.wait_for(reached)).await;
             let failed = match &waited {
                 Ok(Ok(next)) => next.is_none(),
                 Ok(Err(_)) => true,
@@ -156,21 +159,25 @@ impl Machine {
             sleep(pause).await;
         }
         let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
+        let applied_to = Arc::clone(&machine);
         // From here on, only the disk, a lock or the thread can keep them waiting.
         condition.begin();
         let applied = self
             .worker
-            .run(move || condition.apply(|| machine.apply(&entries)))
+            .run(
+                move || condition.apply(|| machine.apply(&entries)),
+                move || applied_to.finish_apply(),
+            )
             .await;
         applied.map_err(io::Error::other)?
     }
 }
 
 /// What is durable of `machine`, described for openraft; `None` while it is empty.
-fn durable(machine: &dyn StateMachine, condition: &Condition) -> io::Result<Option<Meta>> {
+fn durable(machine: &dyn StateMachine, condition: &ApplyCondition) -> io::Result<Option<Meta>> {
     // First of all: what is applied now is durable afterwards.
     let applied = machine.applied().map_err(io::Error::other)?;
-    condition.wait_out(|| machine.persist())?;
+    condition.retry_while_blocked(|| machine.persist())?;
     described(&applied)
 }
 
@@ -252,7 +259,7 @@ impl RaftStateMachine<Types> for Machine {
                 SnapshotData::Received(file) => file,
                 SnapshotData::Live(other) => {
                     drop(crate::fs::durable::create_new(&copy).map_err(io::Error::other)?);
-                    condition.wait_out(|| other.write_snapshot(&copy))?;
+                    condition.retry_while_blocked(|| other.write_snapshot(&copy))?;
                     copy
                 }
             };
@@ -262,7 +269,7 @@ impl RaftStateMachine<Types> for Machine {
                 identity_records::record_installing(&log, position).map_err(io::Error::other)?;
             }
             condition
-                .wait_out(|| machine.install_snapshot(&file))
+                .retry_while_blocked(|| machine.install_snapshot(&file))
                 .map(|_| ())
         })
         .await
@@ -286,7 +293,7 @@ impl RaftStateMachine<Types> for Machine {
 /// Makes what is applied durable, on a thread of its own.
 pub(super) struct Builder {
     state_machine: Arc<dyn StateMachine>,
-    condition: Arc<Condition>,
+    condition: Arc<ApplyCondition>,
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {

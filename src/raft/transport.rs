@@ -1,14 +1,22 @@
 //! The way to other nodes, below what they say to each other: TCP, unless a test
 //! puts something else in its place.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::blocking::NAMES;
 
 /// A connection.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -28,6 +36,89 @@ pub trait Transport: Debug + Send + Sync {
     /// # Errors
     /// When the address cannot be had.
     fn listen(&self, on: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
+}
+
+/// How long a name server is waited for where the answer before will do: a fraction of the time in
+/// which nodes connect.
+const LOOK_UP_TIME: Duration = Duration::from_millis(500);
+
+/// Where each name led to last. Nodes that have found each other once find each other again while no
+/// name server answers. Whoever has the address by then has to prove which node it is.
+static LAST_KNOWN: Mutex<BTreeMap<String, Vec<SocketAddr>>> = Mutex::new(BTreeMap::new());
+
+/// The addresses of `host`, which has a port. Only a name has to be looked up.
+pub(super) async fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = host.parse() {
+        return Ok(vec![address]);
+    }
+    resolve_by(host, |host| host.to_socket_addrs().map(Iterator::collect)).await
+}
+
+async fn resolve_by(
+    host: &str,
+    ask: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+) -> io::Result<Vec<SocketAddr>> {
+    let before = LAST_KNOWN.lock().get(host).cloned();
+    let found = look_up(host, ask);
+    let Some(before) = before else {
+        return found.await;
+    };
+    match timeout(LOOK_UP_TIME, found).await {
+        Ok(Ok(now)) => Ok(now),
+        _ => Ok(before),
+    }
+}
+
+/// What is known of a name that is looked up: nothing yet, or what came of it.
+type Found = Option<Result<Vec<SocketAddr>, Arc<io::Error>>>;
+
+/// The names that are looked up now.
+static LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<Found>>> = Mutex::new(BTreeMap::new());
+
+/// Has `ask` look up a name, on a thread that may wait. Each name is looked up once at a time, and all
+/// who ask for it wait for that. A connection is tried again long before a name server is given up: the
+/// name of one node would soon take every thread, and no other node could be reached.
+async fn look_up(
+    host: &str,
+    ask: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+) -> io::Result<Vec<SocketAddr>> {
+    let mut found = {
+        let mut lookups = LOOKUPS.lock();
+        // Without a sender, its runtime has ended.
+        let under_way = lookups
+            .get(host)
+            .filter(|found| found.has_changed().is_ok());
+        match under_way {
+            Some(found) => found.clone(),
+            None => {
+                let (sender, found) = watch::channel(None);
+                lookups.insert(host.to_owned(), found.clone());
+                tokio::spawn(answer(host.to_owned(), ask, sender));
+                found
+            }
+        }
+    };
+    let found = found.wait_for(Option::is_some).await;
+    let found = found.map_err(io::Error::other)?.clone();
+    found
+        .unwrap_or_else(|| Ok(Vec::new()))
+        .map_err(|error| io::Error::new(error.kind(), error))
+}
+
+async fn answer(
+    host: String,
+    ask: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    sender: watch::Sender<Found>,
+) {
+    let name = host.clone();
+    let asked = NAMES.run(move || ask(&name)).await;
+    let found = asked.unwrap_or_else(|error| Err(io::Error::other(error)));
+    if let Ok(found) = &found {
+        // Also where nobody waits any more.
+        LAST_KNOWN.lock().insert(host.clone(), found.clone());
+    }
+    LOOKUPS.lock().remove(&host);
+    sender.send_replace(Some(found.map_err(Arc::new)));
 }
 
 /// Takes connections.
@@ -70,5 +161,75 @@ impl Listener for TcpListener {
             Ok((Box::new(stream) as Box<dyn Connection>, from))
         }
         .boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+    use std::sync::mpsc::channel;
+
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    /// A connection that had broken could not be made anew for as long as the name server was away.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_name_that_was_found_leads_there_while_no_name_server_answers() {
+        const HOST: &str = "node-1.example:7000";
+        let [first, moved] = ["127.0.0.8:7000", "127.0.0.9:7000"].map(|at| at.parse().unwrap());
+        let away = |_: &str| Err(io::ErrorKind::TimedOut.into());
+        assert!(resolve_by(HOST, away).await.is_err());
+        assert_eq!(
+            resolve_by(HOST, move |_| Ok(vec![first])).await.unwrap(),
+            [first]
+        );
+        assert_eq!(resolve_by(HOST, away).await.unwrap(), [first]);
+        let (answer, hangs) = channel();
+        let late = move |_: &str| hangs.recv().map_err(io::Error::other);
+        assert_eq!(resolve_by(HOST, late).await.unwrap(), [first]);
+        answer.send(vec![moved]).unwrap();
+        while resolve_by(HOST, away).await.unwrap() != [moved] {}
+    }
+
+    #[tokio::test]
+    async fn a_name_is_looked_up_and_an_address_is_taken_as_it_is() {
+        let there: SocketAddr = "127.0.0.9:7000".parse().unwrap();
+        assert_eq!(resolve("127.0.0.9:7000").await.unwrap(), [there]);
+        let found = resolve("localhost:7000").await.unwrap();
+        assert!(!found.is_empty());
+        assert!(found.iter().all(|at| at.ip().is_loopback()), "{found:?}");
+        assert!(resolve("localhost").await.is_err());
+    }
+
+    /// Whoever was tried again and again under a name without an answer kept all others from being
+    /// reached by theirs.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_name_without_an_answer_takes_one_thread_however_often_it_is_asked_for() {
+        static ASKED: AtomicU32 = AtomicU32::new(0);
+        static ANSWERED: AtomicBool = AtomicBool::new(false);
+        let there: SocketAddr = "127.0.0.9:7000".parse().unwrap();
+        let silent = |_: &str| {
+            ASKED.fetch_add(1, Ordering::Relaxed);
+            while !ANSWERED.load(Ordering::Relaxed) {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            Err(io::Error::other("no answer"))
+        };
+        // More than there are threads for names.
+        let tries = join_all((0..20).map(|_| look_up("silent:7000", silent)));
+        let other = async {
+            let found = look_up("other:7000", move |_| Ok(vec![there]));
+            let found = timeout(Duration::from_secs(60), found).await;
+            ANSWERED.store(true, Ordering::Relaxed);
+            found
+        };
+        let (tries, other) = tokio::join!(tries, other);
+        assert_eq!(other.unwrap().unwrap(), [there]);
+        assert_eq!(ASKED.load(Ordering::Relaxed), 1);
+        for refused in tries {
+            assert_eq!(refused.unwrap_err().to_string(), "no answer");
+        }
     }
 }

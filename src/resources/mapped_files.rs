@@ -65,7 +65,7 @@ extern "C" fn wait_for_page(_: c_int, about: *mut libc::siginfo_t, _: *mut c_voi
     let page = (address & !(SMALLEST_PAGE - 1)) as *mut c_void;
     // SAFETY: `madvise` with the two that are asked for has pages loaded, and changes none.
     let can = |advice| unsafe { libc::madvise(page, SMALLEST_PAGE, advice) == 0 };
-    let (mut told, mut after_term) = (false, 0);
+    let (mut reported, mut after_term) = (false, 0);
     while !can(libc::MADV_POPULATE_WRITE) {
         after_term += u32::from(TERMINATED.load(Ordering::Relaxed));
         if !can(libc::MADV_POPULATE_READ) || after_term > PAUSES_AFTER_TERM {
@@ -76,18 +76,18 @@ extern "C" fn wait_for_page(_: c_int, about: *mut libc::siginfo_t, _: *mut c_voi
             // SAFETY: ends the process, and runs nothing of ours.
             unsafe { libc::_exit(Exit::Io.code().into()) };
         }
-        if !told {
+        if !reported {
             say(
                 b"The disk or its quota is full: a write to a mapped file waits for space; \
                 free some (df -h, btrfs qgroup show)\n",
             );
             WAITING.fetch_add(1, Ordering::Relaxed);
         }
-        told = true;
+        reported = true;
         // SAFETY: reads the pause only.
         unsafe { libc::nanosleep(&raw const PAUSE, std::ptr::null_mut()) };
     }
-    WAITING.fetch_sub(u32::from(told), Ordering::Relaxed);
+    WAITING.fetch_sub(u32::from(reported), Ordering::Relaxed);
     Errno::set_raw(errno);
 }
 

@@ -25,6 +25,13 @@ pub fn total() -> u64 {
     limit(Path::new(GROUPS), &groups).map_or(machine, |limit| limit.min(machine))
 }
 
+/// Whether the kernel can hold so many bytes of a file, with room for what else is read and
+/// written meanwhile.
+#[must_use]
+pub fn can_hold(bytes: u64) -> bool {
+    bytes <= total() / 2
+}
+
 /// The least limit of the groups that are listed in `groups`, and of all above them.
 fn limit(mounted: &Path, groups: &str) -> Option<u64> {
     let of = |line: &str| {

@@ -41,7 +41,8 @@ pub struct Arguments {
 const EXAMPLES: &str = "\
 Examples:
   aspen-node                                     run with no configuration at all
-  aspen-node --config /etc/aspen/config.toml     as the service does
+  aspen-node --config config.toml                run with this configuration
+  systemctl start aspen-node                     start the service, with its own data
   ASPEN_STORAGE_BACKEND=sqlite aspen-node        migrate redb data found, then serve it
   aspen-node --check-config                      what would be in effect, and why
 

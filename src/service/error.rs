@@ -2,15 +2,15 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::config::ConfigError;
 use crate::exit::{Exit, cannot_listen};
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
 use crate::migration::MigrationError;
-use crate::migration::source::SourceError;
 use crate::raft::StartError;
+use crate::statefile::reader::SourceError;
 use crate::storage::StorageError;
 use crate::telemetry::{TelemetryError, events};
 use crate::threads::NoThread;
@@ -34,6 +34,18 @@ pub(super) enum NodeError {
         source: io::Error,
     },
     #[error(
+        "there is no data in {}, and this is the configuration of {unit}, whose data is in {}: start \
+         that with `systemctl start {unit}` (`journalctl -u {unit}` says why it fails), or name a data \
+         directory with --data-dir",
+        own.display(),
+        data.display()
+    )]
+    ByHand {
+        unit: String,
+        data: PathBuf,
+        own: PathBuf,
+    },
+    #[error(
         "the data directory cannot be made; make it for the node's user, or correct node.data_dir"
     )]
     DataDir(#[source] DurableError),
@@ -52,7 +64,7 @@ pub(super) enum NodeError {
     Raft(#[from] StartError),
     #[error(
         "the disk does not let the node close its files, so it ends without that; nothing that was \
-         acknowledged is lost"
+         confirmed is lost"
     )]
     NotClosed,
     #[error("the node cannot go on: {0}")]
@@ -74,6 +86,7 @@ impl NodeError {
             Self::Migration(error) => error.exit(),
             Self::Storage(error) => error.exit(),
             Self::Raft(error) => error.exit(),
+            Self::ByHand { .. } => Exit::Config,
             Self::Failed(_) | Self::NotClosed | Self::Threads(_) => Exit::Io,
             Self::Bug => Exit::Software,
         }

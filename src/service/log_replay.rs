@@ -37,7 +37,7 @@ impl Replay {
     }
 
     /// Called every [`INTERVAL`].
-    pub(super) fn look(&self) {
+    pub(super) fn report_progress(&self) {
         let now = applied(self.state_machine.as_ref());
         if let Some(index) = now
             && self.seen.replace(now) != now

@@ -1,4 +1,4 @@
-//! Step 4 of a start: the migration, on a thread of its own.
+//! Step 4 of a start: the migration, on a thread of its own. Other nodes can ask how far it is.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,13 +8,15 @@ use tokio::sync::oneshot;
 use super::error::NodeError;
 use super::signals::{Signal, Signals};
 use super::status_reporter::Reporter;
-use super::{Life, PROGRAM};
+use super::{Lifecycle, PROGRAM};
 use crate::fs::lock::LockedDir;
+use crate::http::Phase;
 use crate::migration::progress::Control;
 use crate::migration::{self, Options, Prepared};
+use crate::raft::{self, MigrationProgress};
 use crate::threads;
 
-impl Life {
+impl Lifecycle {
     /// Migrates on a thread of its own; `None` when it was told to stop.
     pub(super) async fn prepare(
         &mut self,
@@ -47,9 +49,20 @@ impl Life {
             // The receiver outlives this thread, unless the process ends.
             let _ = done.send(migration::prepare(&locked, &options, &control));
         })?;
+        let shared = self.shared.clone();
+        let progress = move || match shared.phase() {
+            Phase::Migrating(progress) => Some(MigrationProgress {
+                percent: progress.percent,
+                seconds_left: progress.seconds_left,
+            }),
+            _ => None,
+        };
+        // Dropped when this returns: then the node itself listens at that address.
+        let mut telling = std::pin::pin!(raft::tell_of_migration(self.node_options(), progress));
         let result = loop {
             tokio::select! {
                 result = &mut finished => break result,
+                never = &mut telling => match never {},
                 signal = signals.next() => match signal {
                     Signal::Stop(cause) => self.stop_requested(cause),
                     Signal::Reload => self.reload(),

@@ -16,9 +16,11 @@
 //! (`start_watchdog`).
 
 mod arguments;
+mod by_hand;
 mod error;
 mod log_replay;
 mod migrate;
+mod migration_log;
 mod reload;
 mod serve;
 mod signals;
@@ -39,7 +41,7 @@ pub use self::arguments::Arguments;
 use self::error::NodeError;
 use self::log_replay::Replay;
 use self::reload::Configured;
-pub use self::signals::hold_reloads;
+pub use self::signals::hold_signals;
 use self::signals::{Signal, Signals};
 use self::start_watchdog::StartWatchdog;
 use crate::blocking::{MOST_THREADS, blocking};
@@ -49,7 +51,7 @@ use crate::exit::Exit;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::http::{self, Edge, Phase, Shared, TlsError};
+use crate::http::{self, Access, AppState, Phase, TlsError};
 use crate::notify::Notify;
 use crate::raft::{self, Node};
 use crate::resources;
@@ -89,14 +91,22 @@ fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
     resources::prepare().map_err(|error| (error.into(), error.exit()))?;
     let watchdog = StartWatchdog::start(notify).map_err(|error| (error.into(), Exit::Io))?;
     let loaded = arguments.load().map_err(early(ConfigError::exit))?;
-    let (edge, doubts) = Edge::new(&loaded.settings.http).map_err(early(TlsError::exit))?;
+    let (access, doubts) = Access::new(&loaded.settings.http).map_err(early(TlsError::exit))?;
     if arguments.check_config {
-        let doubts = doubts.iter().map(|doubt| format!("# Warning: {doubt}\n"));
+        let (id, protection) = (
+            loaded.settings.node.id,
+            loaded.settings.cluster.protection(),
+        );
+        let of_peers = protection.map(|protection| crate::raft::check_protection(id, &protection));
+        let of_peers = of_peers.transpose().map_err(early(TlsError::exit))?;
+        let doubts = doubts.iter().chain(of_peers.iter().flatten());
+        let doubts = doubts.map(|doubt| format!("# Warning: {doubt}\n"));
         let report = loaded.report() + &doubts.collect::<String>();
         // A reader that has gone is no error.
         let _ = std::io::stdout().write_all(report.as_bytes());
         return Ok(Exit::Ok);
     }
+    by_hand::require_data_of_service(&loaded).map_err(early(NodeError::exit))?;
     watchdog.step("log");
     let log = &loaded.settings.log;
     let options = LogOptions {
@@ -111,10 +121,10 @@ fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
         arguments: arguments.clone(),
         file_had_values: Mutex::new(loaded.has_file_values()),
         loaded,
-        edge,
+        access,
         log,
     };
-    let mut life = Life::new(configured, notify.clone(), watchdog);
+    let mut life = Lifecycle::new(configured, notify.clone(), watchdog);
     Ok(match life.run(&dir) {
         Ok(()) => Exit::Ok,
         Err(error) => {
@@ -141,24 +151,24 @@ fn early<E: std::error::Error + 'static>(exit: fn(&E) -> Exit) -> impl Fn(E) -> 
     }
 }
 
-struct Life {
+struct Lifecycle {
     configured: Arc<Configured>,
     notify: Notify,
     watchdog: StartWatchdog,
-    shared: Shared,
+    shared: AppState,
     stop: Arc<AtomicBool>,
     began: Instant,
     /// The phase in which a migration failed.
     failed_in: Option<&'static str>,
 }
 
-impl Life {
+impl Lifecycle {
     fn new(configured: Configured, notify: Notify, watchdog: StartWatchdog) -> Self {
         Self {
             configured: Arc::new(configured),
             notify,
             watchdog,
-            shared: Shared::default(),
+            shared: AppState::default(),
             stop: Arc::default(),
             began: Instant::now(),
             failed_in: None,
@@ -229,7 +239,7 @@ impl Life {
         let mut server = tokio::spawn(http::serve(
             listener,
             self.shared.clone(),
-            self.configured.edge.clone(),
+            self.configured.access.clone(),
             async {
                 // Either told to drain, or the sender is gone: both mean stop.
                 let _ = draining.await;
@@ -248,10 +258,10 @@ impl Life {
             return Ok(());
         };
         stop::stop(node, drain, server).await?;
-        let milliseconds = draining_since.elapsed().as_millis();
+        let milliseconds = telemetry::milliseconds(draining_since.elapsed());
         tracing::info!(
             MESSAGE_ID = events::NODE_STOPPED,
-            ASPEN_DURATION_MS = u64::try_from(milliseconds).unwrap_or(u64::MAX),
+            ASPEN_DURATION_MS = milliseconds,
             "Stopped in {milliseconds} ms"
         );
         Ok(())
@@ -300,13 +310,13 @@ impl Life {
         signals.serving();
         self.watchdog.end();
         self.shared.set(Phase::Serving(node.clone()));
-        let milliseconds = self.began.elapsed().as_millis();
-        let scheme = self.configured.edge.scheme();
+        let milliseconds = telemetry::milliseconds(self.began.elapsed());
+        let scheme = self.configured.access.scheme();
         tracing::info!(
             MESSAGE_ID = events::NODE_READY,
             ASPEN_STORAGE = backend,
             ASPEN_HTTP_LISTEN = %address,
-            ASPEN_DURATION_MS = u64::try_from(milliseconds).unwrap_or(u64::MAX),
+            ASPEN_DURATION_MS = milliseconds,
             "Ready after {milliseconds} ms: {backend} on {scheme}://{address}"
         );
         let ready = format!("Ready: {backend} on {scheme}://{address}");
@@ -331,7 +341,7 @@ impl Life {
     ) -> Result<Option<Node>, NodeError> {
         let (notify, watchdog) = (self.notify.clone(), self.watchdog.clone());
         let progress = Replay::new(notify, watchdog, Arc::clone(&state_machine));
-        let mut looks = tokio::time::interval(log_replay::INTERVAL);
+        let mut polls = tokio::time::interval(log_replay::INTERVAL);
         let mut starting = std::pin::pin!(Node::start(
             dir,
             Arc::clone(&state_machine),
@@ -340,7 +350,7 @@ impl Life {
         let joined = loop {
             tokio::select! {
                 started = &mut starting => break started.map(Some),
-                _ = looks.tick() => progress.look(),
+                _ = polls.tick() => progress.report_progress(),
                 signal = signals.next() => match signal {
                     Signal::Stop(cause) => {
                         self.stop_requested(cause);

@@ -9,7 +9,7 @@ use super::Arguments;
 use crate::certificate;
 use crate::config::Loaded;
 use crate::config::settings::{Cluster, Http, Protection, Settings};
-use crate::http::Edge;
+use crate::http::Access;
 use crate::raft::Node;
 use crate::telemetry::{self, Chain, counters, events};
 
@@ -17,7 +17,7 @@ use crate::telemetry::{self, Chain, counters, events};
 pub(super) struct Configured {
     pub(super) arguments: Arguments,
     pub(super) loaded: Loaded,
-    pub(super) edge: Edge,
+    pub(super) access: Access,
     pub(super) log: telemetry::Handle,
     /// Whether the file has ever set anything. Held during a reload, so that the newest
     /// configuration is the last that is taken over.
@@ -52,7 +52,7 @@ impl Configured {
             );
             return vec![why];
         }
-        let of_clients = self.reload_edge(&loaded.settings.http);
+        let of_clients = self.reload_tls_and_auth(&loaded.settings.http);
         let of_nodes = node.and_then(|node| self.renew_protection(node, &loaded.settings.cluster));
         let (old, new) = (&self.loaded.settings, &loaded.settings);
         let mut waiting = old.changes_that_need_a_restart(new);
@@ -115,11 +115,11 @@ impl Configured {
 
     /// Takes over the certificate, tokens and limits, if nothing else of `[http]` has changed. What
     /// was wrong, if anything.
-    fn reload_edge(&self, newer: &Http) -> Option<String> {
+    fn reload_tls_and_auth(&self, newer: &Http) -> Option<String> {
         if self.loaded.settings.http.needs_a_restart_for(newer) {
             return None;
         }
-        match self.edge.reload(newer) {
+        match self.access.reload(newer) {
             Ok(doubts) => {
                 warn_of_certificate(newer, &doubts);
                 None
@@ -181,7 +181,7 @@ pub(super) fn warn_of_ends(settings: &Settings) {
     }
 }
 
-/// Logs the warnings of [`Edge`](crate::http::Edge).
+/// Logs the warnings of [`Access`](crate::http::Access).
 pub(super) fn warn_of_certificate(http: &Http, doubts: &[String]) {
     for doubt in doubts {
         tracing::warn!(

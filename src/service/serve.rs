@@ -8,7 +8,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 
 use super::error::NodeError;
 use super::signals::{Signal, Signals};
-use super::{Life, reload};
+use super::{Lifecycle, reload};
 use crate::blocking::blocking;
 use crate::fs::lock::LockedDir;
 use crate::raft::Node;
@@ -16,7 +16,7 @@ use crate::telemetry::{self, events};
 
 /// How often the node checks whether the data directory is still there: this long may
 /// writes go on into files that somebody has removed.
-const LOOK_AT_LOCK: Duration = Duration::from_secs(1);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often messages are sent again that the service manager had no room for.
 const RETRY: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How often the node checks whether certificates expire soon.
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-impl Life {
+impl Lifecycle {
     pub(super) async fn serve_until_stopped(
         &mut self,
         locked: &Arc<LockedDir>,
@@ -35,7 +35,7 @@ impl Life {
     ) -> Result<(), NodeError> {
         let watchdog = self.notify.watchdog().map(|period| period / 2);
         if let Some(interval) = watchdog {
-            let milliseconds = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX);
+            let milliseconds = telemetry::milliseconds(interval);
             tracing::info!(
                 MESSAGE_ID = events::WATCHDOG_ENABLED,
                 ASPEN_INTERVAL_MS = milliseconds,
@@ -46,6 +46,10 @@ impl Life {
         let mut alive = interval(watchdog.unwrap_or(Duration::from_secs(3600)));
         let mut days = interval_at(Instant::now() + DAY, DAY);
         let mut retries = interval(RETRY);
+        // A process that stood still for a day does not make up for it.
+        for ticks in [&mut alive, &mut retries] {
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        }
         let mut lost = std::pin::pin!(taken_away(locked));
         let mut failed = std::pin::pin!(node.failed());
         loop {
@@ -101,10 +105,10 @@ impl Life {
 /// Resolves when the data directory, or a file in use, has gone. If the disk hangs, only this
 /// waits.
 async fn taken_away(locked: &Arc<LockedDir>) -> NodeError {
-    let mut looks = interval(LOOK_AT_LOCK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut polls = interval(LOCK_POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
+        polls.tick().await;
         let locked = Arc::clone(locked);
         if let Ok(Err(lost)) = blocking(move || locked.check()).await {
             return lost.into();

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nix::sys::signal::SigSet;
+use nix::sys::signal::{SigSet, Signal as Received};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use signal_hook::iterator::Signals as Received;
+use signal_hook::iterator::Signals as Listener;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use crate::exit::Exit;
@@ -21,10 +21,12 @@ pub(super) enum Signal {
     Reload,
 }
 
-/// Has SIGHUP wait until the node listens for it, on this thread and all that it starts.
-pub fn hold_reloads() {
-    // Where this is refused, the signal ends the process as it would without.
-    let _ = SigSet::from(nix::sys::signal::Signal::SIGHUP).thread_block();
+/// Has SIGHUP wait until the node listens for it, on this thread and all that it starts. SIGUSR1 and
+/// SIGUSR2 wait for ever: they mean something to other servers, and would end this one.
+pub fn hold_signals() {
+    let held = [Received::SIGHUP, Received::SIGUSR1, Received::SIGUSR2];
+    // Where this is refused, they end the process as they would without.
+    let _ = SigSet::from_iter(held).thread_block();
 }
 
 /// Signals received and not yet acted on.
@@ -41,9 +43,9 @@ impl Signals {
     /// is doing: a start may be killed at any moment without losing anything. Nothing
     /// is logged then, because that may be what hangs.
     pub(super) fn listen() -> io::Result<Self> {
-        let mut signals = Received::new([SIGTERM, SIGINT, SIGHUP])?;
-        // One that has come since `hold_reloads` is received now.
-        SigSet::from(nix::sys::signal::Signal::SIGHUP).thread_unblock()?;
+        let mut signals = Listener::new([SIGTERM, SIGINT, SIGHUP])?;
+        // One that has come since `hold_signals` is received now.
+        SigSet::from(Received::SIGHUP).thread_unblock()?;
         let (sender, received) = unbounded_channel();
         let serving = Arc::new(AtomicBool::new(false));
         let serves = Arc::clone(&serving);

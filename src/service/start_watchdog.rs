@@ -4,8 +4,8 @@
 //! then kills a migration that is well. So the unit sets none, and a hang is caught here: by a
 //! thread that depends on nothing but counters, whatever the event loop, the disk or the log does.
 //!
-//! Progress is what a step reports, and what the process has read from the disk: redb may read a
-//! whole file, for longer than the limit, before it says a word.
+//! Progress is what a step reports, and what the process has read from the disk or written: redb
+//! may read a whole file, for longer than the limit, before it says a word.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,7 +23,7 @@ use crate::threads::{self, NoThread};
 const LIMIT: Duration = Duration::from_secs(5 * 60);
 /// How many checks there are within that time. The looks are counted, not the time: a process or a
 /// machine that was suspended has made no progress, and does not hang.
-const LOOKS: u32 = 300;
+const POLLS_PER_TIMEOUT: u32 = 300;
 /// After each progress the service manager is asked to wait for so long, where it has a timeout:
 /// longer than the slowest single step, a sync of what is left in memory, on a slow disk.
 const EXTENSION: Duration = Duration::from_secs(120);
@@ -90,14 +90,14 @@ impl StartWatchdog {
 
 impl Start {
     fn watch(&self, limit: Duration) {
-        let (mut seen, mut looks) = ((0, 0), 0);
-        while looks < LOOKS {
-            std::thread::sleep(limit / LOOKS);
+        let (mut seen, mut polls) = ((0, 0), 0);
+        while polls < POLLS_PER_TIMEOUT {
+            std::thread::sleep(limit / POLLS_PER_TIMEOUT);
             if self.is_over.load(Ordering::Relaxed) {
                 return;
             }
-            let progress = (self.progress.load(Ordering::Relaxed), megabytes_read());
-            looks = if progress == seen { looks + 1 } else { 0 };
+            let progress = (self.progress.load(Ordering::Relaxed), megabytes_moved());
+            polls = if progress == seen { polls + 1 } else { 0 };
             seen = progress;
         }
         // Not `lock`: a thread that hangs while it holds the lock must not stop this one.
@@ -124,11 +124,11 @@ impl Start {
     }
 }
 
-/// What this process has read from disks. A read that hangs does not count, nor do a few pages of
-/// the program that are read again.
-fn megabytes_read() -> u64 {
+/// What this process has read from disks and written to files. What hangs does not count, nor do a
+/// few pages of the program that are read again.
+fn megabytes_moved() -> u64 {
     let io = Process::myself().and_then(|process| process.io());
-    io.map_or(0, |io| io.read_bytes >> 20)
+    io.map_or(0, |io| (io.read_bytes + io.write_bytes) >> 20)
 }
 
 /// [`LIMIT`], or what a test sets in its place (`ASPEN_TEST_START_LIMIT_MS`).

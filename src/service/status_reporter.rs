@@ -7,23 +7,24 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
+use super::migration_log::log;
 use super::start_watchdog::StartWatchdog;
+use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::http::{self, Shared};
-use crate::migration::MigrationError;
+use crate::http::{self, AppState};
 use crate::migration::Prepared;
 use crate::migration::plan::Decision;
-use crate::migration::progress::{Event, LogTakenOver, Observer, Phase, Unit};
-use crate::migration::refusal::remove;
-use crate::migration::source::Unsortable;
+use crate::migration::progress::{Event, Observer, Phase, Unit};
 use crate::notify::Notify;
-use crate::telemetry::{Chain, events};
+use crate::telemetry::{events, milliseconds};
 
 /// How often progress is told.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// From how many percent on it is told how long the rest takes: before, it is a guess at a guess.
+const TELLING_PERCENT: f64 = 5.0;
 
 #[derive(Clone, Copy)]
-struct Work {
+struct PhaseProgress {
     done: u64,
     total: u64,
     since: Instant,
@@ -32,11 +33,13 @@ struct Work {
 
 #[derive(Default)]
 struct State {
-    work: BTreeMap<Phase, Work>,
-    told: Option<Instant>,
+    work: BTreeMap<Phase, PhaseProgress>,
+    reported: Option<Instant>,
     /// Bytes of the files that are worked on; 0 for one that is not.
     redb_bytes: u64,
     log_bytes: u64,
+    /// The same files, for people.
+    files: Vec<http::KeptFile>,
 }
 
 impl State {
@@ -52,12 +55,30 @@ impl State {
 
     /// Notes that a phase is under way, unless it is known.
     fn begins(&mut self, phase: Phase, total: u64) {
-        self.work.entry(phase).or_insert(Work {
+        self.work.entry(phase).or_insert(PhaseProgress {
             done: 0,
             total,
             since: Instant::now(),
             ended: None,
         });
+    }
+
+    /// Notes a file that is kept as a backup.
+    fn keeps(&mut self, file: &Path, bytes: u64) {
+        self.files.push(http::KeptFile {
+            name: name(file),
+            bytes,
+            backup: None,
+        });
+    }
+
+    /// Notes under which name a file is kept.
+    fn backed_up(&mut self, file: &Path, backup: &Path) {
+        let file = name(file);
+        let mut files = self.files.iter_mut();
+        if let Some(kept) = files.find(|kept| kept.name == file) {
+            kept.backup = Some(name(backup));
+        }
     }
 
     /// All phases of this migration, in their order.
@@ -103,7 +124,8 @@ impl State {
 pub(super) struct Reporter {
     notify: Notify,
     watchdog: StartWatchdog,
-    shared: Shared,
+    shared: AppState,
+    dir: PathBuf,
     redb: PathBuf,
     sqlite: PathBuf,
     log: PathBuf,
@@ -115,7 +137,7 @@ impl Reporter {
     pub(super) fn new(
         notify: Notify,
         watchdog: StartWatchdog,
-        shared: Shared,
+        shared: AppState,
         dir: &DataDir,
     ) -> Self {
         watchdog.step("inspect");
@@ -123,6 +145,7 @@ impl Reporter {
             notify,
             watchdog,
             shared,
+            dir: dir.path().to_owned(),
             redb: dir.redb(),
             sqlite: dir.sqlite(),
             log: dir.raft_log(),
@@ -133,15 +156,6 @@ impl Reporter {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
-    }
-
-    fn data_dir(&self) -> Option<String> {
-        let dir = self.redb.parent();
-        dir.map(|dir| dir.display().to_string())
-    }
-
-    fn milliseconds(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     /// The phase that a migration is in.
@@ -170,7 +184,7 @@ impl Reporter {
         let Some(record) = prepared.record.as_ref().filter(|_| prepared.migrated_now) else {
             return;
         };
-        let milliseconds = self.milliseconds();
+        let milliseconds = milliseconds(self.began.elapsed());
         let backup = record
             .backup
             .as_ref()
@@ -192,8 +206,11 @@ impl Reporter {
     }
 
     fn began_migrating(&self) {
-        let bytes = self.redb.metadata().map_or(0, |about| about.len());
-        self.state().redb_bytes = bytes;
+        let bytes = durable::metadata(&self.redb).map_or(0, |about| about.len());
+        let mut state = self.state();
+        state.redb_bytes = bytes;
+        state.keeps(&self.redb, bytes);
+        drop(state);
         tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::MIGRATION_STARTED,
@@ -203,24 +220,29 @@ impl Reporter {
             "Migrating {} ({bytes} bytes)",
             self.redb.display()
         );
-        self.looking();
+        self.report_inspecting();
     }
 
     fn found_log(&self, bytes: u64) {
-        self.state().log_bytes = bytes;
+        let mut state = self.state();
+        state.log_bytes = bytes;
+        state.keeps(&self.log, bytes);
+        drop(state);
         tracing::info!(
             target: "aspen::migration",
             "Taking over the Raft log {} ({bytes} bytes)",
             self.log.display()
         );
         if self.state().redb_bytes == 0 {
-            self.looking();
+            self.report_inspecting();
         }
     }
 
-    fn looking(&self) {
-        self.shared
-            .set(http::Phase::Migrating(http::Progress::default()));
+    fn report_inspecting(&self) {
+        self.shared.set(http::Phase::Migrating(http::Progress {
+            files: self.state().files.clone(),
+            ..http::Progress::default()
+        }));
         self.notify.status("Migrating: looking at the data");
         self.watchdog.progress("inspect");
     }
@@ -238,20 +260,25 @@ impl Reporter {
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         // 0 to 99 after the clamp
         let percent = state.percent().clamp(0.0, 99.0) as u8;
+        let in_all = seconds_left(self.began.elapsed(), state.percent());
+        // Quick steps before this one say nothing of a slow one.
+        let in_step = seconds_left(work.since.elapsed(), 100.0 * fraction(work));
         self.shared.set(http::Phase::Migrating(http::Progress {
             phase: phase.name(),
             percent,
+            seconds_left: in_all.map(|in_all| in_all.max(in_step.unwrap_or_default())),
             done: work.done,
             total: work.total,
             steps: state.steps(),
+            files: state.files.clone(),
         }));
         self.notify
             .status(&format!("Migrating {percent} %: {}", describe(phase, work)));
         self.watchdog.progress(state.phase());
     }
 
-    fn finished(&self, phase: Phase, work: &Work) {
-        let milliseconds = u64::try_from(work.since.elapsed().as_millis()).unwrap_or(u64::MAX);
+    fn finished(&self, phase: Phase, work: &PhaseProgress) {
+        let milliseconds = milliseconds(work.since.elapsed());
         let (keys, bytes, amount) = match phase.unit() {
             Unit::Keys => (Some(work.total), None, format!("{} keys", work.total)),
             Unit::Entries => (None, None, format!("{} entries", work.total)),
@@ -270,7 +297,21 @@ impl Reporter {
     }
 }
 
-fn fraction(work: &Work) -> f64 {
+/// The last part of a path.
+fn name(path: &Path) -> String {
+    let name = path.file_name().unwrap_or(path.as_os_str());
+    name.to_string_lossy().into_owned()
+}
+
+/// About how long the rest takes, where `percent` took so long.
+fn seconds_left(took: Duration, percent: f64) -> Option<u64> {
+    let rest = took.as_secs_f64() * (100.0 - percent) / percent;
+    let rest = Duration::try_from_secs_f64(rest).ok();
+    rest.filter(|_| percent >= TELLING_PERCENT)
+        .map(|rest| rest.as_secs())
+}
+
+fn fraction(work: &PhaseProgress) -> f64 {
     match (work.ended, work.total) {
         (Some(_), _) => 1.0,
         (_, 0) => 0.0,
@@ -280,7 +321,7 @@ fn fraction(work: &Work) -> f64 {
 }
 
 /// `copy, 1234567 of 4000000 keys, 1900000 keys/s`.
-fn describe(phase: Phase, work: &Work) -> String {
+fn describe(phase: Phase, work: &PhaseProgress) -> String {
     let seconds = work.since.elapsed().as_secs_f64().max(0.001);
     #[allow(clippy::cast_precision_loss)] // a rate needs no more
     let rate = work.done as f64 / seconds;
@@ -318,21 +359,23 @@ impl Observer for Reporter {
                     work.ended = Some(Instant::now());
                     self.finished(*phase, work);
                     // As a rule the log is small, and its phases follow each other at once.
-                    let just_told = state.told.is_some_and(|told| told.elapsed() < INTERVAL);
-                    if !(phase.of_log() && just_told) {
+                    let just_reported =
+                        state.reported.is_some_and(|last| last.elapsed() < INTERVAL);
+                    if !(phase.of_log() && just_reported) {
                         self.tell(&state);
                     }
                 }
             }
             // Known before there is progress in it, of which there may never be any.
             Event::Copying => self.state().begins(Phase::Copy, 0),
-            Event::ReadInKeyOrder { source, why } => {
+            Event::ReadInKeyOrder { .. } => {
                 // The second time it begins, what it does again is progress too.
                 self.state().work.remove(&Phase::Copy);
-                read_in_key_order(source, why);
+                log(event, &self.dir);
             }
             Event::Verifying(true) => self.state().begins(Phase::Verify, 0),
-            event => log(event, self),
+            Event::BackupMade { source, backup } => self.state().backed_up(source, backup),
+            event => log(event, &self.dir),
         }
         self.watchdog.step(self.phase());
     }
@@ -347,150 +390,25 @@ impl Observer for Reporter {
         // Only what moves is progress: a hang must not look alive.
         let moved = done > work.done;
         (work.done, work.total) = (work.done.max(done), total);
-        if moved && state.told.is_none_or(|told| now - told >= INTERVAL) {
-            state.told = Some(now);
+        if moved && state.reported.is_none_or(|last| now - last >= INTERVAL) {
+            state.reported = Some(now);
             self.tell(&state);
         }
     }
 }
 
-fn companions_left(paths: &[PathBuf], reporter: &Reporter) {
-    tracing::warn!(
-        target: "aspen::migration",
-        MESSAGE_ID = events::COMPANIONS_LEFT,
-        ASPEN_DATA_DIR = reporter.data_dir(),
-        ASPEN_COUNT = paths.len(),
-        "A SQLite database is gone, and what SQLite kept beside it is not: harmless now, in the way \
-         when this node goes back to SQLite; remove it: {}",
-        remove(paths)
-    );
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn data_missing(config: &Path, reporter: &Reporter) {
-    let config = config.display();
-    tracing::warn!(
-        target: "aspen::migration",
-        MESSAGE_ID = events::DATA_MISSING,
-        ASPEN_DATA_DIR = reporter.data_dir(),
-        ASPEN_CONFIG = %config,
-        "The data directory is empty, though {config} records that data was migrated into it: is its \
-         disk mounted?"
-    );
-}
-
-/// Logs what changes no number of the progress.
-fn log(event: &Event<'_>, reporter: &Reporter) {
-    match event {
-        Event::LeftoversRemoved(paths) => tracing::info!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::LEFTOVERS_REMOVED,
-            ASPEN_DATA_DIR = reporter.data_dir(),
-            ASPEN_COUNT = paths.len(),
-            "Removed {} half-made files of an interrupted migration",
-            paths.len()
-        ),
-        Event::CompanionsLeft(paths) => companions_left(paths, reporter),
-        Event::BackedUp { source, backup } => tracing::info!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::MIGRATION_BACKUP,
-            ASPEN_SOURCE = %source.display(),
-            ASPEN_BACKUP = %backup.display(),
-            ASPEN_BYTES = backup.metadata().map_or(0, |about| about.len()),
-            "The backup is {}",
-            backup.display()
-        ),
-        Event::LogTakenOver(done) => taken_over(done),
-        Event::BookkeepingRebuilt(path) => tracing::warn!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::SOURCE_REBUILT,
-            ASPEN_SOURCE = %path.display(),
-            "{} has a damaged allocator state, which was rebuilt in memory; every row passes its checksum",
-            path.display()
-        ),
-        Event::NotRetired { source, error } => not_retired(source, error),
-        Event::HistoryFailed(error) => tracing::warn!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::RECORD_NOT_WRITTEN,
-            ASPEN_DATA_DIR = reporter.data_dir(),
-            "The history of migrations was not written: {}",
-            Chain(*error)
-        ),
-        Event::RecordFailed(error) => tracing::warn!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::RECORD_NOT_WRITTEN,
-            ASPEN_DATA_DIR = reporter.data_dir(),
-            "{}",
-            Chain(*error)
-        ),
-        Event::BackupsRemoved(paths) => tracing::info!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::BACKUPS_REMOVED,
-            ASPEN_DATA_DIR = reporter.data_dir(),
-            ASPEN_COUNT = paths.len(),
-            "Removed {} old backups beyond those to keep",
-            paths.len()
-        ),
-        Event::PruneFailed(error) => tracing::warn!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::BACKUPS_NOT_REMOVED,
-            ASPEN_DATA_DIR = reporter.data_dir(),
-            "Old backups were not removed: {}",
-            Chain(*error)
-        ),
-        Event::DataMissing(config) => data_missing(config, reporter),
-        Event::ConfigRewritten(path) => tracing::info!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::CONFIG_REWRITTEN,
-            ASPEN_CONFIG = %path.display(),
-            "{} now says storage_backend = \"sqlite\" and what was migrated",
-            path.display()
-        ),
-        Event::ConfigFailed(error) => tracing::warn!(
-            target: "aspen::migration",
-            MESSAGE_ID = events::CONFIG_NOT_REWRITTEN,
-            ASPEN_CONFIG = %error.path.display(),
-            // Last, so that nothing but TOML is copied.
-            "{}. Write this into it by hand:\n\n{}",
-            Chain(*error), error.by_hand
-        ),
-        _ => {}
+    #[test]
+    fn the_rest_is_told_once_there_is_enough_to_go_by() {
+        let took = Duration::from_secs(60);
+        assert_eq!(seconds_left(took, 0.0), None);
+        assert_eq!(seconds_left(took, 4.9), None);
+        assert_eq!(seconds_left(took, 20.0), Some(240));
+        assert_eq!(seconds_left(took, 100.0), Some(0));
+        // Fractions add up to a little more.
+        assert_eq!(seconds_left(took, 100.1), None);
     }
-}
-
-fn read_in_key_order(source: &Path, why: &Unsortable) {
-    let (source, why) = (source.display(), Chain(why));
-    tracing::info!(
-        target: "aspen::migration",
-        ASPEN_SOURCE = %source,
-        "{source} is larger than memory and is read in key order, which takes longer: {why}"
-    );
-}
-
-fn not_retired(source: &Path, error: &MigrationError) {
-    tracing::warn!(
-        target: "aspen::migration",
-        MESSAGE_ID = events::SOURCE_NOT_RETIRED,
-        ASPEN_SOURCE = %source.display(),
-        "The data is migrated and in use, and {} cannot be taken out of the way, which each start \
-         tries again; see that this user may rename it: {}",
-        source.display(),
-        Chain(error)
-    );
-}
-
-fn taken_over(done: &LogTakenOver) {
-    let milliseconds = u64::try_from(done.took.as_millis()).unwrap_or(u64::MAX);
-    tracing::info!(
-        target: "aspen::migration",
-        MESSAGE_ID = events::RAFT_LOG_TAKEN_OVER,
-        ASPEN_SOURCE = %done.path.display(),
-        ASPEN_BACKUP = %done.backup.display(),
-        ASPEN_FORMAT_FROM = 2_u8,
-        ASPEN_FORMAT_TO = 3_u8,
-        ASPEN_ENTRIES = done.entries,
-        ASPEN_DURATION_MS = milliseconds,
-        "Took over {} entries of the Raft log from redb format v2 to v3 in {milliseconds} ms; the backup is {}",
-        done.entries,
-        done.backup.display()
-    );
 }

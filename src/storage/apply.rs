@@ -2,7 +2,7 @@
 
 use super::Applied;
 use crate::format::entry::{Change, Entry, Idempotent, Outcome, Payload};
-use crate::format::idempotency::{Record, RecordedOutcome};
+use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::format::record::{self, LogId, RecordError, StoredMembership};
 
 /// The pairs of an engine inside its open transaction: what was set earlier in
@@ -19,12 +19,17 @@ pub(super) trait Rows {
 /// What idempotent writes did, inside the same transaction.
 pub(super) trait Remembered: Rows {
     /// The entry that applied a client's key, and what came of it.
-    fn recall(&mut self, key: &str) -> Result<Option<(u64, Record)>, Self::Error>;
+    fn recall(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
     /// The first in the order of the log.
-    fn oldest(&mut self) -> Result<Option<(u64, Record)>, Self::Error>;
+    fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
     /// The last in the order of the log.
-    fn newest(&mut self) -> Result<Option<(u64, Record)>, Self::Error>;
-    fn remember(&mut self, index: u64, key: &str, record: Record) -> Result<(), Self::Error>;
+    fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
+    fn remember(
+        &mut self,
+        index: u64,
+        key: &str,
+        record: IdempotencyRecord,
+    ) -> Result<(), Self::Error>;
     fn forget(&mut self, index: u64) -> Result<(), Self::Error>;
 }
 
@@ -57,7 +62,7 @@ fn once<R: Remembered>(
     let outcome = change(rows, &request.change, |_, never| match *never {})?;
     let newest = rows.newest()?.map(|(_, newest)| newest);
     let (key, fingerprint) = (&request.key, request.fingerprint);
-    let record = Record::after(newest.as_ref(), key, fingerprint, (&outcome).into());
+    let record = IdempotencyRecord::after(newest.as_ref(), key, fingerprint, (&outcome).into());
     while let Some((oldest, old)) = rows.oldest()?
         && record.displaces(&old)
     {

@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::Contents;
+use super::StateDigests;
 use crate::format::digest::{Batch, Digester};
 use crate::format::idempotency;
 use crate::format::record::LogId;
 
 /// Rows between two checks whether to stop: a millisecond, if they are small.
-const ROWS_PER_LOOK: u64 = 1000;
+const ROWS_PER_STOP_CHECK: u64 = 1000;
 
 /// Takes the rows of one view: all pairs in key order, and all idempotent
 /// writes in the order of the log.
@@ -38,7 +38,7 @@ impl<'a> Digesting<'a> {
     pub(super) fn pair(&mut self, key: &str, value: &str) -> Result<(), Stopped> {
         self.batch.push(key.as_bytes(), value.as_bytes());
         self.pairs.drain(&mut self.batch);
-        self.look()
+        self.check_stop()
     }
 
     /// The next idempotent write.
@@ -49,12 +49,12 @@ impl<'a> Digesting<'a> {
         record: &[u8],
     ) -> Result<(), Stopped> {
         idempotency::digest(&mut self.idempotency, index, key, record);
-        self.look()
+        self.check_stop()
     }
 
-    fn look(&mut self) -> Result<(), Stopped> {
+    fn check_stop(&mut self) -> Result<(), Stopped> {
         self.rows += 1;
-        match self.rows.is_multiple_of(ROWS_PER_LOOK) && self.stopped() {
+        match self.rows.is_multiple_of(ROWS_PER_STOP_CHECK) && self.stopped() {
             true => Err(Stopped),
             false => Ok(()),
         }
@@ -65,9 +65,9 @@ impl<'a> Digesting<'a> {
         self.stops.iter().any(|stop| stop.load(Ordering::Relaxed))
     }
 
-    pub(super) fn finish(mut self, last_applied: Option<LogId>) -> Contents {
+    pub(super) fn finish(mut self, last_applied: Option<LogId>) -> StateDigests {
         self.pairs.batch(&self.batch);
-        Contents {
+        StateDigests {
             last_applied,
             pairs: self.pairs.finish(),
             idempotency: self.idempotency.finish(),

@@ -10,12 +10,13 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
 use crate::telemetry::events;
+use crate::telemetry::log_limit::RateLimit;
 use crate::threads::{self, NoThread};
 
 /// Most bytes that stay free: some seconds of writing at full speed into log
@@ -23,8 +24,8 @@ use crate::threads::{self, NoThread};
 pub const RESERVE_BYTES: u64 = 64 << 20;
 /// Of a small file system one part in so many is reserved: 5 %, as ext4 does.
 pub const RESERVE_PART: u64 = 20;
-/// How often it is checked: what is written between two looks is a small part of the reserve.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often it is checked: what is written between two polls is a small part of the reserve.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Shortest time between two messages that writes are refused, or taken again.
 const TELL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -61,8 +62,15 @@ pub struct Space {
     dir: PathBuf,
     /// What was found last; `None` where the file system cannot be asked.
     seen: Mutex<Option<Free>>,
-    /// When the last message about writes was logged, and whether it said that they are refused.
-    told: Mutex<Option<(Instant, bool)>>,
+    messages: Mutex<Messages>,
+}
+
+/// What was logged about writes.
+#[derive(Debug)]
+struct Messages {
+    limit: RateLimit,
+    /// Whether the last message said that they are refused.
+    says_full: bool,
 }
 
 impl Space {
@@ -74,20 +82,23 @@ impl Space {
         let space = Arc::new(Self {
             dir: dir.to_owned(),
             seen: Mutex::new(free(dir)),
-            told: Mutex::new(None),
+            messages: Mutex::new(Messages {
+                limit: RateLimit::new(TELL_INTERVAL),
+                says_full: false,
+            }),
         });
         let watched = Arc::downgrade(&space);
         threads::start("space", move || {
             while let Some(space) = watched.upgrade() {
-                space.look();
+                space.refresh();
                 drop(space);
-                std::thread::sleep(LOOK_INTERVAL);
+                std::thread::sleep(POLL_INTERVAL);
             }
         })?;
         Ok(space)
     }
 
-    fn look(&self) {
+    fn refresh(&self) {
         let found = free(&self.dir);
         *self.seen.lock() = found;
         self.tell(self.check().as_ref().err());
@@ -132,13 +143,11 @@ impl Space {
     /// Logs that writes are refused, or accepted again, when that changes. A disk that is just at
     /// its limit gets no more than one message per `TELL_INTERVAL`.
     fn tell(&self, full: Option<&NoSpace>) {
-        let mut told = self.told.lock();
-        let before = told.as_ref();
-        let news = before.is_some_and(|(_, was_full)| *was_full) != full.is_some();
-        if !news || before.is_some_and(|(when, _)| when.elapsed() < TELL_INTERVAL) {
+        let mut messages = self.messages.lock();
+        if messages.says_full == full.is_some() || messages.limit.allow().is_none() {
             return;
         }
-        *told = Some((Instant::now(), full.is_some()));
+        messages.says_full = full.is_some();
         match full {
             Some(full) => tracing::error!(
                 target: "aspen::storage",
@@ -203,9 +212,11 @@ mod tests {
             size: 40,
         };
         *space.seen.lock() = Some(full);
-        while space.free() == Some(full) {
+        let again = (0..60_000).any(|_| {
             std::thread::sleep(Duration::from_millis(1));
-        }
+            space.free() != Some(full)
+        });
+        assert!(again, "it was never looked at again");
     }
 
     #[test]

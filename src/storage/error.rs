@@ -3,13 +3,14 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::redb::in_place;
 use crate::exit::Exit;
 use crate::format::record::RecordError;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::{self, DurableError};
-use crate::migration::source::SourceError;
-use crate::migration::target::TargetError;
 use crate::resources::Exhausted;
+use crate::statefile::reader::SourceError;
+use crate::statefile::writer::TargetError;
 
 /// Why the state machine cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]
@@ -77,6 +78,13 @@ pub enum StorageError {
         /// redb's reason.
         source: Box<::redb::Error>,
     },
+    /// Another program has removed or replaced the file that is in use.
+    #[error(
+        "{} is not the file any more that this node uses: another program has removed or replaced it. \
+         Stop whatever does that, put the data back if it was not meant, and start again",
+        .0.display()
+    )]
+    Replaced(PathBuf),
     /// A file cannot be opened.
     #[error("cannot open {}", path.display())]
     File {
@@ -88,9 +96,9 @@ pub enum StorageError {
     /// A file operation fails.
     #[error(transparent)]
     Durable(#[from] DurableError),
-    /// What is to be installed is no snapshot, or a damaged one.
+    /// A snapshot, or the database under a digest, cannot be read or is damaged.
     #[error(transparent)]
-    Snapshot(#[from] SourceError),
+    Source(#[from] SourceError),
     /// A snapshot that holds more than a state machine.
     #[error(
         "the snapshot holds {found}, which no release of Aspen wrote; stop the node that it comes \
@@ -164,16 +172,13 @@ impl StorageError {
     pub fn exit(&self) -> Exit {
         match self {
             Self::Open(error) => error.exit(),
-            Self::OpenRedb { source, .. } | Self::Redb { source, .. } => match &**source {
-                ::redb::Error::Io(error) => Exit::of_io(error),
-                ::redb::Error::PreviousIo => Exit::Io,
-                ::redb::Error::DatabaseAlreadyOpen => Exit::Locked,
-                _ => Exit::Data,
-            },
+            Self::OpenRedb { source, .. } | Self::Redb { source, .. } => in_place::exit(source),
+            // As with a lost lock: a start might find nothing, and begin anew.
+            Self::Replaced(_) => Exit::NoInput,
             Self::Sqlite { .. } => Exit::Io,
             Self::File { source, .. } => Exit::of_io(source),
             Self::Durable(error) => error.exit(),
-            Self::Snapshot(error) => error.exit(),
+            Self::Source(error) => error.exit(),
             Self::Copy(error) => error.exit(),
             Self::Locked { .. } | Self::Pinned { .. } => Exit::Locked,
             Self::ForeignSnapshot { .. } | Self::NoTable { .. } | Self::Record(_) => Exit::Data,

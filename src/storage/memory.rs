@@ -9,24 +9,27 @@
 //! a tenth of a second.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::apply::{Advance, Remembered, Rows, apply};
 use super::digest::Digesting;
 use super::page::{self, Collector};
 use super::{
-    Applied, Checkpoint, Contents, Page, Range, Sizes, StateMachine, StorageError, snapshot_file,
+    Applied, Checkpoint, Page, Range, Sizes, StateDigests, StateMachine, StorageError,
+    snapshot_file,
 };
 use crate::format::entry::{Entry, Outcome};
-use crate::format::idempotency::Record;
+use crate::format::idempotency::IdempotencyRecord;
 use crate::format::record::{self, LogId};
+use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
-use crate::migration::source::{Enough, Metadata};
+use crate::statefile::reader::{Enough, Metadata};
 
 type Pairs = BTreeMap<Arc<str>, Arc<str>>;
 
@@ -35,7 +38,7 @@ type Pairs = BTreeMap<Arc<str>, Arc<str>>;
 struct Data {
     pairs: Pairs,
     /// Idempotent writes, by the index of their entries.
-    remembered: BTreeMap<u64, (Arc<str>, Record)>,
+    remembered: BTreeMap<u64, (Arc<str>, IdempotencyRecord)>,
     /// Where to find them by the client's key.
     by_key: BTreeMap<Arc<str>, u64>,
 }
@@ -44,7 +47,11 @@ struct Data {
 pub(super) struct Memory {
     /// Where the snapshot is that was installed last.
     snapshot: PathBuf,
+    /// That file, if there is one.
+    file: Mutex<Option<ExaminedFile>>,
     state: RwLock<State>,
+    /// What `state` says of it, a moment later: nobody who asks for this waits for an apply.
+    applied: RwLock<Applied>,
     stop: Arc<AtomicBool>,
 }
 
@@ -58,16 +65,18 @@ impl Memory {
     /// Begins with the snapshot at `snapshot`, if it is there.
     pub(super) fn open(snapshot: &Path) -> Result<Self, StorageError> {
         let stop = Arc::default();
-        let there = snapshot.try_exists().map_err(|source| StorageError::File {
-            path: snapshot.to_owned(),
-            source,
-        })?;
-        let state = match there {
-            true => load(snapshot, &stop)?,
-            false => State::default(),
+        let file = match examined(snapshot) {
+            Err(StorageError::File { source, .. }) if source.kind() == ErrorKind::NotFound => None,
+            file => Some(file?),
+        };
+        let state = match &file {
+            Some(_) => load(snapshot, &stop)?,
+            None => State::default(),
         };
         Ok(Self {
             snapshot: snapshot.to_owned(),
+            applied: RwLock::new(state.applied.clone()),
+            file: Mutex::new(file),
             state: RwLock::new(state),
             stop,
         })
@@ -100,21 +109,26 @@ impl Rows for Data {
 }
 
 impl Remembered for Data {
-    fn recall(&mut self, key: &str) -> Result<Option<(u64, Record)>, Self::Error> {
+    fn recall(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
         let index = self.by_key.get(key);
         let found = index.and_then(|index| self.remembered.get_key_value(index));
         Ok(found.map(of_entry))
     }
 
-    fn oldest(&mut self) -> Result<Option<(u64, Record)>, Self::Error> {
+    fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
         Ok(self.remembered.first_key_value().map(of_entry))
     }
 
-    fn newest(&mut self) -> Result<Option<(u64, Record)>, Self::Error> {
+    fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
         Ok(self.remembered.last_key_value().map(of_entry))
     }
 
-    fn remember(&mut self, index: u64, key: &str, record: Record) -> Result<(), Self::Error> {
+    fn remember(
+        &mut self,
+        index: u64,
+        key: &str,
+        record: IdempotencyRecord,
+    ) -> Result<(), Self::Error> {
         let key: Arc<str> = key.into();
         self.by_key.insert(Arc::clone(&key), index);
         self.remembered.insert(index, (key, record));
@@ -129,8 +143,19 @@ impl Remembered for Data {
     }
 }
 
-fn of_entry((index, (_, record)): (&u64, &(Arc<str>, Record))) -> (u64, Record) {
+fn of_entry(
+    (index, (_, record)): (&u64, &(Arc<str>, IdempotencyRecord)),
+) -> (u64, IdempotencyRecord) {
     (*index, record.clone())
+}
+
+/// The file at `path`, to be known again.
+fn examined(path: &Path) -> Result<ExaminedFile, StorageError> {
+    let file = durable::open(path).and_then(ExaminedFile::new);
+    file.map_err(|source| StorageError::File {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// All that the snapshot at `from` holds.
@@ -142,7 +167,7 @@ fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<State, StorageError> {
         Ok(())
     })?;
     source.scan_idempotency(&mut |index, key, record| {
-        let record = Record::decode(record).map_err(|_| Enough)?;
+        let record = IdempotencyRecord::decode(record).map_err(|_| Enough)?;
         let Ok(()) = data.remember(index, key, record);
         Ok(())
     })?;
@@ -178,7 +203,7 @@ impl StateMachine for Memory {
     }
 
     fn applied(&self) -> Result<Applied, StorageError> {
-        Ok(self.read().applied.clone())
+        Ok(self.applied.read().clone())
     }
 
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
@@ -188,6 +213,7 @@ impl StateMachine for Memory {
         };
         let Ok(outcomes) = apply(Arc::make_mut(&mut state.data), entries);
         advance.note(&mut state.applied);
+        self.applied.write().clone_from(&state.applied);
         Ok(outcomes)
     }
 
@@ -214,14 +240,14 @@ impl StateMachine for Memory {
                 metadata.records.insert(name, level);
             }
         }
-        snapshot_file::write(to, &metadata, &self.stop, |reader| {
+        snapshot_file::write(to, &metadata, &self.stop, |sender| {
             for (key, value) in &data.pairs {
-                if reader.row(key, value).is_err() {
+                if sender.row(key, value).is_err() {
                     return Ok(());
                 }
             }
             for (index, (key, record)) in &data.remembered {
-                if reader.idempotent(*index, key, &record.encode()?).is_err() {
+                if sender.idempotent(*index, key, &record.encode()?).is_err() {
                     break;
                 }
             }
@@ -234,7 +260,7 @@ impl StateMachine for Memory {
         &self,
         stop: &AtomicBool,
         viewed: &mut dyn FnMut(),
-    ) -> Result<Contents, StorageError> {
+    ) -> Result<StateDigests, StorageError> {
         let State { data, applied } = self.read().clone();
         viewed();
         let mut digesting = Digesting::new([stop, &self.stop]);
@@ -255,19 +281,28 @@ impl StateMachine for Memory {
     /// The rename is the commit point: what is in memory follows it.
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         let state = load(from, &self.stop)?;
-        let file = durable::open(from).map_err(|source| StorageError::File {
-            path: from.to_owned(),
-            source,
-        })?;
-        durable::fsync(&file, from)?;
+        let new = examined(from)?;
+        durable::fsync(new.file(), from)?;
         // SQLite would replay them into the new file.
         for companion in names::sqlite_companions(&self.snapshot) {
             durable::remove(&companion)?;
         }
-        durable::rename_over(from, &self.snapshot)?;
+        let mut file = self.file.lock();
+        match &*file {
+            Some(old) if durable::exists(&self.snapshot) => {
+                if !old.give_way(&self.snapshot, from)? {
+                    return Err(StorageError::Replaced(self.snapshot.clone()));
+                }
+            }
+            _ => durable::rename_new(from, &self.snapshot)?,
+        }
+        *file = Some(new);
         durable::fsync_parent(&self.snapshot)?;
         let applied = state.applied.clone();
-        *self.write() = state;
+        let old = std::mem::replace(&mut *self.write(), state);
+        self.applied.write().clone_from(&applied);
+        // Not under the lock: it may hold millions of pairs.
+        drop(old);
         Ok(applied)
     }
 

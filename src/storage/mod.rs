@@ -21,6 +21,7 @@ pub mod log;
 
 mod apply;
 mod digest;
+pub(crate) mod enospc_retry;
 mod error;
 mod memory;
 mod page;
@@ -52,7 +53,7 @@ pub struct Applied {
     pub membership: StoredMembership,
     /// The cluster's id, once it has agreed on one.
     pub cluster: Option<String>,
-    /// The cluster's [feature level](crate::format::compatibility).
+    /// The cluster's [feature level](crate::format::versions).
     pub feature_level: u32,
 }
 
@@ -72,7 +73,7 @@ pub struct Range {
 /// The digests of a state machine at one moment. Nodes that have applied the same entries have the
 /// same digests, whatever their engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Contents {
+pub struct StateDigests {
     /// The last applied entry; `None` before the first.
     pub last_applied: Option<LogId>,
     /// Keys and values.
@@ -158,6 +159,9 @@ pub trait StateMachine: Send + Sync {
     /// the way ([`StorageError::locked`]); nothing was applied.
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError>;
 
+    /// What is left to do after [`apply`](Self::apply), and before the next. No client waits for it.
+    fn finish_apply(&self) {}
+
     /// How long to wait before the next [`apply`](Self::apply), so that a write-ahead log that
     /// cannot be emptied at the moment does not grow without bound. Does not access the disk.
     fn pause(&self) -> Duration {
@@ -186,8 +190,11 @@ pub trait StateMachine: Send + Sync {
     ///
     /// # Errors
     /// When the file cannot be read; [`StorageError::Closed`] once `stop` is true.
-    fn digest(&self, stop: &AtomicBool, viewed: &mut dyn FnMut())
-    -> Result<Contents, StorageError>;
+    fn digest(
+        &self,
+        stop: &AtomicBool,
+        viewed: &mut dyn FnMut(),
+    ) -> Result<StateDigests, StorageError>;
 
     /// Replaces everything by the copy at `from`, which is consumed: afterwards
     /// the file is gone, and its content durable in its new place. A crash

@@ -1,6 +1,5 @@
 //! Snapshots as files: checking one before it is installed, and making one
-//! from rows where the engine is not SQLite itself. The copying is the
-//! migration's.
+//! from rows where the engine is not SQLite itself.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,25 +9,10 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::{Applied, StorageError};
 use crate::format::sqlite::{self, OpenError};
-use crate::migration::progress::{Control, Event, Observer, Phase};
-use crate::migration::row_stream::{self, Reader};
-use crate::migration::source::{Holds, Metadata, Source, SourceError};
-use crate::migration::target;
-
-/// A snapshot is made while serving: nobody watches its progress.
-struct Nobody;
-
-impl Observer for Nobody {
-    fn event(&self, _: &Event<'_>) {}
-    fn work(&self, _: Phase, _: u64, _: u64) {}
-}
-
-pub(super) fn unwatched(stop: &Arc<AtomicBool>) -> Control<'static> {
-    Control {
-        observer: &Nobody,
-        stop: Arc::clone(stop),
-    }
-}
+use crate::statefile::copy_control::CopyControl;
+use crate::statefile::copy_rows::{self, RowSender};
+use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
+use crate::statefile::writer;
 
 impl From<&Metadata> for Applied {
     fn from(metadata: &Metadata) -> Self {
@@ -42,13 +26,13 @@ impl From<&Metadata> for Applied {
 }
 
 /// Opens a snapshot for reading and verifies that it is a sound state machine:
-/// structure, tables and metadata.
+/// structure, tables, metadata, and that every row is text.
 pub(super) fn check(
     from: &Path,
     stop: &Arc<AtomicBool>,
 ) -> Result<(Source, Metadata), StorageError> {
     let mut source = open(from, stop)?;
-    source.check_integrity(Holds::StateMachine)?;
+    source.check_integrity(FileRole::StateMachine)?;
     let metadata = source.metadata()?;
     // Fails on a record that cannot be decoded.
     source.scan_idempotency(&mut |_, _, _| Ok(()))?;
@@ -78,10 +62,10 @@ pub(super) fn write(
     to: &Path,
     metadata: &Metadata,
     stop: &Arc<AtomicBool>,
-    scan: impl FnOnce(&mut Reader<'_>) -> Result<(), StorageError> + Send,
+    scan: impl FnOnce(&mut RowSender<'_>) -> Result<(), StorageError> + Send,
 ) -> Result<(), StorageError> {
-    row_stream::stream_rows(scan, 0, &unwatched(stop), |feed| {
-        Ok(target::sqlite::build(to, feed, metadata, stop)?)
+    copy_rows::stream_rows(scan, 0, &CopyControl::unwatched(stop), |feed| {
+        Ok(writer::sqlite::build(to, feed, metadata, stop)?)
     })?;
     without_log(to)
 }

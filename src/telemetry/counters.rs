@@ -87,9 +87,9 @@ impl Count {
 
     /// One more until the value is dropped.
     #[must_use]
-    pub fn held(&'static self) -> Held {
+    pub fn held(&'static self) -> CountGuard {
         self.inc();
-        Held(self)
+        CountGuard(self)
     }
 
     /// The number now.
@@ -101,9 +101,9 @@ impl Count {
 
 /// What is counted while it lasts.
 #[derive(Debug)]
-pub struct Held(&'static Count);
+pub struct CountGuard(&'static Count);
 
-impl Drop for Held {
+impl Drop for CountGuard {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Relaxed);
     }

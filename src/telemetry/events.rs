@@ -98,6 +98,8 @@ events! {
     LEFTOVERS_REMOVED = "822c68d497bf4ee08486dc9566ae752a" [ASPEN_DATA_DIR, ASPEN_COUNT];
     /// What SQLite keeps beside a database lies there without it, and the node does not use SQLite.
     COMPANIONS_LEFT = "aaf53aa6996b466397b7f59d9c8c6048" [ASPEN_DATA_DIR, ASPEN_COUNT];
+    /// The database has a second name, and there is no room for a copy that has one alone.
+    DATABASE_SHARED = "e01938bcfa8241b09f5cc420601a457d" [ASPEN_PATH];
     /// The data directory is empty, and the configuration says that data was migrated into it.
     DATA_MISSING = "e0730435117842de96f1f3f9f271806c" [ASPEN_DATA_DIR, ASPEN_CONFIG];
     /// Backups beyond those to keep were removed.
@@ -194,7 +196,7 @@ events! {
     BACKUP_FAILED = "b0f6255d25fe4f2eac93600bd6292436" [];
     /// Clients open more connections than the node takes.
     CONNECTIONS_EXHAUSTED = "03bd4cf4adbf45c0917d86d52acc7495" [ASPEN_CONNECTIONS];
-    /// The system lets the node open no more connections.
+    /// The system lets the node accept no connection.
     DESCRIPTORS_EXHAUSTED = "47c17823400e46418ae468b593021541" [];
     /// A newer certificate could not be taken over.
     CERTIFICATE_KEPT = "6dcbb9c0cd4f4927b60281e307d4eeba" [ASPEN_CERTIFICATE];

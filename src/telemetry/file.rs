@@ -18,7 +18,7 @@ const MODE: u32 = 0o640;
 
 /// A file to which lines are appended.
 #[derive(Debug)]
-pub(super) struct LogFile {
+pub(super) struct TextLogFile {
     path: PathBuf,
     state: Mutex<State>,
 }
@@ -33,7 +33,7 @@ struct State {
     torn: bool,
 }
 
-impl LogFile {
+impl TextLogFile {
     /// Names the file; [`reopen`](Self::reopen) opens it.
     pub(super) fn new(path: &Path) -> Self {
         Self {
@@ -123,8 +123,8 @@ mod tests {
     use std::fs::{self, Permissions};
     use std::os::unix::fs::PermissionsExt as _;
 
-    fn log_in(dir: &tempfile::TempDir) -> LogFile {
-        LogFile::new(&dir.path().join("node.log"))
+    fn log_in(dir: &tempfile::TempDir) -> TextLogFile {
+        TextLogFile::new(&dir.path().join("node.log"))
     }
 
     #[test]
@@ -170,7 +170,7 @@ mod tests {
         let inner = dir.path().join("log");
         let moved = dir.path().join("moved");
         fs::create_dir(&inner).unwrap();
-        let log = LogFile::new(&inner.join("node.log"));
+        let log = TextLogFile::new(&inner.join("node.log"));
         log.reopen().unwrap();
         fs::rename(&inner, &moved).unwrap();
         assert_eq!(log.reopen().unwrap_err().kind(), ErrorKind::NotFound);
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn a_file_that_was_never_opened_swallows_lines() {
-        let log = LogFile::new(Path::new("/nonexistent/aspen/node.log"));
+        let log = TextLogFile::new(Path::new("/nonexistent/aspen/node.log"));
         assert_eq!(log.reopen().unwrap_err().kind(), ErrorKind::NotFound);
         log.append(b"line\n").unwrap();
     }
@@ -191,7 +191,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("node.log");
         std::os::unix::fs::symlink("/dev/full", &link).unwrap();
-        let log = LogFile::new(&link);
+        let log = TextLogFile::new(&link);
         log.reopen().unwrap();
         let error = log.append(b"one\n").unwrap_err();
         assert_eq!(error.kind(), ErrorKind::StorageFull);

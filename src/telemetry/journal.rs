@@ -15,7 +15,6 @@ use tracing_journald::{Priority, PriorityMappings};
 use tracing_subscriber::Registry;
 use tracing_subscriber::layer::{Context, Layer, Layered, SubscriberExt as _};
 
-use super::counters;
 use super::queue::Queue;
 
 /// Where the journal listens.
@@ -44,6 +43,15 @@ fn names(stream: &str, device: u64, inode: u64) -> bool {
 /// Whether somebody listens, whatever waits to be read there.
 pub(super) fn find() -> io::Result<()> {
     UnixDatagram::unbound()?.connect(SOCKET)
+}
+
+/// Whether an entry may arrive there. Without a free descriptor, that cannot be found out, and the
+/// entry may say just that.
+fn may_listen() -> bool {
+    let Ok(socket) = UnixDatagram::unbound() else {
+        return true;
+    };
+    socket.connect(SOCKET).is_ok()
 }
 
 /// A subscriber of its own and no dispatcher, which would have a say in what is logged.
@@ -82,12 +90,15 @@ impl ToJournal {
 
 impl<S: Subscriber> Layer<S> for ToJournal {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (kept, entries) = (Kept::of(event), Arc::clone(&self.entries));
+        let (kept, entries) = (CapturedEvent::of(event), Arc::clone(&self.entries));
         self.queue.push_work(kept.bytes(), move || {
-            if let Some(entries) = connect_once(&entries) {
-                kept.emit_to(entries);
-            } else {
-                counters::LOG_LINES_LOST.inc();
+            match connect_once(&entries) {
+                // `tracing-journald` does not tell that nobody listens.
+                Some(entries) if may_listen() => {
+                    kept.emit_to(entries);
+                    true
+                }
+                _ => false,
             }
         });
     }
@@ -102,12 +113,12 @@ fn connect_once(entries: &OnceLock<Entries>) -> Option<&Entries> {
 }
 
 /// An event as it was when it happened.
-struct Kept {
+struct CapturedEvent {
     about: &'static Metadata<'static>,
     values: Vec<(Field, String)>,
 }
 
-impl Kept {
+impl CapturedEvent {
     fn of(event: &Event<'_>) -> Self {
         let mut kept = Self {
             about: event.metadata(),
@@ -136,7 +147,7 @@ impl Kept {
     }
 }
 
-impl Visit for Kept {
+impl Visit for CapturedEvent {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.values.push((field.clone(), value.to_owned()));
     }
@@ -168,7 +179,7 @@ mod tests {
 
     impl<S: Subscriber> Layer<S> for Received {
         fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-            let kept = Kept::of(event);
+            let kept = CapturedEvent::of(event);
             let fields = kept.values.iter();
             let fields: String = fields.map(|(f, value)| format!("{f}={value} ")).collect();
             let (level, target) = (kept.about.level(), kept.about.target());
@@ -185,7 +196,7 @@ mod tests {
         impl<S: Subscriber> Layer<S> for Again {
             fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
                 let received = Received(Arc::clone(&self.0.0));
-                Kept::of(event).emit_to(&tracing_subscriber::registry().with(received));
+                CapturedEvent::of(event).emit_to(&tracing_subscriber::registry().with(received));
             }
         }
         let received = Arc::<Mutex<Vec<String>>>::default();

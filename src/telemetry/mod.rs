@@ -14,6 +14,7 @@ pub mod counters;
 pub mod events;
 mod file;
 mod journal;
+pub(crate) mod log_limit;
 mod queue;
 pub mod recent;
 mod text;
@@ -23,7 +24,7 @@ use crate::config::settings::LogFormat;
 use crate::exit::Exit;
 use crate::panics;
 use crate::threads::{self, NoThread};
-use file::LogFile;
+use file::TextLogFile;
 use queue::Queue;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::error::Error;
@@ -34,6 +35,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+pub use text::{visible, visible_lines};
 use tracing::Subscriber;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
@@ -43,7 +45,7 @@ use tracing_subscriber::{Registry, fmt as lines, reload};
 
 /// How long the end of a process waits at most for those who read its log, and whoever opens the
 /// log file for its disk: a reader that lives needs a fraction of it.
-const PATIENCE: Duration = Duration::from_secs(1);
+const OUTPUT_TIME: Duration = Duration::from_secs(1);
 
 /// The ways out of this process.
 static OUTPUTS: OnceLock<Vec<Queue>> = OnceLock::new();
@@ -97,6 +99,12 @@ impl TelemetryError {
     }
 }
 
+/// A time as logs, settings and answers have it: in whole milliseconds.
+#[must_use]
+pub fn milliseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// An error and what caused it, in one line: `Display` of an error never
 /// repeats its source, so a log line needs both.
 #[derive(Clone, Copy, Debug)]
@@ -114,7 +122,7 @@ impl fmt::Display for Chain<'_> {
 #[derive(Clone, Debug)]
 pub struct Handle {
     filter: reload::Handle<Targets, Registry>,
-    file: Option<(Arc<LogFile>, Queue)>,
+    file: Option<(Arc<TextLogFile>, Queue)>,
 }
 
 impl Handle {
@@ -146,7 +154,7 @@ impl Handle {
             let _ = done.send(opening.reopen());
         });
         let hangs = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "its disk hangs"));
-        let opened = opened.recv_timeout(PATIENCE).unwrap_or_else(hangs);
+        let opened = opened.recv_timeout(OUTPUT_TIME).unwrap_or_else(hangs);
         opened.map_err(|source| TelemetryError::File {
             path: file.path().to_owned(),
             source,
@@ -163,7 +171,7 @@ pub fn is_set_up() -> bool {
 /// Waits until all that was logged has arrived, but not for long. Whoever ends the process calls
 /// this before, or its last words may be missing.
 pub fn flush() {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + OUTPUT_TIME;
     for output in OUTPUTS.get().into_iter().flatten() {
         output.flush(end);
     }
@@ -172,7 +180,7 @@ pub fn flush() {
 /// The same before something is reported as done, because its log lines may be looked for then. An
 /// output that stands still is waited for once.
 pub fn flush_unless_stuck() {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + OUTPUT_TIME;
     for output in OUTPUTS.get().into_iter().flatten() {
         output.flush_unless_stuck(end);
     }
@@ -189,13 +197,14 @@ impl Drop for FlushOnDrop {
 }
 
 /// Prints the error that ends a process without a log to standard error, and does not wait long for
-/// a reader. In the journal each line has its priority, as in `sd-daemon(3)`.
+/// a reader. In the journal each line has its priority, as in `sd-daemon(3)`. What others put into the
+/// error, such as a node that `aspenctl` asked, does not reach the terminal as it is.
 pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
     let priority = if journal::is_stderr() { "<3>" } else { "" };
     let text = format!("{program}: {}", Chain(error));
     let text: String = text
         .lines()
-        .map(|line| format!("{priority}{line}\n"))
+        .map(|line| format!("{priority}{}\n", visible(line)))
         .collect();
     let (done, printed) = channel();
     let print = {
@@ -206,7 +215,7 @@ pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
         }
     };
     match threads::start("log", print) {
-        Ok(_) => drop(printed.recv_timeout(PATIENCE)),
+        Ok(_) => drop(printed.recv_timeout(OUTPUT_TIME)),
         // What cannot be had may be what failed.
         Err(_) => drop(io::stderr().write_all(text.as_bytes())),
     }
@@ -281,9 +290,13 @@ fn assemble(
 ) -> Result<(impl Subscriber + Send + Sync + use<>, Handle), NoThread> {
     let (filter, filter_handle) = reload::Layer::new(filter);
     let file = file.map(|path| {
-        let file = Arc::new(LogFile::new(path));
+        let file = Arc::new(TextLogFile::new(path));
         let written = Arc::clone(&file);
-        let queue = Queue::start("the log file", "log-file", move |line| written.write(line))?;
+        let queue = Queue::start("the log file", "log-file", move |line| {
+            written.write(line);
+            // It counts and tells by itself what is missing from it.
+            true
+        })?;
         Ok((file, queue))
     });
     let handle = Handle {
@@ -327,15 +340,15 @@ fn main_output(
 /// Starts the thread of the main output.
 fn start(main: Main) -> Result<(Output, Queue), NoThread> {
     let to_stderr = || {
+        // A reader that has gone is no reason to stop.
         Queue::start("standard error", "log", |line| {
-            // A reader that has gone is no reason to stop.
-            let _ = io::stderr().write_all(line);
+            io::stderr().write_all(line).is_ok()
         })
     };
     Ok(match main {
         Main::Journal => {
             // Only `ToJournal` writes there.
-            let queue = Queue::start("the journal", "log", |_| {})?;
+            let queue = Queue::start("the journal", "log", |_| true)?;
             (journal::ToJournal::by(queue.clone()).boxed(), queue)
         }
         Main::Text => {

@@ -4,8 +4,9 @@
 //! reader that takes nothing, a journal that stands still, a disk that hangs. Each output has a
 //! queue of its own, so that none of them keeps lines from another.
 //!
-//! A full queue loses its oldest line, because the newest say why a process ends. Lost lines are
-//! counted, and logged once the output has accepted all lines that waited.
+//! A full queue loses its oldest line, because the newest say why a process ends. An output may also
+//! refuse a line, such as a journal that has gone. Lost lines are counted, and logged once the output
+//! accepts lines again and none waits.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,10 +23,10 @@ const MOST_BYTES: usize = 4 << 20;
 
 /// The way to one output; clones lead to the same. Its thread lives as long as the process.
 #[derive(Clone, Debug)]
-pub(super) struct Queue(Arc<Shared>);
+pub(super) struct Queue(Arc<Inner>);
 
 #[derive(Debug)]
-struct Shared {
+struct Inner {
     /// What the output is called.
     output: &'static str,
     state: Mutex<State>,
@@ -42,6 +43,8 @@ struct State {
     bytes: usize,
     /// Lines that were lost since the last message about that.
     lost: u64,
+    /// The output has refused the last line that it got.
+    refuses: bool,
     is_busy: bool,
     /// A [`flush`](Queue::flush) has timed out on the line that is being written.
     is_stuck: bool,
@@ -53,8 +56,10 @@ struct Item {
     work: Work,
 }
 
+/// Lines tell whether the output has accepted them.
 enum Work {
     Write(Vec<u8>),
+    WriteBy(Box<dyn FnOnce() -> bool + Send>),
     Do(Box<dyn FnOnce() + Send>),
 }
 
@@ -67,31 +72,33 @@ impl std::fmt::Debug for Item {
 }
 
 impl Queue {
-    /// Starts the thread `name`, which gives each line to `write`. `output` is what messages call it.
+    /// Starts the thread `name`, which gives each line to `write`, and hears whether it was accepted.
+    /// `output` is what messages call it.
     ///
     /// # Errors
     /// When the system has no thread to give.
     pub(super) fn start(
         output: &'static str,
         name: &'static str,
-        mut write: impl FnMut(&[u8]) + Send + 'static,
+        mut write: impl FnMut(&[u8]) -> bool + Send + 'static,
     ) -> Result<Self, NoThread> {
-        let shared = Arc::new(Shared {
+        let inner = Arc::new(Inner {
             output,
             state: Mutex::default(),
             more: Condvar::new(),
             idle: Condvar::new(),
         });
-        let lines = Arc::clone(&shared);
+        let lines = Arc::clone(&inner);
         threads::start(name, move || {
             loop {
                 match lines.next() {
-                    Work::Write(line) => write(&line),
+                    Work::Write(line) => lines.note(write(&line)),
+                    Work::WriteBy(work) => lines.note(work()),
                     Work::Do(work) => work(),
                 }
             }
         })?;
-        Ok(Self(shared))
+        Ok(Self(inner))
     }
 
     /// Has the thread write a line after all that wait.
@@ -99,9 +106,10 @@ impl Queue {
         self.add(Some(line.len()), Work::Write(line));
     }
 
-    /// Has the thread write a line of so many bytes by `work`, after all that wait.
-    pub(super) fn push_work(&self, bytes: usize, work: impl FnOnce() + Send + 'static) {
-        self.add(Some(bytes), Work::Do(Box::new(work)));
+    /// Has the thread write a line of so many bytes by `work`, after all that wait. `work` tells whether
+    /// the output has accepted it.
+    pub(super) fn push_work(&self, bytes: usize, work: impl FnOnce() -> bool + Send + 'static) {
+        self.add(Some(bytes), Work::WriteBy(Box::new(work)));
     }
 
     /// Has the thread do something after all that wait. This is never lost.
@@ -167,7 +175,7 @@ impl State {
     }
 }
 
-impl Shared {
+impl Inner {
     /// What is to be done next, whenever it comes.
     fn next(&self) -> Work {
         let mut state = self.state.lock();
@@ -178,8 +186,9 @@ impl Shared {
                 state.is_busy = true;
                 return item.work;
             }
-            let lost = std::mem::take(&mut state.lost);
-            if lost > 0 {
+            // A line about lost lines would be lost, too, and the next one would tell of that.
+            if state.lost > 0 && !state.refuses {
+                let lost = std::mem::take(&mut state.lost);
                 // Still busy: this makes a line.
                 drop(state);
                 self.log_lost_lines(lost);
@@ -189,6 +198,16 @@ impl Shared {
             state.is_busy = false;
             self.idle.notify_all();
             self.more.wait(&mut state);
+        }
+    }
+
+    /// Notes whether the output has accepted a line.
+    fn note(&self, accepted: bool) {
+        let mut state = self.state.lock();
+        state.refuses = !accepted;
+        if !accepted {
+            state.lost += 1;
+            counters::LOG_LINES_LOST.inc();
         }
     }
 
@@ -222,7 +241,7 @@ mod tests {
         let queue = Queue::start("the test", "test", move |line| {
             // Fails once the test lets go.
             let _ = stuck.recv();
-            written.send(line.to_vec()).unwrap();
+            written.send(line.to_vec()).is_ok()
         })
         .unwrap();
         let before = counters::LOG_LINES_LOST.get();
@@ -246,7 +265,7 @@ mod tests {
         let (done, order) = channel();
         let written = done.clone();
         let queue = Queue::start("the test", "test", move |line| {
-            written.send(line.len()).unwrap();
+            written.send(line.len()).is_ok()
         })
         .unwrap();
         let (go_on, stuck) = channel::<()>();
@@ -260,5 +279,28 @@ mod tests {
         drop(go_on);
         queue.flush(in_a_minute());
         assert_eq!(order.try_iter().collect::<Vec<_>>(), [0, MOST_BYTES]);
+    }
+
+    #[test]
+    fn lines_that_an_output_refuses_are_counted_and_told_once_it_accepts_one() {
+        let (written, lines) = channel();
+        let queue = Queue::start("the test", "test", move |line| {
+            let accepts = line != b"refused";
+            accepts && written.send(line.to_vec()).is_ok()
+        })
+        .unwrap();
+        let before = counters::LOG_LINES_LOST.get();
+        let lost = || queue.0.state.lock().lost;
+        for count in 1..=3 {
+            queue.push(b"refused".to_vec());
+            queue.flush(in_a_minute());
+            assert_eq!(lost(), count);
+        }
+        assert!(counters::LOG_LINES_LOST.get() - before >= 3);
+        queue.push(b"accepted".to_vec());
+        queue.flush(in_a_minute());
+        // It was told, to whatever log the tests have.
+        assert_eq!(lost(), 0);
+        assert_eq!(lines.try_iter().collect::<Vec<_>>(), [b"accepted"]);
     }
 }

@@ -168,6 +168,22 @@ impl Visit for EventText {
     }
 }
 
+/// `text` on one line, without what a terminal obeys: such characters are shown as a program would
+/// write them, `\n` for the end of a line.
+#[must_use]
+pub fn visible(text: &str) -> String {
+    let mut shown = String::new();
+    // Writing to a String does not fail.
+    let _ = Escaped(&mut shown).write_str(text);
+    shown
+}
+
+/// The same, but the ends of lines stay.
+#[must_use]
+pub fn visible_lines(text: &str) -> String {
+    text.split('\n').map(visible).collect::<Vec<_>>().join("\n")
+}
+
 /// Writes to a string what can stand in one line.
 struct Escaped<'a>(&'a mut String);
 
@@ -249,6 +265,14 @@ mod tests {
                 "ERROR aspen: {escaped} shown={escaped} quoted=\"{escaped}\" debugged=\"{escaped}\" within={escaped}"
             )
         );
+    }
+
+    #[test]
+    fn nothing_that_a_terminal_obeys_is_shown_as_it_is() {
+        let text = "ä \u{1b}]0;owned\u{7}\nk2\tfake \u{9b}1m \u{202e}a";
+        let shown = r"ä \u{1b}]0;owned\u{7}\nk2\tfake \u{9b}1m \u{202e}a";
+        assert_eq!(visible(text), shown);
+        assert_eq!(visible_lines(text), shown.replacen("\\n", "\n", 1));
     }
 
     #[test]

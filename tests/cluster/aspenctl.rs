@@ -1,15 +1,18 @@
 //! `aspenctl` as an operator uses it: on a cluster that serves, and on what is
 //! left of one that is lost.
 
+mod again;
 mod backups;
 mod given;
 mod members;
 mod tls;
+mod unread;
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use self::again::{assert_handed_over, restarted, until_printed};
 use crate::common::client::{ask, put, until, value};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
@@ -17,6 +20,8 @@ use crate::common::load::{under_load, writers};
 use crate::common::node::node_on;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_aspenctl");
+
+const MINUTE: Duration = Duration::from_secs(60);
 
 /// `aspenctl` for these nodes, with standard input.
 fn ctl(cluster: &Cluster, ids: &[u64], arguments: &[&str], input: &str) -> Output {
@@ -47,7 +52,7 @@ fn offline(arguments: &[&str]) -> Output {
 }
 
 #[track_caller]
-fn said(output: &Output, code: i32) -> String {
+fn printed(output: &Output, code: i32) -> String {
     assert_eq!(output.status.code(), Some(code), "{}", text(output));
     String::from_utf8(output.stdout.clone()).unwrap()
 }
@@ -56,55 +61,49 @@ fn said(output: &Output, code: i32) -> String {
 fn keys_are_written_read_listed_and_deleted_and_exit_codes_tell_what_is_not_there() {
     let cluster = Cluster::all(&["sqlite"]);
     let ctl = |arguments: &[&str], input: &str| ctl(&cluster, &[1], arguments, input);
-    said(&ctl(&["put", "a/b c", "-5"], ""), 0);
-    said(&ctl(&["put", "a/ä", "-"], "two\nlines"), 0);
-    said(&ctl(&["put", "b", "x"], ""), 0);
-    assert_eq!(said(&ctl(&["get", "a/b c"], ""), 0), "-5\n");
-    assert_eq!(said(&ctl(&["get", "a/ä"], ""), 0), "two\nlines\n");
-    assert_eq!(said(&ctl(&["get", "none"], ""), 1), "");
+    printed(&ctl(&["put", "a/b c", "-5"], ""), 0);
+    printed(&ctl(&["put", "a/ä", "-"], "two\nlines"), 0);
+    printed(&ctl(&["put", "b", "x"], ""), 0);
+    assert_eq!(printed(&ctl(&["get", "a/b c"], ""), 0), "-5\n");
+    assert_eq!(printed(&ctl(&["get", "a/ä"], ""), 0), "two\nlines\n");
+    assert_eq!(printed(&ctl(&["get", "none"], ""), 1), "");
     assert_eq!(
-        said(&ctl(&["list", "a/", "--keys-only"], ""), 0),
+        printed(&ctl(&["list", "a/", "--keys-only"], ""), 0),
         "a/b c\na/ä\n"
     );
-    assert_eq!(said(&ctl(&["list", "--count"], ""), 0), "3\n");
-    said(&ctl(&["delete", "b"], ""), 0);
-    assert_eq!(said(&ctl(&["delete", "b"], ""), 1), "");
-    let json = said(&ctl(&["get", "a/b c", "--json"], ""), 0);
+    assert_eq!(printed(&ctl(&["list", "--count"], ""), 0), "3\n");
+    printed(&ctl(&["delete", "b"], ""), 0);
+    assert_eq!(printed(&ctl(&["delete", "b"], ""), 1), "");
+    let json = printed(&ctl(&["get", "a/b c", "--json"], ""), 0);
     assert_eq!(json, "{\"key\":\"a/b c\",\"value\":\"-5\"}\n");
-    assert_eq!(said(&ctl(&["frobnicate"], ""), 64), "");
+    assert_eq!(printed(&ctl(&["frobnicate"], ""), 64), "");
     assert_eq!(
-        said(&offline(&["--endpoint=http://127.0.0.1:1", "get", "a"]), 69),
+        printed(&offline(&["--endpoint=http://127.0.0.1:1", "get", "a"]), 69),
         ""
     );
     assert_eq!(
-        said(&offline(&["--endpoint=localhost", "get", "a"]), 64),
+        printed(&offline(&["--endpoint=localhost", "get", "a"]), 64),
         ""
     );
 }
 
 #[test]
 fn the_status_is_good_with_all_members_and_names_the_one_that_is_away() {
-    let mut cluster = settled();
-    let all = said(&ctl(&cluster, &[1, 2, 3], &["status"], ""), 0);
+    let mut cluster = ready_cluster();
+    let all = until_printed(|| ctl(&cluster, &[1, 2, 3], &["status"], ""), 0, "");
     assert_eq!(all.lines().count(), 4, "{all}");
     assert!(all.lines().all(|line| line.len() <= 80), "{all}");
-    said(&ctl(&cluster, &[1, 2, 3], &["digest"], ""), 0);
+    until_printed(|| ctl(&cluster, &[1, 2, 3], &["digest"], ""), 0, "");
     let away = cluster.others(cluster.leader())[0];
     let left: Vec<_> = (1..=3).filter(|id| *id != away).collect();
     cluster.kill(away);
     let named = format!("! node {away} has not answered the leader for");
-    loop {
-        let now = ctl(&cluster, &left, &["status"], "");
-        if now.status.code() == Some(1) && text(&now).contains(&named) {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    until_printed(|| ctl(&cluster, &left, &["status"], ""), 1, &named);
 }
 
 #[test]
 fn an_import_survives_its_leader_and_an_export_gives_it_back() {
-    let mut cluster = settled();
+    let mut cluster = ready_cluster();
     let line = |n: u32| format!("{{\"key\":\"{n:06}\",\"value\":\"value {n}\"}}\n");
     let lines: String = (0..100_000).map(line).collect();
     let leader = cluster.leader();
@@ -127,17 +126,19 @@ fn an_import_survives_its_leader_and_an_export_gives_it_back() {
     );
     cluster.kill(leader);
     let imported = importing.join().unwrap();
-    assert_eq!(said(&imported, 0), "100000 keys imported\n");
+    assert_eq!(printed(&imported, 0), "100000 keys imported\n");
     let exported = ctl(&cluster, &ids[1..], &["export", "-"], "");
-    assert_eq!(said(&exported, 0), lines);
+    assert_eq!(printed(&exported, 0), lines);
     // Each batch was written under one name, however often it was sent.
-    let digest = ask(cluster.address(ids[1]), "GET", "/admin/digest", None).json();
-    assert_eq!(digest["idempotency_keys"], 100, "{digest}");
+    until(
+        || ask(cluster.address(ids[1]), "GET", "/admin/digest", None),
+        |answer| answer.json()["idempotency_keys"] == 100,
+    );
 }
 
 #[test]
 fn a_backup_is_verified_and_begins_a_new_cluster_that_others_join() {
-    let mut cluster = settled();
+    let mut cluster = ready_cluster();
     let dir = scratch();
     let address = cluster.address(1);
     for n in 0..50 {
@@ -145,14 +146,14 @@ fn a_backup_is_verified_and_begins_a_new_cluster_that_others_join() {
     }
     let backup = dir.join("backup.db");
     let backup = backup.to_str().unwrap();
-    said(&ctl(&cluster, &[1, 2], &["backup", backup], ""), 0);
-    said(&ctl(&cluster, &[1, 2], &["backup", backup], ""), 73);
+    printed(&ctl(&cluster, &[1, 2], &["backup", backup], ""), 0);
+    printed(&ctl(&cluster, &[1, 2], &["backup", backup], ""), 73);
     put(address, "later", "lost with the cluster");
     let wanted = ask(address, "GET", "/api/kv?prefix=key-", None).json();
     for id in 1..=3 {
         cluster.kill(id);
     }
-    assert!(said(&offline(&["verify", backup]), 0).contains("the file is whole"));
+    assert!(printed(&offline(&["verify", backup]), 0).contains("the file is whole"));
 
     // Under the name of the state machine it is no backup, but a lie to the Raft log beside it.
     let data = cluster.data(2);
@@ -172,9 +173,9 @@ fn a_backup_is_verified_and_begins_a_new_cluster_that_others_join() {
     let half = dir.join("half.db");
     let bytes = std::fs::read(backup).unwrap();
     std::fs::write(&half, &bytes[..bytes.len() / 2]).unwrap();
-    said(&restore(half.to_str().unwrap()), 65);
-    said(&restore(backup), 0);
-    said(&restore(backup), 73);
+    printed(&restore(half.to_str().unwrap()), 65);
+    printed(&restore(backup), 0);
+    printed(&restore(backup), 73);
     let mut node = node_on(&new).arguments(["--node-id", "7"]).start();
     let address = node.ready();
     let found = ask(address, "GET", "/api/kv?prefix=key-", None).json();
@@ -188,7 +189,7 @@ fn a_backup_is_verified_and_begins_a_new_cluster_that_others_join() {
 
 #[test]
 fn a_survivor_goes_on_alone_with_all_that_it_has_once_that_is_confirmed() {
-    let mut cluster = settled();
+    let mut cluster = ready_cluster();
     let address = cluster.address(2);
     put(address, "key", "kept");
     until(
@@ -210,8 +211,8 @@ fn a_survivor_goes_on_alone_with_all_that_it_has_once_that_is_confirmed() {
     for id in 1..=3 {
         cluster.kill(id);
     }
-    said(&offline(&alone), 75);
-    said(&offline(&[&alone[..], &["--yes", &peer]].concat()), 0);
+    printed(&offline(&alone), 75);
+    printed(&offline(&[&alone[..], &["--yes", &peer]].concat()), 0);
     let address = cluster.start(3);
     until(
         || ask(address, "GET", "/readyz", None),
@@ -240,14 +241,14 @@ fn a_survivor_goes_on_alone_with_all_that_it_has_once_that_is_confirmed() {
 
 #[test]
 fn a_lost_node_is_replaced_by_removing_it_and_adding_another_one() {
-    let mut cluster = settled();
+    let mut cluster = ready_cluster();
     put(cluster.address(1), "key", "kept");
     // The worst one to lose.
     let lost = cluster.leader();
     cluster.kill(lost);
     let left = cluster.ids();
     let removed = ["members", "remove", &lost.to_string()];
-    said(&ctl(&cluster, &left, &removed, ""), 0);
+    printed(&ctl(&cluster, &left, &removed, ""), 0);
     let (dir, peer) = (scratch(), cluster.peer_address(4));
     let new = node_on(&dir.join("new")).arguments(["--node-id", "4"]);
     let new = new.env("ASPEN_CLUSTER__JOIN", "true");
@@ -257,11 +258,11 @@ fn a_lost_node_is_replaced_by_removing_it_and_adding_another_one() {
     // It knows no cluster's id yet, which is not that of another one.
     let waits = text(&ctl(&cluster, &left, &["status", &endpoint], ""));
     assert!(!waits.contains("different clusters"), "{waits}");
-    said(
+    printed(
         &ctl(&cluster, &left, &["members", "add", "4", &peer], ""),
         0,
     );
-    let all = said(&ctl(&cluster, &left, &["status", &endpoint], ""), 0);
+    let all = until_printed(|| ctl(&cluster, &left, &["status", &endpoint], ""), 0, "");
     let nodes = all
         .lines()
         .filter(|line| line.starts_with(char::is_numeric));
@@ -299,8 +300,9 @@ fn serve(
     backend: Option<&'static str>,
     mut program: Child,
 ) -> (Vec<u64>, Output) {
-    let mut order = Vec::new();
+    let (mut order, since) = (Vec::new(), Instant::now());
     while program.try_wait().unwrap().is_none() {
+        assert!(since.elapsed() < 5 * MINUTE, "it never ends: {order:?}");
         if let Ok(url) = std::fs::read_to_string(asked) {
             let is_it = |id: &u64| url.trim() == format!("http://{}", cluster.address(*id));
             let id = cluster.ids().into_iter().find(is_it).unwrap();
@@ -318,11 +320,11 @@ fn serve(
 }
 
 /// A cluster of which every node may restart.
-fn settled() -> Cluster {
-    settle(Cluster::new(&["sqlite"; 3]))
+fn ready_cluster() -> Cluster {
+    start_ready(Cluster::new(&["sqlite"; 3]))
 }
 
-fn settle(mut cluster: Cluster) -> Cluster {
+fn start_ready(mut cluster: Cluster) -> Cluster {
     for id in 1..=3 {
         cluster.start(id);
     }
@@ -344,45 +346,29 @@ fn wait_until_each_may_restart(cluster: &Cluster) {
 fn followers_are_restarted_first_and_the_leader_last_and_no_write_is_lost() {
     let dir = scratch();
     let asked = dir.join("asked");
-    let mut cluster = settled();
+    let mut cluster = ready_cluster();
     let leader = cluster.leader();
-    let dry = rolling(
-        &cluster,
-        "rolling-restart",
-        &asked,
-        &["--dry-run", "--json"],
-    )
-    .output()
-    .unwrap();
-    let object: serde_json::Value = serde_json::from_str(&said(&dry, 0)).unwrap();
+    let restart = |cluster: &Cluster, more: &[&str]| {
+        let mut command = rolling(cluster, "rolling-restart", &asked, more);
+        command.spawn().unwrap()
+    };
+    let dry = &["--dry-run", "--json"];
+    let (_, dry) = restarted(&mut cluster, &asked, None, |cluster| restart(cluster, dry));
+    let object: serde_json::Value = serde_json::from_str(&printed(&dry, 0)).unwrap();
     assert_eq!(object["nodes"].as_array().unwrap().len(), 3, "{object}");
-    assert!(
-        text(&dry).contains("would hand leadership over"),
-        "{}",
-        text(&dry)
-    );
+    assert_handed_over(&text(&dry), "would hand leadership over");
     assert!(!asked.exists());
-    let program = rolling(&cluster, "rolling-restart", &asked, &[])
-        .spawn()
-        .unwrap();
     // On the leader, which is the last to go; its writer ends with it.
     let address = cluster.address(leader);
     let mut writers = writers(1, 100);
     let (order, output) = under_load(&mut writers, address, || {
-        serve(&mut cluster, &asked, None, program)
+        restarted(&mut cluster, &asked, None, |cluster| restart(cluster, &[]))
     });
-    assert!(output.status.success(), "{}", text(&output));
-    assert_eq!(order.len(), 3, "{}", text(&output));
-    assert!(
-        text(&output).contains("All are restarted"),
-        "{}",
-        text(&output)
-    );
-    assert!(
-        text(&output).contains("leadership handed over"),
-        "{}",
-        text(&output)
-    );
+    let told = text(&output);
+    assert!(output.status.success(), "{told}");
+    assert_eq!(order.len(), 3, "{told}");
+    assert!(told.contains("All are restarted"), "{told}");
+    assert_handed_over(&told, "leadership handed over");
     for writer in &mut writers {
         assert!(writer.acknowledged > 0);
         writer.check(cluster.address(1));
@@ -393,32 +379,22 @@ fn followers_are_restarted_first_and_the_leader_last_and_no_write_is_lost() {
 fn nothing_is_restarted_while_a_node_is_missing() {
     let dir = scratch();
     let asked = dir.join("asked");
-    let mut cluster = settled();
+    let mut cluster = ready_cluster();
     let leader = cluster.leader();
     let away = cluster.others(leader)[0];
     cluster.kill(away);
     let address = cluster.address(leader);
+    let named = format!("node {away}");
     let answer = until(
         || ask(address, "GET", "/readyz?restart&verbose", None),
-        |answer| answer.status == 503,
+        |answer| {
+            let why = answer.json()["checks"]["restart"]["message"].clone();
+            why.as_str().unwrap_or_default().contains(&named)
+        },
     );
-    let check = &answer.json()["checks"]["restart"];
-    assert!(
-        check["message"]
-            .as_str()
-            .unwrap()
-            .contains(&format!("node {away}")),
-        "{check}"
-    );
-    let output = rolling(&cluster, "rolling-restart", &asked, &[])
-        .output()
-        .unwrap();
-    assert_eq!(output.status.code(), Some(69), "{}", text(&output));
-    assert!(
-        text(&output).contains(&format!("node {away} was last heard of")),
-        "{}",
-        text(&output)
-    );
+    assert_eq!(answer.status, 503, "{answer:?}");
+    let run = || rolling(&cluster, "rolling-restart", &asked, &[]).output();
+    until_printed(|| run().unwrap(), 69, &format!("{named} was last heard of"));
     assert!(!asked.exists());
 }
 
@@ -429,35 +405,32 @@ fn a_cluster_is_migrated_one_by_one_after_dry_runs_and_compared_after_each_while
 {
     let dir = scratch();
     let asked = dir.join("asked");
-    let mut cluster = settle(Cluster::legacy("redb"));
+    let mut cluster = start_ready(Cluster::legacy("redb"));
     let migrate = |cluster: &Cluster, more: &[&str]| {
         let mut command = rolling(cluster, "rolling-migrate", &asked, more);
         command.spawn().unwrap()
     };
-    let dry = migrate(&cluster, &["--dry-run"])
-        .wait_with_output()
-        .unwrap();
-    let told = said(&dry, 0);
+    let dry = &["--dry-run"];
+    let (_, dry) = restarted(&mut cluster, &asked, None, |cluster| migrate(cluster, dry));
+    let told = printed(&dry, 0);
     assert_eq!(told.matches("dry run over").count(), 3, "{told}");
     assert!(told.contains("All could be migrated"), "{told}");
     assert!(!asked.exists());
 
     // A restart that changes no configuration migrates nothing: that is a doubt.
-    let program = migrate(&cluster, &[]);
-    let (order, output) = serve(&mut cluster, &asked, None, program);
+    let run = |cluster: &Cluster| migrate(cluster, &[]);
+    let (order, output) = restarted(&mut cluster, &asked, None, run);
     let told = text(&output);
     assert_eq!((order.len(), output.status.code()), (1, Some(75)), "{told}");
     assert!(told.contains("still serves from redb"), "{told}");
-    wait_until_each_may_restart(&cluster);
 
     // On the leader, which is the last to go; its writer ends with it.
     let address = cluster.address(cluster.leader());
     let mut writers = writers(2, 100);
     let (order, output) = under_load(&mut writers, address, || {
-        let program = migrate(&cluster, &[]);
-        serve(&mut cluster, &asked, Some("sqlite"), program)
+        restarted(&mut cluster, &asked, Some("sqlite"), run)
     });
-    let told = said(&output, 0);
+    let told = printed(&output, 0);
     assert_eq!(order.len(), 3, "{told}");
     assert_eq!(told.matches("all hold the same").count(), 4, "{told}");
     for id in 1..=3 {
@@ -468,15 +441,15 @@ fn a_cluster_is_migrated_one_by_one_after_dry_runs_and_compared_after_each_while
         assert!(writer.acknowledged > 0);
         writer.check(cluster.address(1));
     }
-    let again = migrate(&cluster, &[]).wait_with_output().unwrap();
-    assert!(said(&again, 0).contains("All serve from SQLite already"));
+    let (_, again) = restarted(&mut cluster, &asked, None, run);
+    assert!(printed(&again, 0).contains("All serve from SQLite already"));
 }
 
 #[test]
 fn a_cluster_is_not_migrated_while_one_node_could_not_be_or_is_missing() {
     let dir = scratch();
     let asked = dir.join("asked");
-    let mut cluster = settle(Cluster::legacy("redb"));
+    let mut cluster = start_ready(Cluster::legacy("redb"));
     // SQLite would play it into the copy.
     let stray = cluster.data(2).join("state-machine.db-wal");
     std::fs::write(&stray, "of another database").unwrap();

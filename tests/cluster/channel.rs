@@ -108,9 +108,14 @@ fn use_all(cluster: &Cluster) -> String {
         let mut client = Client::new(cluster.address(id));
         let target = format!("/api/kv/the-key-of-{id}");
         let body = json!({ "value": "the-value-that-is-kept" });
-        let put = client.ask_with("PUT", &target, &headers, Some(&body));
-        assert_eq!(put.unwrap().status, 200);
-        let got = client.ask_with("GET", &target, &headers, None).unwrap();
+        let mut served = |method: &str, body: Option<&serde_json::Value>| {
+            until(
+                || client.ask_with(method, &target, &headers, body).unwrap(),
+                |answer| ![503, 504].contains(&answer.status),
+            )
+        };
+        assert_eq!(served("PUT", Some(&body)).status, 200);
+        let got = served("GET", None);
         assert_eq!(got.json()["value"], "the-value-that-is-kept");
     }
     let mut client = Client::new(cluster.address(1));

@@ -1,13 +1,14 @@
 //! What earlier releases wrote opens in this one: data directories however they were left, a
-//! cluster that was stopped for the upgrade, backups.
+//! cluster that was stopped for the upgrade, backups. A node that was not upgraded is refused.
 //!
 //! `fixtures/release-0.1.0/README.md` says what the files are and how they were made.
 
-use std::net::SocketAddr;
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::client::{Client, ask, put};
+use crate::common::client::{Client, ask, eventually, put, until};
 use crate::common::cluster::Cluster;
 use crate::common::each;
 use crate::common::fixture::{self, Fixture};
@@ -51,8 +52,11 @@ fn assert_goes_on(address: SocketAddr, fixture: &Fixture) {
     assert!(!fixture.manifest.answered.is_empty());
     for write in &fixture.manifest.answered {
         let name = format!("Idempotency-Key: \"{}\"\r\n", write.name);
-        let again = client.ask_with(&write.method, &write.target, &name, write.body.as_ref());
-        let again = again.unwrap();
+        let (method, target, body) = (&write.method, &write.target, write.body.as_ref());
+        let again = until(
+            || client.ask_with(method, target, &name, body).unwrap(),
+            |answer| ![503, 504].contains(&answer.status),
+        );
         assert_eq!(again.status, write.status, "{}: {again:?}", write.name);
         assert_eq!(again.header("idempotent-replayed"), Some("true"));
         assert!(has_all(&again.json(), &write.answer), "{again:?}");
@@ -105,6 +109,32 @@ fn a_cluster_that_was_stopped_for_the_upgrade_goes_on_and_brings_up_a_member_tha
         assert_goes_on(cluster.address(id), &fixture);
     }
     put(cluster.address(2), "after", "the upgrade");
+}
+
+/// Nothing else tells which node was forgotten: it only finds no leader.
+#[test]
+fn a_node_of_0_1_0_that_is_left_over_is_refused_and_the_others_name_its_release() {
+    let message = include_str!("../fixtures/messages/protocol-1.txt").trim();
+    let digits = message.strip_prefix("Hello ").unwrap();
+    let digits = digits.as_bytes().chunks(2).map(std::str::from_utf8);
+    let hello: Vec<_> = digits
+        .map(|byte| u8::from_str_radix(byte.unwrap(), 16).unwrap())
+        .collect();
+    let length = u16::try_from(hello.len()).unwrap().to_le_bytes();
+    let framed = [&length[..], &hello].concat();
+
+    let mut cluster = Cluster::new(&["sqlite"; 3]);
+    cluster.settings[0] = "secret = \"b6c5a1f0e7d24938a1b2c3d4e5f60718\"\n".to_owned();
+    // Nobody else speaks to it: of many strangers there is one line a minute.
+    cluster.start(1);
+    eventually("word of the old node", || {
+        let mut stream = TcpStream::connect(cluster.peer_address(1)).unwrap();
+        // It may be sent away before it has said everything.
+        let _ = stream.write_all(&framed);
+        let _ = stream.shutdown(Shutdown::Write);
+        let _ = stream.read_to_end(&mut Vec::new());
+        cluster.logged(1, "it is of release 0.1.0") > 0
+    });
 }
 
 #[test]

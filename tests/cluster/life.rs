@@ -6,9 +6,12 @@
 use std::time::{Duration, Instant};
 
 use crate::common::client::{ask, put, until, value};
-use crate::common::cluster::Cluster;
+use crate::common::cluster::{Cluster, ELECTION};
 use crate::common::load::{times, under_load, wait_up_to, writers};
 use serde_json::json;
+
+/// After this long what shall happen never does.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn the_leader_is_killed_under_load_again_and_again_and_nothing_acknowledged_is_lost() {
@@ -71,7 +74,7 @@ fn a_cluster_that_is_killed_whole_comes_back_with_all_that_was_acknowledged() {
 
 #[test]
 fn a_leader_tells_who_is_gone_and_that_it_leads_nobody_without_a_majority() {
-    let mut cluster = Cluster::all(&["sqlite"; 3]);
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();
     let address = cluster.address(leader);
     let others = cluster.others(leader);
@@ -110,13 +113,13 @@ fn a_leader_tells_who_is_gone_and_that_it_leads_nobody_without_a_majority() {
 
     cluster.start(others[1]);
     cluster.leader();
-    assert_eq!(cluster.said(leader, "leads nobody"), 1);
+    assert_eq!(cluster.logged(leader, "leads nobody"), 1);
 }
 
 /// It named the dead leader for ever, so that no alert told that nobody could write.
 #[test]
 fn a_follower_that_is_left_alone_knows_no_leader_and_says_so() {
-    let mut cluster = Cluster::all(&["sqlite"; 3]);
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();
     let (left, other) = (cluster.others(leader)[0], cluster.others(leader)[1]);
     let address = cluster.address(left);
@@ -138,17 +141,16 @@ fn a_follower_that_is_left_alone_knows_no_leader_and_says_so() {
     );
     wait_for_line(&cluster, left, "no leader is known");
     cluster.start(other);
-    let leader = cluster.leader();
     until(
         || ask(address, "GET", "/status", None),
-        |answer| answer.json()["leader"] == leader,
+        |answer| answer.json()["leader"] == cluster.leader(),
     );
 }
 
 fn wait_for_line(cluster: &Cluster, id: u64, line: &str) {
     let since = Instant::now();
-    while cluster.said(id, line) == 0 {
-        assert!(since.elapsed() < Duration::from_secs(30), "never: {line}");
+    while cluster.logged(id, line) == 0 {
+        assert!(since.elapsed() < TIMEOUT, "never: {line}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -186,23 +188,24 @@ fn a_node_is_ready_for_its_service_manager_before_there_is_a_majority_and_serves
 
 #[test]
 fn a_node_of_another_cluster_is_refused_and_both_logs_say_so_once() {
-    let mut cluster = Cluster::new(&["sqlite"; 3]);
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     cluster.start(1);
     cluster.start(2);
     cluster.leader();
     let term = cluster.status(1)["term"].clone();
     let mut members = cluster.members();
     members[2] = members[2].replace(":7000", ":7001");
-    let mut stranger = cluster.launch(3, &members).start();
+    // It wants to lead more often than the others.
+    let stranger = cluster.launch(3, &members).env(ELECTION, "1000");
+    let mut stranger = stranger.start();
     stranger.ready();
-    let said = |id: u64, what: &str| cluster.said(id, what);
+    let said = |id: u64, what: &str| cluster.logged(id, what);
     let (refused, refuses) = (
         "takes no part in the cluster: node ",
         "was refused: this is cluster",
     );
-    while said(3, refused) == 0 || said(1, refuses) == 0 {
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait_for_line(&cluster, 3, refused);
+    wait_for_line(&cluster, 1, refuses);
     // Several elections of its, that all end the same way.
     std::thread::sleep(Duration::from_secs(4));
     // From either side: node 1 and the stranger try each other.
@@ -244,7 +247,7 @@ fn a_listener_that_all_could_reach_or_that_is_taken_stops_the_start() {
 
 #[test]
 fn a_leader_that_is_stopped_under_load_hands_over_and_no_request_elsewhere_fails() {
-    let mut cluster = Cluster::all(&["sqlite"; 3]);
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let mut writers = writers(6, 100);
     let mut handed_over = 0;
     for _ in 0..times(3, 20) {
@@ -276,7 +279,7 @@ fn a_leader_that_is_stopped_under_load_hands_over_and_no_request_elsewhere_fails
 
 #[test]
 fn leadership_is_handed_over_on_request_to_any_node() {
-    let mut cluster = Cluster::all(&["sqlite"; 3]);
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();
     let [heir, asked] = cluster.others(leader)[..] else {
         panic!("{:?}", cluster.ids());

@@ -6,9 +6,11 @@ mod channel;
 #[path = "../common/mod.rs"]
 mod common;
 mod earlier_releases;
+mod interruptions;
 mod legacy_clusters;
 mod life;
 mod members_differ;
+mod problem_reports;
 mod renewed_certificates;
 mod restore;
 mod secret_rotation;

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use crate::common::client::{ask, put, until};
+use crate::common::client::{ask, eventually, put, until};
 use crate::common::cluster::Cluster;
 use crate::common::has;
 
@@ -69,8 +69,11 @@ fn a_value_that_was_changed_on_one_node_is_found_by_all_and_gone_with_that_node(
 
     let mut digest = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
     let nodes = (1..=3).map(|id| format!("--endpoint=http://{}", cluster.address(id)));
-    let digest = digest.args(nodes).arg("digest").output().unwrap();
-    assert_eq!(digest.status.code(), Some(1), "{digest:?}");
+    digest.args(nodes).arg("digest");
+    // It ends with 69 where a node needs a moment.
+    eventually("a digest that tells the difference", || {
+        digest.output().unwrap().status.code() == Some(1)
+    });
 
     // The remedy: it goes, and another one comes in its place.
     let left = cluster.others(odd);
@@ -80,4 +83,41 @@ fn a_value_that_was_changed_on_one_node_is_found_by_all_and_gone_with_that_node(
         |answer| answer.status == 200,
     );
     wait_for_health(&cluster, &left, 200, "");
+}
+
+/// Through a load balancer one node was asked twice, another not at all, and all "held the same".
+#[test]
+fn a_node_that_answers_for_two_members_is_not_compared_with_itself() {
+    use std::io::{Read as _, Write as _};
+    let cluster = Cluster::all(&["sqlite"; 2]);
+    crate::common::client::put(cluster.address(cluster.leader()), "key", "value");
+    let [first, second] = [1, 2].map(|id| cluster.address(id));
+    let balancer = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", balancer.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut client in balancer.incoming().flatten() {
+            let mut head = [0; 4096];
+            let length = client.read(&mut head).unwrap();
+            let head = String::from_utf8_lossy(&head[..length]);
+            let is_digest = head.contains("/admin/digest");
+            // A node computes one digest at a time.
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            let mut node =
+                std::net::TcpStream::connect(if is_digest { second } else { first }).unwrap();
+            let head = head.replacen("\r\n", "\r\nConnection: close\r\n", 1);
+            node.write_all(head.as_bytes()).unwrap();
+            let _ = std::io::copy(&mut node, &mut client);
+        }
+    });
+    let mut digest = std::process::Command::new(env!("CARGO_BIN_EXE_aspenctl"));
+    digest.args([
+        "--endpoint",
+        &endpoint,
+        "--endpoint",
+        &format!("http://{second}"),
+        "digest",
+    ]);
+    let run = crate::common::finished(&digest.output().unwrap());
+    assert_ne!(run.code, 0, "{}", run.out);
+    assert!(run.err.contains("no load balancer"), "{}", run.err);
 }

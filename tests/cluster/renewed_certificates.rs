@@ -1,20 +1,14 @@
 //! Certificates for other nodes are replaced while nodes run: SIGHUP, and every
 //! connection from then on has the new ones. One that is no good is not let in.
 
-use std::net::TcpStream;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use crate::common::authority::Authority;
-use crate::common::client::{ask, put, until, value};
+use crate::common::client::{ask, eventually, put, until, value};
 use crate::common::cluster::Cluster;
+use crate::common::node::bare_node;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore};
-
-/// After this long what shall happen never does.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The certificate that a node shows to others, if it takes the one in `own`.
 fn shown(
@@ -23,37 +17,26 @@ fn shown(
     authority: &Authority,
     own: &[PathBuf; 2],
 ) -> Option<CertificateDer<'static>> {
-    let mut roots = RootCertStore::empty();
-    let root = CertificateDer::from_pem_file(authority.own()).unwrap();
-    roots.add(root).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_client_auth_cert(
-            vec![CertificateDer::from_pem_file(&own[0]).unwrap()],
-            PrivateKeyDer::from_pem_file(&own[1]).unwrap(),
-        )
-        .unwrap();
     let address = cluster.peer_address(id);
-    let name = ServerName::try_from(format!("node-{id}.aspen")).unwrap();
-    let mut connection = ClientConnection::new(Arc::new(config), name).unwrap();
-    let mut stream = TcpStream::connect(&address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    while connection.is_handshaking() {
-        connection.complete_io(&mut stream).ok()?;
-    }
-    let shown = connection.peer_certificates().unwrap();
+    let stream = authority.connect(&address, id, own).ok()?;
+    let shown = stream.conn.peer_certificates().unwrap();
     Some(shown[0].clone().into_owned())
 }
 
-fn eventually(what: &str, mut look: impl FnMut() -> bool) {
-    let since = Instant::now();
-    while !look() {
-        assert!(since.elapsed() < PATIENCE, "never: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+/// The certificate that a node shows, which gives a handshake little time: on a busy machine it takes
+/// more than one.
+fn shown_at_last(
+    cluster: &Cluster,
+    id: u64,
+    authority: &Authority,
+    own: &[PathBuf; 2],
+) -> CertificateDer<'static> {
+    let mut found = None;
+    eventually("a node that shows its certificate", || {
+        found = shown(cluster, id, authority, own);
+        found.is_some()
+    });
+    found.unwrap()
 }
 
 fn ready(cluster: &Cluster, id: u64) {
@@ -81,20 +64,15 @@ fn nodes_take_new_certificates_over_while_they_run_and_refuse_those_that_are_ove
         .collect();
     let visitor = authority.sign("visitor", &[9], 4000);
     for (id, first) in (1..).zip(&first) {
-        assert_eq!(
-            shown(&cluster, id, &authority, &visitor).as_ref(),
-            Some(first)
-        );
+        assert_eq!(&shown_at_last(&cluster, id, &authority, &visitor), first);
     }
 
     // New keys under the old names. Those in use stay until the nodes are told.
     for id in 1..=3 {
         sign(id, 4000);
     }
-    assert_eq!(
-        shown(&cluster, 1, &authority, &visitor).as_ref(),
-        Some(&first[0])
-    );
+    let still = shown_at_last(&cluster, 1, &authority, &visitor);
+    assert_eq!(still, first[0]);
     for (id, files) in (1..).zip(&files) {
         cluster.reload(id);
         let new = CertificateDer::from_pem_file(&files[0]).unwrap();
@@ -114,7 +92,7 @@ fn nodes_take_new_certificates_over_while_they_run_and_refuse_those_that_are_ove
     sign(3, 2021);
     cluster.reload(3);
     eventually("a node that has taken over what is over", || {
-        cluster.said(3, "Reloaded: ") == 2 && shown(&cluster, 3, &authority, &visitor).is_none()
+        cluster.logged(3, "Reloaded: ") == 2 && shown(&cluster, 3, &authority, &visitor).is_none()
     });
     for id in [1, 2] {
         cluster.environment =
@@ -125,7 +103,7 @@ fn nodes_take_new_certificates_over_while_they_run_and_refuse_those_that_are_ove
     for id in [1, 2] {
         ready(&cluster, id);
         eventually("a word about it", || {
-            cluster.said(id, "certificate expired") > 0
+            cluster.logged(id, "certificate expired") > 0
         });
     }
     assert_eq!(ask(cluster.address(3), "GET", "/readyz", None).status, 503);
@@ -139,4 +117,29 @@ fn nodes_take_new_certificates_over_while_they_run_and_refuse_those_that_are_ove
     cluster.reload(3);
     ready(&cluster, 3);
     assert_eq!(value(cluster.address(3), "key").as_deref(), Some("third"));
+}
+
+/// A second list was passed over. The list of an older authority with the same name had all nodes
+/// refuse each other. And the check of the configuration looked at neither.
+#[test]
+fn lists_of_revoked_certificates_that_would_not_work_are_refused_before_they_are_used() {
+    let (authority, namesake) = (Authority::new(), Authority::new());
+    let [certificate, key] = authority.sign("node-1", &[1], 2100);
+    let list = authority.own().with_file_name("revoked.crl");
+    for (lists, code, words) in [
+        (authority.revoked_none(), 0, ""),
+        (authority.revoked_none().repeat(2), 78, "two lists"),
+        (namesake.revoked_none(), 78, "is not signed by it"),
+        (String::new(), 78, "holds no certificate revocation list"),
+    ] {
+        std::fs::write(&list, lists).unwrap();
+        let check = bare_node()
+            .arguments(["--check-config"])
+            .env("ASPEN_CLUSTER__TLS_CERTIFICATE", &certificate)
+            .env("ASPEN_CLUSTER__TLS_KEY", &key)
+            .env("ASPEN_CLUSTER__TLS_CA", authority.own())
+            .env("ASPEN_CLUSTER__TLS_CRL", &list);
+        let ended = check.start().end().with(code);
+        assert!(ended.log.contains(words), "{}", ended.log);
+    }
 }

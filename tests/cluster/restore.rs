@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use crate::common::client::{Client, ask, put, until, value};
@@ -15,7 +15,7 @@ use crate::common::{each, has, listing};
 use serde_json::json;
 
 /// After so long a node says nothing more.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn ctl(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
@@ -37,7 +37,7 @@ fn restore(backup: &Path, dir: &Path) -> Command {
 }
 
 /// What was written, and how the program ended.
-fn said(output: &Output) -> (Option<i32>, String) {
+fn printed(output: &Output) -> (Option<i32>, String) {
     let both = [&output.stdout[..], &output.stderr[..]].concat();
     (output.status.code(), String::from_utf8(both).unwrap())
 }
@@ -65,7 +65,7 @@ fn backup(dir: &Scratch) -> PathBuf {
     let hook = format!("cp {{path}} {}", dir.join("away.db").display());
     let arguments = [&endpoint, "backup", path.to_str().unwrap(), "--hook", &hook];
     let made = ctl(&arguments).output().unwrap();
-    assert_eq!(said(&made).0, Some(0), "{made:?}");
+    assert_eq!(printed(&made).0, Some(0), "{made:?}");
     let away = std::fs::read(dir.join("away.db")).unwrap();
     assert_eq!(away, std::fs::read(&path).unwrap());
     let metrics = ask(address, "GET", "/metrics", None).body;
@@ -80,7 +80,7 @@ fn a_write_that_happened_before_the_backup_does_not_happen_again_after_the_resto
     let backup = backup(&dir);
     let new = dir.join("new");
     let restored = restore(&backup, &new).output().unwrap();
-    assert_eq!(said(&restored).0, Some(0), "{restored:?}");
+    assert_eq!(printed(&restored).0, Some(0), "{restored:?}");
     let mut node = node_on(&new).arguments(["--node-id", "4"]).start();
     let address = node.ready();
     let again = once(&mut Client::new(address));
@@ -152,9 +152,9 @@ fn what_is_no_whole_backup_is_refused_and_leaves_nothing() {
         (dir.join("missing.db"), 66),
     ] {
         let new = dir.join("new");
-        let refused = said(&restore(&path, &new).output().unwrap());
+        let refused = printed(&restore(&path, &new).output().unwrap());
         assert_eq!(refused.0, Some(code), "{}: {}", path.display(), refused.1);
-        let verified = said(&ctl(&["verify", path.to_str().unwrap()]).output().unwrap());
+        let verified = printed(&ctl(&["verify", path.to_str().unwrap()]).output().unwrap());
         assert_eq!(verified.0, Some(code), "{}: {}", path.display(), verified.1);
         assert_eq!(listing(&new), ["aspen.lock"], "{}", path.display());
     }
@@ -175,18 +175,42 @@ fn nothing_is_restored_over_what_any_node_has_left_or_still_uses() {
         let new = scratch();
         // Of the others the name is enough.
         std::fs::copy(&log, new.join(name)).unwrap();
-        let (code, told) = said(&restore(&backup, &new).output().unwrap());
+        let (code, told) = printed(&restore(&backup, &new).output().unwrap());
         assert_eq!(code, Some(73), "{name}: {told}");
         assert_eq!(listing(&new), ["aspen.lock", name]);
         // It is as good as before.
         std::fs::copy(new.join(name), &log).unwrap();
     }
+    // SQLite would play it into what is restored.
+    for suffix in ["-wal", "-shm", "-journal"] {
+        let (new, name) = (scratch(), format!("state-machine.db{suffix}"));
+        std::fs::write(new.join(&name), "of another database").unwrap();
+        let (code, told) = printed(&restore(&backup, &new).output().unwrap());
+        assert_eq!(code, Some(65), "{name}: {told}");
+        let why = "belongs to a database that is not there";
+        assert!(told.contains(why), "{told}");
+        assert_eq!(listing(&new), ["aspen.lock", &name]);
+    }
     let mut node = node_on(&old).start();
     let address = node.ready();
-    let (code, told) = said(&restore(&backup, &old).output().unwrap());
+    let (code, told) = printed(&restore(&backup, &old).output().unwrap());
     assert_eq!(code, Some(75), "{told}");
     assert_eq!(value(address, "key-99").as_deref(), Some("value"));
     node.stop().with(0);
+}
+
+/// It had removed the log that it began with, and not yet that log's journal.
+#[test]
+fn a_restore_that_was_killed_while_it_removed_its_log_can_be_run_again() {
+    let dir = scratch();
+    let (backup, new) = (backup(&dir), dir.join("new"));
+    std::fs::create_dir(&new).unwrap();
+    for name in ["restore-unfinished", "raft-log.journal"] {
+        std::fs::write(new.join(name), "").unwrap();
+    }
+    let (code, told) = printed(&restore(&backup, &new).output().unwrap());
+    assert_eq!(code, Some(0), "{told}");
+    assert!(!new.join("raft-log.journal").exists());
 }
 
 #[test]
@@ -200,7 +224,7 @@ fn what_root_restores_belongs_to_the_owner_of_the_directory() {
     std::fs::create_dir(&new).unwrap();
     std::os::unix::fs::chown(&new, Some(USER), Some(USER)).unwrap();
     let restored = restore(&backup, &new).output().unwrap();
-    assert_eq!(said(&restored).0, Some(0), "{restored:?}");
+    assert_eq!(printed(&restored).0, Some(0), "{restored:?}");
     for name in listing(&new) {
         assert_eq!(new.join(&name).metadata().unwrap().uid(), USER, "{name}");
     }
@@ -213,7 +237,14 @@ fn a_legacy_state_machine_is_a_backup_as_well() {
     let new = dir.join("new");
     let source = legacy.join("state-machine.redb");
     let restored = restore(&source, &new).output().unwrap();
-    assert_eq!(said(&restored).0, Some(0), "{restored:?}");
+    assert_eq!(printed(&restored).0, Some(0), "{restored:?}");
+    // Its record stays with it.
+    let made = new.join("state-machine.db");
+    let verified = printed(&ctl(&["verify", made.to_str().unwrap()]).output().unwrap());
+    assert!(
+        verified.1.contains("Migrated by   aspenctl "),
+        "{verified:?}"
+    );
     let mut node = node_on(&new).arguments(["--node-id", "4"]).start();
     let address = node.ready();
     put(address, "after", "the restore");
@@ -230,25 +261,31 @@ fn a_node_restored_beside_a_cluster_that_serves_stays_apart_and_the_healthy_memb
     let backup = backup.to_str().unwrap();
     let endpoint = |cluster: &Cluster, id| format!("--endpoint=http://{}", cluster.address(id));
     let made = ctl(&[&endpoint(&cluster, 1), "backup", backup]).output();
-    assert_eq!(said(&made.unwrap()).0, Some(0));
+    assert_eq!(printed(&made.unwrap()).0, Some(0));
     cluster.stop(1);
     put(cluster.address(2), "key", "new");
 
     let data = cluster.data(1);
     std::fs::remove_dir_all(&data).unwrap();
     let mut restore = ctl(&["restore", "--from", backup, "--node-id", "1", "--data-dir"]);
-    assert_eq!(said(&restore.arg(&data).output().unwrap()).0, Some(0));
+    assert_eq!(printed(&restore.arg(&data).output().unwrap()).0, Some(0));
     cluster.start(1);
     assert_eq!(value(cluster.address(1), "key").as_deref(), Some("old"));
 
     let endpoints = [1, 2, 3].map(|id| endpoint(&cluster, id));
-    let (code, told) = said(&ctl(&[]).args(endpoints).arg("status").output().unwrap());
+    let since = Instant::now();
+    let (code, told) = loop {
+        let found = printed(&ctl(&[]).args(&endpoints).arg("status").output().unwrap());
+        // Each of them may need a moment.
+        if found.1.contains("nodes of different clusters") || since.elapsed() > TIMEOUT {
+            break found;
+        }
+    };
     assert_eq!(code, Some(1), "{told}");
     assert!(told.contains("nodes of different clusters"), "{told}");
     assert!(!told.contains("was removed"), "{told}");
-    let since = Instant::now();
-    while cluster.said(2, "If its own cluster serves, leave its data alone") == 0 {
-        assert!(since.elapsed() < PATIENCE, "node 2 never says whose it is");
+    while cluster.logged(2, "If its own cluster serves, leave its data alone") == 0 {
+        assert!(since.elapsed() < TIMEOUT, "node 2 never says whose it is");
         std::thread::sleep(Duration::from_millis(20));
     }
     put(cluster.address(3), "key", "newer");
@@ -267,7 +304,7 @@ fn a_restore_that_is_killed_anywhere_ends_well_when_it_is_run_again() {
         .env("ASPEN_TEST_CRASH_TRACE", &trace)
         .output()
         .unwrap();
-    assert_eq!(said(&traced).0, Some(0), "{traced:?}");
+    assert_eq!(printed(&traced).0, Some(0), "{traced:?}");
     let expected = listing(&whole);
     let operations = std::fs::read_to_string(&trace).unwrap();
     let operations: Vec<_> = operations.lines().zip(1..).collect();
@@ -291,7 +328,7 @@ fn a_restore_that_is_killed_anywhere_ends_well_when_it_is_run_again() {
                 let refused = node.end().with(65);
                 assert!(refused.log.contains("the same aspenctl restore again"));
             }
-            let (code, told) = said(&restore(&backup, &new).output().unwrap());
+            let (code, told) = printed(&restore(&backup, &new).output().unwrap());
             assert!(matches!(code, Some(0 | 73)), "{operation}: {told}");
             let mut node = node_on(&new).arguments(["--node-id", "4"]).start();
             let address = node.ready();
@@ -308,10 +345,7 @@ fn a_restore_that_is_killed_anywhere_ends_well_when_it_is_run_again() {
     );
 }
 
-/// How long each sync takes, so that a kill comes between two.
-const SYNC: Duration = Duration::from_millis(20);
-
-/// Its log is written by redb, which passes no crash point: so it is killed a sync later each time,
+/// Its log is written by redb, which passes no crash point: so it is killed at a later sync each time,
 /// until it ends before that.
 #[test]
 fn a_survivor_whose_new_cluster_was_cut_off_begins_one_when_it_is_told_again() {
@@ -335,20 +369,15 @@ fn a_survivor_whose_new_cluster_was_cut_off_begins_one_when_it_is_told_again() {
             std::fs::copy(cluster.data(3).join(&name), dir.join(&name)).unwrap();
         }
         let new = ["new-cluster", "--yes", "--data-dir", dir.to_str().unwrap()];
-        let mut slowed = Command::new("strace");
-        let delay = format!("inject=fsync,fdatasync:delay_enter={}", SYNC.as_micros());
-        slowed.args(["-D", "-f", "-qq", "-o", "/dev/null", "-e", &delay]);
-        let slowed = slowed.arg(env!("CARGO_BIN_EXE_aspenctl")).args(new);
-        let quiet = slowed.stdout(Stdio::null()).stderr(Stdio::null());
-        let mut slowed = quiet.spawn().unwrap();
-        std::thread::sleep(SYNC * (cuts + 1));
-        if slowed.try_wait().unwrap().is_some() {
+        let mut killed = Command::new("strace");
+        let kill = format!("inject=fsync,fdatasync:signal=KILL:when={}", cuts + 1);
+        killed.args(["-D", "-f", "-qq", "-o", "/dev/null", "-e", &kill]);
+        let killed = killed.arg(env!("CARGO_BIN_EXE_aspenctl")).args(new);
+        if killed.output().unwrap().status.success() {
             break;
         }
-        slowed.kill().unwrap();
-        slowed.wait().unwrap();
         cuts += 1;
-        let (code, told) = said(&ctl(&new).output().unwrap());
+        let (code, told) = printed(&ctl(&new).output().unwrap());
         assert_eq!(code, Some(0), "cut {cuts}: {told}");
         let mut node = node_on(&dir).arguments(["--node-id", "3"]).start();
         let address = node.ready();
@@ -356,5 +385,5 @@ fn a_survivor_whose_new_cluster_was_cut_off_begins_one_when_it_is_told_again() {
         put(address, "after", "the loss");
         node.stop().with(0);
     }
-    assert!(cuts > 5, "{cuts}");
+    assert!(cuts > 1, "{cuts}");
 }

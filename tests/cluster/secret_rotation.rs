@@ -1,52 +1,49 @@
-//! Secrets, tokens and authorities take each other's place while the cluster serves, by the steps
-//! and commands of `docs/operations.md`. No request fails, and what is replaced counts no more.
+//! Secrets, tokens, credentials and authorities take each other's place while the cluster serves, by
+//! the steps and commands of `docs/operations.md`. No request fails, and what is replaced counts no
+//! more.
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::common::client::{Client, ask, put, until, value};
+use crate::common::client::{ask, eventually, put, until, value};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::{Scratch, scratch};
-use crate::common::has;
+use crate::common::node::request;
 use crate::common::retrying::{Retrying, at_work, clients};
+use crate::common::{has, listing};
 
 const OLD: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
 const NEW: &str = "f0e7d24938a1b2c3d4e5f60718b6c5a1";
-/// After this long what shall happen never does.
-const PATIENCE: Duration = Duration::from_secs(60);
+const OLD_TOKEN: &str = "the-token-of-before";
+const NEW_TOKEN: &str = "the-token-from-now-on";
 
 fn three(of_cluster: &str) -> Cluster {
-    let mut cluster = Cluster::new(&["sqlite"; 3]);
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     cluster.settings[0] = of_cluster.to_owned();
-    for id in 1..=3 {
-        cluster.start(id);
-    }
+    let cluster = cluster.started();
     cluster.leader();
     cluster
 }
 
 /// One step on all nodes, one after another: lines of `[cluster]` by node.
 fn step(cluster: &mut Cluster, of_cluster: impl Fn(u64) -> String) {
-    for id in 1..=3 {
-        let before = cluster.said(id, "Reloaded: ");
-        cluster.settings[0] = of_cluster(id);
-        cluster.configure(id, &cluster.members());
-        cluster.reload(id);
-        eventually("a node that has reloaded", || {
-            cluster.said(id, "Reloaded: ") > before
-        });
-        assert_eq!(cluster.said(id, "a restart is needed"), 0);
-    }
+    reload(cluster, 0, of_cluster);
     // As long as connections that count no more may last.
     std::thread::sleep(Duration::from_secs(3));
 }
 
-fn eventually(what: &str, mut look: impl FnMut() -> bool) {
-    let since = Instant::now();
-    while !look() {
-        assert!(since.elapsed() < PATIENCE, "never: {what}");
-        std::thread::sleep(Duration::from_millis(20));
+/// Gives all nodes, one after another, these lines of `[cluster]`, which is section 0, or of `[http]`.
+fn reload(cluster: &mut Cluster, section: usize, lines: impl Fn(u64) -> String) {
+    for id in 1..=3 {
+        let before = cluster.logged(id, "Reloaded: ");
+        cluster.settings[section] = lines(id);
+        cluster.configure(id, &cluster.members());
+        cluster.reload(id);
+        eventually("a node that has reloaded", || {
+            cluster.logged(id, "Reloaded: ") > before
+        });
+        assert_eq!(cluster.logged(id, "a restart is needed"), 0);
     }
 }
 
@@ -86,37 +83,133 @@ fn a_secret_takes_the_place_of_another_and_the_old_one_lets_nobody_in_afterwards
     cluster.settings[0] = format!("secret = \"{OLD}\"\n");
     let address = cluster.start(3);
     eventually("word of the old secret", || {
-        cluster.said(3, "it does not know this node's cluster.secret") > 0
+        cluster.logged(3, "it does not know this node's cluster.secret") > 0
     });
     assert_eq!(ask(address, "GET", "/readyz", None).status, 503);
 }
 
+fn until_ready(cluster: &Cluster, id: u64) {
+    let address = cluster.address(id);
+    until(
+        || ask(address, "GET", "/readyz", None),
+        |answer| answer.status == 200,
+    );
+}
+
+/// What a node makes of these tokens.
+fn status_with(cluster: &Cluster, id: u64, target: &str, tokens: [&str; 2]) -> [u16; 2] {
+    tokens.map(|token| {
+        let bearer = format!("Bearer {token}");
+        let headers = [("Host", "localhost"), ("Authorization", &*bearer)];
+        request(cluster.address(id), "GET", target, &headers).status
+    })
+}
+
 #[test]
-fn a_token_takes_the_place_of_another() {
-    let mut cluster = Cluster::new(&["sqlite"]);
-    let [old, new] = ["the-token-of-before", "the-token-from-now-on"];
-    cluster.settings[1] = format!("token = \"{old}\"\n");
-    cluster.start(1);
-    let mut client = Client::new(cluster.address(1));
-    let mut status = |token: &str| {
-        let header = format!("Authorization: Bearer {token}\r\n");
-        let answer = client.ask_with("GET", "/status", &header, None);
-        answer.unwrap().status
-    };
-    assert_eq!([status(old), status(new)], [200, 401]);
-    let mut reload = |of_http: String| {
-        let before = cluster.said(1, "Reloaded: ");
-        cluster.settings[1] = of_http;
-        cluster.configure(1, &cluster.members());
-        cluster.reload(1);
-        eventually("a node that has reloaded", || {
-            cluster.said(1, "Reloaded: ") > before
+fn tokens_take_the_place_of_others() {
+    let [old, new] = [OLD_TOKEN, NEW_TOKEN];
+    let [old_admin, new_admin] = ["the-admins-token-of-before", "the-admins-token-from-now-on"];
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
+    cluster.settings[1] = format!("token = \"{old}\"\nadmin_token = \"{old_admin}\"\n");
+    let mut cluster = cluster.started();
+    for id in 1..=3 {
+        until_ready(&cluster, id);
+    }
+    let mut clients = clients(3, &[1, 2, 3].map(|id| cluster.address(id)));
+    let both = format!(
+        "{}second_token = \"{new}\"\nsecond_admin_token = \"{new_admin}\"\n",
+        cluster.settings[1]
+    );
+    let only_new = format!("token = \"{new}\"\nadmin_token = \"{new_admin}\"\n");
+    let admin = "/admin/digest";
+    for (token, lines, expected) in [(old, both, [200, 200]), (new, only_new, [401, 200])] {
+        for client in &mut clients {
+            client.token = Some(token);
+        }
+        at_work(&mut clients, || {
+            reload(&mut cluster, 1, |_| lines.clone());
+            for id in 1..=3 {
+                let taken = status_with(&cluster, id, "/status", [old, new]);
+                assert_eq!(taken, expected);
+                let taken = status_with(&cluster, id, admin, [old_admin, new_admin]);
+                assert_eq!(taken, expected);
+            }
         });
+    }
+    for client in &clients {
+        assert_eq!(client.retried, 0, "a request failed");
+        client.check(cluster.address(1));
+    }
+}
+
+/// A service gets them at its start. Clients that try again on another node notice nothing.
+#[test]
+fn credentials_take_the_place_of_others_by_rolling_restarts() {
+    let store = scratch();
+    let keep = |credentials: &[(&str, &str)]| {
+        for name in listing(&store) {
+            std::fs::remove_file(store.join(name)).unwrap();
+        }
+        for (name, credential) in credentials {
+            std::fs::write(store.join(name), credential).unwrap();
+        }
     };
-    reload(format!("token = \"{old}\"\nsecond_token = \"{new}\"\n"));
-    assert_eq!([status(old), status(new)], [200, 200]);
-    reload(format!("token = \"{new}\"\n"));
-    assert_eq!([status(old), status(new)], [401, 200]);
+    keep(&[("cluster.secret", OLD), ("http.token", OLD_TOKEN)]);
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
+    let directory = store.to_str().unwrap().to_owned();
+    let directory = ("CREDENTIALS_DIRECTORY", directory);
+    cluster.environment.push(directory);
+    let mut cluster = cluster.started();
+    for id in 1..=3 {
+        until_ready(&cluster, id);
+    }
+    let mut clients = clients(3, &[1, 2, 3].map(|id| cluster.address(id)));
+    for (token, credentials) in [
+        (
+            OLD_TOKEN,
+            &[
+                ("cluster.secret", OLD),
+                ("cluster.second_secret", NEW),
+                ("http.token", OLD_TOKEN),
+                ("http.second_token", NEW_TOKEN),
+            ][..],
+        ),
+        (
+            NEW_TOKEN,
+            &[
+                ("cluster.secret", NEW),
+                ("cluster.second_secret", OLD),
+                ("http.token", OLD_TOKEN),
+                ("http.second_token", NEW_TOKEN),
+            ],
+        ),
+        (
+            NEW_TOKEN,
+            &[("cluster.secret", NEW), ("http.token", NEW_TOKEN)],
+        ),
+    ] {
+        for client in &mut clients {
+            client.token = Some(token);
+        }
+        keep(credentials);
+        at_work(&mut clients, || {
+            for id in 1..=3 {
+                cluster.stop(id);
+                cluster.start(id);
+                for id in 1..=3 {
+                    until_ready(&cluster, id);
+                }
+            }
+        });
+    }
+    for id in 1..=3 {
+        let taken = status_with(&cluster, id, "/status", [OLD_TOKEN, NEW_TOKEN]);
+        assert_eq!(taken, [401, 200]);
+        for client in &clients {
+            assert!(client.count() > 0);
+            client.check(cluster.address(id));
+        }
+    }
 }
 
 /// The commands that an operator finds: the block that holds `what`.
@@ -156,7 +249,7 @@ fn an_authority_takes_the_place_of_another_and_a_certificate_can_be_revoked() {
     let (old, new) = (authority(), authority());
     let [only_old, both, only_new] = [old.join("ca.crt"), old.join("both"), new.join("ca.crt")];
     run(&old, &format!("cat ca.crt {} >both", only_new.display()));
-    let mut cluster = Cluster::new(&["sqlite"; 3]);
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     for id in 1..=3 {
         cluster.settings[0] = files(&old, id, &only_old, "");
         cluster.start(id);

@@ -1,7 +1,10 @@
 //! A cluster is upgraded one node at a time, and back. For the next release a process stands that
 //! differs from this one only in what it says of itself: one more protocol, one more feature level.
 
-use crate::common::client::{ask, put, until, value};
+use aspen::format::versions::protocols;
+use serde_json::json;
+
+use crate::common::client::{ask, eventually, put, until, value};
 use crate::common::cluster::Cluster;
 use crate::common::has_next_release;
 
@@ -15,6 +18,50 @@ fn restart(cluster: &mut Cluster, id: u64) {
     cluster.stop(id);
     let address = cluster.start(id);
     put(address, &format!("written-by-{id}"), "kept");
+}
+
+/// Whether the leader speaks the highest protocol with each node that both have; all but `old` are of
+/// the next release.
+fn speak_the_highest(cluster: &Cluster, old: u64) -> bool {
+    let (leader, [_, ours]) = (cluster.leader(), protocols());
+    let status = cluster.status(leader);
+    let mut others = status["members"].as_array().unwrap().iter();
+    others.all(|member| {
+        let is_next = leader != old && member["id"] != old;
+        member["id"] == leader || member["protocol"] == ours + u32::from(is_next)
+    })
+}
+
+/// Nothing said why the level did not rise.
+#[test]
+fn a_member_that_does_not_come_back_holds_the_feature_level_until_it_is_removed() {
+    if !has_next_release() {
+        return;
+    }
+    let mut cluster = Cluster::all(&["sqlite"; 3]);
+    next_release(&mut cluster, true);
+    restart(&mut cluster, 1);
+    restart(&mut cluster, 2);
+    cluster.stop(3);
+    for id in [1, 2] {
+        let status = until(
+            || ask(cluster.address(id), "GET", "/status", None),
+            |answer| answer.json()["feature_level_waits_for"] == json!([3]),
+        );
+        assert_eq!(status.json()["feature_level"], 0);
+    }
+    // A leader that has lost its majority for a moment refuses it.
+    until(
+        || ask(cluster.address(1), "DELETE", "/admin/members/3", None),
+        |answer| [200, 404].contains(&answer.status),
+    );
+    for id in [1, 2] {
+        let status = until(
+            || ask(cluster.address(id), "GET", "/status", None),
+            |answer| answer.json()["feature_level"] == 1,
+        );
+        assert_eq!(status.json()["feature_level_waits_for"], json!([]));
+    }
 }
 
 #[test]
@@ -36,6 +83,9 @@ fn a_cluster_is_upgraded_node_by_node_and_there_is_a_way_back_until_the_last_one
     for id in 1..=3 {
         assert_eq!(cluster.status(id)["feature_level"], 0, "node {id}");
     }
+    eventually("nodes that speak the highest protocol of both", || {
+        speak_the_highest(&cluster, 3)
+    });
 
     restart(&mut cluster, 3);
     for id in 1..=3 {

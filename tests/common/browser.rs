@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 /// After this long without an answer the browser hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// What the browser says when the page that is asked gives way to another.
 const NAVIGATED: &str = "Inspected target navigated or closed";
 
@@ -32,6 +32,8 @@ pub(crate) struct Browser {
     from: Receiver<Value>,
     session: String,
     asked: u64,
+    /// What the browser calls the last document that it has loaded.
+    loaded: Option<Value>,
     /// What went wrong in the page: exceptions, errors in the console, what the
     /// policy forbade. That a request was answered 401 or 503 is none of these.
     complaints: Vec<String>,
@@ -88,6 +90,7 @@ impl Browser {
             from,
             session: String::new(),
             asked: 0,
+            loaded: None,
             complaints: Vec::new(),
             _profile: profile,
         };
@@ -98,6 +101,7 @@ impl Browser {
         for domain in ["Page", "Runtime", "Log"] {
             browser.call(&format!("{domain}.enable"), json!({}));
         }
+        browser.call("Page.setLifecycleEventsEnabled", json!({ "enabled": true }));
         Some(browser)
     }
 
@@ -117,7 +121,7 @@ impl Browser {
         self.to.write_all(message.to_string().as_bytes()).unwrap();
         self.to.write_all(&[0]).unwrap();
         loop {
-            let answer = self.from.recv_timeout(PATIENCE);
+            let answer = self.from.recv_timeout(TIMEOUT);
             let mut answer = answer.unwrap_or_else(|error| panic!("{method}: {error}"));
             if answer["id"] == id {
                 return match answer["error"].is_null() {
@@ -131,6 +135,9 @@ impl Browser {
 
     fn listen(&mut self, event: &Value) {
         let about = &event["params"];
+        if event["method"] == "Page.lifecycleEvent" && about["name"] == "load" {
+            self.loaded = Some(about["loaderId"].clone());
+        }
         let wrong = match event["method"].as_str() {
             Some("Runtime.exceptionThrown") => true,
             Some("Runtime.consoleAPICalled") => {
@@ -147,7 +154,7 @@ impl Browser {
     }
 
     /// How the page is looked at: `light` or `dark`, and how wide.
-    pub(crate) fn look(&mut self, scheme: &str, width: u32) {
+    pub(crate) fn set_viewport(&mut self, scheme: &str, width: u32) {
         let features = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
         self.call(
             "Emulation.setEmulatedMedia",
@@ -158,9 +165,14 @@ impl Browser {
         self.call("Emulation.setDeviceMetricsOverride", size);
     }
 
+    /// Returns once the page is loaded: the browser answers as soon as its first bytes have come.
     pub(crate) fn go(&mut self, address: &str) {
         let gone = self.call("Page.navigate", json!({ "url": address }));
         assert!(gone["errorText"].is_null(), "{address}: {gone}");
+        while self.loaded.as_ref() != Some(&gone["loaderId"]) {
+            let event = self.from.recv_timeout(TIMEOUT);
+            self.listen(&event.unwrap_or_else(|error| panic!("{address}: {error}")));
+        }
     }
 
     /// What an expression of JavaScript is in the page.
@@ -192,7 +204,7 @@ impl Browser {
     pub(crate) fn until(&mut self, expression: &str) {
         let (since, is_true) = (Instant::now(), format!("!!({expression})"));
         while self.evaluate(&is_true).is_none_or(|value| value != true) {
-            if since.elapsed() > PATIENCE {
+            if since.elapsed() > TIMEOUT {
                 let text = self.text();
                 let complaints = &self.complaints;
                 panic!("never came true: {expression}\n{complaints:?}\n{text}");

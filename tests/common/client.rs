@@ -9,25 +9,25 @@ use serde_json::Value;
 use super::node::Answer;
 
 /// After this long without an answer a node hangs: it gives up by itself long before.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One connection at a time, made when it is needed.
 pub(crate) struct Client {
     address: SocketAddr,
-    patience: Duration,
+    timeout: Duration,
     connection: Option<BufReader<TcpStream>>,
 }
 
 impl Client {
     pub(crate) fn new(address: SocketAddr) -> Self {
-        Self::patient(address, PATIENCE)
+        Self::with_timeout(address, TIMEOUT)
     }
 
-    /// One that gives up after `patience`.
-    pub(crate) fn patient(address: SocketAddr, patience: Duration) -> Self {
+    /// One that gives up after `timeout`.
+    pub(crate) fn with_timeout(address: SocketAddr, timeout: Duration) -> Self {
         Self {
             address,
-            patience,
+            timeout,
             connection: None,
         }
     }
@@ -38,9 +38,9 @@ impl Client {
         let open = self.connection.take();
         self.connection = open.filter(|connection| !is_closed(connection.get_ref()));
         if self.connection.is_none() {
-            let stream = TcpStream::connect_timeout(&self.address, self.patience)?;
-            stream.set_read_timeout(Some(self.patience))?;
-            stream.set_write_timeout(Some(self.patience))?;
+            let stream = TcpStream::connect_timeout(&self.address, self.timeout)?;
+            stream.set_read_timeout(Some(self.timeout))?;
+            stream.set_write_timeout(Some(self.timeout))?;
             stream.set_nodelay(true)?;
             notice_death(&stream);
             self.connection = Some(BufReader::new(stream));
@@ -137,17 +137,41 @@ pub(crate) fn ask(address: SocketAddr, method: &str, target: &str, body: Option<
     Client::new(address).ask(method, target, body).unwrap()
 }
 
+/// The answer of a node that can give one. Machines that are busy change leaders, and their disks take
+/// seconds for a sync: what is not served or not confirmed then, clients ask for again. For requests
+/// that may be carried out twice.
+pub(crate) fn answered(
+    address: SocketAddr,
+    method: &str,
+    target: &str,
+    body: Option<&Value>,
+) -> Answer {
+    until(
+        || ask(address, method, target, body),
+        |answer| ![503, 504].contains(&answer.status),
+    )
+}
+
+/// What `/health` says once the node is well. After a sync that took a second it says for some more
+/// that its disk is slow.
+pub(crate) fn healthy(address: SocketAddr) -> Answer {
+    until(
+        || ask(address, "GET", "/health", None),
+        |answer| answer.status == 200,
+    )
+}
+
 /// Sets `key`, which must succeed, and returns the entry's index.
 pub(crate) fn put(address: SocketAddr, key: &str, value: &str) -> u64 {
     let body = serde_json::json!({ "value": value });
-    let answer = ask(address, "PUT", &format!("/api/kv/{key}"), Some(&body));
+    let answer = answered(address, "PUT", &format!("/api/kv/{key}"), Some(&body));
     assert_eq!(answer.status, 200, "{answer:?}");
     answer.json()["index"].as_u64().unwrap()
 }
 
 /// The value of `key`, if it is there.
 pub(crate) fn value(address: SocketAddr, key: &str) -> Option<String> {
-    let answer = ask(address, "GET", &format!("/api/kv/{key}"), None);
+    let answer = answered(address, "GET", &format!("/api/kv/{key}"), None);
     if answer.status == 404 {
         return None;
     }
@@ -158,11 +182,9 @@ pub(crate) fn value(address: SocketAddr, key: &str) -> Option<String> {
 /// Asks for `/health` until the node is well; the last applied entry in the answer, 0 where there is
 /// none.
 pub(crate) fn last_applied(address: SocketAddr) -> u64 {
-    let answer = until(
-        || ask(address, "GET", "/health", None),
-        |answer| answer.status == 200,
-    );
-    answer.json()["last_applied"].as_u64().unwrap_or(0)
+    healthy(address).json()["last_applied"]
+        .as_u64()
+        .unwrap_or(0)
 }
 
 /// Asks until `wanted` is true of the answer. Nothing is measured: the bound
@@ -174,7 +196,16 @@ pub(crate) fn until(mut ask: impl FnMut() -> Answer, wanted: impl Fn(&Answer) ->
         if wanted(&answer) {
             return answer;
         }
-        assert!(since.elapsed() < PATIENCE, "never came true: {answer:?}");
+        assert!(since.elapsed() < TIMEOUT, "never came true: {answer:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Waits until `poll` is true, in the same way.
+pub(crate) fn eventually(what: &str, mut poll: impl FnMut() -> bool) {
+    let since = Instant::now();
+    while !poll() {
+        assert!(since.elapsed() < TIMEOUT, "never: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

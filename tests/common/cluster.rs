@@ -16,7 +16,10 @@ use super::memory::quick_dir;
 use super::node::{Ended, Launch, Node, bare_node};
 
 /// After this long without a leader there never is one.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a leader may be silent, in milliseconds.
+pub(crate) const ELECTION: &str = "ASPEN_RAFT__ELECTION_TIMEOUT_MS";
 
 /// What the nodes of a legacy cluster left.
 const LEGACY: [&str; 3] = [
@@ -60,6 +63,13 @@ impl Cluster {
         }
     }
 
+    /// The same, with an election timeout so long that a busy machine causes no election.
+    pub(crate) fn slow_to_elect(backends: &[&'static str]) -> Self {
+        let mut cluster = Self::new(backends);
+        cluster.environment = vec![(ELECTION, "2500".to_owned())];
+        cluster
+    }
+
     /// Nodes with these backends, each with an ext4 disk of so many bytes of its own.
     pub(crate) fn on_disks(backends: &[&'static str], bytes: u64) -> Self {
         let mut cluster = Self::new(backends);
@@ -75,11 +85,23 @@ impl Cluster {
     }
 
     pub(crate) fn all(backends: &[&'static str]) -> Self {
-        let mut cluster = Self::new(backends);
-        for id in 1..=cluster.count {
-            cluster.start(id);
+        Self::new(backends).started()
+    }
+
+    /// Starts all of them.
+    pub(crate) fn started(mut self) -> Self {
+        for id in 1..=self.count {
+            self.start(id);
         }
-        cluster
+        self
+    }
+
+    /// Has the nodes that run answer all the time from now on: see [`Probe`](super::probe::Probe).
+    pub(crate) fn probed(mut self) -> Self {
+        for (node, address) in self.running.values_mut() {
+            node.probe(*address);
+        }
+        self
     }
 
     /// Three nodes of one legacy cluster with their logs, the last of them behind and killed; none
@@ -126,7 +148,7 @@ impl Cluster {
     }
 
     /// How often a node's log has `what` in it.
-    pub(crate) fn said(&self, id: u64, what: &str) -> usize {
+    pub(crate) fn logged(&self, id: u64, what: &str) -> usize {
         let log = std::fs::read_to_string(self.log(id)).unwrap_or_default();
         log.matches(what).count()
     }
@@ -230,7 +252,7 @@ impl Cluster {
             if let Some(leader) = self.ids().into_iter().find(leads) {
                 return leader;
             }
-            assert!(since.elapsed() < PATIENCE, "nobody ever leads");
+            assert!(since.elapsed() < TIMEOUT, "nobody ever leads");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -12,6 +12,7 @@ use nix::sys::statvfs::statvfs;
 use nix::unistd::Pid;
 
 use super::fixture::{Scratch, scratch};
+use super::memory::quick_dir;
 
 /// What all file systems here allocate at least.
 const BLOCK: u64 = 4096;
@@ -19,7 +20,11 @@ const BLOCK: u64 = 4096;
 const MARGIN: u64 = 256 << 10;
 
 /// A mounted file system of its own, gone when dropped.
-pub(crate) struct Disk(Scratch);
+pub(crate) struct Disk {
+    mounted: Scratch,
+    /// The part of it that is used.
+    path: PathBuf,
+}
 
 /// Whether this user may mount file systems and make networks; says that `test` is
 /// left out if not. In a container not even root may, as a rule.
@@ -46,7 +51,7 @@ impl Disk {
 
     /// One with blocks, extents and a journal.
     pub(crate) fn ext4(bytes: u64) -> Self {
-        let images = scratch();
+        let images = Scratch::new(quick_dir());
         let image = images.join("image");
         File::create(&image).unwrap().set_len(bytes).unwrap();
         let mut mkfs = Command::new("mkfs.ext4");
@@ -55,47 +60,63 @@ impl Disk {
         Self::mount(&["-o", "loop", image.to_str().unwrap()], scratch())
     }
 
-    /// One with quotas, where each page is written to a new place.
+    /// One with a [`Quota`], where each page is written to a new place. It has to be btrfs: the quotas of
+    /// ext4 and XFS are left out of small kernels, and ext4's do not bind root.
     pub(crate) fn btrfs(bytes: u64) -> Self {
-        let images = scratch();
+        let images = Scratch::new(quick_dir());
         let image = images.join("image");
         File::create(&image).unwrap().set_len(bytes).unwrap();
         run(Command::new("mkfs.btrfs").arg("-q").arg(&image));
-        let disk = Self::mount(&["-o", "loop", image.to_str().unwrap()], scratch());
+        let mut disk = Self::mount(&["-o", "loop", image.to_str().unwrap()], scratch());
         run(Command::new("btrfs")
             .args(["quota", "enable"])
+            .arg(disk.path()));
+        // Whoever changes the quota needs some room, and has it outside of this part.
+        disk.path.push("limited");
+        run(Command::new("btrfs")
+            .args(["subvolume", "create"])
             .arg(disk.path()));
         disk
     }
 
     /// One that a program serves. As on NFS, it can rename a file, and not refuse to replace another.
     pub(crate) fn of_a_program() -> Self {
-        let dir = scratch();
-        run(Command::new("bindfs").args([&*dir, &*dir]));
-        Self(dir)
+        Self::served(&[])
     }
 
-    /// Lets all files together take so many bytes, such as `64M`, or `none` for as many as there are.
-    pub(crate) fn set_quota(&self, most: &str) {
-        let mut limit = Command::new("btrfs");
-        limit.args(["qgroup", "limit", most]).arg(self.path());
-        // It wants a little of the quota itself, which a node that tries to write may hold just then.
-        for _ in 0..100 {
-            if limit.output().unwrap().status.success() {
-                return;
-            }
-            std::thread::sleep(std::time::Duration::from_millis(100));
-        }
-        run(&mut limit);
+    /// One whose mount says who may read a file, as with CIFS or FAT, and lets nobody change that.
+    pub(crate) fn without_modes() -> Self {
+        Self::served(&["--chmod-deny", "--create-with-perms=a+r"])
+    }
+
+    /// One that a program serves, and that maps no file into the memory of several processes.
+    pub(crate) fn without_shared_memory() -> Self {
+        Self::served(&["-o", "direct_io"])
+    }
+
+    fn served(options: &[&str]) -> Self {
+        let dir = scratch();
+        run(Command::new("bindfs").args(options).args([&*dir, &*dir]));
+        Self::mounted(dir)
+    }
+
+    /// The quota of all files, of one that has any.
+    pub(crate) fn quota(&self) -> Quota {
+        Quota(self.mounted.to_path_buf())
     }
 
     fn mount(arguments: &[&str], dir: Scratch) -> Self {
         run(Command::new("mount").args(arguments).arg(&*dir));
-        Self(dir)
+        Self::mounted(dir)
+    }
+
+    fn mounted(dir: Scratch) -> Self {
+        let path = dir.to_path_buf();
+        Self { mounted: dir, path }
     }
 
     pub(crate) fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 
     /// Has `at`, a file elsewhere, be the file `name` of this disk until the answer is dropped.
@@ -184,6 +205,19 @@ impl Disk {
     pub(crate) fn free_up(&self) {
         let _ = std::fs::remove_file(self.path().join("filler"));
         let _ = std::fs::remove_dir_all(self.path().join("fillers"));
+    }
+}
+
+/// How much the files of a disk may take together, whoever writes them.
+pub(crate) struct Quota(PathBuf);
+
+impl Quota {
+    /// So many bytes, such as `64M`, or `none` for as many as there are.
+    pub(crate) fn set(&self, most: &str) {
+        // The number of the first part that is made.
+        const LIMITED: &str = "0/256";
+        let mut limit = Command::new("btrfs");
+        run(limit.args(["qgroup", "limit", most, LIMITED]).arg(&self.0));
     }
 }
 
@@ -281,7 +315,10 @@ impl Drop for Bound {
 impl Drop for Disk {
     fn drop(&mut self) {
         // Also when a test fails while files are open.
-        let _ = Command::new("umount").arg("-l").arg(self.path()).status();
+        let _ = Command::new("umount")
+            .arg("-l")
+            .arg(&*self.mounted)
+            .status();
     }
 }
 

@@ -141,6 +141,11 @@ pub(crate) fn scratch() -> Scratch {
     Scratch::new(tempfile::tempdir().unwrap())
 }
 
+/// The same on a disk that never keeps a test waiting, where there is one.
+pub(crate) fn quick_scratch() -> Scratch {
+    Scratch::new(super::memory::quick_dir())
+}
+
 impl Fixture {
     /// The directory in the archive, unpacked.
     pub(crate) fn unpack(&self) -> Scratch {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::client::Client;
+use super::client::{Client, answered};
 use super::node::Answer;
 
 /// Keys of one writer: few, so that each is written again and again.
@@ -240,7 +240,7 @@ impl Writer {
         let mut client = Client::new(address);
         let answer = super::client::until(
             || client.ask(method, &target, body.as_ref()).unwrap(),
-            |answer| answer.status != 507,
+            |answer| ![503, 504, 507].contains(&answer.status),
         );
         assert_eq!(answer.status, 200, "{answer:?}");
         self.hears(&write, &answer);
@@ -249,7 +249,7 @@ impl Writer {
     /// Reads all that there is of this writer; it must be what the answers allow.
     pub(crate) fn check(&mut self, address: SocketAddr) {
         let target = format!("/api/kv?prefix={}&limit=1000", self.prefix);
-        let answer = Client::new(address).ask("GET", &target, None).unwrap();
+        let answer = answered(address, "GET", &target, None);
         assert_eq!(answer.status, 200, "{answer:?}");
         let pairs = answer.json()["pairs"].as_array().unwrap().clone();
         let text = |value: &Value| value.as_str().unwrap().to_owned();

@@ -12,15 +12,19 @@ pub(crate) mod history;
 pub(crate) mod killed;
 pub(crate) mod linearizable;
 pub(crate) mod load;
+pub(crate) mod machine;
 pub(crate) mod memory;
 pub(crate) mod node;
 pub(crate) mod operator;
 pub(crate) mod outcome;
+pub(crate) mod peer;
+pub(crate) mod previous_release;
 pub(crate) mod probe;
 pub(crate) mod read;
 pub(crate) mod redb_pages;
 pub(crate) mod retrying;
 pub(crate) mod scenario;
+pub(crate) mod schemas;
 pub(crate) mod tls;
 
 use std::collections::BTreeMap;
@@ -32,10 +36,14 @@ use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use aspen::migration::progress::{Event, Observer, Phase};
+
 pub(crate) const MIGRATE: &str = env!("CARGO_BIN_EXE_aspen-migrate");
 
 /// How `timeout` ends when the program did not.
 const HUNG: i32 = 124;
+/// Seconds after which a program hangs, on the slowest disk.
+pub(crate) const TIMEOUT: &str = "300";
 /// Checks that run at once: the machines that tests run on have at least so many cores.
 const AT_ONCE: usize = 2;
 
@@ -57,7 +65,7 @@ pub(crate) fn migrate<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -
 
 fn migration<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -> Command {
     let mut command = Command::new("timeout");
-    command.args(["60", MIGRATE]).args(arguments);
+    command.args([TIMEOUT, MIGRATE]).args(arguments);
     command
 }
 
@@ -189,4 +197,12 @@ pub(crate) fn each<T: Sync>(
         failed.len(),
         items.len()
     );
+}
+
+/// Ignores the progress of a migration.
+pub(crate) struct Silent;
+
+impl Observer for Silent {
+    fn event(&self, _: &Event<'_>) {}
+    fn work(&self, _: Phase, _: u64, _: u64) {}
 }

@@ -6,9 +6,10 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::{Signal, kill};
@@ -19,7 +20,7 @@ use super::probe::Probe;
 pub(crate) const NODE: &str = env!("CARGO_BIN_EXE_aspen-node");
 
 /// After this long without a word a node hangs: no test has it wait for a tenth of that.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// What the thread that reads standard error says when the process is gone.
 const GONE: &[u8] = b"gone";
 
@@ -28,6 +29,7 @@ pub(crate) struct Launch {
     command: Command,
     notify: bool,
     is_read: bool,
+    probed: Option<SocketAddr>,
 }
 
 /// A node on `dir`, on a port of the kernel's choice, in an environment of its own.
@@ -39,13 +41,19 @@ pub(crate) fn node_on(dir: &Path) -> Launch {
 
 /// A node that is told nothing at all.
 pub(crate) fn bare_node() -> Launch {
-    let mut command = Command::new(NODE);
+    bare_node_of(Path::new(NODE))
+}
+
+/// The same with the program of another release.
+pub(crate) fn bare_node_of(program: &Path) -> Launch {
+    let mut command = Command::new(program);
     command.env_clear();
     command.env("PATH", std::env::var_os("PATH").unwrap());
     Launch {
         command,
         notify: true,
         is_read: true,
+        probed: None,
     }
 }
 
@@ -72,8 +80,10 @@ impl Launch {
         self
     }
 
-    /// Has other programs start it: `words` come before its own.
+    /// Has other programs start it: `words` come before its own. It is not probed, because they may
+    /// slow it down.
     pub(crate) fn through(mut self, words: &[&str]) -> Self {
+        self.probed = None;
         let mut command = Command::new(words[0]);
         command.args(&words[1..]).arg(self.command.get_program());
         command.args(self.command.get_args()).env_clear();
@@ -96,11 +106,18 @@ impl Launch {
         self
     }
 
+    /// Has its API, which will be at `address`, answer all the time from its beginning on: see
+    /// [`Probe`].
+    pub(crate) fn probed(mut self, address: SocketAddr) -> Self {
+        self.probed = Some(address);
+        self
+    }
+
     pub(crate) fn start(mut self) -> Node {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         // Whoever the node runs as may speak.
         for path in [dir.path(), &path] {
             use std::os::unix::fs::PermissionsExt;
@@ -127,7 +144,7 @@ impl Launch {
             let _ = teller.send_to(GONE, &path);
             String::from_utf8(log).unwrap()
         });
-        Node {
+        let mut node = Node {
             child,
             socket,
             log: Some(log),
@@ -136,7 +153,11 @@ impl Launch {
             said: Vec::new(),
             gone: false,
             _dir: dir,
+        };
+        if let Some(address) = self.probed {
+            node.probe(address);
         }
+        node
     }
 }
 
@@ -198,7 +219,7 @@ impl Node {
         kill(self.pid(), signal).unwrap();
     }
 
-    /// Has its API, which is or will be at `address`, answer all the time from now on: see [`Probe`].
+    /// Has its API, which is or will be at `address`, answer all the time from now on.
     pub(crate) fn probe(&mut self, address: SocketAddr) {
         self.probe = Some(Probe::of(self.pid(), address));
     }
@@ -232,7 +253,7 @@ impl Node {
         self.socket.set_read_timeout(Some(time)).unwrap();
         let mut buffer = [0; 8192];
         let received = self.socket.recv(&mut buffer);
-        self.socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        self.socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let length = received.ok()?;
         Some(String::from_utf8(buffer[..length].to_vec()).unwrap())
     }
@@ -257,6 +278,11 @@ impl Node {
         let said = self.said.last().unwrap();
         let (_, address) = said.trim_end().rsplit_once("://").unwrap();
         address.parse().unwrap()
+    }
+
+    /// From now on somebody reads what it says on standard error.
+    pub(crate) fn read(&mut self) {
+        self.unread = None;
     }
 
     /// Waits for the end.
@@ -296,11 +322,31 @@ impl Drop for Node {
     }
 }
 
-/// An address that nobody listens on, for a node whose API is asked before it
-/// says where it is.
+/// An address that nobody listens on, for a node whose API is asked before it says where it is, or
+/// that comes back there. Nobody else gets it meanwhile: the kernel gives out ports above these.
 pub(crate) fn free_address() -> SocketAddr {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap()
+    // Browsers refuse 10080.
+    const FIRST: u32 = 10_100;
+    const PORTS: u32 = 20_000;
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    loop {
+        // Other processes begin elsewhere.
+        let nth = std::process::id() % PORTS * 101 + NEXT.fetch_add(1, Ordering::Relaxed);
+        let port = u16::try_from(FIRST + nth % PORTS).unwrap();
+        let address = SocketAddr::from(([127, 0, 0, 1], port));
+        if std::net::TcpListener::bind(address).is_ok() {
+            return address;
+        }
+    }
+}
+
+/// Waits until somebody listens there.
+pub(crate) fn until_listening(address: SocketAddr) {
+    let since = Instant::now();
+    while TcpStream::connect(address).is_err() {
+        assert!(since.elapsed() < TIMEOUT, "nobody listens at {address}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
 }
 
 /// An answer of the API.
@@ -345,7 +391,7 @@ pub(crate) fn request(
     headers: &[(&str, &str)],
 ) -> Answer {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let headers: String = headers
         .iter()
         .map(|(n, v)| format!("{n}: {v}\r\n"))
@@ -377,7 +423,7 @@ pub(crate) fn exchange(
     body: &str,
 ) -> (String, Vec<u8>) {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let headers = headers.iter().map(|(n, v)| format!("{n}: {v}\r\n"));
     let (headers, length) = (headers.collect::<String>(), body.len());
     let head = format!(

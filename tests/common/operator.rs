@@ -13,7 +13,7 @@ use super::node::{Launch, NODE, bare_node, free_address};
 use super::{MIGRATE, Run, client, finished};
 
 /// After so long a node hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// What the guide's examples name, and what stands for it here. Only these
 /// differ: a port that no other test has, and files that nobody else has.
 const PORT: &str = "localhost:8080";
@@ -113,8 +113,9 @@ impl Operator {
         client::ask(self.address, method, target, body.as_ref()).body
     }
 
-    /// `curl http://localhost:8080/health`
+    /// `curl http://localhost:8080/health`, once the node is well.
     pub(crate) fn health(&self) -> String {
+        client::healthy(self.address);
         self.curls("curl -s http://localhost:8080/health", "GET", "/health", "")
     }
 
@@ -135,7 +136,7 @@ impl Operator {
             if log.contains(line) {
                 return;
             }
-            assert!(since.elapsed() < PATIENCE, "no {line:?} in {log}");
+            assert!(since.elapsed() < TIMEOUT, "no {line:?} in {log}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

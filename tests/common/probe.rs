@@ -1,107 +1,170 @@
-//! Asks a node for `/livez` all the time, and tells the longest time that it kept its client
-//! waiting. What the machine is to blame for is left out: the time in which the event loop or this
-//! thread was ready to run and others had the processor, as the kernel counts it
-//! (`/proc/PID/task/TID/schedstat`), and whatever happens while the process is stopped.
+//! Asks a node for `/livez` all the time, and fails the test if an answer is late. Users are promised
+//! one within 500 ms, whatever a disk, a lock or a reader of the log does.
+//!
+//! What the machine is to blame for does not count: its own stalls ([`Stopwatch`]), the time in which
+//! the event loop or this thread was ready to run and others had the processor, as the kernel counts
+//! it (`/proc/PID/task/TID/schedstat`), and whatever happens while the process is stopped.
+//!
+//! A program of tests ends with a line that tells the longest answer.
 
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::os::unix::fs::MetadataExt as _;
+use std::panic::resume_unwind;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::{JoinHandle, panicking};
+use std::time::Duration;
 
+use nix::sched::{CloneFlags, setns};
 use nix::unistd::Pid;
+
+use super::machine::Stopwatch;
 
 /// How often it asks.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// What users are promised.
 const PROMISED: Duration = Duration::from_millis(500);
-/// What fails a test: so far above the promise that no machine is the cause.
-const FROZEN: Duration = Duration::from_secs(2);
+/// After this long without a connection the node is out of reach.
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How often it is looked whether the process stands still while it does not answer.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The probe of one process; it ends with that, or when it is dropped.
 pub(crate) struct Probe {
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<Longest>>,
+    /// Dropped to end the thread.
+    stop: Option<Sender<()>>,
+    thread: Option<JoinHandle<Seen>>,
 }
 
 /// What a probe has seen.
 #[derive(Clone, Copy, Debug, Default)]
-struct Longest {
+struct Seen {
     answers: u32,
-    /// With what the machine is to blame for.
-    in_all: Duration,
+    /// The longest answer, with what the machine is to blame for.
+    longest: Duration,
+    /// The longest without that.
     by_the_node: Duration,
 }
 
+/// What all probes of this program have seen; `None` before the first is done.
+static ALL: Mutex<Option<Seen>> = Mutex::new(None);
+
 impl Probe {
     pub(crate) fn of(pid: Pid, address: SocketAddr) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
+        let (stop, stopped) = channel();
         let thread = std::thread::spawn(move || {
-            let mut longest = Longest::default();
-            while !stopped.load(Ordering::Relaxed) {
-                let (asked, waited) = (Instant::now(), waited_for_processor(pid));
-                // Whoever is killed, stopped or out of reach does not answer, and need not.
-                if asks(pid, address).is_some() {
-                    let took = asked.elapsed();
-                    let others = waited_for_processor(pid).saturating_sub(waited);
-                    longest.answers += 1;
-                    longest.in_all = longest.in_all.max(took);
-                    longest.by_the_node = longest.by_the_node.max(took.saturating_sub(others));
+            let (mut seen, mut event_loop) = (Seen::default(), Vec::new());
+            loop {
+                enter_network(pid);
+                if event_loop.is_empty() {
+                    event_loop = event_loop_of(pid);
                 }
-                std::thread::sleep(INTERVAL);
+                let (watch, waited) = (Stopwatch::start(), waited_for_processor(&event_loop));
+                // Whoever is killed, stopped or out of reach does not answer, and need not.
+                if is_answered(pid, address) {
+                    let took = watch.elapsed();
+                    let others = waited_for_processor(&event_loop).saturating_sub(waited);
+                    let others = others + watch.stalls();
+                    seen.add(Seen {
+                        answers: 1,
+                        longest: took,
+                        by_the_node: took.saturating_sub(others),
+                    });
+                }
+                if stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    return seen;
+                }
             }
-            longest
         });
         Self {
-            stop,
+            stop: Some(stop),
             thread: Some(thread),
         }
     }
 }
 
+impl Seen {
+    fn add(&mut self, other: Self) {
+        self.answers += other.answers;
+        self.longest = self.longest.max(other.longest);
+        self.by_the_node = self.by_the_node.max(other.by_the_node);
+    }
+}
+
 impl Drop for Probe {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        let Ok(longest) = self.thread.take().unwrap().join() else {
-            return;
-        };
-        println!("/livez: {longest:?}");
-        if !std::thread::panicking() {
-            let told = "the node froze, and promises an answer within";
-            assert!(
-                longest.by_the_node < FROZEN,
-                "{told} {PROMISED:?}: {longest:?}"
-            );
+        self.stop = None;
+        match self.thread.take().unwrap().join() {
+            Ok(seen) => {
+                tell_at_the_end(seen);
+                assert!(
+                    seen.by_the_node < PROMISED || panicking(),
+                    "the node froze, and promises an answer within {PROMISED:?}: {seen:?}"
+                );
+            }
+            Err(panic) if !panicking() => resume_unwind(panic),
+            Err(_) => {}
         }
     }
 }
 
-/// One question; `None` where it is not answered, or the process stood still meanwhile.
-fn asks(pid: Pid, address: SocketAddr) -> Option<()> {
-    let mut stream = TcpStream::connect_timeout(&address, FROZEN).ok()?;
-    stream.set_read_timeout(Some(LOOK)).ok()?;
+fn tell_at_the_end(seen: Seen) {
+    let mut all = ALL.lock().unwrap();
+    if all.is_none() {
+        // SAFETY: it only registers a function, which neither panics nor needs anything that is gone
+        // by then.
+        unsafe { nix::libc::atexit(tell) };
+    }
+    all.get_or_insert_default().add(seen);
+}
+
+extern "C" fn tell() {
+    if let Ok(all) = ALL.try_lock()
+        && let Some(seen) = *all
+    {
+        let _ = writeln!(
+            io::stderr(),
+            "/livez in the tests \"{}\": {} answers, the longest after {} ms, {} ms without the \
+             machine's own stalls; {} ms are promised",
+            env!("CARGO_CRATE_NAME"),
+            seen.answers,
+            seen.longest.as_millis(),
+            seen.by_the_node.as_millis(),
+            PROMISED.as_millis(),
+        );
+    }
+}
+
+/// Asks once. False where there is no answer, or the process stood still meanwhile.
+fn is_answered(pid: Pid, address: SocketAddr) -> bool {
+    let Ok(mut stream) = TcpStream::connect_timeout(&address, TIMEOUT) else {
+        return false;
+    };
     let request = b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    stream.write_all(request).ok()?;
+    let asked = stream.set_read_timeout(Some(POLL_INTERVAL));
+    if asked.and_then(|()| stream.write_all(request)).is_err() {
+        return false;
+    }
     let mut answer = [0; 12];
     let mut read = 0;
     while read < answer.len() {
         match stream.read(&mut answer[read..]) {
-            Ok(0) => return None,
+            Ok(0) => return false,
             Ok(more) => read += more,
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                 if is_stopped(pid) {
-                    return None;
+                    return false;
                 }
             }
-            Err(_) => return None,
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(_) => return false,
         }
     }
     assert_eq!(&answer, b"HTTP/1.1 200");
-    Some(())
+    true
 }
 
 /// Whether the process is stopped, or gone.
@@ -114,23 +177,40 @@ fn is_stopped(pid: Pid) -> bool {
     matches!(state, None | Some('T' | 't' | 'Z' | 'X'))
 }
 
-/// How long the event loop of a process and this thread have been ready to run and did not.
-fn waited_for_processor(pid: Pid) -> Duration {
-    let waited = |path: String| -> Option<u64> {
+/// Has this thread be in the network of the process, if that has one of its own: what a test does to
+/// the ways between networks delays no answer then.
+fn enter_network(pid: Pid) {
+    let Ok(theirs) = File::open(format!("/proc/{pid}/ns/net")) else {
+        return;
+    };
+    let inode = |about: io::Result<std::fs::Metadata>| about.ok().map(|about| about.ino());
+    if inode(theirs.metadata()) != inode(std::fs::metadata("/proc/thread-self/ns/net")) {
+        // Without it, the answers take longer.
+        let _ = setns(theirs, CloneFlags::CLONE_NEWNET);
+    }
+}
+
+/// Where the kernel tells of the threads of a process that run its event loop.
+fn event_loop_of(pid: Pid) -> Vec<PathBuf> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
+    let threads = threads.into_iter().flatten().flatten();
+    threads
+        .map(|thread| thread.path())
+        .filter(|thread| {
+            std::fs::read_to_string(thread.join("comm"))
+                .is_ok_and(|name| name.trim_end() == "event-loop")
+        })
+        .map(|thread| thread.join("schedstat"))
+        .collect()
+}
+
+/// How long these threads and this one have been ready to run and did not.
+fn waited_for_processor(event_loop: &[PathBuf]) -> Duration {
+    let waited = |path: &Path| -> Option<u64> {
         let text = std::fs::read_to_string(path).ok()?;
         text.split(' ').nth(1)?.parse().ok()
     };
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
-    let event_loop = threads
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|thread| {
-            let path = thread.path();
-            let name = std::fs::read_to_string(path.join("comm")).ok()?;
-            let is_event_loop = name.trim_end() == "event-loop";
-            is_event_loop.then(|| waited(path.join("schedstat").display().to_string()))?
-        });
-    let own = waited("/proc/thread-self/schedstat".into()).unwrap_or_default();
-    Duration::from_nanos(event_loop.sum::<u64>() + own)
+    let own = waited("/proc/thread-self/schedstat".as_ref()).unwrap_or(0);
+    let others = event_loop.iter().filter_map(|thread| waited(thread));
+    Duration::from_nanos(others.sum::<u64>() + own)
 }

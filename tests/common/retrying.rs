@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
 
-use super::client::{Client, ask};
+use super::client::Client;
 use super::node::Answer;
 
 /// A client that does one thing at a time.
@@ -20,8 +20,12 @@ pub(crate) struct Retrying {
     count: u64,
     /// The last index that was answered.
     index: u64,
+    /// Nodes that a request may take.
+    pub(crate) tries: usize,
     /// Requests that took a second node.
     pub(crate) retried: u64,
+    /// What it shows, if anything.
+    pub(crate) token: Option<&'static str>,
 }
 
 /// So many clients, which begin with one node after the other.
@@ -35,7 +39,9 @@ pub(crate) fn clients(count: usize, nodes: &[SocketAddr]) -> Vec<Retrying> {
             nodes,
             count: 0,
             index: 0,
+            tries: 2,
             retried: 0,
+            token: None,
         }
     };
     (0..count).map(client).collect()
@@ -44,7 +50,7 @@ pub(crate) fn clients(count: usize, nodes: &[SocketAddr]) -> Vec<Retrying> {
 /// Has all of them at work while `disturb` runs.
 ///
 /// # Panics
-/// When a request fails on two nodes, or is answered with what cannot be.
+/// When a request fails on all nodes that it may take, or is answered with what cannot be.
 pub(crate) fn at_work<T>(clients: &mut [Retrying], disturb: impl FnOnce() -> T) -> T {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -91,17 +97,17 @@ impl Retrying {
         self.index = index;
     }
 
-    /// Asks one node, and a second if that does not answer.
+    /// Asks one node, and the next if that does not answer.
     fn ask(&mut self, method: &str, key: &str, body: Option<&Value>) -> Answer {
         let target = format!("/api/kv/{key}");
         // What the first node may have done, and could not say any more, the second does not
         // do again.
-        let headers = match body {
-            Some(_) => format!("Idempotency-Key: \"{key} {}\"\r\n", self.count),
-            None => String::new(),
-        };
+        let mut headers = authorization(self.token);
+        if body.is_some() {
+            headers += &format!("Idempotency-Key: \"{key} {}\"\r\n", self.count);
+        }
         let mut failed = Vec::new();
-        for (address, client) in self.nodes.iter_mut().take(2) {
+        for (address, client) in self.nodes.iter_mut().take(self.tries) {
             match client.ask_with(method, &target, &headers, body) {
                 Ok(answer) if answer.status < 500 => {
                     self.retried += u64::from(!failed.is_empty());
@@ -110,7 +116,7 @@ impl Retrying {
                 otherwise => failed.push(format!("{address}: {otherwise:?}")),
             }
         }
-        panic!("{method} {key} failed on two nodes: {failed:#?}");
+        panic!("{method} {key} failed on {} nodes: {failed:#?}", self.tries);
     }
 
     /// All that it wrote must be on the node, once; stale, because what is asked
@@ -120,7 +126,8 @@ impl Retrying {
         let each =
             (1..=self.count).map(|n| (format!("{}/each/{n:06}", self.prefix), n.to_string()));
         expected.extend(each);
-        assert_eq!(pairs(node, &format!("{}/", self.prefix)), expected);
+        let prefix = format!("{}/", self.prefix);
+        assert_eq!(pairs_for(self.token, node, &prefix), expected);
     }
 
     /// How far it has counted.
@@ -131,10 +138,22 @@ impl Retrying {
 
 /// All pairs that begin with `prefix`, as this node holds them.
 pub(crate) fn pairs(node: SocketAddr, prefix: &str) -> Vec<(String, String)> {
+    pairs_for(None, node, prefix)
+}
+
+/// The header that shows a token.
+fn authorization(token: Option<&str>) -> String {
+    token.map_or_else(String::new, |token| {
+        format!("Authorization: Bearer {token}\r\n")
+    })
+}
+
+fn pairs_for(token: Option<&str>, node: SocketAddr, prefix: &str) -> Vec<(String, String)> {
+    let (mut client, headers) = (Client::new(node), authorization(token));
     let (mut found, mut after) = (Vec::new(), String::new());
     loop {
         let target = format!("/api/kv?prefix={prefix}&limit=1000&consistency=stale{after}");
-        let answer = ask(node, "GET", &target, None);
+        let answer = client.ask_with("GET", &target, &headers, None).unwrap();
         assert_eq!(answer.status, 200, "{answer:?}");
         let page = answer.json();
         for pair in page["pairs"].as_array().unwrap() {

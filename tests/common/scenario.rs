@@ -1,13 +1,16 @@
 //! Data directories that a start has work with, and starts that are interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use super::fixture::{self, Scratch, State, scratch};
-use super::node::{Launch, node_on};
+use super::node::{Launch, Node, bare_node};
 use super::outcome::{Outcome, outcome};
 use super::read;
+use nix::sys::signal::Signal;
 
 /// What the operator's configuration says, with room for a line.
 const CONFIG: &str = "\
@@ -188,15 +191,34 @@ impl Copy<'_> {
 
     /// A start on it with another backend.
     pub(crate) fn launch_with(&self, backend: &str) -> Launch {
-        node_on(&self.data())
+        match env!("CARGO_CRATE_NAME") {
+            // No migration freezes a node, however it ends.
+            "migration" => self.launch_probed(backend),
+            // Others count requests, or have TLS.
+            _ => self.launch_at(([127, 0, 0, 1], 0).into(), backend),
+        }
+    }
+
+    /// The same, and the node answers all the time.
+    fn launch_probed(&self, backend: &str) -> Launch {
+        // 127/8 is large: whatever else runs has other addresses.
+        let net = [127, rand::random::<u8>().max(1), rand::random(), 1];
+        let address = (net, 8080).into();
+        self.launch_at(address, backend).probed(address)
+    }
+
+    fn launch_at(&self, address: SocketAddr, backend: &str) -> Launch {
+        bare_node()
+            .arguments(["--data-dir".as_ref(), self.data().as_os_str()])
+            .arguments(["--http-addr", &address.to_string()])
             .config(&self.config())
             .env("ASPEN_STORAGE_BACKEND", backend)
     }
 
     /// A start that takes so many milliseconds for each step of its migration and
     /// listens at `address` meanwhile.
-    pub(crate) fn launch_slowly(&self, address: std::net::SocketAddr, step: u32) -> Launch {
-        super::node::bare_node()
+    pub(crate) fn launch_slowly(&self, address: SocketAddr, step: u32) -> Launch {
+        bare_node()
             .config(&self.config())
             .env("ASPEN_DATA_DIR", self.data())
             .env("ASPEN_HTTP_ADDR", address.to_string())
@@ -218,9 +240,10 @@ impl Copy<'_> {
         true
     }
 
-    /// A start that nothing disturbs, and a clean stop.
+    /// A start that nothing disturbs, and a clean stop. The node answers all the time.
     pub(crate) fn complete(&self) -> Outcome {
-        self.launch().start().ready_then_stop();
+        let launch = self.launch_probed(self.scenario.backend);
+        launch.start().ready_then_stop();
         self.outcome()
     }
 
@@ -249,9 +272,23 @@ impl Copy<'_> {
             let copies = ["state-machine.db.aspen-tmp", "state-machine.redb.aspen-tmp"];
             names.iter().any(|name| copies.contains(&name.as_str()))
         };
+        let since = Instant::now();
         while !made() {
-            std::thread::sleep(std::time::Duration::from_millis(1));
+            assert!(
+                since.elapsed() < Duration::from_secs(60),
+                "nothing is copied"
+            );
+            std::thread::sleep(Duration::from_millis(1));
         }
+    }
+
+    /// Does something while a start copies rows: it stands still meanwhile, so that it cannot be done
+    /// before.
+    pub(crate) fn while_rows_are_copied(&self, node: &Node, act: impl FnOnce()) {
+        self.wait_until_rows_are_copied();
+        node.signal(Signal::SIGSTOP);
+        act();
+        node.signal(Signal::SIGCONT);
     }
 
     pub(crate) fn outcome(&self) -> Outcome {

@@ -14,6 +14,7 @@ use crate::common::client::Client;
 use crate::common::history::{Fate, History};
 use crate::common::linearizable::{Action, Operation, Outcome, Value};
 use crate::common::node::Answer;
+use crate::site::eventually;
 
 /// What keys begin with that all clients use.
 pub(crate) const CONTENDED: &str = "contended/";
@@ -25,7 +26,7 @@ const KEYS: u32 = 3;
 /// has to remember stays small.
 const REQUESTS_EACH: u32 = 450;
 /// How long a client waits for an answer; what it then does not know, it never learns.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long it leaves a node alone that does not take its requests.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Bounds of stale reads, in milliseconds: from less than a round takes to some elections.
@@ -123,7 +124,7 @@ impl Clients {
             dice,
             reads,
             at,
-            client: Client::patient(at, PATIENCE),
+            client: Client::with_timeout(at, TIMEOUT),
         }
     }
 
@@ -173,14 +174,15 @@ impl Session<'_> {
     /// Reads `key` on the node at `address` until it is answered.
     pub(crate) fn reads_at_last(&mut self, address: SocketAddr, key: u32) {
         self.go_to(address);
-        let answered = (0..100).any(|_| self.operate(key, Action::Get));
-        assert!(answered, "{address} never answers a read");
+        eventually(&format!("{address} never answers a read"), || {
+            self.operate(key, Action::Get).then_some(())
+        });
     }
 
     pub(crate) fn go_to(&mut self, address: SocketAddr) {
         if self.at != address {
             self.at = address;
-            self.client = Client::patient(address, PATIENCE);
+            self.client = Client::with_timeout(address, TIMEOUT);
         }
     }
 
@@ -194,6 +196,14 @@ impl Session<'_> {
         self.operate(key, Action::Compare(expect, self.shared.history.value()))
     }
 
+    /// Carries out an operation until it is answered: a write is another one each time.
+    pub(crate) fn does(&mut self, key: u32, action: impl Fn(&History) -> Action) {
+        let shared = self.shared;
+        eventually("an operation is never answered", || {
+            self.operate(key, action(&shared.history)).then_some(())
+        });
+    }
+
     /// Carries out one operation; false when it was refused or not answered.
     pub(crate) fn operate(&mut self, key: u32, action: Action) -> bool {
         let read = self.read();
@@ -202,7 +212,7 @@ impl Session<'_> {
         let named = action != Action::Get && self.dice.random();
         let invoked = self.shared.history.now();
         let heard = match named {
-            true => self.insist(action, method, &target, body.as_ref()),
+            true => self.retry(action, method, &target, body.as_ref()),
             false => self.ask(action, "", method, &target, body.as_ref()),
         };
         let completed = self.shared.history.now();
@@ -281,7 +291,7 @@ impl Session<'_> {
 
     /// Sends a write under a name of its own, to one node after the other, until one
     /// knows what became of it: it must not happen twice.
-    fn insist(&mut self, action: Action, method: &str, target: &str, body: Option<&Json>) -> Heard {
+    fn retry(&mut self, action: Action, method: &str, target: &str, body: Option<&Json>) -> Heard {
         let header = format!("Idempotency-Key: \"{}\"\r\n", self.shared.history.value());
         let mut last = Heard::Unknown;
         let mut maybe_done = false;

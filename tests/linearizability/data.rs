@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
 
-use crate::common::client::Client;
+use crate::common::client::{Client, answered};
 use crate::site::{Site, eventually};
 
 impl Site {
@@ -40,9 +40,7 @@ impl Site {
 
     /// Digests of what a node itself holds, and of the names of writes that it remembers.
     fn digest(&self, id: u64) -> [Json; 2] {
-        let answer = Client::new(self.http(id))
-            .ask("GET", "/admin/digest", None)
-            .unwrap();
+        let answer = answered(self.http(id), "GET", "/admin/digest", None);
         assert_eq!(answer.status, 200, "{answer:?}");
         ["checksum", "idempotency_checksum"].map(|field| answer.json()[field].clone())
     }

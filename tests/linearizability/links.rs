@@ -10,22 +10,29 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use aspen::format::peer::Hello;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Bytes that are passed on at once: a slow way delays each such piece.
 const PIECE: usize = 16 << 10;
+/// Pieces that may be on their way in one direction of a connection.
+const ON_THE_WAY: usize = 256;
 
 /// What a way is like; one that is not listed is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     Cut,
+    /// Each piece waits for the one before it, and then so long.
     Slow(Duration),
+    /// Each piece is on its way for so long, with any number of others.
+    Far(Duration),
     Meddled,
 }
 
@@ -95,6 +102,11 @@ impl Links {
     /// Delays whatever goes from one node to another.
     pub(crate) fn slow(&self, from: u64, to: u64, delay: Duration) {
         self.set(from, to, Way::Slow(delay));
+    }
+
+    /// Makes the way from one node to another long.
+    pub(crate) fn far(&self, from: u64, to: u64, time: Duration) {
+        self.set(from, to, Way::Far(time));
     }
 
     /// Changes some of what is said to a node and by it.
@@ -189,24 +201,48 @@ async fn pass(
     mut ways: watch::Receiver<Ways>,
     way: (u64, u64),
 ) -> io::Result<()> {
-    let mut piece = vec![0; PIECE];
-    loop {
-        let read = from.read(&mut piece).await;
-        let delay = passable(&mut ways, way).await?;
-        if !delay.is_zero() {
-            tokio::time::sleep(delay).await;
-            passable(&mut ways, way).await?;
-        }
-        match read? {
-            0 => return Ok(()),
-            length => {
-                let meddled = ways.borrow().ways.get(&way) == Some(&Way::Meddled);
-                match meddled && rand::random_ratio(1, MEDDLES) {
-                    true => to.write_all(&changed(&piece[..length])).await?,
-                    false => to.write_all(&piece[..length]).await?,
-                }
+    let (sender, mut on_the_way) = mpsc::channel(ON_THE_WAY);
+    let now = ways.clone();
+    let departures = async move {
+        let mut piece = vec![0; PIECE];
+        loop {
+            let read = from.read(&mut piece).await;
+            let is_over = !matches!(read, Ok(1..));
+            let distance = match now.borrow().ways.get(&way) {
+                Some(Way::Far(time)) => *time,
+                _ => Duration::ZERO,
+            };
+            let read = read.map(|length| piece[..length].to_vec());
+            let left = sender.send((Instant::now() + distance, read)).await;
+            if is_over || left.is_err() {
+                return;
             }
         }
+    };
+    let mut arrivals = pin!(async move {
+        while let Some((arrives, read)) = on_the_way.recv().await {
+            sleep_until(arrives).await;
+            let delay = passable(&mut ways, way).await?;
+            if !delay.is_zero() {
+                sleep(delay).await;
+                passable(&mut ways, way).await?;
+            }
+            let piece: Vec<u8> = read?;
+            if piece.is_empty() {
+                break;
+            }
+            let meddled = ways.borrow().ways.get(&way) == Some(&Way::Meddled);
+            match meddled && rand::random_ratio(1, MEDDLES) {
+                true => to.write_all(&changed(&piece)).await?,
+                false => to.write_all(&piece).await?,
+            }
+        }
+        Ok(())
+    });
+    tokio::select! {
+        ended = &mut arrivals => ended,
+        // What is on its way still arrives.
+        () = departures => arrivals.await,
     }
 }
 

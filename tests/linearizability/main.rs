@@ -34,14 +34,17 @@ use std::time::Duration;
 
 use common::disk::is_root;
 use common::fixture;
+use common::history::History;
 use common::linearizable::Action;
+use common::previous_release::previous_release;
 use common::read;
 
 use crate::clients::{Clients, Reads};
-use crate::faults::identities::{OLDER_COPY, REMOVED, TWIN};
+use crate::faults::identities::{OLD_BACKUP, OLDER_COPY, REMOVED, RESTORED, TWIN};
+use crate::faults::releases::{RELEASE_AFTER, RELEASE_BEFORE, SNAPSHOT_BACK, SNAPSHOT_ON};
 use crate::faults::{
-    AWAY, CLOCK, CUT_ONE_WAY, FOREIGN_LOCK, FROZEN_DISK, FROZEN_DISKS, FULL_DISK, ISOLATE, KILL,
-    KILL_MANY, LOST_DISK, MEDDLE, MEMBERS, MIGRATE, OTHER_RELEASE, PAUSE, RESTART, SLOW, SLOW_DISK,
+    AWAY, CLOCK, CUT_ONE_WAY, FAR_APART, FOREIGN_LOCK, FROZEN_DISK, FROZEN_DISKS, FULL_DISK,
+    ISOLATE, KILL, KILL_MANY, LOST_DISK, MEDDLE, MEMBERS, MIGRATE, PAUSE, RESTART, SLOW, SLOW_DISK,
     SPLIT, TOGETHER, TRANSFER, UNPLUG,
 };
 use crate::run::run;
@@ -69,6 +72,17 @@ fn three_nodes_that_lose_sight_of_each_other_answer_as_one() {
 }
 
 #[test]
+fn three_nodes_that_are_far_from_each_other_answer_as_one() {
+    let mut site = Site::new(&["sqlite", "sqlite", "redb"]);
+    for id in site.ids() {
+        // Ten times the longest round trip.
+        let name = "ASPEN_RAFT__ELECTION_TIMEOUT_MS".to_owned();
+        *site.environment(id) = vec![(name, "4000".to_owned())];
+    }
+    run(site.up(), &[FAR_APART, TRANSFER, FAR_APART, KILL]);
+}
+
+#[test]
 fn three_nodes_that_are_away_until_they_need_a_snapshot_answer_as_one() {
     let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
     run(site, &[AWAY, KILL]);
@@ -80,7 +94,23 @@ fn nodes_of_two_releases_that_are_upgraded_and_downgraded_answer_as_one() {
         return;
     }
     let site = Site::new(&["sqlite", "sqlite", "redb"]).up();
-    run(site, &[OTHER_RELEASE, AWAY, KILL]);
+    run(site, &[RELEASE_AFTER, AWAY, KILL]);
+}
+
+/// The programs of the release before, and not this one with other numbers.
+#[test]
+fn a_cluster_of_the_release_before_that_is_upgraded_and_downgraded_answers_as_one() {
+    let Some(before) = previous_release() else {
+        return;
+    };
+    let mut site = Site::new(&["sqlite", "sqlite", "redb"]);
+    for place in site.places.values_mut() {
+        place.program.clone_from(&before);
+    }
+    run(
+        site.up(),
+        &[RELEASE_BEFORE, SNAPSHOT_ON, SNAPSHOT_BACK, AWAY, KILL],
+    );
 }
 
 #[test]
@@ -93,6 +123,12 @@ fn three_nodes_whose_leadership_is_handed_on_answer_as_one() {
 fn nodes_that_come_and_go_and_lose_their_disks_answer_as_one() {
     let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
     run(site, &[MEMBERS, LOST_DISK, KILL, ISOLATE]);
+}
+
+#[test]
+fn a_cluster_beside_which_old_backups_come_up_answers_as_one() {
+    let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
+    run(site, &[OLD_BACKUP, RESTORED, KILL]);
 }
 
 #[test]
@@ -206,21 +242,24 @@ fn stale_reads_that_pose_as_linearizable_are_found_out() {
     });
     let mut honest = clients.client(1, Reads::Linearizable);
     let mut liar = clients.client(2, Reads::Stale(Duration::ZERO));
-    let [first, second] = [(); 2].map(|()| clients.history.value());
+    let (put, get) = (
+        |history: &History| Action::Put(history.value()),
+        |_: &History| Action::Get,
+    );
     honest.go_to(site.http(cut_off));
-    assert!(honest.operate(0, Action::Put(first)));
-    assert!(honest.operate(0, Action::Get));
+    honest.does(0, put);
+    honest.does(0, get);
     for other in site.ids() {
         site.cut(other, cut_off);
     }
     let other = site.ids().into_iter().find(|id| *id != cut_off).unwrap();
     honest.go_to(site.http(other));
-    assert!(honest.operate(0, Action::Put(second)));
+    honest.does(0, put);
     clients.history.is_linearizable().unwrap();
     liar.go_to(site.http(cut_off));
-    assert!(liar.operate(0, Action::Get));
+    liar.does(0, get);
     let why = clients.history.is_linearizable().unwrap_err();
-    assert!(why.contains("no order of its 4 operations"), "{why}");
+    assert!(why.contains("no order of its "), "{why}");
 }
 
 /// The same of a bound: a stale read that poses as one that is kept is found out as soon
@@ -240,14 +279,14 @@ fn stale_reads_that_break_the_bound_that_they_claim_are_found_out() {
     let other = site.ids().into_iter().find(|id| *id != cut_off).unwrap();
     let mut honest = clients.client(1, Reads::Linearizable);
     honest.go_to(site.http(other));
-    assert!(honest.operate(0, Action::Put(clients.history.value())));
+    honest.does(0, |history| Action::Put(history.value()));
     std::thread::sleep(2 * BOUND);
     let mut liar = clients.client(2, Reads::Stale(Duration::from_secs(3600)));
     liar.go_to(site.http(cut_off));
-    assert!(liar.operate(0, Action::Get));
+    liar.does(0, |_| Action::Get);
     clients.history.is_linearizable().unwrap();
     let mut liar = clients.client(3, Reads::Stale(BOUND));
     liar.go_to(site.http(cut_off));
-    assert!(liar.operate(0, Action::Get));
+    liar.does(0, |_| Action::Get);
     clients.history.is_linearizable().unwrap_err();
 }

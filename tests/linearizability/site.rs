@@ -15,12 +15,12 @@ use crate::common::client::Client;
 use crate::common::convert;
 use crate::common::disk::Disk;
 use crate::common::fixture::{Fixture, Scratch, scratch};
-use crate::common::node::{Launch, Node, bare_node};
+use crate::common::node::{Launch, NODE, Node, bare_node_of};
 use crate::links::Links;
 use crate::spaces::{self, Spaces};
 
 /// After this long a cluster that can serve does.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may take for a question about itself: some are paused.
 const SHORT: Duration = Duration::from_millis(500);
 /// Lines of a node's log that a failure shows.
@@ -44,6 +44,8 @@ pub(crate) struct Place {
     /// A file system of its own, where it has one.
     pub(crate) disk: Option<Disk>,
     pub(crate) environment: Vec<(String, String)>,
+    /// `aspen-node`, of this release or another.
+    pub(crate) program: PathBuf,
     /// Whether it was there when the cluster was formed.
     founds: bool,
     running: Option<Node>,
@@ -98,6 +100,7 @@ impl Site {
             backend,
             disk: None,
             environment: Vec::new(),
+            program: NODE.into(),
             founds,
             running: None,
         };
@@ -178,7 +181,7 @@ impl Site {
         );
         let config = self.dir.join(format!("{id}.toml"));
         std::fs::write(&config, text).unwrap();
-        let mut launch = bare_node().config(&config);
+        let mut launch = bare_node_of(&place.program).config(&config);
         for (name, value) in &place.environment {
             launch = launch.env(name, value);
         }
@@ -204,6 +207,13 @@ impl Site {
         match &self.net {
             Net::Relays(links, _) => links.slow(from, to, delay),
             Net::Spaces(spaces) => spaces.narrow(to),
+        }
+    }
+
+    /// Makes the way from one node to another long.
+    pub(crate) fn far(&self, from: u64, to: u64, time: Duration) {
+        if let Net::Relays(links, _) = &self.net {
+            links.far(from, to, time);
         }
     }
 
@@ -275,7 +285,7 @@ impl Site {
     /// Asks a node for a new leader. It may be refused, as all of this is fault.
     pub(crate) fn lead(&self, asked: u64, next: u64) {
         let body = serde_json::json!({ "id": next });
-        let mut client = Client::patient(self.http(asked), PATIENCE);
+        let mut client = Client::with_timeout(self.http(asked), TIMEOUT);
         if let Ok(answer) = client.ask("POST", "/admin/leader", Some(&body)) {
             assert!(![404, 405].contains(&answer.status), "{answer:?}");
         }
@@ -283,8 +293,14 @@ impl Site {
 
     /// Makes a new node, and a voter of it, whoever has to be asked for that.
     pub(crate) fn add_voter(&mut self) -> u64 {
+        self.add_voter_with(NODE.into())
+    }
+
+    /// The same with this program.
+    pub(crate) fn add_voter_with(&mut self, program: PathBuf) -> u64 {
         let id = self.last + 1;
         self.place(id, "sqlite", false);
+        self.places.get_mut(&id).unwrap().program = program;
         self.start(id);
         let (peer, role) = (self.peer(id).to_string(), "voter");
         let body = serde_json::json!({ "id": id, "peer": peer, "role": role });
@@ -303,7 +319,7 @@ impl Site {
     fn until_changed(&self, method: &str, target: &str, body: Option<&Json>, done: &[u16]) {
         let mut nodes = self.ids().into_iter().cycle();
         eventually(&format!("{method} {target} is never done"), || {
-            let mut client = Client::patient(self.http(nodes.next().unwrap()), PATIENCE);
+            let mut client = Client::with_timeout(self.http(nodes.next().unwrap()), TIMEOUT);
             let answer = client.ask(method, target, body).ok()?;
             let is_done = done.contains(&answer.status);
             assert!(
@@ -403,7 +419,7 @@ impl Site {
 
     /// What a node says of itself, if it does.
     pub(crate) fn status(&self, id: u64) -> Option<Json> {
-        let answer = Client::patient(self.http(id), SHORT).ask("GET", "/status", None);
+        let answer = Client::with_timeout(self.http(id), SHORT).ask("GET", "/status", None);
         answer.ok().map(|answer| answer.json())
     }
 
@@ -419,7 +435,7 @@ impl Site {
     /// Waits until every node serves.
     pub(crate) fn until_ready(&self) {
         for id in self.ids() {
-            let ready = || Client::patient(self.http(id), PATIENCE).ask("GET", "/readyz", None);
+            let ready = || Client::with_timeout(self.http(id), TIMEOUT).ask("GET", "/readyz", None);
             eventually(&format!("node {id} is never ready"), || {
                 ready()
                     .is_ok_and(|answer| answer.status == 200)
@@ -442,7 +458,7 @@ impl Site {
         let pairs =
             (0..8).map(|n| serde_json::json!({ "key": format!("filler/{n}"), "value": value }));
         let body = serde_json::json!({ "set": pairs.collect::<Vec<_>>(), "delete": [] });
-        let mut client = Client::patient(self.http(running[0]), PATIENCE);
+        let mut client = Client::with_timeout(self.http(running[0]), TIMEOUT);
         eventually("what a node lacks is never purged", || {
             // Whether it is done does not matter: there will be another.
             let _ = client.ask("POST", "/api/kv", Some(&body));
@@ -457,13 +473,13 @@ impl Site {
 
 /// Waits until there is something. Nothing is measured: the bound only turns a
 /// hang into a failure.
-pub(crate) fn eventually<T>(complaint: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn eventually<T>(complaint: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(since.elapsed() < PATIENCE, "{complaint}");
+        assert!(since.elapsed() < TIMEOUT, "{complaint}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

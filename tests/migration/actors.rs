@@ -1,29 +1,38 @@
-//! At each durable operation of a start that migrates, somebody else acts: an
-//! operator who replaces the source, a user who plants a link, a program that
-//! takes SQLite's lock, a disk that fills up, a file that becomes immutable.
+//! At each kind of durable operation of a start that migrates, somebody else acts: an operator who
+//! replaces the source, a user who plants a link, a program that takes SQLite's lock, a quota that is
+//! used up, a file that becomes immutable.
 //!
-//! The start stands still right before the operation (`ASPEN_TEST_PAUSE_AT`) and
-//! goes on afterwards. Whatever comes of it, no byte that anybody put there is
-//! lost, no file outside is touched, and once the trouble is over, so is its effect.
+//! The start stands still right before the operation (`ASPEN_TEST_PAUSE_AT`) and goes on afterwards.
 //!
-//! Every third operation, another one for each actor; with
-//! `ASPEN_TEST_EXHAUSTIVE=all` every one.
+//! - If it ends because of that, its exit code fits, and what it says is true and names the file.
+//! - Every file of the operator's that was there while it stood still is there in the end, byte for byte
+//!   and under whatever name. No file outside is touched.
+//! - Once the trouble is over, so is its effect: the next start leaves what an undisturbed one leaves.
+//!   Where there are two state machines, it leaves them to a person.
+//!
+//! Files that a start is still making are alike, and so are backups: of these, each actor tries another
+//! one. With `ASPEN_TEST_EXHAUSTIVE=all` it tries all of them.
 #![cfg(debug_assertions)] // release builds cannot be made to wait
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::Mutex;
+use std::sync::mpsc::channel;
 use std::time::Duration;
+
+use aspen::fs::names::{TEMPORARY, with_suffix};
+use nix::sys::signal::Signal;
 
 use crate::common::disk::{Disk, is_root};
 use crate::common::node::Node;
+use crate::common::outcome::Outcome;
 use crate::common::scenario::{Copy, Scenario, write_older_state};
-use crate::common::{each, listing, read};
-use nix::sys::signal::Signal;
+use crate::common::{each, has, listing, read};
+use crate::planted_links::{Outside, plant};
 
 const SOURCE: &str = "state-machine.redb";
 const COPY: &str = "state-machine.db";
-const OUTSIDE: &str = "nobody may touch this";
 const DISK: u64 = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -32,13 +41,13 @@ enum Actor {
     Renames,
     /// `cp newer state-machine.redb`.
     Overwrites,
-    /// A link under the name that the operation is about.
+    /// A link under the name that the operation is about, whatever has that name.
     Links,
     /// `BEGIN IMMEDIATE` on the copy, for a moment.
     Locks,
-    /// No byte is left on the disk.
+    /// No byte is left in the quota.
     Fills,
-    /// `chattr +i state-machine.redb`.
+    /// `chattr +i` on the file that the operation is about, or on the source.
     Fixes,
 }
 
@@ -51,21 +60,58 @@ const ACTORS: [Actor; 6] = [
     Actor::Fixes,
 ];
 
-/// The paths of the operations before a start is ready, in order.
-fn operations(scenario: &Scenario) -> Vec<PathBuf> {
-    let copy = scenario.copy();
+/// Has an actor undo what it did, where it does not last.
+type Over = Box<dyn FnOnce()>;
+
+/// An operation, as `ASPEN_TEST_PAUSE_AT` takes it, and its file, of a line of a trace.
+fn operation(line: &str) -> (String, PathBuf) {
+    const BACKUP: &str = ".backup-";
+    let (_, line) = line.split_once(' ').unwrap();
+    let (what, path) = line.split_at(line.find('/').unwrap());
+    let name = Path::new(path).file_name().unwrap().to_str().unwrap();
+    // What follows is the time.
+    let end = name.find(BACKUP).map_or(name.len(), |at| at + BACKUP.len());
+    (format!("{what}{}", &name[..end]), path.into())
+}
+
+/// What an undisturbed start does before it is ready, each operation once.
+fn operations(scenario: &Scenario, disk: &Disk) -> Vec<String> {
+    let copy = scenario.copy_to(disk.path());
     let trace = copy.root.join("trace");
     let launch = copy.launch().env("ASPEN_TEST_CRASH_TRACE", &trace);
     let mut node = launch.start();
     node.ready();
     let text = std::fs::read_to_string(&trace).unwrap();
     node.stop().with(0);
-    let path = |line: &str| {
-        let path = &line[line.find('/').unwrap()..];
-        let path = Path::new(path).strip_prefix(&copy.root);
-        path.unwrap_or(Path::new("elsewhere")).to_owned()
-    };
-    text.lines().map(path).collect()
+    let mut operations = Vec::new();
+    for (operation, _) in text.lines().map(operation) {
+        // The write-ahead log is that of the node that serves.
+        let serves = operation.ends_with("state-machine.db-wal");
+        if !operations.contains(&operation) && !serves {
+            operations.push(operation);
+        }
+    }
+    operations
+}
+
+/// Those that `actor` tries.
+fn choice(operations: &[String], actor: Actor) -> Vec<String> {
+    if std::env::var("ASPEN_TEST_EXHAUSTIVE").as_deref() == Ok("all") {
+        return operations.to_vec();
+    }
+    let mut kinds = BTreeMap::<String, Vec<&String>>::new();
+    for operation in operations {
+        let (what, name) = operation.rsplit_once(' ').unwrap();
+        let kind = match name {
+            name if name.contains(TEMPORARY) => format!("{what} a new file"),
+            name if name.ends_with('-') => format!("{what} a backup"),
+            _ => operation.clone(),
+        };
+        kinds.entry(kind).or_default().push(operation);
+    }
+    let at = 7 * ACTORS.iter().position(|other| *other == actor).unwrap();
+    let chosen = kinds.values().map(|alike| alike[at % alike.len()].clone());
+    chosen.collect()
 }
 
 /// Waits until a start stands still; false where it ends or is ready before.
@@ -91,109 +137,202 @@ fn stands_still(node: &mut Node) -> bool {
     }
 }
 
-/// Whether a regular file in the directory has the content with this SHA-256.
-fn holds(dir: &Path, sha256: &str) -> bool {
-    let mut paths = listing(dir).into_iter().map(|name| dir.join(name));
-    paths.any(|path| path.symlink_metadata().unwrap().is_file() && read::sha256(&path) == sha256)
+/// The SHA-256 of every regular file in a directory, but for those that come and go with SQLite.
+fn held(dir: &Path) -> BTreeSet<String> {
+    let mut names = listing(dir);
+    names.retain(|name| !name.ends_with("-wal") && !name.ends_with("-shm"));
+    let paths = names.into_iter().map(|name| dir.join(name));
+    let files = paths.filter(|path| path.symlink_metadata().unwrap().is_file());
+    files.map(|path| read::sha256(&path)).collect()
 }
 
-fn chattr(change: &str, path: &Path) -> bool {
-    let done = Command::new("chattr").arg(change).arg(path).output();
-    done.unwrap().status.success()
+/// Where an actor finds a start that stands still.
+struct Site<'a> {
+    copy: &'a Copy<'a>,
+    disk: &'a Disk,
+    outside: &'a Outside,
+    /// What the operation is about.
+    path: PathBuf,
+    /// What an operator may make immutable: that file, unless it is still being made, or another one.
+    fixed: PathBuf,
+}
+
+impl<'a> Site<'a> {
+    fn new(copy: &'a Copy<'a>, disk: &'a Disk, outside: &'a Outside, path: PathBuf) -> Self {
+        let is_new = path.to_str().unwrap().contains(TEMPORARY);
+        let files = [
+            path.clone(),
+            copy.data().join(SOURCE),
+            copy.data().join(COPY),
+        ];
+        let mut files = files.into_iter().skip(usize::from(is_new));
+        Self {
+            fixed: files.find(|path| path.is_file()).unwrap(),
+            copy,
+            disk,
+            outside,
+            path,
+        }
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.copy.data().join(name)
+    }
+
+    /// Puts a link in place of the file, which keeps another name until that is over.
+    fn link(&self) -> Option<Over> {
+        let (link, kept) = (self.path.clone(), with_suffix(&self.path, ".kept"));
+        if link.is_dir() {
+            return None;
+        }
+        let was_there = std::fs::rename(&link, &kept).is_ok();
+        plant(&self.outside.targets()[0], &link);
+        Some(Box::new(move || {
+            if link.is_symlink() {
+                std::fs::remove_file(&link).unwrap();
+            }
+            if was_there && !link.exists() {
+                std::fs::rename(kept, link).unwrap();
+            }
+        }))
+    }
+
+    /// Takes SQLite's lock on the copy, as far as there is one.
+    fn lock(&self) -> Option<Over> {
+        const MOMENT: Duration = Duration::from_millis(300);
+        let copies = [self.file(COPY), self.file(&format!("{COPY}{TEMPORARY}"))];
+        let copy = copies.into_iter().find(|path| path.exists())?;
+        let connection = rusqlite::Connection::open(copy).unwrap();
+        connection.busy_timeout(Duration::ZERO).unwrap();
+        // The start may have it, and there may be no tables yet.
+        let _ = connection.execute_batch("BEGIN IMMEDIATE");
+        let holder = std::thread::spawn(move || {
+            std::thread::sleep(MOMENT);
+            drop(connection);
+        });
+        Some(Box::new(|| holder.join().unwrap()))
+    }
+
+    /// Leaves nothing of the quota until that is over, or the start has waited long enough: it waits for
+    /// room where it writes to a file that is mapped into memory (`src/resources/mapped_files.rs`).
+    fn fill(&self) -> Over {
+        const LONG_ENOUGH: Duration = Duration::from_secs(2);
+        let (quota, (over, told)) = (self.disk.quota(), channel::<()>());
+        quota.set("4096");
+        let gives_back = std::thread::spawn(move || {
+            let _ = told.recv_timeout(LONG_ENOUGH);
+            quota.set("none");
+        });
+        Box::new(move || {
+            drop(over);
+            gives_back.join().unwrap();
+        })
+    }
+
+    fn fix(&self) -> Over {
+        let file = self.fixed.clone();
+        let chattr = |change: &str, file: &Path| {
+            let done = Command::new("chattr").arg(change).arg(file).status();
+            assert!(done.unwrap().success(), "chattr {change}");
+        };
+        chattr("+i", &file);
+        Box::new(move || chattr("-i", &file))
+    }
 }
 
 impl Actor {
-    /// Does it, and answers what ends it.
-    fn act(self, copy: &Copy<'_>, disk: &Disk, operation: &Path) -> Box<dyn FnOnce()> {
-        let (data, newer) = (copy.data(), copy.root.join("newer"));
-        let source = data.join(SOURCE);
+    fn disk(self) -> Disk {
         match self {
-            Self::Renames => std::fs::rename(&newer, &source).unwrap(),
-            Self::Overwrites => drop(std::fs::copy(&newer, &source).unwrap()),
-            Self::Links => {
-                let link = copy.root.join(operation);
-                let outside = copy.root.join("outside");
-                if link.starts_with(&data) && std::os::unix::fs::symlink(outside, &link).is_ok() {
-                    return Box::new(move || {
-                        if link.is_symlink() {
-                            std::fs::remove_file(link).unwrap();
-                        }
-                    });
-                }
-            }
-            Self::Locks => {
-                let names = [COPY.to_owned(), format!("{COPY}.aspen-tmp")];
-                if let Some(database) = names
-                    .iter()
-                    .map(|name| data.join(name))
-                    .find(|p| p.exists())
-                {
-                    let connection = rusqlite::Connection::open(database).unwrap();
-                    // What is still being made may be no database yet.
-                    let _ = connection.execute_batch("BEGIN IMMEDIATE");
-                    let holder = std::thread::spawn(move || {
-                        std::thread::sleep(Duration::from_millis(300));
-                        drop(connection);
-                    });
-                    return Box::new(|| holder.join().unwrap());
-                }
-            }
-            Self::Fills => disk.leave(0),
-            Self::Fixes => {
-                if source.exists() && chattr("+i", &source) {
-                    return Box::new(move || assert!(chattr("-i", &source)));
-                }
-            }
+            Self::Fills => Disk::btrfs(4 * DISK),
+            _ => Disk::ext4(DISK),
         }
-        Box::new(|| ())
     }
 
-    /// False where the start was over before the operation.
-    fn check(self, scenario: &Scenario, n: usize, operation: &Path) -> bool {
-        let disk = match self {
-            Self::Fills => Disk::tmpfs(DISK),
-            _ => Disk::ext4(DISK),
+    /// Does it. Answers what ends it, or nothing where there is nothing to act on.
+    fn act(self, site: &Site<'_>, newer: &Path) -> Option<Over> {
+        match self {
+            Self::Renames => std::fs::rename(newer, site.file(SOURCE)).unwrap(),
+            Self::Overwrites => drop(std::fs::copy(newer, site.file(SOURCE)).unwrap()),
+            Self::Links => return site.link(),
+            Self::Locks => return site.lock(),
+            Self::Fills => return Some(site.fill()),
+            Self::Fixes => return Some(site.fix()),
+        }
+        Some(Box::new(|| ()))
+    }
+
+    /// Whether a start that ended with this code had to, and has said why and on which file.
+    fn is_explained(self, site: &Site<'_>, code: Option<i32>, log: &str) -> bool {
+        let says = |path: &Path, why: &str| {
+            let path = path.to_str().unwrap();
+            log.lines()
+                .any(|line| line.contains(path) && line.contains(why))
         };
+        let (source, database) = (site.file(SOURCE), site.file(COPY));
+        match (self, code) {
+            (Self::Fixes, Some(0)) if source.exists() => {
+                says(&source, "cannot be taken out of the way")
+            }
+            (_, Some(0)) => true,
+            (Self::Renames | Self::Overwrites, Some(75)) => {
+                says(&source, "was replaced or changed by another program")
+            }
+            (Self::Links, Some(74 | 75 | 77)) => says(&site.path, ""),
+            (Self::Locks, Some(74 | 75)) => {
+                says(&database, "locked") || says(&database, "another pro")
+            }
+            (Self::Fills, Some(74)) => says(&site.copy.data(), "quota"),
+            (Self::Fixes, Some(77)) => says(&site.fixed, "Operation not permitted"),
+            _ => false,
+        }
+    }
+
+    /// False where there was nothing to act on.
+    fn check(self, scenario: &Scenario, chosen: &str, expected: &Outcome) -> bool {
+        let (disk, outside) = (self.disk(), Outside::new());
         let copy = scenario.copy_to(disk.path());
         let (data, newer) = (copy.data(), copy.root.join("newer"));
-        std::fs::write(copy.root.join("outside"), OUTSIDE).unwrap();
         write_older_state(&newer);
-        let newer = read::sha256(&newer);
-        let launch = copy.launch().env("ASPEN_TEST_PAUSE_AT", n.to_string());
-        let mut node = launch.start();
-        if !stands_still(&mut node) {
+        let mut theirs = BTreeSet::from([read::sha256(&newer), scenario.source.clone()]);
+        theirs.extend(scenario.log.iter().map(|[log, _]| log.clone()));
+
+        let trace = copy.root.join("trace");
+        let launch = copy.launch().env("ASPEN_TEST_PAUSE_AT", chosen);
+        let mut node = launch.env("ASPEN_TEST_CRASH_TRACE", &trace).start();
+        assert!(stands_still(&mut node), "it never came to that");
+        let trace = std::fs::read_to_string(trace).unwrap();
+        let mut passed = trace.lines().map(operation);
+        let (_, path) = passed.find(|(passed, _)| passed == chosen).unwrap();
+        let site = Site::new(&copy, &disk, &outside, path);
+        let mut there = held(&data);
+        let Some(over) = self.act(&site, &newer) else {
             return false;
+        };
+        if matches!(self, Self::Renames | Self::Overwrites) {
+            // The old source is the operator's own loss, unless there is a copy of it.
+            there = held(&data);
         }
-        let over = self.act(&copy, &disk, operation);
+        theirs.retain(|file| there.contains(file));
         node.signal(Signal::SIGCONT);
         let ended = match node.says("READY=1") {
             true => node.stop(),
             false => node.end(),
         };
+        let (code, log) = (ended.code(), &ended.log);
+        assert!(!log.contains("panicked at"), "{log}");
+        assert!(self.is_explained(&site, code, log), "{code:?}: {log}");
         over();
-        assert!(!ended.log.contains("panicked at"), "{}", ended.log);
-        let code = ended.code();
-        assert!(
-            code.is_some_and(|code| code != 70),
-            "{code:?}: {}",
-            ended.log
-        );
-        let outside = std::fs::read_to_string(copy.root.join("outside")).unwrap();
-        assert_eq!(outside, OUTSIDE, "{}", ended.log);
-        let left = || format!("{:?}\n{}", listing(&data), ended.log);
-        if matches!(self, Self::Renames | Self::Overwrites) {
-            // What was there before is the operator's own loss, unless it was kept already.
-            assert!(holds(&data, &newer), "{}", left());
-            return true;
+        if !matches!(self, Self::Renames | Self::Overwrites) {
+            assert_eq!(copy.complete(), *expected, "{log}");
+        } else if data.join(COPY).exists() {
+            let mut next = copy.launch().start();
+            assert!(!next.says("READY=1"));
+            let told = next.end().with(65).log;
+            assert!(told.contains("there are two state machines"), "{told}");
         }
-        assert!(holds(&data, &scenario.source), "{}", left());
-        disk.free_up();
-        let outcome = copy.complete();
-        assert_eq!(
-            outcome.rows_sha256.as_ref(),
-            Some(&scenario.state.rows_sha256)
-        );
-        assert!(holds(&data, &scenario.source), "{}", left());
+        let left = || format!("{:?}\n{log}", listing(&data));
+        assert!(theirs.is_subset(&held(&data)), "{}", left());
+        outside.is_untouched();
         true
     }
 }
@@ -203,27 +342,34 @@ fn whatever_others_do_at_any_moment_of_a_migration_nothing_of_theirs_or_ours_is_
     if !is_root("what others do during a migration") {
         return;
     }
-    let scenario = Scenario::alone("sqlite").with_any_backup();
-    let operations = operations(&scenario);
-    assert!(operations.len() > 10, "{operations:#?}");
-    let all = std::env::var("ASPEN_TEST_EXHAUSTIVE").as_deref() == Ok("all");
-    let (mut cases, done) = (Vec::new(), AtomicUsize::new(0));
-    for (a, actor) in ACTORS.into_iter().enumerate() {
-        let chosen = operations
-            .iter()
-            .zip(1..)
-            .filter(|(_, n)| all || (n + a) % 3 == 0);
-        cases.extend(chosen.map(|(operation, n)| (actor, n, operation.clone())));
+    let scenario = Scenario::new("legacy", "plain", "sqlite").with_any_backup();
+    let expected = scenario.copy().complete();
+    let mut cases = Vec::new();
+    for actor in ACTORS {
+        // Without a quota, the others are tried all the same.
+        if actor == Actor::Fills && !has(&["mkfs.btrfs"]) {
+            continue;
+        }
+        let operations = operations(&scenario, &actor.disk());
+        assert!(operations.len() > 20, "{operations:#?}");
+        let chosen = choice(&operations, actor).into_iter();
+        cases.extend(chosen.map(|operation| (actor, operation)));
     }
+    let acted = Mutex::new(Vec::new());
     each(
         &cases,
         |case| format!("{case:?}"),
-        |(actor, n, operation)| {
-            let acted = actor.check(&scenario, *n, operation);
-            done.fetch_add(usize::from(acted), Ordering::Relaxed);
+        |(actor, operation)| {
+            if actor.check(&scenario, operation, &expected) {
+                acted.lock().unwrap().push(*actor);
+            }
         },
     );
-    let (done, operations) = (done.into_inner(), operations.len());
-    println!("{operations} operations, {done} of {} cases", cases.len());
-    assert!(done > cases.len() / 2, "{done} of {}", cases.len());
+    let acted = acted.into_inner().unwrap();
+    for actor in ACTORS {
+        let tried = cases.iter().filter(|(by, _)| *by == actor).count();
+        let did = acted.iter().filter(|by| **by == actor).count();
+        println!("{actor:?}: {did} of {tried} operations");
+        assert!(2 * did >= tried, "{actor:?}: {did} of {tried}");
+    }
 }

@@ -7,10 +7,14 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 
+use crate::common::client::healthy;
 use crate::common::fixture::{self, scratch};
+use crate::common::load::OnDrop;
 use crate::common::node::{Ended, Node, bare_node, get};
 use crate::common::scenario::{Copy, Scenario};
 use crate::common::{MIGRATE, contents, convert, each, listing, read};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
 
@@ -44,7 +48,7 @@ fn the_second_node_on_a_directory_ends_and_names_the_first() {
         second.said.last().unwrap().starts_with("STATUS=Failed: "),
         "{second:?}"
     );
-    assert_eq!(get(address, "/health").status, 200);
+    healthy(address);
     first.stop().with(0);
     assert_eq!(copy.outcome(), scenario.copy().complete());
 }
@@ -54,7 +58,7 @@ fn the_second_node_on_a_directory_ends_and_names_the_first() {
 fn the_second_node_leaves_a_migration_of_the_first_alone() {
     let scenario = plain();
     let copy = scenario.copy();
-    let mut first = copy.launch().env(SLOW, "10").start();
+    let mut first = copy.launch().env(SLOW, "50").start();
     copy.wait_until_rows_are_copied();
     let second = refused(&copy, 75);
     assert!(
@@ -83,11 +87,19 @@ fn of_many_nodes_at_once_one_migrates_and_the_others_end() {
     assert_eq!(copy.outcome(), scenario.copy().complete());
 }
 
+/// Does something while the tool stands still: it cannot be done before.
+fn while_it_stands<T>(tool: &Child, act: impl FnOnce() -> T) -> T {
+    let pid = Pid::from_raw(tool.id().try_into().unwrap());
+    kill(pid, Signal::SIGSTOP).unwrap();
+    let _go_on = OnDrop(|| kill(pid, Signal::SIGCONT).unwrap());
+    act()
+}
+
 /// The tool, while it copies slowly.
 fn slow_tool(source: &Path, target: &Path) -> Child {
     let mut tool = Command::new(MIGRATE);
     tool.arg("--source").arg(source).arg("--target").arg(target);
-    let tool = tool.env(SLOW, "10").stdout(Stdio::null());
+    let tool = tool.env(SLOW, "50").stdout(Stdio::null());
     tool.stderr(Stdio::piped()).spawn().unwrap()
 }
 
@@ -122,7 +134,7 @@ fn a_node_ends_while_the_tool_runs_and_names_it() {
         &dir.join("state-machine.db"),
     );
     copy.wait_until_rows_are_copied();
-    let ended = refused(&copy, 75);
+    let ended = while_it_stands(&tool, || refused(&copy, 75));
     let owner = format!(
         "in use by another process (pid {} aspen-migrate)",
         tool.id()
@@ -148,16 +160,17 @@ fn of_two_tools_with_one_target_one_succeeds_and_the_other_touches_nothing() {
     std::fs::copy(unpacked.join(legacy.file()), &source).unwrap();
     let mut first = slow_tool(&source, &target);
     while !dir.join("new.db.aspen-tmp").exists() {
+        assert_eq!(first.try_wait().unwrap(), None, "it ended");
         std::thread::sleep(std::time::Duration::from_millis(1));
     }
-    for _ in 0..3 {
-        let second = convert(&source, &target, &[]);
-        assert_eq!(second.code, 75, "{second:?}");
-        assert!(
-            second.err.contains("in use by another process"),
-            "{second:?}"
-        );
-    }
+    while_it_stands(&first, || {
+        for _ in 0..3 {
+            let second = convert(&source, &target, &[]);
+            assert_eq!(second.code, 75, "{second:?}");
+            let told = "in use by another process";
+            assert!(second.err.contains(told), "{second:?}");
+        }
+    });
     assert!(first.wait().unwrap().success());
     assert_eq!(listing(&dir), ["legacy.redb", "new.db"]);
     let rows = read::sqlite_table(&target, "state_machine_kv");

@@ -39,8 +39,8 @@ const STEPS: [&str; 7] = [
     "migrations.jsonl",
     "config.toml",
 ];
-/// More than the log takes before it makes a journal.
-const PUTS: u32 = 100;
+/// Most writes after which the log has a journal and uses it.
+const PUTS: usize = 10_000;
 /// Enough of what is written to find a value in a page of the log.
 const SHOWN: &str = "8192";
 
@@ -210,6 +210,31 @@ fn each_step_of_a_migration_is_durable_before_the_next_one() {
     assert!(is_synced(&calls, &history, written, ready));
 }
 
+/// Where `/tmp` has no room, databases fail that sort or copy there.
+#[test]
+fn a_migration_makes_no_file_outside_of_its_own_directories() {
+    if !has(&["strace"]) {
+        return;
+    }
+    let scenario = Scenario::alone("sqlite");
+    let copy = scenario.copy();
+    let trace = copy.root.join("trace");
+    // What is larger than memory is sorted, in a file.
+    let launch = copy.launch().env("ASPEN_TEST_MEMORY_BYTES", "1");
+    traced(launch, &trace).start().ready_then_stop();
+    let calls = calls(&trace);
+    let makes = |call: &&Call| {
+        let flags = ["O_CREAT", "O_TMPFILE"];
+        call.is(&["openat"]) && flags.iter().any(|flag| call.arguments.contains(flag))
+    };
+    let made = calls.iter().filter(makes);
+    let made: Vec<_> = made.filter_map(|call| call.names().pop()).collect();
+    assert!(made.len() > 5, "{made:?}");
+    let is_ours = |file: &&PathBuf| file.starts_with(&copy.root) || file.starts_with("/dev");
+    let (ours, others): (Vec<_>, Vec<_>) = made.iter().partition(is_ours);
+    assert!(others.is_empty(), "{others:?} beside {ours:?}");
+}
+
 /// The name of a file without the time in it.
 fn timeless(file: &Path) -> String {
     let name = file.file_name().unwrap().to_str().unwrap();
@@ -228,11 +253,17 @@ fn an_entry_is_durable_before_its_answer() {
     let trace = dir.join("trace");
     let mut node = traced(node_on(&dir.join("data")), &trace).start();
     let mut client = Client::new(node.ready());
-    let values: Vec<_> = (0..PUTS).map(|n| format!("the value {n:03}")).collect();
-    for value in &values {
+    let journal = dir.join("data/raft-log.journal");
+    let is_used = || std::fs::read(&journal).is_ok_and(|bytes| bytes.iter().any(|b| *b != 0));
+    let (mut values, mut used) = (Vec::new(), None);
+    while used.is_none_or(|since| values.len() < since + 100) {
+        let value = format!("the value {:05}", values.len());
         let body = json!({ "value": value });
         let answer = client.ask("PUT", "/api/kv/key", Some(&body)).unwrap();
         assert_eq!(answer.status, 200, "{answer:?}");
+        values.push(value);
+        used = used.or_else(|| is_used().then_some(values.len()));
+        assert!(values.len() < PUTS, "the log uses no journal");
     }
     node.stop().with(0);
     let calls = calls(&trace);
@@ -277,13 +308,19 @@ fn what_a_snapshot_covers_is_durable_before_its_answer() {
 }
 
 /// A follower that was away for a while gets what it missed from the log, and a restored
-/// backup the writes since: not everything that a snapshot covers may go.
+/// backup the writes since: not everything that a snapshot covers may go. And what goes must be
+/// durable in the state machine before.
 #[test]
-fn the_log_keeps_as_much_as_it_is_told_behind_a_snapshot() {
+fn the_log_keeps_as_much_as_it_is_told_and_all_that_is_not_durable_elsewhere() {
+    if !has(&["strace"]) {
+        return;
+    }
     let dir = scratch();
-    let launch = node_on(&dir).env("ASPEN_RAFT__LOG_KEEP", "1MiB");
-    let mut node = launch.start();
+    let (data, trace) = (dir.join("data"), dir.join("trace"));
+    let launch = node_on(&data).env("ASPEN_RAFT__LOG_KEEP", "1MiB");
+    let mut node = traced(launch, &trace).start();
     let address = node.ready();
+    put(address, "first", "the first value");
     let large = "x".repeat(100_000);
     for n in 0.. {
         let last = put(address, &format!("key-{}", n % 10), &large);
@@ -299,4 +336,15 @@ fn the_log_keeps_as_much_as_it_is_told_behind_a_snapshot() {
         std::thread::sleep(Duration::from_millis(20));
     }
     node.stop().with(0);
+    let calls = calls(&trace);
+    let write = |name: &str, what: &str| {
+        let file = data.join(name);
+        let mut writes = calls.iter().filter(|call| call.is(WRITE));
+        let found = writes.find(|call| call.file() == file && call.arguments.contains(what));
+        found.unwrap_or_else(|| panic!("{what:?} is never written to {name}"))
+    };
+    let applied = write("state-machine.db-wal", "the first value");
+    let purged = write("raft-log.redb", "last_purged_log_id");
+    let synced = is_synced(&calls, applied.file(), applied.ended, purged.began);
+    assert!(synced, "an entry was purged that was durable nowhere else");
 }

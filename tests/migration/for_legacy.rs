@@ -149,15 +149,25 @@ fn no_raft_log_is_replaced_by_the_one_for_the_legacy_release() {
     let done = migrate(&dir.join(R), &dir.join(S), &[]);
     assert!(done.status.success(), "{}", text(&done.stderr));
     let log = read::sha256(&dir.join(LOG));
-    let refused = migrate(&dir.join(S), &dir.join("back.redb"), &["--for-legacy"]);
-    assert_eq!(refused.status.code(), Some(73));
-    assert!(
-        text(&refused.stderr).contains(LOG),
-        "{}",
-        text(&refused.stderr)
-    );
+    let refuses = |part: &Path| {
+        let refused = migrate(&dir.join(S), &dir.join("back.redb"), &["--for-legacy"]);
+        assert_eq!(refused.status.code(), Some(73));
+        let said = text(&refused.stderr);
+        assert!(said.contains(part.to_str().unwrap()), "{said}");
+        assert!(said.contains("keep it"), "{said}");
+        assert!(!dir.join("back.redb").exists());
+    };
+    refuses(&dir.join(LOG));
     assert_eq!(read::sha256(&dir.join(LOG)), log);
-    assert!(!dir.join("back.redb").exists());
+    // Nor what is left of one.
+    let journal = dir.join("raft-log.journal");
+    std::fs::rename(dir.join(LOG), &journal).unwrap();
+    refuses(&journal);
+    let back = scratch();
+    let refused = migrate(&dir.join(S), &back.join(R), &["--for-legacy"]);
+    assert_eq!(refused.status.code(), Some(65));
+    let said = text(&refused.stderr);
+    assert!(said.contains("a Raft log that is missing"), "{said}");
 }
 
 /// As after a state machine of yesterday was put back beside the log of today.

@@ -10,7 +10,7 @@ use crate::common::disk::{Disk, is_root};
 use crate::common::fixture;
 use crate::common::node::Ended;
 use crate::common::scenario::{Copy, Scenario};
-use crate::common::{convert, listing, read};
+use crate::common::{convert, has, listing, read};
 
 const MIB: u64 = 1 << 20;
 /// Room for the data, all that a migration needs, and more.
@@ -83,7 +83,15 @@ fn a_start_says_how_much_it_needs_or_does_everything() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let steps = [0, 4096, 65536, MIB, 4 * MIB, 8 * MIB, 17 * MIB, 20 * MIB];
     from_far_too_small_to_just_enough(&Disk::tmpfs(DISK), &scenario, &steps);
-    from_far_too_small_to_just_enough(&Disk::ext4(DISK), &scenario, &[0, MIB, 17 * MIB]);
+    let disk = Disk::ext4(DISK);
+    let both = from_far_too_small_to_just_enough(&disk, &scenario, &[0, MIB, 17 * MIB]);
+    // The Raft log has its share in that.
+    let alone = Scenario::new("legacy", "plain", "sqlite")
+        .after(|data| std::fs::remove_file(data.join("raft-log.redb")).unwrap());
+    let copy = alone.copy_to(disk.path());
+    disk.leave(0);
+    let (without, _) = refused(&copy);
+    assert!(both > without + MIB, "{both} with a log, {without} without");
     // Only the Raft log is taken over.
     let scenario = Scenario::new("legacy", "plain", "memory");
     let scenario =
@@ -161,11 +169,14 @@ fn fills_up(disk: &Disk, scenario: &Scenario) -> Ended {
     let expected = scenario.copy().complete();
     let copy = scenario.copy_to(disk.path());
     let found = copy.everything();
-    // The copy takes a second at least.
-    let slow = copy.launch().env("ASPEN_TEST_SLOW_MS_PER_STEP", "25");
+    let slow = copy.launch().env("ASPEN_TEST_SLOW_MS_PER_STEP", "50");
     let mut node = slow.start();
-    copy.wait_until_rows_are_copied();
-    disk.fill();
+    copy.while_rows_are_copied(&node, || {
+        disk.fill();
+        // ext4 gives blocks of removed files back only with its next commit.
+        nix::unistd::syncfs(std::fs::File::open(disk.path()).unwrap()).unwrap();
+        disk.fill();
+    });
     assert!(!node.says("READY=1"), "there was enough");
     let ended = node.end().with(74);
     assert_eq!(copy.everything(), found, "{ended:?}");
@@ -190,6 +201,37 @@ fn a_disk_that_fills_up_on_the_way_leaves_everything_as_it_was() {
             &Scenario::new("legacy", "unclean", "sqlite").with_links(),
         );
     }
+}
+
+/// It was "disk I/O error: Error code 778", beside all the bytes that were free.
+#[test]
+fn a_quota_that_a_migration_uses_up_is_named_and_leaves_everything_as_it_was() {
+    if !is_root("a quota that a migration uses up") || !has(&["mkfs.btrfs"]) {
+        return;
+    }
+    let disk = Disk::btrfs(512 * MIB);
+    let scenario = Scenario::of_rows(&rows(5_000, 21, 1_000));
+    let copy = scenario.copy_to(disk.path());
+    let found = copy.everything();
+    let size = |name: &String| 512 * copy.data().join(name).metadata().unwrap().blocks();
+    let used = listing(&copy.data()).iter().map(size).sum::<u64>();
+    // There is room for a part of the copy.
+    disk.quota().set(&(used + 2 * MIB).to_string());
+    let told = |text: &str| {
+        let is_named = text.contains("the disk quota is used up");
+        assert!(is_named && text.contains("raise the quota"), "{text}");
+    };
+    let mut node = copy.launch().start();
+    assert!(!node.says("READY=1"));
+    told(&node.end().with(74).log);
+    let [source, target] =
+        ["state-machine.redb", "state-machine.db"].map(|name| copy.data().join(name));
+    let run = convert(&source, &target, &[]);
+    assert_eq!(run.code, 74, "{run:?}");
+    told(&run.err);
+    assert_eq!(copy.everything(), found);
+    disk.quota().set("none");
+    assert_eq!(copy.complete(), scenario.copy().complete());
 }
 
 /// It was called full beside all the bytes that were free, and a dry run found nothing in the way.
@@ -358,7 +400,8 @@ fn a_first_start_on_a_full_disk_leaves_nothing_half_made() {
         let launch = || crate::common::node::node_on(&data).env("ASPEN_STORAGE_BACKEND", backend);
         let mut node = launch().start();
         assert!(!node.says("READY=1"));
-        needed_and_found(&node.end().with(74).log);
+        let (needed, found) = needed_and_found(&node.end().with(74).log);
+        assert!(needed > found, "{needed} of {found}");
         assert_eq!(listing(&data), ["aspen.lock"]);
         disk.free_up();
         launch().start().ready_then_stop();

@@ -152,6 +152,13 @@ fn a_sqlite_file_of_a_legacy_node_goes_to_redb_with_the_rows_of_its_log_and_stay
         let before = contents(&dir);
         let (back, again) = (dir.join("state-machine.redb"), dir.join("again.db"));
         let first = converted(&dir.join("state-machine.db"), &back);
+        let sorted = dir.join("sorted.redb");
+        let run =
+            convert_in_little_memory(&dir.join("state-machine.db"), &sorted, &["--full-verify"]);
+        assert_eq!(run.code, 0, "{}{}", run.out, run.err);
+        assert_eq!(digest(&run.out), first);
+        assert!(!run.out.contains("read in key order"), "{}", run.out);
+        std::fs::remove_file(sorted).unwrap();
         let mut after = contents(&dir);
         assert!(after.remove("state-machine.redb").is_some());
         assert!(after.remove("aspen.lock").is_some());

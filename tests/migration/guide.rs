@@ -216,7 +216,11 @@ fn the_guides_manual_checkpoint_truncates_the_log_under_a_running_node() {
         if find("sqlite3").is_some() {
             let command =
                 r#"sqlite3 data/node-1/state-machine.db "PRAGMA wal_checkpoint(TRUNCATE);""#;
-            assert_eq!(operator.types(command), "0|0|0\n");
+            // The node may be copying the log itself just then.
+            let since = std::time::Instant::now();
+            while operator.types(command) != "0|0|0\n" {
+                assert!(since.elapsed().as_secs() < 60, "it is always busy");
+            }
         } else {
             let database = operator.path("data/node-1/state-machine.db");
             let done = read::query(&database, "PRAGMA wal_checkpoint(TRUNCATE);");

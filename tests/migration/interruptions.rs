@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::fixture::{self, Fixture, scratch};
+use crate::common::machine::Stopwatch;
 use crate::common::scenario::{Copy, Scenario};
 use crate::common::{MIGRATE, convert, each, listing, read};
 use nix::sys::signal::Signal;
@@ -100,9 +101,18 @@ fn a_stop_while_rows_are_copied_is_clean_and_quick() {
 
 /// Waits until a copy is being made.
 fn copying(to: &Path) {
+    let since = Instant::now();
     while !to.exists() {
+        assert!(since.elapsed() < Duration::from_secs(60), "no {to:?}");
         std::thread::sleep(Duration::from_millis(10));
     }
+}
+
+/// Fails if a stop took much longer than the 2 s that are promised. What the machine stood still does not
+/// count.
+fn assert_prompt(since: Stopwatch) {
+    let took = since.elapsed().saturating_sub(since.stalls());
+    assert!(took < Duration::from_secs(4), "it ended after {took:?}");
 }
 
 /// A library that does not come back, or a disk: here a thread that sleeps for ten
@@ -115,7 +125,9 @@ fn a_stop_ends_node_and_tool_whatever_keeps_them_busy() {
     let copy = scenario.copy();
     let node = copy.launch().env(busy.0, busy.1).start();
     copying(&copy.data().join("state-machine.db.aspen-tmp"));
+    let told = Stopwatch::start();
     node.stop().with(0);
+    assert_prompt(told);
     assert_eq!(copy.complete(), expected);
 
     let dir = fixture::one("legacy", "plain").unpack();
@@ -129,8 +141,10 @@ fn a_stop_ends_node_and_tool_whatever_keeps_them_busy() {
     let mut tool = tool.unwrap();
     copying(&dir.join("target.db.aspen-tmp"));
     let pid = nix::unistd::Pid::from_raw(tool.id().try_into().unwrap());
+    let told = Stopwatch::start();
     nix::sys::signal::kill(pid, Signal::SIGINT).unwrap();
     assert_eq!(tool.wait().unwrap().code(), Some(75));
+    assert_prompt(told);
     assert!(!target.exists());
     assert_eq!(convert(&source, &target, &["--verify"]).code, 0);
 }

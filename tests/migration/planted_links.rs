@@ -1,62 +1,71 @@
-//! Whoever owns a data directory can put a link under any name in it. Root works there too,
-//! with the tool, by hand or in a service of its own, and must not be led outside: no file
-//! there is written, made, changed or given away.
+//! Whoever owns a data directory can put a link under any name in it. Root works there too, with the
+//! tool and `aspenctl`, by hand or in a service of its own, and must not be led outside: no file there is
+//! written, made, changed or given away.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt as _, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use aspen::fs::durable;
+use aspen::fs::names::{DataDir, retired, sqlite_companions, temporary, with_companions};
+use time::OffsetDateTime;
+
+use crate::common::client::put;
 use crate::common::disk::is_root;
-use crate::common::fixture::{Scratch, scratch};
-use crate::common::node::node_on;
+use crate::common::fixture::{self, Scratch, scratch};
+use crate::common::node::{bare_node, free_address, node_on};
 use crate::common::scenario::{Copy, Scenario};
-use crate::common::{each, listing, migrate};
+use crate::common::{Run, TIMEOUT, each, finished, listing, migrate};
+use crate::rollback::STAMP;
 
 /// The owner of the data directory, who plants.
 const USER: u32 = 65_534;
 
-/// Every name that a program opens or makes in a data directory.
-const NAMES: [&str; 17] = [
-    "aspen.lock",
-    "state-machine.redb",
-    "state-machine.db",
-    "state-machine.db-wal",
-    "state-machine.db-shm",
-    "state-machine.db-journal",
-    "state-machine.db.aspen-tmp",
-    "state-machine.db.aspen-tmp-wal",
-    "state-machine.redb.aspen-tmp",
-    "state-machine.redb.backup.aspen-tmp",
-    "raft-log.redb",
-    "raft-log.journal",
-    "raft-log.redb.aspen-tmp",
-    "migrations.jsonl",
-    "copy.db.aspen-tmp",
-    "received.db.aspen-tmp",
-    "node.log",
-];
+/// Where the names in a data directory are defined.
+const DEFINED: &str = include_str!("../../src/fs/names.rs");
+
+/// Every name that a program opens or makes in a data directory, each by itself, and last those of
+/// files that are still being made, which a start clears.
+fn names() -> Vec<Vec<String>> {
+    let dir = DataDir::new("");
+    let text = |path: &PathBuf| path.to_str().unwrap().to_owned();
+    let defined = DEFINED.lines().filter_map(|line| {
+        let (_, name) = line.strip_prefix("pub const ")?.split_once(": &str = \"")?;
+        name.strip_suffix("\";")
+    });
+    // What begins with a point is a part of other names.
+    let whole = defined.filter(|name| !name.starts_with('.'));
+    let mut names: Vec<_> = whole.map(str::to_owned).collect();
+    assert!(names.len() > 8, "{names:?}");
+    names.extend(sqlite_companions(&dir.sqlite()).iter().map(text));
+    names.extend([text(&retired(&dir.redb())), "node.log".to_owned()]);
+    let mut names: Vec<_> = names.into_iter().map(|name| vec![name]).collect();
+    names.push(dir.possible_leftovers().iter().map(text).collect());
+    names
+}
 
 /// What a file is, so that nothing can happen to it without a difference.
 type About = (String, u32, u32, u32, i64, u64, u64);
 
 /// Files of root's that links lead to.
-struct Outside {
+pub(super) struct Outside {
     dir: Scratch,
     before: BTreeMap<String, About>,
 }
 
 impl Outside {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let dir = scratch();
         std::fs::write(dir.join("shadow"), "root:secret\n").unwrap();
         std::fs::write(dir.join("empty"), "").unwrap();
-        let before = Self::look(&dir);
+        let before = Self::inventory(&dir);
         Self { dir, before }
     }
 
-    fn look(dir: &Path) -> BTreeMap<String, About> {
+    fn inventory(dir: &Path) -> BTreeMap<String, About> {
         let about = |name: String| {
             let path = dir.join(&name);
             let (about, text) = (path.metadata().unwrap(), std::fs::read(&path).unwrap());
@@ -78,12 +87,12 @@ impl Outside {
     }
 
     /// What links lead to: files that are there, and one that is not.
-    fn targets(&self) -> [PathBuf; 3] {
+    pub(super) fn targets(&self) -> [PathBuf; 3] {
         ["shadow", "empty", "absent"].map(|name| self.dir.join(name))
     }
 
-    fn is_untouched(&self) {
-        assert_eq!(Self::look(&self.dir), self.before);
+    pub(super) fn is_untouched(&self) {
+        assert_eq!(Self::inventory(&self.dir), self.before);
     }
 }
 
@@ -95,27 +104,55 @@ fn give_to_user(dir: &Path) {
     chown(dir, Some(USER), Some(USER)).unwrap();
 }
 
-fn plant(target: &Path, link: &Path) {
+/// Makes `link` a link to `target`, whatever it was.
+pub(super) fn plant(target: &Path, link: &Path) {
     let _ = std::fs::remove_file(link);
     symlink(target, link).unwrap();
     lchown(link, Some(USER), Some(USER)).unwrap();
 }
 
-/// Starts a node as root on a directory where `name` is a link.
-fn start_with(scenario: &Scenario, name: &str, target: usize) {
+/// Plants links under all `names` in `dir`; where they are.
+fn plant_all(outside: &Outside, target: usize, dir: &Path, names: &[String]) -> Vec<PathBuf> {
+    let links: Vec<_> = names.iter().map(|name| dir.join(name)).collect();
+    for link in &links {
+        plant(&outside.targets()[target % 3], link);
+    }
+    links
+}
+
+/// Whoever ended because of a link has named it.
+fn is_named(text: &str, links: &[PathBuf]) -> bool {
+    links
+        .iter()
+        .any(|link| text.contains(link.to_str().unwrap()))
+}
+
+/// Starts a node as root on a directory where `names` are links.
+fn start_with(scenario: &Scenario, names: &[String], target: usize) {
     let (outside, copy) = (Outside::new(), scenario.copy());
     give_to_user(&copy.data());
-    let link = copy.data().join(name);
-    plant(&outside.targets()[target], &link);
+    let links = plant_all(&outside, target, &copy.data(), names);
     let log = copy.data().join("node.log");
     let mut node = copy.launch().env("ASPEN_LOG__FILE", log).start();
     if node.says("READY=1") {
         node.stop().with(0);
     } else {
         let log = node.end().log;
-        assert!(log.contains(link.to_str().unwrap()), "{name}: {log}");
+        assert!(is_named(&log, &links), "{names:?}: {log}");
     }
     outside.is_untouched();
+}
+
+/// Data that a node has served.
+fn served() -> Scenario {
+    Scenario::alone("sqlite").after(|dir| drop(node_on(dir).start().ready_then_stop()))
+}
+
+/// Does `check` for all names, with the number of each.
+fn for_each_name(check: impl Fn(usize, &[String]) + Sync) {
+    let names: Vec<_> = names().into_iter().enumerate().collect();
+    let of = |(_, names): &(usize, Vec<String>)| format!("{names:?}");
+    each(&names, of, |(at, names)| check(*at, names));
 }
 
 #[test]
@@ -123,18 +160,14 @@ fn a_link_under_any_name_leads_a_node_of_root_nowhere() {
     if !is_root("links planted by another user") {
         return;
     }
-    let migrate = |dir: &Path| drop(node_on(dir).start().ready_then_stop());
-    let legacy = Scenario::alone("sqlite");
-    let migrated = Scenario::alone("sqlite").after(migrate);
-    let names: Vec<_> = NAMES.into_iter().enumerate().collect();
-    let of = |(_, name): &(usize, &str)| (*name).to_owned();
-    each(&names, of, |(at, name)| {
-        start_with(&legacy, name, at % 3);
-        start_with(&migrated, name, (at + 1) % 3);
+    let (legacy, served) = (Scenario::alone("sqlite"), served());
+    for_each_name(|at, names| {
+        start_with(&legacy, names, at);
+        start_with(&served, names, at + 1);
     });
 }
 
-fn convert_in(copy: &Copy<'_>, target: &str) -> crate::common::Run {
+fn convert_in(copy: &Copy<'_>, target: &str) -> Run {
     let source = copy.data().join("state-machine.redb");
     let target = copy.data().join(target);
     migrate([
@@ -151,33 +184,158 @@ fn a_link_under_any_name_leads_the_tool_nowhere() {
         return;
     }
     let scenario = Scenario::alone("sqlite");
-    let names: Vec<_> = NAMES.into_iter().enumerate().collect();
-    let of = |(_, name): &(usize, &str)| (*name).to_owned();
-    each(&names, of, |(at, name)| {
+    for_each_name(|at, names| {
         let (outside, copy) = (Outside::new(), scenario.copy());
         give_to_user(&copy.data());
-        let link = copy.data().join(name);
-        plant(&outside.targets()[at % 3], &link);
+        let links = plant_all(&outside, at, &copy.data(), names);
         let run = convert_in(&copy, "state-machine.db");
-        let told = run.err.contains(link.to_str().unwrap());
-        assert!(run.code == 0 || told, "{name}: {run:?}");
+        assert!(run.code == 0 || is_named(&run.err, &links), "{run:?}");
         outside.is_untouched();
     });
 }
 
+fn ctl(arguments: &[&str]) -> Run {
+    let mut command = Command::new("timeout");
+    command.args([TIMEOUT, env!("CARGO_BIN_EXE_aspenctl")]);
+    finished(&command.args(arguments).output().unwrap())
+}
+
+/// `file`, the name that it has while it is made, and what SQLite takes for a part of either.
+fn names_around(file: &Path) -> Vec<PathBuf> {
+    [with_companions(file), with_companions(&temporary(file))].concat()
+}
+
+#[test]
+fn a_link_under_any_name_leads_a_backup_and_an_export_of_root_nowhere() {
+    if !is_root("links planted by another user") {
+        return;
+    }
+    let data = scratch();
+    let mut node = node_on(&data.join("data")).start();
+    let address = node.ready();
+    put(address, "key", "value");
+    let endpoint = format!("--endpoint=http://{address}");
+    let of_user = || {
+        let dir = scratch();
+        chown(&*dir, Some(USER), Some(USER)).unwrap();
+        dir
+    };
+    for command in ["backup", "export"] {
+        for n in 0..names_around(Path::new("file")).len() {
+            let (outside, dir) = (Outside::new(), of_user());
+            let file = dir.join("file");
+            let link = names_around(&file).swap_remove(n);
+            plant(&outside.targets()[n % 3], &link);
+            let run = ctl(&[&endpoint, command, file.to_str().unwrap()]);
+            let named = is_named(&run.err, &[link]);
+            assert!(run.code == 0 || named, "{command} {n}: {run:?}");
+            outside.is_untouched();
+        }
+    }
+    // In a directory the time is in the name: the next one that is free is taken.
+    let (outside, dir) = (Outside::new(), of_user());
+    for seconds in 0..60 {
+        let at = OffsetDateTime::now_utc() + time::Duration::seconds(seconds);
+        let file = dir.join(format!("aspen-{}.db", at.format(STAMP).unwrap()));
+        for link in [temporary(&file), file] {
+            plant(&outside.targets()[0], &link);
+        }
+    }
+    let run = ctl(&[&endpoint, "backup", dir.to_str().unwrap()]);
+    assert_eq!(run.code, 0, "{run:?}");
+    outside.is_untouched();
+    node.stop().with(0);
+}
+
+#[test]
+fn a_link_under_any_name_leads_a_restore_and_a_new_cluster_of_root_nowhere() {
+    if !is_root("links planted by another user") {
+        return;
+    }
+    let (backup, served) = (fixture::one("legacy", "plain").unpack(), served());
+    let from = format!("--from={}", backup.join("state-machine.redb").display());
+    for_each_name(|at, names| {
+        let (outside, empty, copy) = (Outside::new(), scratch(), served.copy());
+        let with = |data: &Path, arguments: [&str; 3]| {
+            give_to_user(data);
+            let links = plant_all(&outside, at, data, names);
+            let data = format!("--data-dir={}", data.display());
+            let run = ctl(&[&arguments[..], &[&data]].concat());
+            assert!(run.code == 0 || is_named(&run.err, &links), "{run:?}");
+            outside.is_untouched();
+        };
+        with(&empty, ["restore", "--node-id=1", &from]);
+        with(&copy.data(), ["new-cluster", "--yes", "--json"]);
+    });
+}
+
+/// Where the kernel lets everybody make them (`fs.protected_hardlinks`), they are files like any other.
+#[test]
+fn root_writes_to_no_hard_link_to_a_file_of_somebody_else() {
+    if !is_root("links planted by another user") {
+        return;
+    }
+    let (outside, dir) = (scratch(), scratch());
+    chown(&*dir, Some(USER), Some(USER)).unwrap();
+    let (file, link) = (outside.join("shadow"), dir.join("aspen.lock"));
+    std::fs::write(&file, "root:secret").unwrap();
+    std::fs::hard_link(&file, &link).unwrap();
+    let refused = durable::open_to_write(&link).unwrap_err().to_string();
+    let why = "a hard link to a file of another user (uid 0)";
+    assert!(refused.contains(why), "{refused}");
+    // To read it harms nobody, nor does a file that is in this directory alone.
+    durable::open(&link).unwrap();
+    std::fs::remove_file(&file).unwrap();
+    durable::open_to_write(&link).unwrap();
+}
+
+/// What root does in a data directory: a migration, a node, and all that `aspenctl` writes there.
+fn work_in(copy: &Copy<'_>, backup: &Path) {
+    convert_in(copy, "state-machine.db");
+    let (data, address) = (copy.data(), free_address().to_string());
+    let file = |name: &str| data.join(name).display().to_string();
+    let (dir, from) = (data.display().to_string(), backup.display().to_string());
+    let launch = bare_node().arguments(["--http-addr", &address, "--data-dir", &dir]);
+    let mut node = launch.env("ASPEN_LOG__FILE", file("node.log")).start();
+    if node.says("READY=1") {
+        let endpoint = format!("--endpoint=http://{address}");
+        ctl(&[&endpoint, "backup", &file("backup.db")]);
+        ctl(&[&endpoint, "export", &file("keys.jsonl")]);
+        node.stop();
+    } else {
+        node.end();
+    }
+    ctl(&["new-cluster", "--yes", "--data-dir", &dir]);
+    ctl(&[
+        "restore",
+        "--node-id=1",
+        "--from",
+        &from,
+        "--data-dir",
+        &dir,
+    ]);
+}
+
 /// The same at any moment: while root's programs run, again and again, names in the directory
-/// become links and go.
+/// become links and go, thousands of times.
 #[test]
 fn links_that_come_and_go_while_root_works_lead_it_nowhere() {
+    const LINKS: u64 = 3_000;
     if !is_root("links planted by another user") {
         return;
     }
     let time = std::env::var("ASPEN_TEST_PLANT_SECONDS").ok();
     let time = Duration::from_secs(time.map_or(10, |time| time.parse().unwrap()));
     let (scenario, outside) = (Scenario::alone("sqlite"), Outside::new());
-    let (over, planted, runs) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
+    let backup = fixture::one("legacy", "plain").unpack();
+    let mut names = names().concat();
+    for file in ["backup.db", "keys.jsonl"] {
+        let around = names_around(Path::new(file)).into_iter();
+        names.extend(around.map(|path| path.to_str().unwrap().to_owned()));
+    }
+    let (over, planted, mut runs) = (AtomicBool::new(false), AtomicU64::new(0), 0);
     let began = Instant::now();
-    while began.elapsed() < time {
+    while began.elapsed() < time || planted.load(Ordering::Relaxed) < LINKS {
         let copy = scenario.copy();
         give_to_user(&copy.data());
         over.store(false, Ordering::Relaxed);
@@ -192,29 +350,22 @@ fn links_that_come_and_go_while_root_works_lead_it_nowhere() {
                         .wrapping_add(1);
                     let pick = usize::try_from(random >> 40).unwrap();
                     swap(
-                        &dir.join(NAMES[pick % NAMES.len()]),
+                        &dir.join(&names[pick % names.len()]),
                         &targets[pick % targets.len()],
                     );
                     planted.fetch_add(1, Ordering::Relaxed);
                     std::thread::sleep(Duration::from_micros(random >> 54));
                 }
             });
-            convert_in(&copy, "state-machine.db");
-            let log = copy.data().join("node.log");
-            let mut node = node_on(&copy.data()).env("ASPEN_LOG__FILE", log).start();
-            match node.says("READY=1") {
-                true => drop(node.stop()),
-                false => drop(node.end()),
-            }
+            work_in(&copy, &backup.join("state-machine.redb"));
             over.store(true, Ordering::Relaxed);
         });
-        runs.fetch_add(2, Ordering::Relaxed);
+        runs += 1;
         outside.is_untouched();
     }
     println!(
-        "{} links in {} runs",
-        planted.into_inner(),
-        runs.into_inner()
+        "{} links in {runs} runs of all programs",
+        planted.into_inner()
     );
 }
 

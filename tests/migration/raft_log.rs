@@ -7,24 +7,17 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::common::Silent;
 use crate::common::fixture::{self, Scratch, scratch};
 use crate::common::{contents, each, listing, read};
 use aspen::config::settings::{Backend, BackupKind, Verify};
 use aspen::exit::Exit;
 use aspen::fs::lock::{LockError, LockedDir};
 use aspen::fs::names::DataDir;
-use aspen::migration::progress::{Control, Event, Observer, Phase};
+use aspen::migration::progress::Control;
 use aspen::migration::{MigrationError, Options, Prepared, prepare};
 
 const LOG: &str = "raft-log.redb";
-
-/// Nobody listens.
-struct Silent;
-
-impl Observer for Silent {
-    fn event(&self, _: &Event<'_>) {}
-    fn work(&self, _: Phase, _: u64, _: u64) {}
-}
 
 fn start_with(
     dir: &Path,
@@ -268,7 +261,7 @@ fn a_damaged_entry_is_named_and_nothing_is_changed() {
     ] {
         let message = refused(&dir, Backend::Memory);
         assert!(message.contains(said), "{message}");
-        assert!(message.contains("restore it from a backup"), "{message}");
+        assert!(message.contains("move it away (mv, never rm)"), "{message}");
     }
 }
 

@@ -4,17 +4,18 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::common::client::healthy as healthy_node;
 use crate::common::killed::killed_in_transaction;
 use crate::common::node::{get, node_on};
 use crate::common::scenario::{Copy, Scenario, write_older_state};
-use crate::common::{contents, convert, listing, read};
+use crate::common::{contents, convert, fixture, listing, read};
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{Duration, OffsetDateTime};
 
 const PREFIX: &str = "state-machine.redb.backup-";
 /// As the guide's `date +%Y%m%d-%H%M%S` has it.
-const STAMP: &[BorrowedFormatItem<'_>] =
+pub(super) const STAMP: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]-[hour][minute][second]");
 
 fn backups(dir: &Path) -> Vec<String> {
@@ -53,7 +54,7 @@ fn edit(copy: &Copy<'_>, from: &str, to: &str) {
 /// A start by the configuration file alone: its health and its log.
 fn start(copy: &Copy<'_>) -> (String, String) {
     let mut node = node_on(&copy.data()).config(&copy.config()).start();
-    let health = get(node.ready(), "/health").body;
+    let health = healthy_node(node.ready()).body;
     (health, node.stop().with(0).log)
 }
 
@@ -230,8 +231,11 @@ fn the_only_backup_of_what_was_migrated_stays_however_old_it_is() {
         }
     });
     let copy = scenario.copy();
-    for _ in 0..2 {
-        let launch = copy.launch().env("ASPEN_MIGRATION__KEEP_BACKUPS", "1");
+    // By whatever path the directory is given.
+    for data in ["data".into(), copy.data()] {
+        let launch = node_on(&data).cwd(&copy.root).config(&copy.config());
+        let launch = launch.env("ASPEN_STORAGE_BACKEND", "sqlite");
+        let launch = launch.env("ASPEN_MIGRATION__KEEP_BACKUPS", "1");
         launch.start().ready_then_stop();
         let kept = backups(&copy.data());
         assert_eq!(kept.len(), 2, "{kept:?}");
@@ -251,4 +255,15 @@ fn a_start_on_an_empty_directory_says_so_where_the_configuration_records_a_migra
     std::fs::rename(copy.data(), copy.root.join("unmounted")).unwrap();
     std::fs::create_dir(copy.data()).unwrap();
     assert!(start(&copy).1.contains(asks));
+}
+
+#[test]
+fn a_migration_whose_source_the_operator_has_removed_is_in_the_history() {
+    let dir = fixture::one("legacy", "plain").unpack();
+    let [source, target] = ["state-machine.redb", "state-machine.db"].map(|name| dir.join(name));
+    assert_eq!(convert(&source, &target, &[]).code, 0);
+    std::fs::remove_file(source).unwrap();
+    node_on(&dir).start().ready_then_stop();
+    let history = std::fs::read_to_string(dir.join("migrations.jsonl")).unwrap();
+    assert_eq!(history.lines().count(), 1, "{history}");
 }

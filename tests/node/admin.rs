@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use crate::common::client::until;
 use crate::common::fixture::scratch;
 use crate::common::node::{exchange, get, node_on, request, send};
 use crate::common::read;
@@ -176,7 +177,12 @@ fn status_and_probes_tell_an_operator_what_is_going_on() {
         status["storage"]["wal_bytes"].as_u64() > Some(0),
         "{status}"
     );
-    let ready = get(address, "/readyz?verbose").json();
+    // A disk that was slow for a moment is told for some seconds.
+    let ready = until(
+        || get(address, "/readyz?verbose"),
+        |answer| answer.json()["checks"]["disk"]["status"] == "healthy",
+    );
+    let ready = ready.json();
     assert_eq!(ready["status"], "ready");
     for check in ["storage", "raft", "wal", "disk"] {
         assert_eq!(ready["checks"][check]["status"], "healthy", "{ready}");

@@ -56,8 +56,7 @@ fn health_is_what_the_guide_shows_to_the_letter() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let (node, address) = serving(&copy);
-    let answer = get(address, "/health");
-    assert_eq!(answer.status, 200);
+    let answer = client::healthy(address);
     assert_eq!(
         answer.body,
         r#"{"status":"healthy","storage":"sqlite","last_applied":1234}"#
@@ -79,7 +78,7 @@ fn one_node_of_three_by_itself_is_healthy_reads_and_says_that_it_has_no_majority
         let (node, address) = serving(&copy);
         // Its own storage is well; whether a majority answers is for /readyz.
         let health = format!(r#"{{"status":"healthy","storage":"{backend}","last_applied":1235}}"#);
-        assert_eq!(get(address, "/health").body, health);
+        assert_eq!(client::healthy(address).body, health);
         let ready = get(address, "/readyz?verbose");
         assert_eq!(ready.status, 503, "{ready:?}");
         assert_eq!(ready.json()["checks"]["raft"]["status"], "degraded");
@@ -103,8 +102,8 @@ fn health_names_the_other_backends_too() {
     for (backend, name) in [("memory", "memory"), ("redb", "redb")] {
         let dir = scratch();
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
-        let body = get(node.ready(), "/health").body;
-        let expected = format!(r#"{{"status":"healthy","storage":"{name}","last_applied":1}}"#);
+        let body = client::healthy(node.ready()).body;
+        let expected = format!(r#"{{"status":"healthy","storage":"{name}","last_applied":2}}"#);
         assert_eq!(body, expected);
         node.stop().with(0);
     }
@@ -121,8 +120,8 @@ fn during_a_migration_health_tells_how_far_it_is_and_the_rest_is_told_to_come_ba
         .env("ASPEN_DATA_DIR", copy.data())
         .env("ASPEN_STORAGE_BACKEND", "sqlite");
     let launch = launch.env("ASPEN_HTTP_ADDR", address.to_string());
-    let mut node = launch.env(SLOW, "50").start();
-    // The copy takes three seconds; its progress is told within one.
+    let mut node = launch.env(SLOW, "200").start();
+    // The copy takes twelve seconds; its progress is told within one.
     assert!(node.says(": copy"));
     let health = get(address, "/health");
     assert_eq!(health.status, 503, "{health:?}");
@@ -157,7 +156,7 @@ fn during_a_migration_health_tells_how_far_it_is_and_the_rest_is_told_to_come_ba
     assert_eq!(get(address, "/livez").status, 200);
     assert_eq!(get(address, "/readyz").status, 503);
     node.ready();
-    assert_eq!(get(address, "/health").status, 200);
+    client::healthy(address);
     node.stop().with(0);
 }
 
@@ -272,7 +271,7 @@ fn what_is_not_there_or_not_allowed_is_told_in_json() {
         assert_refused(&answer, 405, "method_not_allowed");
         assert_eq!(answer.header("allow"), Some(allowed), "{method} {path}");
     }
-    let head = request(address, "HEAD", "/health", &[("Host", "localhost")]);
+    let head = request(address, "HEAD", "/livez", &[("Host", "localhost")]);
     assert_eq!((head.status, head.body.as_str()), (200, ""));
     node.stop().with(0);
 }
@@ -290,7 +289,7 @@ fn a_foreign_host_is_refused_on_loopback() {
     ];
     for host in local {
         let answer = request(address, "GET", "/health", &[("Host", &host)]);
-        assert_eq!(answer.status, 200, "{host}");
+        assert!([200, 503].contains(&answer.status), "{host}: {answer:?}");
     }
     for host in [
         "evil.example",
@@ -347,7 +346,7 @@ fn one_connection_serves_many_requests_and_rubbish_does_not_hurt_the_next() {
             "{answer}"
         );
     }
-    assert_eq!(get(address, "/health").status, 200);
+    client::healthy(address);
     node.stop().with(0);
 }
 

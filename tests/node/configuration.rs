@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use aspen::config::keys::{ANY_ID, KEYS};
+use aspen::config::keys_and_defaults::{ANY_ID, KEYS};
 use aspen::config::rewrite::{Migrated, Outcome, record_migration};
 use aspen::config::settings::Backend;
 use aspen::config::{Loaded, Overrides, load};
@@ -24,6 +24,12 @@ fn written(text: &str) -> (tempfile::TempDir, PathBuf) {
 /// What the template shows in place of a secret, which is none: too many would be that one.
 const NO_SECRET: &str = " = \"(what `openssl rand -hex 24` prints)\"";
 
+#[track_caller]
+fn assert_from_file(loaded: &Loaded, key: &str) {
+    let origin = loaded.origin(key);
+    assert!(origin.starts_with("file "), "{key}: {origin}");
+}
+
 /// The template with its defaults no longer commented out.
 fn uncommented() -> String {
     let lines = TEMPLATE.lines().filter(|line| !line.ends_with(NO_SECRET));
@@ -42,7 +48,7 @@ fn the_packaged_template_sets_the_backend_and_the_log_file_and_nothing_else() {
     let mut expected = without.settings;
     expected.log.file = Some("/var/log/aspen/node.log".into());
     assert_eq!(packaged.settings, expected);
-    assert_eq!(packaged.storage_backend_in_file(), Some(Backend::Sqlite));
+    assert_from_file(&packaged, "cluster.storage_backend");
 }
 
 #[test]
@@ -138,7 +144,7 @@ fn a_migration_turns_the_guides_configuration_to_sqlite_and_keeps_its_comments()
     );
     let loaded = load_file(&path);
     assert_eq!(loaded.settings.cluster.storage_backend, Backend::Sqlite);
-    assert_eq!(loaded.storage_backend_in_file(), Some(Backend::Sqlite));
+    assert_from_file(&loaded, "cluster.storage_backend");
 
     // An operator who rolls back by the guide, with its own `sed` the other way round,
     // still has a valid configuration, and the next migration writes it once more.

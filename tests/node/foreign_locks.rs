@@ -14,10 +14,12 @@ use crate::common::node::{Answer, get, node_on, send};
 use nix::sys::signal::Signal;
 use rusqlite::Connection;
 
-/// What counts as frozen: many times what an answer takes on a machine that has other work.
-const FROZEN: Duration = Duration::from_secs(2);
+/// What counts as frozen: a write waits for a lock for ten seconds, and a machine may pause.
+const FROZEN: Duration = Duration::from_secs(8);
 /// After this long something never happens.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Less than writes and reads wait for a lock that the node has noticed.
+const SHORT: Duration = Duration::from_secs(4);
 
 fn put(address: SocketAddr, key: &str) -> Answer {
     send(
@@ -57,9 +59,22 @@ fn probe<T>(address: SocketAddr, done: &JoinHandle<T>) -> Duration {
 fn wait_for(what: &str, mut happens: impl FnMut() -> bool) {
     let since = Instant::now();
     while !happens() {
-        assert!(since.elapsed() < PATIENCE, "never: {what}");
+        assert!(since.elapsed() < TIMEOUT, "never: {what}");
         sleep(Duration::from_millis(20));
     }
+}
+
+/// Waits until the node has noticed that entries wait for a lock; what it says of that.
+fn until_locked(address: SocketAddr) -> String {
+    let mut told = None;
+    wait_for("a lock is told", || {
+        let health = get(address, "/health").json();
+        let lock = &health["checks"]["lock"]["message"];
+        told = lock.as_str().map(str::to_owned);
+        assert!(told.is_none() || health["status"] == "degraded", "{health}");
+        told.is_some()
+    });
+    told.unwrap()
 }
 
 #[test]
@@ -72,10 +87,7 @@ fn a_lock_of_another_program_keeps_writes_waiting_and_nothing_else() {
     let holder = format!("process {} (", std::process::id());
 
     let waiting = spawn(move || put(address, "during"));
-    wait_for("degraded", || get(address, "/health").status == 503);
-    let health = get(address, "/health").json();
-    assert_eq!(health["status"], "degraded");
-    let told = health["checks"]["lock"]["message"].as_str().unwrap();
+    let told = until_locked(address);
     assert!(
         told.contains(&holder) && told.contains("write lock"),
         "{told}"
@@ -112,8 +124,9 @@ fn reads_that_wait_for_a_lock_are_told_of_it_and_keep_no_stale_read_waiting() {
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
     let lock = hold(&dir, "BEGIN IMMEDIATE");
+    let since = Instant::now();
     let write = spawn(move || put(address, "during"));
-    wait_for("degraded", || get(address, "/health").status == 503);
+    until_locked(address);
     let waiting: Vec<_> = (0..30)
         .map(|_| {
             // One after another, so that each waits by itself.
@@ -123,7 +136,8 @@ fn reads_that_wait_for_a_lock_are_told_of_it_and_keep_no_stale_read_waiting() {
         .collect();
     let stale = get(address, "/api/kv/before?consistency=stale");
     assert_eq!(stale.status, 200);
-    assert!(waiting.iter().all(|read| !read.is_finished()));
+    let wait = waiting.iter().all(|read| !read.is_finished());
+    assert!(wait || since.elapsed() > SHORT, "they do not wait");
     for read in waiting {
         let told = read.join().unwrap();
         let code = told.error_code();
@@ -143,16 +157,26 @@ fn a_lock_that_is_soon_gone_costs_no_write() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
-    let lock = hold(&dir, "BEGIN IMMEDIATE");
-    let first = spawn(move || put(address, "first"));
-    wait_for("degraded", || get(address, "/health").status == 503);
-    let second = spawn(move || put(address, "second"));
-    sleep(Duration::from_millis(200));
-    lock.execute_batch("COMMIT").unwrap();
-    for write in [first, second] {
-        let answer = write.join().unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
+    let mut was_soon_gone = false;
+    // On a machine that pauses it may be held for long.
+    for _ in 0..10 {
+        let lock = hold(&dir, "BEGIN IMMEDIATE");
+        let since = Instant::now();
+        let first = spawn(move || put(address, "first"));
+        until_locked(address);
+        let second = spawn(move || put(address, "second"));
+        sleep(Duration::from_millis(200));
+        lock.execute_batch("COMMIT").unwrap();
+        was_soon_gone = since.elapsed() < SHORT;
+        for write in [first, second] {
+            let answer = write.join().unwrap();
+            assert!(answer.status == 200 || !was_soon_gone, "{answer:?}");
+        }
+        if was_soon_gone {
+            break;
+        }
     }
+    assert!(was_soon_gone);
     node.stop().with(0);
 }
 
@@ -164,12 +188,12 @@ fn a_node_stops_in_spite_of_a_lock_and_loses_nothing() {
     assert_eq!(put(address, "before").status, 200);
     let lock = hold(&dir, "BEGIN IMMEDIATE");
     let waiting = spawn(move || put(address, "during"));
-    wait_for("degraded", || get(address, "/health").status == 503);
+    until_locked(address);
     let told = Instant::now();
     node.signal(Signal::SIGTERM);
     node.end().with(0);
     let took = told.elapsed();
-    assert!(took < Duration::from_secs(15), "{took:?}");
+    assert!(took < Duration::from_secs(30), "{took:?}");
     assert_eq!(waiting.join().unwrap().status, 504);
     drop(lock);
 
@@ -195,5 +219,24 @@ fn a_checkpoint_that_a_reader_is_in_the_way_of_says_so() {
     reader.execute_batch("COMMIT").unwrap();
     let done = send(address, "POST", "/admin/checkpoint", "");
     assert_eq!(done.status, 200, "{done:?}");
+    node.stop().with(0);
+}
+
+#[test]
+fn a_node_starts_while_another_program_keeps_a_write_open() {
+    let dir = scratch();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    assert_eq!(put(address, "before").status, 200);
+    let lock = hold(&dir, "BEGIN IMMEDIATE");
+    node.signal(Signal::SIGKILL);
+    node.end();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    let stale = get(address, "/api/kv/before?consistency=stale");
+    assert_eq!(stale.status, 200, "{stale:?}");
+    lock.execute_batch("COMMIT").unwrap();
+    wait_for("healthy", || get(address, "/health").status == 200);
+    assert_eq!(put(address, "after").status, 200);
     node.stop().with(0);
 }

@@ -284,7 +284,7 @@ fn a_quota_that_is_used_up_is_a_full_disk_and_the_same_process_goes_on() {
     let disk = Disk::btrfs(6 * DISK);
     let (node, address) = start(&disk, "sqlite");
     put(address, "before", "a value");
-    disk.set_quota("48M");
+    disk.quota().set("48M");
     let message = refused_for_good(address);
     assert!(message.contains("quota"), "{message}");
     assert_degraded_by(&get(address, "/health"), "quota");
@@ -292,7 +292,7 @@ fn a_quota_that_is_used_up_is_a_full_disk_and_the_same_process_goes_on() {
         let read = get(address, "/api/kv/before?consistency=stale");
         assert_eq!(read.status, 200, "{read:?}");
     }
-    disk.set_quota("none");
+    disk.quota().set("none");
     until(|| get(address, "/health"), is_healthy);
     put(address, "after", "a value");
     assert_eq!(value(address, "large-1").map(|v| v.len()), Some(200_000));
@@ -331,6 +331,6 @@ fn a_file_system_that_does_not_know_its_size_is_not_full() {
     assert_eq!(disk.free(), 0);
     let (node, address) = start(&disk, "sqlite");
     put(address, "key", "a value");
-    assert_eq!(get(address, "/health").status, 200);
+    until(|| get(address, "/health"), is_healthy);
     node.stop().with(0);
 }

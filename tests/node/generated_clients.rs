@@ -6,12 +6,16 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::fixture::scratch;
+use crate::common::fixture::{quick_scratch, scratch};
 use crate::common::node::{get, node_on};
 
-/// For openapi-python-client, which leaves out what has a type of content that it does not know.
-const BINARY: &str =
-    "post_hooks: []\ncontent_type_overrides: {application/vnd.sqlite3: application/octet-stream}";
+/// For openapi-python-client, which leaves out what has a type of content that it does not know. As
+/// docs/api.md says, and without the programs that it would have format the code.
+fn binary() -> String {
+    let page = include_str!("../../docs/api.md");
+    let (_, settings) = page.split_once("```yaml\n").unwrap();
+    format!("post_hooks: []\n{}", settings.split("```").next().unwrap())
+}
 
 /// Runs commands one after another, each with arguments that no blank is in, beside `openapi.json`
 /// of a node. `{node}` stands for the node's address, `{tools}` for what `.ci/run` has installed.
@@ -29,7 +33,7 @@ fn a_client_works(files: &[(&str, &str)], commands: &[&str]) {
             return crate::common::skip(program);
         }
     }
-    let (data, work) = (scratch(), scratch());
+    let (data, work) = (quick_scratch(), scratch());
     let mut node = node_on(&data).start();
     let address = node.ready();
     let description = get(address, "/openapi.json").body;
@@ -88,7 +92,7 @@ assert get.sync("greeting", client=client).value == "hello"
 assert backup.sync(client=client).payload.read().startswith(b"SQLite format 3\0")
 "#;
     a_client_works(
-        &[("binary.yml", BINARY), ("use.py", script)],
+        &[("binary.yml", &binary()), ("use.py", script)],
         &[
             "openapi-python-client generate --config binary.yml --path openapi.json --meta none --output-path aspen",
             "python use.py {node}",

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::thread::spawn;
 use std::time::{Duration, Instant};
 
-use crate::common::client::{Client, put};
+use crate::common::client::{Client, eventually, put};
 use crate::common::disk::{Disk, is_root};
 use crate::common::node::{Node, get, node_on};
 use nix::sys::signal::Signal;
@@ -16,8 +16,10 @@ use serde_json::json;
 
 /// Requests of each kind that wait.
 const MANY: usize = 60;
-/// What counts as frozen: many times what an answer takes on a machine that has other work.
-const FROZEN: Duration = Duration::from_secs(2);
+/// What counts as frozen: what waits for this disk waits for ever, and a machine may pause.
+const FROZEN: Duration = Duration::from_secs(20);
+/// For how long the node is asked.
+const ASKED: Duration = Duration::from_secs(2);
 
 /// What may wait for the disk: kinds that have places of their own, and kinds that share them.
 fn requests() -> Vec<(&'static str, &'static str, Option<serde_json::Value>)> {
@@ -77,7 +79,7 @@ fn while_hundreds_of_requests_wait_for_the_disk_the_node_tells_how_it_is_and_sto
         }
     }
     let asked = Instant::now();
-    while asked.elapsed() < FROZEN {
+    while asked.elapsed() < ASKED {
         assert_answers(address, &["/livez", "/health", "/status", "/metrics"]);
         assert_answers(address, &["/api/kv/before?consistency=stale"]);
         // Each has a connection to the database of its own, which is open already: to open
@@ -99,4 +101,48 @@ fn while_hundreds_of_requests_wait_for_the_disk_the_node_tells_how_it_is_and_sto
     assert!(node.says("STOPPING=1"));
     drop(frozen);
     node.end().with(0);
+}
+
+/// How a thread waits, by its name: `D` if for a disk, and the system call, `-1` if it only uses memory.
+fn waits(node: &Node) -> Vec<(String, String, String)> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
+    let waits = threads.flatten().filter_map(|thread| {
+        // One may end meanwhile.
+        let read = |name| std::fs::read_to_string(thread.path().join(name)).ok();
+        let state = read("stat")?.rsplit_once(") ")?.1[..1].to_owned();
+        let call = read("syscall")?.split_whitespace().next()?.to_owned();
+        Some((read("comm")?.trim_end().to_owned(), state, call))
+    });
+    waits.collect()
+}
+
+/// SQLite's checkpoint begins with a write to memory that a file is mapped to. On many kernels the whole
+/// process stands still if that waits for the disk.
+#[test]
+fn a_checkpoint_on_a_disk_that_hangs_waits_in_a_system_call() {
+    if !is_root("a disk that hangs") {
+        return;
+    }
+    let disk = Disk::ext4(256 << 20);
+    let mut node = node_on(&disk.path().join("data")).start();
+    let address = node.ready();
+    put(address, "key", "value");
+    // Whoever reads first after a write notes that in the same memory.
+    assert_answers(address, &["/api/kv/key?consistency=stale"]);
+    let frozen = disk.freeze();
+    // It begins after some seconds without a write.
+    let is_checkpointing =
+        |(name, state, _): &(String, String, String)| name == "checkpoint" && state == "D";
+    let mut looks = 0;
+    eventually("a checkpoint waits for the disk", || {
+        let waits = waits(&node).iter().any(is_checkpointing);
+        looks = if waits { looks + 1 } else { 0 };
+        // It does something with the disk before.
+        looks == 20
+    });
+    let mut waits = waits(&node);
+    waits.retain(|(_, state, call)| state == "D" && call == "-1");
+    assert!(waits.is_empty(), "{waits:?}");
+    drop(frozen);
+    node.stop().with(0);
 }

@@ -1,5 +1,5 @@
 //! A start that hangs ends itself, and says at which step, whatever hangs: the disk, the event
-//! loop, one thread, or the log as well.
+//! loop, one thread, or the log as well. So does a start in which a thread panics.
 //!
 //! systemd's own limit on starts killed migrations that were well, once `systemctl daemon-reload`
 //! had forgotten what extended it. The unit sets none any more: `tests/systemd/unit.rs`.
@@ -19,13 +19,13 @@ const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
 
 /// Much longer than any step here takes on a machine that has other work.
 fn with_a_limit(launch: Launch) -> Launch {
-    launch.env("ASPEN_TEST_START_LIMIT_MS", "3000")
+    launch.env("ASPEN_TEST_START_LIMIT_MS", "8000")
 }
 
 /// The last word to the service manager, and the log's if there is one, name the step.
 #[track_caller]
 fn assert_hung_at(step: &str, ended: &Ended) {
-    let told = format!("no progress for 3 s and ends itself, at the step \"{step}\"");
+    let told = format!("no progress for 8 s and ends itself, at the step \"{step}\"");
     let last = ended.said.last().unwrap();
     assert!(
         last.starts_with("STATUS=Failed: ") && last.contains(&told),
@@ -59,15 +59,36 @@ fn a_migration_that_hangs_ends_the_start_while_nobody_reads_the_log() {
     assert_eq!(copy.complete(), scenario.copy().complete());
 }
 
+/// Whoever waits for a thread that is gone would wait for ever, with `/livez` well.
+#[test]
+fn a_panic_on_any_thread_of_a_migration_ends_the_start_and_the_next_one_goes_on() {
+    let scenario = Scenario::new("legacy", "plain", "sqlite");
+    let expected = scenario.copy().complete();
+    for operation in [
+        // On a thread of its own.
+        "copy state-machine.redb.backup.aspen-tmp",
+        "create state-machine.db.aspen-tmp",
+        "rename state-machine.db",
+        "append migrations.jsonl",
+    ] {
+        let copy = scenario.copy();
+        let node = copy.launch().env("ASPEN_TEST_PANIC_AT", operation);
+        let ended = node.start().end();
+        assert_eq!(ended.code(), Some(70), "{operation}: {ended:?}");
+        let told = "please report this as a bug";
+        assert!(ended.log.contains(told), "{operation}: {ended:?}");
+        assert_eq!(copy.complete(), expected, "{operation}");
+    }
+}
+
 #[test]
 fn a_migration_that_is_slow_is_left_alone() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
     let address = free_address();
     // 61 steps: the whole takes longer than a hang may.
-    let mut node = with_a_limit(copy.launch_slowly(address, 80)).start();
-    node.probe(address);
-    node.ready_then_stop();
+    let launch = copy.launch_slowly(address, 200).probed(address);
+    with_a_limit(launch).start().ready_then_stop();
 }
 
 /// The main thread runs the event loop. What hangs there answers nobody, and a timer of its own
@@ -76,7 +97,7 @@ fn a_migration_that_is_slow_is_left_alone() {
 fn one_thread_that_stands_still_ends_the_start() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
-    let node = with_a_limit(copy.launch().env(SLOW, "20")).start();
+    let node = with_a_limit(copy.launch().env(SLOW, "100")).start();
     copy.wait_until_rows_are_copied();
     // As SIGSTOP would, if it stopped one thread.
     ptrace::seize(node.pid(), ptrace::Options::empty()).unwrap();

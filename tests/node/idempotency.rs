@@ -31,7 +31,7 @@ fn once(address: SocketAddr, key: &str, method: &str, target: &str, body: &str) 
 }
 
 /// Everything but the time in the head, and whether it is marked as a repetition.
-fn told(answer: &Answer) -> (u16, &str, bool) {
+fn essentials(answer: &Answer) -> (u16, &str, bool) {
     let marked = answer.header("idempotent-replayed");
     assert!(matches!(marked, None | Some("true")), "{answer:?}");
     (answer.status, &answer.body, marked.is_some())
@@ -73,7 +73,7 @@ const REQUESTS: [(&str, &str, &str, &str, u16); 6] = [
 fn send_all(address: SocketAddr, repeated: bool) -> Vec<(u16, String)> {
     let answers = REQUESTS.map(|(key, method, target, body, status)| {
         let answer = once(address, key, method, target, body);
-        let (found, body, marked) = told(&answer);
+        let (found, body, marked) = essentials(&answer);
         assert_eq!((found, marked), (status, repeated), "{key}: {answer:?}");
         (status, body.to_owned())
     });
@@ -106,11 +106,11 @@ fn what_is_no_key_or_another_requests_is_refused_and_leaves_no_trace_in_the_log(
     let mut node = on(&dir, "sqlite").start();
     let address = node.ready();
     let first = once(address, "\"k\"", "PUT", "/api/kv/a", SET);
-    assert_eq!(told(&first).0, 200);
+    assert_eq!(essentials(&first).0, 200);
     // The same in other words: without quotes, by the other method, with spaces.
     for (key, method, body) in [("k", "PUT", SET), ("k", "POST", "{ \"value\" : \"1\" }")] {
         let again = once(address, key, method, "/api/kv/a", body);
-        assert_eq!(told(&again), (200, first.body.as_str(), true));
+        assert_eq!(essentials(&again), (200, first.body.as_str(), true));
     }
     for (method, target, body) in [
         ("PUT", "/api/kv/a", r#"{"value":"2"}"#),
@@ -142,7 +142,10 @@ fn what_is_no_key_or_another_requests_is_refused_and_leaves_no_trace_in_the_log(
     assert_eq!(last(), before);
     // Reading is idempotent anyway: the header means nothing there.
     let read = once(address, "a b", "GET", "/api/kv/a", "");
-    assert_eq!(told(&read), (200, r#"{"key":"a","value":"1"}"#, false));
+    assert_eq!(
+        essentials(&read),
+        (200, r#"{"key":"a","value":"1"}"#, false)
+    );
     node.stop().with(0);
 }
 
@@ -181,7 +184,7 @@ fn what_was_remembered_is_there_after_the_tools_way_back_and_after_the_migration
     assert_eq!(digest(address), known);
     assert_eq!(send_all(address, true), first);
     let since = once(address, "since", "PUT", "/api/kv/since", SET);
-    assert_eq!(told(&since).0, 200);
+    assert_eq!(essentials(&since).0, 200);
     let known = digest(address);
     node.stop().with(0);
 
@@ -196,7 +199,7 @@ fn what_was_remembered_is_there_after_the_tools_way_back_and_after_the_migration
     assert_eq!(digest(address), known);
     assert_eq!(send_all(address, true), first);
     let again = once(address, "since", "PUT", "/api/kv/since", SET);
-    assert_eq!(told(&again), (200, since.body.as_str(), true));
+    assert_eq!(essentials(&again), (200, since.body.as_str(), true));
     node.stop().with(0);
 }
 
@@ -260,23 +263,27 @@ fn a_write_that_the_leader_took_with_it_is_sent_again_and_happens_once() {
     let leader = cluster.leader();
     let body = r#"{"value":"1","expect":null}"#;
     let target = "/api/kv/counter";
-    let first = once(cluster.address(leader), "k", "PUT", target, body);
-    assert_eq!(told(&first).0, 200);
+    let served = |answer: &Answer| ![503, 504].contains(&answer.status);
+    let first = until(
+        || once(cluster.address(leader), "k", "PUT", target, body),
+        served,
+    );
+    assert_eq!(essentials(&first).0, 200);
     cluster.kill(leader);
     for id in cluster.ids() {
         // Without the key it would be a conflict: it has happened.
         let answer = until(
             || once(cluster.address(id), "k", "PUT", target, body),
-            |answer| answer.status != 503,
+            served,
         );
-        assert_eq!(told(&answer), (200, first.body.as_str(), true));
+        assert_eq!(essentials(&answer), (200, first.body.as_str(), true));
     }
     cluster.start(leader);
     let answer = until(
         || once(cluster.address(leader), "k", "PUT", target, body),
-        |answer| answer.status != 503,
+        served,
     );
-    assert_eq!(told(&answer), (200, first.body.as_str(), true));
+    assert_eq!(essentials(&answer), (200, first.body.as_str(), true));
 }
 
 /// Counts up by compare-and-set, so that a step that is taken twice, or taken
@@ -350,7 +357,10 @@ fn a_node_whose_leader_dies_sends_such_writes_again_by_itself() {
         let digests = ids.map(|id| get(cluster.address(id), "/admin/digest").body);
         digests.collect::<BTreeSet<_>>()
     };
+    let since = std::time::Instant::now();
     while digests().len() > 1 {
+        let differ = since.elapsed() > std::time::Duration::from_secs(60);
+        assert!(!differ, "{:#?}", digests());
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
 }

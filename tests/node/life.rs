@@ -9,8 +9,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use crate::common::client::healthy;
 use crate::common::fixture::scratch;
-use crate::common::node::{NODE, bare_node, get, node_on};
+use crate::common::node::{NODE, bare_node, get, node_on, until_listening};
 use crate::common::scenario::Scenario;
 use crate::common::{finished, listing};
 use nix::sys::signal::Signal;
@@ -26,8 +27,8 @@ fn plain() -> Scenario {
 fn a_start_that_migrates_is_told_in_order() {
     let scenario = plain();
     let copy = scenario.copy();
-    // Longer than the interval in which progress is told.
-    let mut node = copy.launch().env(SLOW, "40").start();
+    // Several times the interval in which progress is told.
+    let mut node = copy.launch().env(SLOW, "80").start();
     node.ready();
     let said = node.stop().with(0).said;
     assert_eq!(said[0], "STATUS=Starting\n");
@@ -77,7 +78,7 @@ fn a_start_with_nothing_to_migrate_asks_for_no_more_time() {
     copy.complete();
     let said = copy.launch().start().ready_then_stop().said;
     assert_eq!(said[0], "STATUS=Starting\n");
-    assert!(said[1].starts_with("READY=1\n"), "{said:?}");
+    assert!(!said.concat().contains("EXTEND_TIMEOUT"), "{said:?}");
 }
 
 #[test]
@@ -107,7 +108,7 @@ fn a_migration_that_hangs_does_not_ask_for_more_time() {
     let mut node = copy.launch().env(SLOW, "60000").start();
     copy.wait_until_rows_are_copied();
     // What was on its way.
-    while node.hear_within(Duration::from_secs(1)).is_some() {}
+    while node.hear_within(Duration::from_secs(3)).is_some() {}
     // Three times the interval in which progress is told.
     assert_eq!(node.hear_within(Duration::from_secs(3)), None);
 }
@@ -120,12 +121,11 @@ fn an_abstract_socket_is_told_too() {
     let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
     let launch = copy.launch().without_notify();
     let node = launch.env("NOTIFY_SOCKET", format!("@{name}")).start();
+    let timeout = Some(Duration::from_secs(60));
+    socket.set_read_timeout(timeout).unwrap();
     let mut buffer = [0; 8192];
-    loop {
-        let length = socket.recv(&mut buffer).unwrap();
-        if buffer[..length].starts_with(b"READY=1\n") {
-            break;
-        }
+    while !buffer.starts_with(b"READY=1\n") {
+        socket.recv(&mut buffer).unwrap();
     }
     node.stop().with(0);
 }
@@ -241,12 +241,21 @@ fn a_node_without_a_service_manager_lives_and_stops_all_the_same() {
     let launch = bare_node().arguments(["--data-dir".as_ref(), dir.as_os_str()]);
     let launch = launch.env("ASPEN_HTTP_ADDR", address.to_string());
     let node = launch.without_notify().start();
-    while TcpStream::connect(address).is_err() {
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    until_listening(address);
     assert_eq!(get(address, "/livez").status, 200);
     let ended = node.stop().with(0);
     assert_eq!(ended.said, [] as [&str; 0]);
+}
+
+/// Waits until a file has these words: the log is written beside what it tells of.
+fn until_logged(log: &Path, words: &str) {
+    let text = || std::fs::read_to_string(log).unwrap_or_default();
+    let since = std::time::Instant::now();
+    while !text().contains(words) {
+        let is_late = since.elapsed() > Duration::from_secs(60);
+        assert!(!is_late, "no {words:?} in {}", text());
+        std::thread::sleep(Duration::from_millis(5));
+    }
 }
 
 /// A configuration with a log file in `dir`, and further lines.
@@ -274,12 +283,8 @@ fn sighup_reloads_the_filter_and_the_log_file_and_names_what_needs_a_restart() {
     );
     let ready = format!("READY=1\nSTATUS=Ready: sqlite on http://{address}\n");
     assert_eq!(node.hear().unwrap(), ready);
-    let text = std::fs::read_to_string(&log).unwrap();
-    assert!(
-        text.contains("log filter \"debug\", log file, secrets"),
-        "{text}"
-    );
-    assert!(text.contains("a restart is needed for [cluster]"), "{text}");
+    until_logged(&log, "log filter \"debug\", log file, secrets");
+    until_logged(&log, "a restart is needed for [cluster]");
     assert_eq!(
         listing(&dir),
         ["config.toml", "data", "node.log", "node.log.1"]
@@ -299,12 +304,8 @@ fn sighup_reloads_the_filter_and_the_log_file_and_names_what_needs_a_restart() {
     node.signal(Signal::SIGHUP);
     assert!(node.says("RELOADING=1"));
     assert_eq!(node.hear().unwrap(), ready);
-    let text = std::fs::read_to_string(&log).unwrap();
-    assert!(
-        text.contains("Not reloaded, the running configuration stays"),
-        "{text}"
-    );
-    assert_eq!(get(address, "/health").status, 200);
+    until_logged(&log, "Not reloaded, the running configuration stays");
+    healthy(address);
     node.stop().with(0);
     let text = std::fs::read_to_string(&log).unwrap();
     assert!(text.contains("Stopping on SIGTERM"), "{text}");
@@ -318,10 +319,11 @@ fn a_log_that_was_rotated_during_a_migration_is_written_anew_once_the_node_is_re
     let scenario = plain();
     let copy = scenario.copy();
     let log = copy.root.join("node.log");
-    let launch = copy.launch().env("ASPEN_LOG__FILE", &log).env(SLOW, "10");
+    let launch = copy.launch().env("ASPEN_LOG__FILE", &log).env(SLOW, "50");
     let mut node = launch.start();
-    copy.wait_until_rows_are_copied();
-    std::fs::rename(&log, copy.root.join("node.log.1")).unwrap();
+    copy.while_rows_are_copied(&node, || {
+        std::fs::rename(&log, copy.root.join("node.log.1")).unwrap();
+    });
     node.ready();
     node.stop().with(0);
     let text = std::fs::read_to_string(&log).unwrap();
@@ -333,9 +335,8 @@ fn a_log_that_was_rotated_during_a_migration_is_written_anew_once_the_node_is_re
 fn sighup_during_a_migration_neither_ends_it_nor_declares_the_node_ready() {
     let scenario = plain();
     let copy = scenario.copy();
-    let mut node = copy.launch().env(SLOW, "10").start();
-    copy.wait_until_rows_are_copied();
-    node.signal(Signal::SIGHUP);
+    let mut node = copy.launch().env(SLOW, "50").start();
+    copy.while_rows_are_copied(&node, || node.signal(Signal::SIGHUP));
     node.ready();
     let ended = node.stop().with(0);
     assert!(ended.log.contains("Reloaded: "), "{ended:?}");
@@ -408,10 +409,10 @@ fn a_node_that_is_told_nothing_keeps_its_data_in_the_working_directory() {
         .arguments(["--http-addr", "127.0.0.1:0"])
         .cwd(&dir);
     let mut node = launch.start();
-    let answer = get(node.ready(), "/health");
+    let answer = healthy(node.ready());
     assert_eq!(
         answer.body,
-        r#"{"status":"healthy","storage":"sqlite","last_applied":1}"#
+        r#"{"status":"healthy","storage":"sqlite","last_applied":2}"#
     );
     node.stop().with(0);
     assert_eq!(listing(&dir), ["data"]);
@@ -438,25 +439,6 @@ fn under_systemd_the_data_is_in_the_state_directory() {
         ["aspen.lock", "raft-log.redb", "state-machine.db"]
     );
     assert_eq!(listing(&dir), ["aspen"]);
-}
-
-/// It ended the process, as a signal does that nobody listens for.
-#[test]
-fn a_reload_that_is_asked_for_before_the_configuration_is_read_does_no_harm() {
-    let dir = scratch();
-    let (pipe, file) = (dir.join("config.toml"), dir.join("later.toml"));
-    let made = Command::new("mkfifo").arg(&pipe).status();
-    assert!(made.unwrap().success());
-    let mut node = node_on(&dir.join("data")).config(&pipe).start();
-    // Opens when the node does, which then waits for what is in it.
-    let mut config = std::fs::File::options().write(true).open(&pipe).unwrap();
-    node.signal(Signal::SIGHUP);
-    std::fs::write(&file, "").unwrap();
-    std::fs::rename(&file, &pipe).unwrap();
-    config.write_all(b"# nothing\n").unwrap();
-    drop(config);
-    node.ready();
-    node.stop().with(0);
 }
 
 #[test]

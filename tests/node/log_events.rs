@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 /// The fields of every line that has this `MESSAGE_ID`.
-fn told(ended: &Ended, id: &str) -> Vec<Value> {
+fn with_id(ended: &Ended, id: &str) -> Vec<Value> {
     let lines = ended.log.lines();
     let fields = lines.map(|line| serde_json::from_str::<Value>(line).unwrap()["fields"].take());
     fields.filter(|fields| fields["MESSAGE_ID"] == id).collect()
@@ -26,7 +26,7 @@ fn leads(node: std::net::SocketAddr) -> bool {
 /// on without it.
 #[test]
 fn who_led_when_and_who_was_away_is_told_by_every_node() {
-    let cluster = Cluster::new(&["sqlite", "sqlite", "sqlite"]);
+    let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     let start = |id| {
         let launch = cluster.launch(id, &cluster.members());
         let mut node = launch.env("ASPEN_LOG__FORMAT", "json").start();
@@ -73,20 +73,20 @@ fn who_led_when_and_who_was_away_is_told_by_every_node() {
         .map(|(id, (node, _))| (id, node.stop().with(0)))
         .collect();
 
-    let gained = told(&killed, events::LEADERSHIP_GAINED);
+    let gained = with_id(&killed, events::LEADERSHIP_GAINED);
     assert_eq!(gained[0]["ASPEN_LEADER"], first, "{gained:?}");
-    let gained = told(&ended[&second], events::LEADERSHIP_GAINED);
+    let gained = with_id(&ended[&second], events::LEADERSHIP_GAINED);
     assert_eq!(gained[0]["ASPEN_LEADER"], second, "{gained:?}");
     // The one that saw both of them.
     let third = 6 - first - second;
-    let leaders = told(&ended[&third], events::LEADER_CHANGED);
+    let leaders = with_id(&ended[&third], events::LEADER_CHANGED);
     let leaders: Vec<_> = leaders.iter().map(|told| &told["ASPEN_LEADER"]).collect();
     assert!(leaders.contains(&&first.into()), "{leaders:?}");
     assert!(leaders.contains(&&second.into()), "{leaders:?}");
-    let away = told(&ended[&second], events::PEER_UNREACHABLE);
+    let away = with_id(&ended[&second], events::PEER_UNREACHABLE);
     let is_first = |told: &Value| told["ASPEN_MEMBER"] == first;
     assert!(away.iter().any(is_first), "{away:?}");
-    let again = told(&ended[&second], events::PEER_CONNECTED);
+    let again = with_id(&ended[&second], events::PEER_CONNECTED);
     assert!(again.iter().any(is_first), "{again:?}");
     let address = cluster.peer_address(first);
     assert!(
@@ -131,7 +131,7 @@ fn no_key_no_value_and_no_token_is_logged() {
     }
     assert_eq!(send(address, "POST", &format!("/{value}"), "").status, 404);
     let ended = node.stop().with(0);
-    assert!(!told(&ended, events::NODE_READY).is_empty());
+    assert!(!with_id(&ended, events::NODE_READY).is_empty());
     for secret in [token, &token[1..], key, value, wrong] {
         assert!(!ended.log.contains(secret), "{secret} is in {}", ended.log);
     }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::common::client::{ask, put, until};
+use crate::common::client::{answered, ask, put, until};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
 use crate::common::node::{get, node_on, parse, request, send};
@@ -119,10 +119,8 @@ fn what_happens_is_counted() {
     let puts = r#"aspen_http_requests_total{method="PUT",route="/api/kv/{key}",status="200"}"#;
     assert_eq!(sample(address, puts), 5.0);
     assert_eq!(send(address, "POST", "/admin/checkpoint", "").status, 200);
-    assert_eq!(
-        sample(address, "aspen_storage_checkpoint_duration_seconds_count"),
-        1.0
-    );
+    // The node makes one by itself after a while.
+    assert!(sample(address, "aspen_storage_checkpoint_duration_seconds_count") >= 1.0);
     assert_eq!(send(address, "POST", "/admin/snapshot", "").status, 200);
     assert!(sample(address, "aspen_raft_snapshot_duration_seconds_count") >= 1.0);
     let headers = [("Host", "localhost")];
@@ -196,7 +194,7 @@ fn all_names() -> BTreeSet<String> {
     let mut cluster = Cluster::all(&["sqlite", "memory"]);
     let leader = cluster.leader();
     put(cluster.address(leader), "key", "value");
-    let kept = ask(cluster.address(leader), "POST", "/admin/backup", None);
+    let kept = answered(cluster.address(leader), "POST", "/admin/backup", None);
     assert_eq!(kept.status, 200);
     let told = || ask(cluster.address(leader), "GET", "/metrics", None);
     let told = until(told, |answer| {

@@ -9,7 +9,7 @@ use crate::common::disk::{Disk, is_root};
 use crate::common::fixture::{self, scratch};
 use crate::common::node::{Ended, Launch, node_on};
 use crate::common::scenario::{Copy, Scenario};
-use crate::common::{MIGRATE, contents, convert, finished, listing};
+use crate::common::{MIGRATE, TIMEOUT, contents, convert, finished, listing};
 
 /// Nobody in particular; the node's user where the test is root.
 const USER: u32 = 65_534;
@@ -89,7 +89,7 @@ fn with_too_few_threads_a_node_and_the_tool_say_so_and_end() {
         let dir = fixture::one("legacy", "plain").unpack();
         give(dir.parent().unwrap(), user);
         let mut tool = std::process::Command::new("timeout");
-        tool.args(["60", few[0]]).args(&few[1..]).arg(MIGRATE);
+        tool.args([TIMEOUT, few[0]]).args(&few[1..]).arg(MIGRATE);
         tool.arg("--source").arg(dir.join("state-machine.redb"));
         tool.arg("--target").arg(dir.join("target.db"));
         let run = finished(&tool.arg("--full-verify").output().unwrap());
@@ -166,7 +166,8 @@ fn forbidden(prepare: impl FnOnce(&Copy<'_>), launch_mode: u32) -> (String, bool
 fn a_directory_that_may_not_be_written_to_is_named_and_left_as_it_is() {
     let (log, untouched) = forbidden(|_| {}, 0o555);
     assert!(untouched && log.contains("cannot lock "), "{log}");
-    assert!(log.contains("/data/aspen.lock"), "{log}");
+    let told = "/data/aspen.lock; check that this user may write to its directory";
+    assert!(log.contains(told), "{log}");
 
     let locked = |copy: &Copy<'_>| std::fs::write(copy.data().join("aspen.lock"), "").unwrap();
     let (log, untouched) = forbidden(locked, 0o555);

@@ -12,13 +12,17 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::common::client::{Client, ask, until};
+use crate::common::client::{Client, answered, until};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
 use crate::common::load::OnDrop;
 use crate::common::node::{free_address, request};
 use crate::common::retrying::{at_work, clients};
 use crate::common::{find, has};
+
+/// How often a client sends a request. Most proxies send it to another node by themselves. Caddy cannot,
+/// if it has a body; and on a slow machine, each node that stops may have got it.
+const TRIES: usize = 5;
 
 /// A proxy; it ends with the test.
 struct Proxy(Child);
@@ -93,7 +97,10 @@ fn start_again(cluster: &mut Cluster, id: u64) {
 }
 
 fn no_client_notices_a_rolling_restart(cluster: &mut Cluster, proxy: SocketAddr) {
-    let mut clients = clients(4, &[proxy; 2]);
+    let mut clients = clients(4, &[proxy; TRIES]);
+    for client in &mut clients {
+        client.tries = TRIES;
+    }
     at_work(&mut clients, || {
         for id in 1..=3 {
             cluster.stop(id);
@@ -102,7 +109,7 @@ fn no_client_notices_a_rolling_restart(cluster: &mut Cluster, proxy: SocketAddr)
     });
     let leader = cluster.address(cluster.leader());
     // Once it has answered this, it holds all that was acknowledged.
-    ask(leader, "GET", "/api/kv?limit=1", None);
+    answered(leader, "GET", "/api/kv?limit=1", None);
     for client in &clients {
         assert!(client.count() > 0);
         client.check(leader);

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use crate::common::client::{ask, put, until, value};
+use crate::common::client::{answered, ask, put, until, value};
 use crate::common::cluster::Cluster;
 use crate::common::node::{Answer, parse};
 
@@ -16,7 +16,7 @@ fn read(address: SocketAddr, query: &str) -> Answer {
 #[track_caller]
 fn sees(address: SocketAddr, query: &str, wanted: &str) {
     for target in ["/api/kv/key?", "/api/kv?prefix=key&"] {
-        let answer = ask(address, "GET", &format!("{target}{query}"), None);
+        let answer = answered(address, "GET", &format!("{target}{query}"), None);
         assert_eq!(answer.status, 200, "{target}{query}: {answer:?}");
         let found = answer.json();
         let pair = found["pairs"].get(0).unwrap_or(&found);
@@ -42,10 +42,11 @@ fn every_node_sees_what_any_node_has_acknowledged_whichever_way_it_is_confirmed(
 #[test]
 fn a_node_that_is_alone_answers_with_a_bound_only_while_it_knows_that_it_keeps_it() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
-    let [stays, other] = cluster.followers()[..] else {
+    let leader = cluster.leader();
+    let [stays, other] = cluster.others(leader)[..] else {
         panic!("two follow")
     };
-    let (address, leader) = (cluster.address(stays), cluster.leader());
+    let address = cluster.address(stays);
     put(address, "key", "v");
     assert_eq!(value(address, "key").as_deref(), Some("v"));
     cluster.kill(other);

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::fixture::scratch;
+use crate::common::fixture::{quick_scratch, scratch};
 use crate::common::node::node_on;
 
 /// Requests for each operation and phase, beside those that follow from the
@@ -30,7 +30,8 @@ fn every_answer_is_as_the_description_says() {
         return;
     };
     for backend in ["sqlite", "redb"] {
-        let (dir, work) = (scratch(), scratch());
+        // A disk that is slow for a moment is told as 503, which the tool takes for a fault.
+        let (dir, work) = (quick_scratch(), scratch());
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
         let address = node.ready();
         let run = Command::new(&tool)

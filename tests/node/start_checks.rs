@@ -154,7 +154,11 @@ fn a_log_that_begins_behind_the_state_machine_is_refused_with_both_positions() {
         copy(dir.join(file), &saved).unwrap();
         let purged = purges(&dir, backend, early);
         rename(&saved, dir.join(file)).unwrap();
-        let found = inconsistent(&dir, backend, &["aspen-migrate --source"]);
+        let way_out = match backend {
+            "redb" => "aspen-migrate --source",
+            _ => "put the newer one back",
+        };
+        let found = inconsistent(&dir, backend, &[way_out, "aspenctl restore --from"]);
         assert_eq!(found[0], early);
         assert!(found[1] >= purged, "{found:?}");
     }
@@ -211,6 +215,19 @@ fn the_log_of_another_node_is_refused_with_both_ids() {
     copy(other.join(LOG), dir.join(LOG)).unwrap();
     let named = ["node.id is 1", "belongs to node 2"];
     refused(&dir, on(&dir, "sqlite"), 78, &named);
+}
+
+/// Both have got as far, and have written the same for as long as a start looks back: it was taken for
+/// the node's own.
+#[test]
+fn the_state_machine_of_another_node_that_was_alone_is_refused() {
+    for (backend, file) in BACKENDS {
+        let keys = |first| [&[first][..], &["same"; 70]].concat();
+        let (dir, other) = (used(backend, &keys("a")), used(backend, &keys("c")));
+        copy(other.join(file), dir.join(file)).unwrap();
+        let named = ["the state machine is of cluster", "aspenctl restore --from"];
+        refused(&dir, on(&dir, backend), 65, &named);
+    }
 }
 
 #[test]

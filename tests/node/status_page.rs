@@ -18,14 +18,14 @@ use crate::common::skip;
 const TOKEN: &str = "the-token-of-the-test-0123456789";
 
 /// A picture of each kind: two schemes, two widths.
-fn pictures(browser: &mut Browser, name: &str) {
+pub(crate) fn pictures(browser: &mut Browser, name: &str) {
     for (scheme, width) in [
         ("light", 1280),
         ("dark", 1280),
         ("light", 390),
         ("dark", 390),
     ] {
-        browser.look(scheme, width);
+        browser.set_viewport(scheme, width);
         browser.picture(&format!("{name}-{scheme}-{width}"));
         let wider = "document.documentElement.scrollWidth - innerWidth";
         let wider = browser.value(wider).as_i64().unwrap();
@@ -35,7 +35,7 @@ fn pictures(browser: &mut Browser, name: &str) {
         );
         assert_accessible(browser, &format!("{name}, {scheme}, {width}"));
     }
-    browser.look("light", 1280);
+    browser.set_viewport("light", 1280);
 }
 
 /// Fails on what keeps people with a screen reader, a keyboard or weak eyes from using the page, as
@@ -72,7 +72,7 @@ fn a_node_that_was_migrated_tells_itself_its_disk_and_its_record() {
     let copy = scenario.copy();
     let mut node = copy.launch().start();
     let address = node.ready();
-    browser.look("light", 1280);
+    browser.set_viewport("light", 1280);
     browser.go(&format!("http://{address}/"));
     browser.shows(&["Aspen node 1", "healthy", "ready", "leader"]);
     for n in 0..40 {
@@ -87,6 +87,7 @@ fn a_node_that_was_migrated_tells_itself_its_disk_and_its_record() {
     browser.until("[...document.querySelectorAll('#charts svg path')].some(p => p.getAttribute('d').includes('L'))");
     let status = ask(address, "GET", "/status", None).json();
     browser.shows(&["a majority", status["cluster_id"].as_str().unwrap()]);
+    browser.shows(&["Error rate, last 5 min", "0 % of 80"]);
     let record = part(&mut browser, "record");
     let migration = &status["migration"];
     for fact in ["source", "target", "backup", "checksum", "program"] {
@@ -152,9 +153,9 @@ fn a_migration_is_watched_to_its_end_without_a_reload() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let address = free_address();
-    let mut node = copy.launch_slowly(address, 150).start();
+    let mut node = copy.launch_slowly(address, 400).start();
     assert!(node.says(" %: copy, "));
-    browser.look("light", 1280);
+    browser.set_viewport("light", 1280);
     browser.go(&format!("http://{address}/"));
     browser.shows(&["Migrating", " left", " of 1,234 keys", " keys/s"]);
     // Every step, those that are done and those that are to come.
@@ -162,6 +163,13 @@ fn a_migration_is_watched_to_its_end_without_a_reload() {
     for (step, state) in [("check", "done"), ("verify", "to come")] {
         let row = steps.lines().find(|line| line.starts_with(step));
         assert!(row.is_some_and(|row| row.contains(state)), "{steps}");
+    }
+    // The files that are kept, and as what.
+    browser
+        .until("document.getElementById('kept').innerText.includes('state-machine.redb.backup-')");
+    let kept = part(&mut browser, "kept");
+    for fact in ["raft-log.redb", "3.7 MB"] {
+        assert!(kept.contains(fact), "{fact} is not in {kept}");
     }
     let percent = "document.getElementById('migrating-bar').value";
     let before = browser.value(percent).as_f64().unwrap();
@@ -189,7 +197,7 @@ fn a_node_with_a_token_asks_for_it_and_keeps_it_in_the_tab() {
     let mut node = node_on(&dir).env("ASPEN_HTTP__TOKEN", TOKEN).start();
     let address = node.ready();
     let page = format!("http://{address}/");
-    browser.look("light", 1280);
+    browser.set_viewport("light", 1280);
     browser.go(&page);
     browser.shows(&["A token, please"]);
     assert!(!browser.text().contains("Cluster"), "{}", browser.text());
@@ -221,7 +229,7 @@ fn a_cluster_is_told_by_every_node_and_a_lost_majority_too() {
     let leader = cluster.leader();
     put(cluster.address(leader), "key", "value");
     let followers = cluster.others(leader);
-    browser.look("light", 1280);
+    browser.set_viewport("light", 1280);
     browser.go(&format!("http://{}/", cluster.address(leader)));
     browser.shows(&[
         "healthy",
@@ -243,7 +251,7 @@ fn a_cluster_is_told_by_every_node_and_a_lost_majority_too() {
     let link = format!("a[href=\"http://{}/\"]", cluster.address(leader));
     browser.until(&format!("document.querySelector('#members {link}')"));
     pictures(&mut browser, "follower");
-    browser.look("light", 390);
+    browser.set_viewport("light", 390);
     let hidden = "[...document.querySelectorAll('main *')].filter(e => e.scrollWidth > e.clientWidth + 1 \
                   && getComputedStyle(e).overflowX !== 'visible' && !e.classList.contains('unseen')).length";
     assert_eq!(
@@ -251,7 +259,7 @@ fn a_cluster_is_told_by_every_node_and_a_lost_majority_too() {
         0,
         "something is cut off or scrolls sideways"
     );
-    browser.look("light", 1280);
+    browser.set_viewport("light", 1280);
     for id in cluster.ids() {
         if id != followers[0] {
             cluster.kill(id);
@@ -294,7 +302,7 @@ fn a_full_disk_is_told_with_what_to_do_until_there_is_space_again() {
     };
     let disk = Disk::tmpfs(160 << 20);
     let mut node = node_on(&disk.path().join("data")).start();
-    browser.look("light", 1280);
+    browser.set_viewport("light", 1280);
     browser.go(&format!("http://{}/", node.ready()));
     browser.shows(&["healthy", "ready"]);
     // Less than the node keeps free of such a disk.
@@ -318,7 +326,7 @@ fn whatever_gets_into_the_page_cannot_run_and_cannot_call_home() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
-    browser.look("light", 1280);
+    browser.set_viewport("light", 1280);
     browser.go(&format!("http://{address}/"));
     browser.shows(&["healthy"]);
     browser.assert_content();

@@ -5,14 +5,14 @@
 //! whose log file lay on a disk that hung, stood still with the next of them. The journal:
 //! `tests/systemd/unit.rs`.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
-use crate::common::client::{put, until};
+use crate::common::client::{healthy, put};
 use crate::common::disk::{Disk, is_root};
 use crate::common::fixture::scratch;
-use crate::common::node::{Node, bare_node, free_address, get, node_on};
+use crate::common::node::{Node, bare_node, free_address, get, node_on, until_listening};
 use nix::sys::signal::Signal;
 
 /// Reloads after which no output here has room for another line.
@@ -25,7 +25,8 @@ fn reload_many_times(node: &mut Node, address: SocketAddr) {
         assert!(node.says("RELOADING=1") && node.says("READY=1"));
         put(address, &format!("key-{n}"), "value");
     }
-    for path in ["/livez", "/health", "/status", "/metrics"] {
+    healthy(address);
+    for path in ["/livez", "/status", "/metrics"] {
         assert_eq!(get(address, path).status, 200, "{path}");
     }
 }
@@ -109,10 +110,8 @@ fn a_node_starts_serves_and_stops_while_its_service_manager_hears_nothing() {
         .without_notify();
     let launch = launch.env("NOTIFY_SOCKET", &socket);
     let node = launch.env("WATCHDOG_USEC", "100000").start();
-    while TcpStream::connect(address).is_err() {
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    until(|| get(address, "/health"), |answer| answer.status == 200);
+    until_listening(address);
+    healthy(address);
     put(address, "key", "value");
     // Now it is heard again, and hears the one thing that matters.
     manager

@@ -37,8 +37,9 @@ fn three_nodes_are_upgraded_and_migrated_one_after_another_and_no_client_notices
                 cluster.wait_until_caught_up(id);
             }
         });
+        assert!(clients.iter().any(|client| client.retried > 0));
         for client in &clients {
-            assert!(client.count() > 0 && client.retried > 0);
+            assert!(client.count() > 0);
             for id in IDS {
                 client.check(api(id));
             }

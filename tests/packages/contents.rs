@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 /// What a program printed on both outputs; `None` where there is no such program.
-fn said(program: &str, arguments: &[&str]) -> Option<String> {
+fn printed(program: &str, arguments: &[&str]) -> Option<String> {
     let output = has(&[program]).then(|| Command::new(program).args(arguments).output())?;
     let output = output.unwrap();
     Some(text(&output.stdout) + &text(&output.stderr))
@@ -18,8 +18,8 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
     let package = package(kind)?;
     let package = package.to_str().unwrap();
     let listed = match kind {
-        Kind::Deb => said("dpkg-deb", &["--contents", package])?,
-        Kind::Rpm => said("rpm", &["-qplv", package])?,
+        Kind::Deb => printed("dpkg-deb", &["--contents", package])?,
+        Kind::Rpm => printed("rpm", &["-qplv", package])?,
     };
     let plain = listed.lines().filter(|line| line.starts_with('-'));
     let path = |line: &str| {
@@ -118,10 +118,45 @@ fn the_rpm_holds_what_it_should_and_no_configuration() {
     let Some(package) = package(Kind::Rpm) else {
         return;
     };
-    let Some(config) = said("rpm", &["-qpc", package.to_str().unwrap()]) else {
+    let Some(config) = printed("rpm", &["-qpc", package.to_str().unwrap()]) else {
         return;
     };
     assert_eq!(config, "");
+}
+
+/// On an older one the units would fail, or lack a part of their sandbox.
+#[test]
+fn both_packages_demand_a_systemd_that_knows_all_settings_of_the_units() {
+    for (kind, program, options, demand) in [
+        (
+            Kind::Deb,
+            "dpkg-deb",
+            ["--show", "--showformat=${Depends}"],
+            "systemd (>= 252)",
+        ),
+        (Kind::Rpm, "rpm", ["-qp", "--requires"], "systemd >= 252"),
+    ] {
+        let Some(package) = package(kind) else {
+            continue;
+        };
+        let arguments = [&options[..], &[package.to_str().unwrap()]].concat();
+        let Some(demands) = printed(program, &arguments) else {
+            continue;
+        };
+        assert!(demands.contains(demand), "{demands}");
+    }
+}
+
+/// The crates of Rust's standard library that are in the program: its debug information names the
+/// directories of their sources.
+fn parts_of_the_standard_library() -> BTreeSet<String> {
+    let program = std::fs::read(env!("CARGO_BIN_EXE_aspen-node")).unwrap();
+    let program = String::from_utf8_lossy(&program);
+    let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.+".contains(c);
+    let directories = program.split("/rust/deps/").skip(1);
+    directories
+        .map(|rest| rest.chars().take_while(|c| is_name(*c)).collect())
+        .collect()
 }
 
 /// Whoever passes the programs on passes these on: MIT, ISC, BSD and others ask for it.
@@ -135,20 +170,33 @@ fn the_licences_of_every_linked_crate_are_in_the_packages_and_a_list_of_them_bes
         "dpkg-deb --fsys-tarfile '{}' | tar -xO {path}",
         package.display()
     );
-    let Some(copyright) = said("sh", &["-c", &script]) else {
+    let Some(copyright) = printed("sh", &["-c", &script]) else {
         return;
     };
     let sbom = package.with_file_name(format!("aspen-{}.cdx.json", env!("CARGO_PKG_VERSION")));
     let sbom: serde_json::Value = serde_json::from_slice(&std::fs::read(sbom).unwrap()).unwrap();
     let components = sbom["components"].as_array().unwrap();
     assert!(components.len() > 100, "{}", components.len());
+    let mut listed = BTreeSet::new();
     for component in components {
         let (name, version) = (&component["name"], &component["version"]);
         let (name, version) = (name.as_str().unwrap(), version.as_str().unwrap());
         let named = copyright.contains(&format!(" {name}-{version}/*\n"));
         assert!(named || name == "sqlite", "{name} {version}");
+        assert!(listed.insert(format!("{name}-{version}")), "{name} twice");
     }
-    for holder in ["Tokio Contributors", "Brian Smith", "Microsoft Corporation"] {
+    // Of these, cargo says nothing.
+    let parts = parts_of_the_standard_library();
+    assert!(parts.len() > 3, "{parts:?}");
+    assert!(parts.is_subset(&listed), "{parts:?}");
+    assert!(listed.iter().any(|name| name.starts_with("rust-std-")));
+    for holder in [
+        "Tokio Contributors",
+        "Brian Smith",
+        "Microsoft Corporation",
+        "The Rust Project Developers",
+        "Unicode, Inc.",
+    ] {
         assert!(copyright.contains(holder), "{holder}");
     }
     let permission = "this permission notice shall be included";
@@ -162,7 +210,7 @@ fn lintian_has_nothing_to_say() {
     };
     let package = package.to_str().unwrap();
     let options = ["--allow-root", "--pedantic", "--display-info", package];
-    let Some(found) = said("lintian", &options) else {
+    let Some(found) = printed("lintian", &options) else {
         return;
     };
     assert_eq!(found.trim(), "");
@@ -174,7 +222,7 @@ fn rpmlint_has_nothing_to_say() {
         return;
     };
     let config = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/rpm/rpmlint.toml");
-    let Some(found) = said("rpmlint", &["-c", config, package.to_str().unwrap()]) else {
+    let Some(found) = printed("rpmlint", &["-c", config, package.to_str().unwrap()]) else {
         return;
     };
     assert!(found.contains(" 0 errors, 0 warnings"), "{found}");

@@ -25,7 +25,8 @@ fn the_environment_file_and_a_drop_in_win_over_the_file_and_the_log_names_each()
         "/etc/systemd/system/aspen-node.service.d/test.conf",
         "[Service]\nEnvironment=ASPEN_MIGRATION__KEEP_BACKUPS=9 ASPEN_HTTP_ADDR=127.0.0.1:8090\n",
     );
-    host.ok("systemctl daemon-reload; systemctl start aspen-node; curl -sf http://localhost:8090/health");
+    host.ok("systemctl daemon-reload; systemctl start aspen-node");
+    host.ok(&HEALTH.replace("8080", "8090"));
     let mut named: Vec<_> = host
         .journal(&format!("MESSAGE_ID={}", events::CONFIG_CONTRADICTION))
         .iter()
@@ -55,12 +56,12 @@ fn nonsense_in_the_environment_is_refused_once_and_named() {
         return;
     };
     host.ok("echo ASPEN_CLUSTER__SQLITE__POOL_SIZE=many >>/etc/default/aspen-node");
-    let said = host.said("systemctl start aspen-node");
+    let said = host.printed("systemctl start aspen-node");
     assert!(said.contains("failed"), "{said}");
     assert_eq!(host.property("aspen-node", "ExecMainStatus"), "78");
     assert_eq!(host.property("aspen-node", "ActiveState"), "failed");
     assert_eq!(host.property("aspen-node", "NRestarts"), "0");
-    let status = host.said("systemctl status --full --no-pager aspen-node");
+    let status = host.printed("systemctl status --full --no-pager aspen-node");
     assert!(
         status.contains("ASPEN_CLUSTER__SQLITE__POOL_SIZE"),
         "{status}"
@@ -111,8 +112,8 @@ fn data_elsewhere_that_the_sandbox_keeps_away_is_told_with_the_setting_that_it_n
     };
     host.ok("mkdir -p /srv/aspen/node-1; chown -R aspen:aspen /srv/aspen");
     unit("");
-    host.said("systemctl start aspen-node");
-    let status = host.said("systemctl status --full --no-pager aspen-node");
+    host.printed("systemctl start aspen-node");
+    let status = host.printed("systemctl status --full --no-pager aspen-node");
     assert!(
         status.contains("/srv/aspen/node-1/aspen.lock") && status.contains("ReadWritePaths="),
         "{status}"
@@ -129,7 +130,7 @@ fn a_reload_of_a_configuration_with_a_mistake_fails_and_the_status_names_the_mis
     let Some(host) = Host::running() else { return };
     let pid = host.property("aspen-node", "MainPID");
     host.configure("#pool_size = 10", "pool_size = many");
-    let said = host.said("systemctl reload aspen-node || echo failed");
+    let said = host.printed("systemctl reload aspen-node || echo failed");
     assert!(said.ends_with("failed\n"), "{said}");
     let status = "systemctl status --full --no-pager aspen-node";
     host.wait_until(&format!(

@@ -2,14 +2,13 @@
 
 use crate::common::fixture;
 use crate::made::{self, Kind};
+pub(crate) use crate::rig::node::{HEALTH, SERVES};
 use crate::rig::{Machine, text};
 use aspen::telemetry::events;
 use std::ops::Deref;
 
 /// Of a node that is alone in its cluster, so that it can serve.
 const LEGACY_DATA: &str = "alone-redb-2.6-clean";
-/// Asks for the node's health; succeeds only where it is good.
-pub(crate) const HEALTH: &str = "curl -sf http://localhost:8080/health";
 /// The health of the legacy data in SQLite.
 pub(crate) const MIGRATED: &str = r#"{"status":"healthy","storage":"sqlite","last_applied":1234}"#;
 
@@ -99,7 +98,7 @@ impl Host {
     }
 
     /// What the script printed, however it ended.
-    pub(crate) fn said(&self, script: &str) -> String {
+    pub(crate) fn printed(&self, script: &str) -> String {
         let output = self.run(&format!("{{ {script}; }} 2>&1"));
         text(&output.stdout)
     }

@@ -2,18 +2,18 @@
 
 use crate::host::{HEALTH, Host, MIGRATED};
 
-/// As docs/operations.md says.
+/// As docs/installing.md says.
 fn instance(host: &Host, name: &str, http: u16) {
     host.ok(&format!(
         "sed -e 's|^#listen = .*|listen = \"127.0.0.1:{http}\"|' \
              -e 's|/var/log/aspen/|/var/log/aspen-{name}/|' \
-             /usr/share/aspen/config.toml >/etc/aspen/{name}.toml
-         chown aspen:aspen /etc/aspen/{name}.toml; chmod 640 /etc/aspen/{name}.toml"
+             /usr/share/aspen/config.toml |
+             install -T -o aspen -g aspen -m 640 /dev/stdin /etc/aspen/{name}.toml"
     ));
 }
 
 fn health(port: u16) -> String {
-    format!("curl -sf http://localhost:{port}/health")
+    HEALTH.replace("8080", &port.to_string())
 }
 
 #[test]
@@ -43,16 +43,32 @@ fn two_instances_and_the_plain_node_live_side_by_side() {
     for (unit, starts) in [("aspen-node", 2), ("aspen-node@a", 2), ("aspen-node@b", 1)] {
         assert_eq!(host.starts(unit), starts, "{unit}");
     }
-    assert_eq!(host.said("systemctl is-active aspen-node@b"), "inactive\n");
+    assert_eq!(
+        host.printed("systemctl is-active aspen-node@b"),
+        "inactive\n"
+    );
+    host.ok(&health(8081));
+    // A running node is not stopped if the new program refuses its settings.
+    host.ok("systemctl start aspen-node@b; cp /etc/aspen/a.toml /root
+         echo 'nonsense = 1' >>/etc/aspen/a.toml");
+    let said = host.dpkg("-i /root/this");
+    let kept = "aspen-node@a.service runs on, with the old program, since the new one refuses its settings";
+    assert!(said.contains(kept), "{said}");
+    assert!(said.contains("/etc/aspen/a.toml line "), "{said}");
+    assert_eq!(host.starts("aspen-node@a"), 2);
     host.ok(&health(8081));
     // One that served and cannot start any more leaves the others running: they may fail as well.
-    host.ok("echo 'nonsense = 1' >>/etc/aspen/a.toml; systemctl start aspen-node@b");
-    let said = host.dpkg("-i /root/this");
+    host.ok("cp /root/a.toml /etc/aspen
+         cp /var/lib/aspen/state-machine.redb.backup-* /var/lib/aspen-a/state-machine.redb");
+    let said = host.dpkg("-i /root/next");
     assert!(
         said.contains("aspen-node@a.service has not started, and is down"),
         "{said}"
     );
-    assert!(said.contains("/etc/aspen/a.toml"), "{said}");
+    assert!(
+        said.contains("/var/lib/aspen-a/state-machine.redb"),
+        "{said}"
+    );
     assert!(
         said.contains("aspen-node@b.service runs on, with the old program"),
         "{said}"
@@ -64,14 +80,15 @@ fn two_instances_and_the_plain_node_live_side_by_side() {
     let own = "/etc/default/aspen-node@a /etc/credstore/aspen-node@a.http.token \
                /etc/systemd/system/aspen-node@a.service.d";
     host.ok(&format!(
-        "mkdir -p /etc/credstore /etc/systemd/system/aspen-node@a.service.d; touch {own}"
+        "mkdir -p /etc/credstore /etc/systemd/system/aspen-node@a.service.d
+         touch {own} /etc/systemd/system/aspen-node@a.service.d/own.conf"
     ));
     let said = host.dpkg("-P aspen");
     for path in own.split_whitespace() {
         assert!(said.contains(&format!("rm -r {path}\n")), "{path}: {said}");
         host.ok(&format!("test -e {path}"));
     }
-    assert_eq!(host.said("pgrep -c -x aspen-node"), "0\n");
+    assert_eq!(host.printed("pgrep -c -x aspen-node"), "0\n");
     host.ok(
         "test -s /var/lib/aspen-b/state-machine.db; test -s /etc/aspen/b.toml
          test ! -e /var/log/aspen-b; ! ls /etc/systemd/system/*.wants | grep aspen",

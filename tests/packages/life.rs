@@ -1,7 +1,7 @@
 //! The Debian package from its installation to its end, and what other programs of the system do
 //! to what it installed.
 
-use crate::host::{HEALTH, Host, MIGRATED};
+use crate::host::{HEALTH, Host};
 use crate::made::{Kind, NEXT_VERSION};
 
 const PUT: &str = r#"curl -sf -X PUT -H 'Content-Type: application/json' -d '{"value":"kept"}' \
@@ -17,8 +17,11 @@ fn a_first_installation_starts_nothing_and_says_how_to() {
     let said = host.dpkg("-i /root/this");
     assert!(said.contains("systemctl enable --now aspen-node"), "{said}");
     assert_eq!(host.state(), "ii");
-    assert_eq!(host.said("systemctl is-enabled aspen-node"), "disabled\n");
-    assert_eq!(host.said("systemctl is-active aspen-node"), "inactive\n");
+    assert_eq!(
+        host.printed("systemctl is-enabled aspen-node"),
+        "disabled\n"
+    );
+    assert_eq!(host.printed("systemctl is-active aspen-node"), "inactive\n");
     let modes =
         "stat -c '%a %U %G %n' /etc/aspen/config.toml /etc/aspen /var/lib/aspen /var/log/aspen";
     assert_eq!(
@@ -31,28 +34,39 @@ fn a_first_installation_starts_nothing_and_says_how_to() {
     host.ok("systemctl enable -q --now aspen-node");
     host.ok(HEALTH);
     host.ok("grep -q 'Storage backend initialized: sqlite' /var/log/aspen/node.log");
-    let explained = host.ok("journalctl -q -x _COMM=aspen-node");
+    let explained = host.ok("journalctl --sync; journalctl -q -x _COMM=aspen-node");
     assert!(explained.contains("Defined-By: Aspen"), "{explained}");
     let processes = host.ok("ps -o user= -C aspen-node");
     assert_eq!(processes, "aspen");
 }
 
-/// The first boot of an image presets all units, which on Debian enables what no preset names.
+/// The first boot of an image presets all units, which on Debian enables what no preset names. At the end
+/// the node has none: it shows what would happen otherwise.
 #[test]
 fn in_an_image_the_node_stays_as_its_operator_left_it_at_the_first_boot() {
     let Some(host) = Host::installed() else {
         return;
     };
-    let first_boot = "echo uninitialized >/etc/machine-id";
-    host.ok(first_boot);
-    host.reboot();
-    assert_ne!(host.ok("cat /etc/machine-id"), "uninitialized");
-    assert_eq!(host.said("systemctl is-enabled aspen-node"), "disabled\n");
+    let boot_first = || {
+        host.ok("echo uninitialized >/etc/machine-id");
+        host.reboot();
+        assert_ne!(host.ok("cat /etc/machine-id"), "uninitialized");
+    };
+    boot_first();
+    assert_eq!(
+        host.printed("systemctl is-enabled aspen-node"),
+        "disabled\n"
+    );
     assert_eq!(host.ok("ls -A /var/lib/aspen"), "");
     host.ok("systemctl enable -q aspen-node");
-    host.ok(first_boot);
-    host.reboot();
+    boot_first();
     host.wait_until(HEALTH);
+
+    host.ok("systemctl disable -q --now aspen-node; rm /var/lib/aspen/*
+         rm /usr/lib/systemd/system-preset/50-aspen.preset");
+    boot_first();
+    assert_eq!(host.printed("systemctl is-enabled aspen-node"), "enabled\n");
+    host.wait_until("test -s /var/lib/aspen/state-machine.db");
 }
 
 #[test]
@@ -60,7 +74,7 @@ fn the_nightly_backup_waits_to_be_enabled_and_makes_a_verified_file() {
     let Some(host) = Host::running() else { return };
     let timer = "aspen-backup.timer";
     assert_eq!(
-        host.said(&format!("systemctl is-enabled {timer}")),
+        host.printed(&format!("systemctl is-enabled {timer}")),
         "disabled\n"
     );
     host.ok(PUT);
@@ -85,39 +99,30 @@ fn the_nightly_backup_needs_no_secret_of_a_cluster() {
 }
 
 #[test]
-fn data_that_was_put_in_place_is_migrated_by_the_first_start() {
-    let Some(host) = Host::installed() else {
-        return;
-    };
-    host.put_legacy_data();
-    host.ok("mkdir /srv/old; mv /var/lib/aspen/*.redb /srv/old");
-    // As README says.
-    let readme = include_str!("../../README.md");
-    let start = readme.find("cp -n /srv/old/").unwrap();
-    host.ok(readme[start..].split("```").next().unwrap());
-    assert_eq!(host.ok(HEALTH), MIGRATED);
-    let config = host.ok("cat /etc/aspen/config.toml");
-    assert!(config.contains("\n[cluster.migrated]\n"), "{config}");
-}
-
-#[test]
 fn removed_and_installed_again_it_is_as_it_was_and_purged_it_leaves_the_data_alone() {
     let Some(host) = Host::running() else { return };
     host.ok(PUT);
     host.ok(
         "echo '# by hand' >>/etc/aspen/config.toml; echo '# by hand' >>/etc/default/aspen-node",
     );
+    host.ok("systemctl enable -q --now aspen-backup.timer");
     let before = host.snapshot("/etc/aspen /etc/default/aspen-node /etc/logrotate.d/aspen");
 
     host.dpkg("-r aspen");
-    assert_eq!(host.said("pgrep -c -x aspen-node"), "0\n");
+    assert_eq!(host.printed("pgrep -c -x aspen-node"), "0\n");
     assert_eq!(host.property("aspen-node", "LoadState"), "not-found");
     let after = host.snapshot("/etc/aspen /etc/default/aspen-node /etc/logrotate.d/aspen");
     assert_eq!(after, before);
+    host.ok("logrotate --force /etc/logrotate.d/aspen 2>&1");
+    // As the removal of a package by older helpers ends.
+    host.ok(
+        "DPKG_MAINTSCRIPT_PACKAGE=aspen deb-systemd-helper mask aspen-node.service
+         test -L /etc/systemd/system/aspen-node.service",
+    );
 
     // Nothing ran, so nothing is started; but it is still enabled, for the next boot.
     host.dpkg("-i /root/this");
-    assert_eq!(host.said("systemctl is-enabled aspen-node"), "enabled\n");
+    assert_eq!(host.printed("systemctl is-enabled aspen-node"), "enabled\n");
     host.ok("systemctl start aspen-node");
     assert_eq!(host.ok(GET), KEPT);
     let after = host.snapshot("/etc/aspen /etc/default/aspen-node /etc/logrotate.d/aspen");
@@ -129,7 +134,7 @@ fn removed_and_installed_again_it_is_as_it_was_and_purged_it_leaves_the_data_alo
         "{said}"
     );
     assert_eq!(
-        host.said("dpkg-query -W aspen"),
+        host.printed("dpkg-query -W aspen"),
         "dpkg-query: no packages found matching aspen\n"
     );
     let left = "find / -xdev \\( -path /proc -o -path /root -o -path '/var/log/journal*' \\) -prune \
@@ -138,7 +143,10 @@ fn removed_and_installed_again_it_is_as_it_was_and_purged_it_leaves_the_data_alo
     host.ok("systemctl daemon-reload; ! systemctl list-unit-files | grep aspen");
 
     host.dpkg("-i /root/this");
-    assert_eq!(host.said("systemctl is-enabled aspen-node"), "disabled\n");
+    assert_eq!(
+        host.printed("systemctl is-enabled aspen-node"),
+        "disabled\n"
+    );
     host.ok("systemctl start aspen-node");
     assert_eq!(host.ok(GET), KEPT);
 }
@@ -176,10 +184,16 @@ fn an_upgrade_that_is_killed_while_it_waits_is_finished_by_dpkg_later() {
          systemctl daemon-reload; systemctl start aspen-node
          touch /run/hold; setsid dpkg -i /root/next >/dev/null 2>&1 &");
     host.wait_until("test \"$(systemctl show -P SubState aspen-node)\" = start-pre");
-    host.ok("pkill -KILL -x dpkg; pkill -KILL -f [a]spen.postinst; pkill -KILL -x systemctl; rm /run/hold");
+    host.ok(
+        "pkill -KILL -x dpkg; pkill -KILL -f [a]spen.postinst; pkill -KILL -f [r]estart-nodes
+         pkill -KILL -x systemctl",
+    );
     assert_eq!(host.state(), "iF");
-    host.wait_until(HEALTH);
+    // The start goes on, and may be a migration of hours: it is not begun again.
+    let start = host.property("aspen-node", "InvocationID");
+    host.ok("{ sleep 1; rm /run/hold; } >/dev/null 2>&1 &");
     host.dpkg("--configure -a");
+    assert_eq!(host.property("aspen-node", "InvocationID"), start);
     assert_eq!(host.state(), "ii");
     host.ok(HEALTH);
 }
@@ -232,7 +246,7 @@ fn the_log_is_rotated_under_a_running_node_and_starts_none_that_is_stopped() {
          grep -q 'Stopped in ' /var/log/aspen/node.log
          grep -q 'Storage backend initialized' /var/log/aspen/node.log.1");
     assert_eq!(host.ok(rotate), "");
-    assert_eq!(host.said("systemctl is-active aspen-node"), "inactive\n");
+    assert_eq!(host.printed("systemctl is-active aspen-node"), "inactive\n");
     let modes = host.ok("stat -c '%a %U' /var/log/aspen/node.log* | sort -u");
     assert_eq!(modes, "640 aspen");
 }

@@ -11,15 +11,17 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Of the release that upgrade tests go on to: the same programs under a higher number.
 pub(crate) const NEXT_VERSION: &str = "99.0.0";
 /// What a package is made from.
-const SOURCES: [&str; 8] = [
+const SOURCES: [&str; 10] = [
     "src",
     "Cargo.toml",
     "Cargo.lock",
+    "examples",
     "packaging",
     "systemd",
     "docs",
     "README.md",
     "CHANGELOG.md",
+    "LICENSE",
 ];
 
 /// A kind of package.
@@ -33,7 +35,8 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn target() -> &'static Path {
+/// The directory that cargo builds in.
+pub(crate) fn target() -> &'static Path {
     Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap()
 }
 

@@ -14,7 +14,9 @@ mod instances;
 mod life;
 mod made;
 mod planted_links;
+mod quick_starts;
 mod repository;
+mod reproducible;
 #[path = "../rig/mod.rs"]
 mod rig;
 mod rpm;

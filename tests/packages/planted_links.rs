@@ -3,6 +3,7 @@
 //! there may lead root to a file of somebody else.
 
 use crate::host::Host;
+use crate::made::Kind;
 
 /// Has names in the node's directories lead to root's files for a moment, again and again. Writes
 /// how often to its output.
@@ -40,8 +41,10 @@ const ROUND: &str = "systemctl kill --signal=STOP planter
 fn links_that_the_nodes_user_plants_lead_root_nowhere() {
     let Some(host) = Host::running() else { return };
     host.write("/usr/local/share/planter.pl", PLANTER);
-    host.ok("umask 077; echo secret >/root/secret; mkdir /root/directory
-         echo secret >/root/directory/file; touch $(seq -f /var/lib/aspen/of-root-%g 50)");
+    host.ok(
+        "umask 077; echo only-for-root >/root/secret; mkdir /root/directory
+         echo secret >/root/directory/file; touch $(seq -f /var/lib/aspen/of-root-%g 50)",
+    );
     let outside = "/etc/shadow /etc/passwd /etc/default /root/secret /root/directory";
     let modes = format!("stat -c '%n %a %U %G' {outside}");
     let before = (host.snapshot(outside), host.ok(&modes));
@@ -50,11 +53,40 @@ fn links_that_the_nodes_user_plants_lead_root_nowhere() {
          perl /usr/local/share/planter.pl",
     );
     for _ in 0..8 {
-        host.said(ROUND);
+        host.printed(ROUND);
         assert_eq!((host.snapshot(outside), host.ok(&modes)), before);
     }
     host.ok("systemctl stop planter");
     let planted: u64 = host.ok("cat /run/planted").trim().parse().unwrap();
     println!("{planted} links");
     assert!(planted > 1000, "{planted}");
+}
+
+/// An upgrade by rpm keeps the configuration aside for a while. Root did that in the node's directory,
+/// and could be led to write anywhere.
+#[test]
+fn links_that_the_nodes_user_plants_lead_no_upgrade_by_rpm_anywhere() {
+    let Some(host) = Host::boot(Kind::Rpm) else {
+        return;
+    };
+    host.rpm("-i /root/this");
+    host.ok("umask 077; echo only-for-root >/root/secret");
+    let as_aspen = "setpriv --reuid=aspen --regid=aspen --clear-groups";
+    let before = host.snapshot("/root/secret");
+    // Where a copy may get its name, and then the configuration itself.
+    for (plant, package) in [
+        (
+            "for name in .config.toml.rpm-kept config.toml.rpm-kept
+             do mkdir $name; ln -s /root/secret $name/config.toml; done",
+            "next",
+        ),
+        ("ln -sf /root/secret config.toml", "this"),
+    ] {
+        host.ok(&format!("cd /etc/aspen; {as_aspen} sh -euc '{plant}'"));
+        host.rpm(&format!("-U --oldpackage /root/{package}"));
+        assert_eq!(host.snapshot("/root/secret"), before);
+        host.ok(&format!(
+            "! {as_aspen} grep -rqs only-for-root /etc/aspen /var/lib/rpm-state"
+        ));
+    }
 }

@@ -62,7 +62,7 @@ fn serve(host: &Host, repository: &[u8]) {
     host.ok("rm -rf /srv/*; tar -C /srv -xf /root/repository.tar
          systemctl -q is-active web ||
            systemd-run -q --unit=web python3 -m http.server --directory /srv 80
-         until curl -sf http://127.0.0.1/aspen.asc >/dev/null; do sleep 0.05; done");
+         curl -sf --retry 60 --retry-delay 1 --retry-connrefused http://127.0.0.1/aspen.asc >/dev/null");
 }
 
 #[test]
@@ -96,13 +96,13 @@ fn apt_installs_and_upgrades_from_a_signed_repository_and_refuses_what_was_chang
     );
 
     host.ok("cp -a /srv/apt /root/apt; sed -i 's/^Label: .*/Label: Other/' /srv/apt/InRelease");
-    let said = host.said("apt-get update || echo refused");
+    let said = host.printed("apt-get update || echo refused");
     // By gpgv, or by sqv on Debian 13.
     let is_found = said.contains("BADSIG") || said.contains("Message has been manipulated");
     assert!(is_found, "{said}");
     assert!(said.ends_with("refused\n"), "{said}");
     host.ok("cp /root/apt/InRelease /srv/apt; apt-get update; echo >>/srv/apt/0.deb");
-    let said = host.said("apt-get install -y aspen || echo refused");
+    let said = host.printed("apt-get install -y aspen || echo refused");
     assert!(said.contains("unexpected size"), "{said}");
     assert!(said.ends_with("refused\n"), "{said}");
 
@@ -138,11 +138,11 @@ fn dnf_installs_and_upgrades_from_a_signed_repository_and_refuses_what_was_chang
     host.write("/etc/yum.repos.d/aspen.repo", REPO);
 
     host.ok("cp -a /srv/dnf /root/dnf; echo >>/srv/dnf/repodata/repomd.xml");
-    let said = host.said("dnf -y install aspen || echo refused");
+    let said = host.printed("dnf -y install aspen || echo refused");
     assert!(said.contains("Bad GPG signature"), "{said}");
     assert!(said.ends_with("refused\n"), "{said}");
     host.ok("cp /root/dnf/repodata/repomd.xml /srv/dnf/repodata; echo >>/srv/dnf/0.rpm");
-    let said = host.said("dnf -y install aspen || echo refused");
+    let said = host.printed("dnf -y install aspen || echo refused");
     assert!(said.contains("Inconsistent server data"), "{said}");
     assert!(said.ends_with("refused\n"), "{said}");
 

@@ -10,8 +10,11 @@ fn installed_upgraded_and_erased_it_starts_nothing_restarts_once_and_leaves_what
     };
     let said = host.rpm("-i /root/this");
     assert!(said.contains("systemctl enable --now aspen-node"), "{said}");
-    assert_eq!(host.said("systemctl is-active aspen-node"), "inactive\n");
-    assert_eq!(host.said("systemctl is-enabled aspen-node"), "disabled\n");
+    assert_eq!(host.printed("systemctl is-active aspen-node"), "inactive\n");
+    assert_eq!(
+        host.printed("systemctl is-enabled aspen-node"),
+        "disabled\n"
+    );
     let owner = "stat -c '%a %U %G' /etc/aspen/config.toml";
     assert_eq!(host.ok(owner), "640 aspen aspen");
     // Nothing that is packaged is other than packaged.
@@ -27,14 +30,14 @@ fn installed_upgraded_and_erased_it_starts_nothing_restarts_once_and_leaves_what
     assert_eq!(host.ok(HEALTH), MIGRATED);
     assert_eq!(host.starts("aspen-node"), 2);
     assert_eq!(host.snapshot("/etc/aspen /etc/default/aspen-node"), before);
-    assert_eq!(host.said("systemctl is-enabled aspen-node"), "enabled\n");
+    assert_eq!(host.printed("systemctl is-enabled aspen-node"), "enabled\n");
 
     // And back.
     host.rpm("-U --oldpackage /root/this");
     assert_eq!(host.starts("aspen-node"), 3);
     host.ok("systemctl stop aspen-node");
     host.rpm("-U /root/next");
-    assert_eq!(host.said("systemctl is-active aspen-node"), "inactive\n");
+    assert_eq!(host.printed("systemctl is-active aspen-node"), "inactive\n");
 
     // Installed again it would otherwise be another node, on an empty store.
     host.ok("systemctl start aspen-node; systemctl enable -q aspen-node@a");
@@ -42,10 +45,10 @@ fn installed_upgraded_and_erased_it_starts_nothing_restarts_once_and_leaves_what
     host.rpm("-e aspen");
     let after = host.snapshot("/etc/aspen /etc/default/aspen-node /etc/logrotate.d/aspen");
     assert_eq!(after, before);
-    assert_eq!(host.said("pgrep -c -x aspen-node"), "0\n");
+    assert_eq!(host.printed("pgrep -c -x aspen-node"), "0\n");
     host.ok(
         "test -s /var/lib/aspen/state-machine.db; test -s /etc/aspen/config.toml
-         ! ls /etc/systemd/system/multi-user.target.wants | grep aspen
+         ! ls /etc/systemd/system/multi-user.target.wants | grep aspen || exit 1
          ! systemctl list-unit-files | grep aspen",
     );
     host.rpm("-i /root/this");
@@ -55,22 +58,26 @@ fn installed_upgraded_and_erased_it_starts_nothing_restarts_once_and_leaves_what
     assert_eq!(host.ok(HEALTH), MIGRATED);
 }
 
-/// rpm removes an unchanged %config file of the package that is replaced, and renames a changed one.
-/// Before, the environment's file was one of ours.
-#[test]
-fn a_configuration_that_a_legacy_package_owned_outlives_it() {
+/// Makes and installs a package of the legacy kind, which owns the configuration.
+fn legacy(scriptlets: &str) -> Option<Host> {
+    let host = Host::boot(Kind::Rpm)?;
     let spec = "Name: aspen\nVersion: 0.0.9\nRelease: 1\nSummary: t\nLicense: t\nBuildArch: noarch\n\
                 %description\nt\n%install\nmkdir -p %{buildroot}/etc/aspen %{buildroot}/etc/default\n\
                 echo '#' >%{buildroot}/etc/default/aspen-node\n\
                 printf '[cluster]\\nstorage_backend = \"redb\"\\n' >%{buildroot}/etc/aspen/config.toml\n\
-                %files\n%config /etc/aspen/config.toml\n%config(noreplace) /etc/default/aspen-node\n";
+                %files\n%dir /etc/aspen\n%config /etc/aspen/config.toml\n%config(noreplace) /etc/default/aspen-node\n";
+    host.write("/root/legacy.spec", format!("{spec}{scriptlets}"));
+    host.ok("rpmbuild --quiet -bb --define '_topdir /root/work' --define '_rpmdir /root' /root/legacy.spec 2>/dev/null");
+    host.rpm("-i /root/noarch/aspen-0.0.9-1.noarch.rpm");
+    Some(host)
+}
+
+/// rpm removes an unchanged %config file of the package that is replaced, and renames a changed one.
+/// Before, the environment's file was one of ours.
+#[test]
+fn a_configuration_that_a_legacy_package_owned_outlives_it() {
     for edit in ["true", "echo '# By hand.' >>/etc/aspen/config.toml"] {
-        let Some(host) = Host::boot(Kind::Rpm) else {
-            return;
-        };
-        host.write("/root/legacy.spec", spec);
-        host.ok("rpmbuild --quiet -bb --define '_topdir /root/work' --define '_rpmdir /root' /root/legacy.spec 2>/dev/null");
-        host.rpm("-i /root/noarch/aspen-0.0.9-1.noarch.rpm");
+        let Some(host) = legacy("") else { return };
         host.ok(edit);
         host.ok("echo ASPEN_CLUSTER__SQLITE__POOL_SIZE=7 >>/etc/default/aspen-node");
         let before = host.ok("cat /etc/aspen/config.toml");
@@ -80,6 +87,22 @@ fn a_configuration_that_a_legacy_package_owned_outlives_it() {
         assert_eq!(host.ok("ls -A /etc/aspen"), "config.toml");
         host.ok("grep -q POOL_SIZE=7 /etc/default/aspen-node; test -s /etc/logrotate.d/aspen");
     }
+}
+
+/// The template had taken its place, and asked for a migration.
+#[test]
+fn a_configuration_that_a_legacy_package_owned_outlives_an_upgrade_that_breaks_off() {
+    // Once the old package's files are gone.
+    let kill = "%postun\ntest -e /root/broken || { touch /root/broken; kill -KILL $PPID; }\n";
+    let Some(host) = legacy(kill) else { return };
+    let before = host.ok("cat /etc/aspen/config.toml");
+    host.ok("! rpm --nodeps -U /root/this || exit 1; test -e /root/broken; test ! -e /etc/aspen/config.toml");
+    host.rpm("-U /root/next");
+    assert_eq!(host.ok("cat /etc/aspen/config.toml"), before);
+    assert_eq!(
+        host.ok("stat -c '%a %U' /etc/aspen/config.toml"),
+        "640 aspen"
+    );
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn both_are_free_of_mistakes_and_exposed_by_no_more_than_one_point_three() {
     host.ok("cp /etc/aspen/config.toml /etc/aspen/a.toml");
     for unit in ["aspen-node.service", "aspen-node@a.service"] {
         assert_eq!(
-            host.said(&format!("systemd-analyze verify --man=no {unit}")),
+            host.printed(&format!("systemd-analyze verify --man=no {unit}")),
             ""
         );
     }
@@ -63,7 +63,7 @@ fn both_are_free_of_mistakes_and_exposed_by_no_more_than_one_point_three() {
 }
 
 #[test]
-fn a_running_node_is_accounted_for() {
+fn a_running_node_is_accounted_for_and_never_swapped_out() {
     let Some(host) = Host::running() else { return };
     let used = host.property("aspen-node", "CPUUsageNSec");
     assert!(used.parse::<u64>().is_ok_and(|n| n > 0), "{used}");
@@ -73,4 +73,5 @@ fn a_running_node_is_accounted_for() {
             "yes"
         );
     }
+    assert_eq!(host.property("aspen-node", "MemorySwapMax"), "0");
 }

@@ -1,6 +1,6 @@
 //! Upgrades by dpkg, from a package of the legacy kind and from this release.
 
-use crate::host::{HEALTH, Host, MIGRATED};
+use crate::host::{HEALTH, Host, MIGRATED, SERVES};
 use crate::made::Kind;
 use aspen::telemetry::events;
 
@@ -13,7 +13,7 @@ const SOURCE: &str = "/var/lib/aspen/state-machine.redb";
 /// Makes and installs a package of the legacy kind whose node runs: its configuration is a
 /// conffile, its data is in redb. The program only stands for the legacy one: nothing is asked of
 /// it but to be stopped.
-fn legacy() -> Option<Host> {
+pub(crate) fn legacy() -> Option<Host> {
     let host = Host::boot(Kind::Deb)?;
     host.write("/root/old/etc/aspen/config.toml", LEGACY_CONFIG);
     host.write(
@@ -69,6 +69,7 @@ fn a_legacy_package_is_replaced_without_a_question_and_its_node_restarted_once()
         let said = host.dpkg("-i /root/this");
         assert_eq!(host.state(), "ii", "{said}");
         // No waiting: dpkg has waited.
+        host.ok(SERVES);
         assert_eq!(
             host.ok(HEALTH),
             MIGRATED.replace("sqlite", storage),
@@ -76,7 +77,7 @@ fn a_legacy_package_is_replaced_without_a_question_and_its_node_restarted_once()
         );
         assert_eq!(host.starts("aspen-node"), 1, "{said}");
         assert_eq!(host.property("aspen-node", "NRestarts"), "0");
-        assert_eq!(host.said("systemctl is-enabled aspen-node"), "enabled\n");
+        assert_eq!(host.printed("systemctl is-enabled aspen-node"), "enabled\n");
         let config = host.ok("cat /etc/aspen/config.toml");
         assert!(config.starts_with(kept.trim()), "{config}");
         let migrated = config.contains("[cluster.migrated]");
@@ -91,7 +92,7 @@ fn a_legacy_package_is_replaced_without_a_question_and_its_node_restarted_once()
         }
         host.dpkg("-P aspen");
         assert_eq!(
-            host.said("ls /etc/aspen"),
+            host.printed("ls /etc/aspen"),
             "ls: cannot access '/etc/aspen': No such file or directory\n"
         );
     }
@@ -123,7 +124,7 @@ fn a_migration_that_fails_leaves_the_package_installed_the_data_alone_and_says_w
     assert_eq!(host.property("aspen-node", "ActiveState"), "failed");
     assert_eq!(host.property("aspen-node", "ExecMainStatus"), "65");
     assert_eq!(host.property("aspen-node", "NRestarts"), "0");
-    let status = host.said("systemctl status --full --no-pager aspen-node");
+    let status = host.printed("systemctl status --full --no-pager aspen-node");
     assert!(
         status.contains(SOURCE) && status.contains("restore"),
         "{status}"
@@ -141,14 +142,48 @@ fn a_migration_during_an_upgrade_takes_its_time_and_dpkg_waits() {
     // It takes 61 steps of this, and every step is progress.
     host.write(
         DROP_IN,
-        "[Service]\nTimeoutStartSec=2s\nEnvironment=ASPEN_TEST_SLOW_MS_PER_STEP=60\n",
+        "[Service]\nTimeoutStartSec=8s\nEnvironment=ASPEN_TEST_SLOW_MS_PER_STEP=200\n",
     );
     host.dpkg("-i /root/this");
     assert_eq!(host.ok(HEALTH), MIGRATED);
     let time = |name| host.property("aspen-node", name).parse::<u64>().unwrap();
     let took = time("ActiveEnterTimestampMonotonic") - time("InactiveExitTimestampMonotonic");
-    assert!(took > 2_000_000, "too fast to show anything: {took} us");
+    assert!(took > 8_000_000, "too fast to show anything: {took} us");
     assert_eq!(host.starts("aspen-node"), 1);
+}
+
+/// Where the data was, only the old package's unit said. The node came back as an empty one.
+#[test]
+fn a_running_node_is_not_restarted_where_it_would_find_no_data() {
+    let Some(host) = legacy() else { return };
+    host.ok("cd /var/lib/aspen; mkdir -p data/node-1; mv *.redb data/node-1");
+    let pid = host.property("aspen-node", "MainPID");
+    for package in ["this", "next"] {
+        let said = host.dpkg(&format!("-i /root/{package}"));
+        assert!(
+            said.contains("would begin with nothing, since /var/lib/aspen holds no data"),
+            "{said}"
+        );
+        assert_eq!(host.property("aspen-node", "MainPID"), pid);
+    }
+    // As it said.
+    host.ok(
+        "systemctl stop aspen-node; cd /var/lib/aspen; mv data/node-1/* .
+         systemctl start aspen-node",
+    );
+    assert_eq!(host.ok(HEALTH), MIGRATED.replace("sqlite", "redb"));
+}
+
+/// systemd leaves such a node down (66). The upgrade started it on an empty directory.
+#[test]
+fn a_node_whose_data_was_taken_away_stays_down() {
+    let Some(host) = Host::running() else { return };
+    host.ok("mkdir /root/away; mv /var/lib/aspen/* /root/away");
+    host.wait_until("test \"$(systemctl is-active aspen-node)\" = failed");
+    let said = host.dpkg("-i /root/next");
+    assert!(said.contains("aspen-node.service stays down"), "{said}");
+    assert_eq!(host.starts("aspen-node"), 1);
+    assert_eq!(host.ok("ls /var/lib/aspen"), "");
 }
 
 #[test]
@@ -185,11 +220,11 @@ fn what_is_stopped_stays_stopped_whether_enabled_disabled_or_masked() {
         host.dpkg("-i /root/next");
         host.dpkg("-i /root/this");
         assert_eq!(
-            host.said("systemctl is-active aspen-node"),
+            host.printed("systemctl is-active aspen-node"),
             "inactive\n",
             "{how}"
         );
-        assert_eq!(host.said("systemctl is-enabled aspen-node"), enabled);
+        assert_eq!(host.printed("systemctl is-enabled aspen-node"), enabled);
         assert_eq!(host.starts("aspen-node"), starts);
     }
 }

@@ -91,26 +91,29 @@ fn a_crate_is_there_twice_only_where_the_rules_say_why() {
     assert!(unused.is_empty(), "there once only: {unused:?}");
 }
 
+/// A promise that a dependency breaks shows only on the machine of whoever believes it.
 #[test]
-fn the_compiler_that_is_promised_compiles_every_crate() {
-    let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml");
-    let manifest: DocumentMut = std::fs::read_to_string(manifest).unwrap().parse().unwrap();
-    let promised = manifest["package"]["rust-version"].as_str();
+fn the_compiler_that_is_promised_is_new_enough_for_every_crate() {
     let number = |version: &str| -> Vec<u32> {
         let parts = version.split('.').map(|part| part.parse().unwrap());
-        parts.collect()
+        parts.chain([0, 0]).take(3).collect()
     };
-    let promised = number(promised.unwrap());
+    let promised = env!("CARGO_PKG_RUST_VERSION");
     for package in crates() {
         if let Some(needed) = package["rust_version"].as_str() {
             let name = text(&package, "name");
-            assert!(number(needed)[..2] <= promised[..2], "{name}: {needed}");
+            assert!(number(needed) <= number(promised), "{name}: {needed}");
         }
     }
+    let readme = include_str!("../../README.md");
+    assert!(readme.contains(&format!("Rust ({promised} or newer)")));
 }
 
-/// The files of `src` by the names of their modules, without what only tests compile.
-fn modules() -> BTreeMap<Vec<String>, String> {
+/// The name of a module, part by part.
+type Module = Vec<String>;
+
+/// What each file of `src` imports, without what only tests compile.
+fn imports() -> BTreeMap<Module, Vec<String>> {
     let (mut found, mut left) = (BTreeMap::new(), vec![PathBuf::from("src")]);
     while let Some(path) = left.pop() {
         let name = path.file_stem().unwrap().to_str().unwrap();
@@ -134,16 +137,30 @@ fn modules() -> BTreeMap<Vec<String>, String> {
             let module = parts
                 .filter(|part| part != "mod" && part != "lib")
                 .collect();
-            found.insert(module, code.to_owned());
+            found.insert(module, imports_of(code));
         }
     }
     found
 }
 
+/// The paths that `code` imports, or passes on.
+fn imports_of(code: &str) -> Vec<String> {
+    let uses = code.match_indices('\n').filter_map(|(at, _)| {
+        let line = &code[at + 1..];
+        let line = match line.strip_prefix("pub(") {
+            Some(visible) => visible.split_once(") ")?.1,
+            None => line.strip_prefix("pub ").unwrap_or(line),
+        };
+        line.strip_prefix("use ")?.split_once(';')
+    });
+    uses.flat_map(|(import, _)| imported(import)).collect()
+}
+
 /// The paths in what follows `use`, those in braces one by one.
 fn imported(import: &str) -> Vec<String> {
     let Some((before, group)) = import.split_once('{') else {
-        return vec![import.trim().to_owned()];
+        let path = import.split(" as ").next().unwrap();
+        return vec![path.trim().to_owned()];
     };
     let (mut depth, mut items) = (0, vec![String::new()]);
     for c in group.chars() {
@@ -160,12 +177,8 @@ fn imported(import: &str) -> Vec<String> {
         .collect()
 }
 
-/// The module that `path` names from within `module`, if it is one of ours.
-fn module_of(
-    path: &str,
-    module: &[String],
-    all: &BTreeMap<Vec<String>, String>,
-) -> Option<Vec<String>> {
+/// The module that `path` leads to from `module`, if it is one of ours.
+fn module_of(path: &str, module: &[String], all: &BTreeMap<Module, Vec<String>>) -> Option<Module> {
     let mut parts = path.split("::").map(str::to_owned).peekable();
     let mut at = match parts.peek()?.as_str() {
         "crate" => Vec::new(),
@@ -185,22 +198,36 @@ fn module_of(
     (!at.is_empty()).then_some(at)
 }
 
-/// Whoever reads one file of a circle has to read all. A module and those within it are one thing.
-#[test]
-fn no_files_import_each_other_in_a_circle() {
-    let all = modules();
-    let mut imports = BTreeMap::new();
-    for (module, code) in &all {
-        let uses = code.match_indices('\n').filter_map(|(at, _)| {
-            let line = code[at + 1..].trim_start_matches("pub");
-            let line = line.trim_start_matches("(super)").trim_start();
-            line.strip_prefix("use ")?.split_once(';')
-        });
-        let paths = uses.flat_map(|(import, _)| imported(import));
-        let others = paths.filter_map(|path| module_of(&path, module, &all));
-        let others =
-            others.filter(|other| !other.starts_with(module) && !module.starts_with(other));
-        imports.insert(module.clone(), others.collect::<BTreeSet<_>>());
+/// The module that has what `path` names. It may be within the one that passes it on.
+fn owner_of(path: &str, module: &[String], all: &BTreeMap<Module, Vec<String>>) -> Option<Module> {
+    let mut at = module_of(path, module, all)?;
+    let name = format!("::{}", path.rsplit("::").next()?);
+    loop {
+        let passed_on = all[&at]
+            .iter()
+            .filter(|import| import.starts_with("self::") && import.ends_with(&name))
+            .filter_map(|import| module_of(import, &at, all))
+            .find(|within| within.len() > at.len());
+        match passed_on {
+            Some(within) => at = within,
+            None => return Some(at),
+        }
+    }
+}
+
+/// Whoever reads one part of a circle has to read all. `part_of` tells the part that a module
+/// belongs to. A part and those within it are one thing.
+#[track_caller]
+fn assert_no_circle(all: &BTreeMap<Module, Vec<String>>, part_of: impl Fn(&[String]) -> Module) {
+    let mut imports = BTreeMap::<Module, BTreeSet<Module>>::new();
+    for (module, paths) in all {
+        let part = part_of(module);
+        let owners = paths.iter().filter_map(|path| owner_of(path, module, all));
+        let others = owners
+            .map(|owner| part_of(&owner))
+            .filter(|other| !other.starts_with(&part) && !part.starts_with(other));
+        let others: Vec<_> = others.collect();
+        imports.entry(part).or_default().extend(others);
     }
     assert!(
         imports.values().any(|others| others.len() > 5),
@@ -218,4 +245,27 @@ fn no_files_import_each_other_in_a_circle() {
         imports.is_empty(),
         "in circles, or on the way to one: {imports:#?}"
     );
+}
+
+#[test]
+fn no_files_import_each_other_in_a_circle() {
+    assert_no_circle(&imports(), <[String]>::to_vec);
+}
+
+/// Such as `raft/network` and `raft/server`, whichever of their files it is.
+#[test]
+fn no_directories_import_each_other_in_a_circle() {
+    let all = imports();
+    let directories: BTreeSet<_> = all
+        .keys()
+        .filter_map(|module| module.split_last())
+        .map(|(_, directory)| directory)
+        .collect();
+    assert_no_circle(&all, |module| {
+        let mut part = module;
+        while part.len() > 1 && !directories.contains(part) {
+            part = &part[..part.len() - 1];
+        }
+        part.to_vec()
+    });
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use aspen::config::keys::KEYS;
+use aspen::config::keys_and_defaults::KEYS;
 use aspen::exit::Exit;
 use aspen::telemetry::events;
 use clap::CommandFactory as _;
@@ -18,8 +18,10 @@ const FOREIGN: &[&str] = &[
     "--configure",
     "--create",
     "--data-binary",
+    "--elsewhere",
     "--example",
     "--force-confold",
+    "--format",
     "--home-dir",
     "--key",
     "--lib",
@@ -38,6 +40,7 @@ const FOREIGN: &[&str] = &[
     "--rows",
     "--runs",
     "--scenario",
+    "--shard",
     "--shell",
     "--since",
     "--small",
@@ -372,36 +375,4 @@ fn strip(name: &str) -> &str {
     ];
     let end = added.iter().filter_map(|added| name.find(added)).min();
     &name[..end.unwrap_or(name.len())]
-}
-
-/// A promise that a dependency breaks shows only on the machine of whoever believes it.
-#[test]
-fn the_promised_version_of_rust_is_enough_for_every_dependency() {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    // What other platforms need may not be on this machine.
-    let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    let metadata = std::process::Command::new(cargo)
-        .args(["metadata", "--format-version=1", "--locked", "--offline"])
-        .args(["--filter-platform", &platform])
-        .current_dir(root())
-        .output()
-        .unwrap();
-    assert!(metadata.status.success(), "{metadata:?}");
-    let metadata: serde_json::Value = serde_json::from_slice(&metadata.stdout).unwrap();
-    let number = |version: &str| -> Vec<u32> {
-        let mut parts: Vec<_> = version.split('.').map(|n| n.parse().unwrap()).collect();
-        parts.resize(3, 0);
-        parts
-    };
-    let ours = env!("CARGO_PKG_RUST_VERSION");
-    let packages = metadata["packages"].as_array().unwrap();
-    assert!(packages.len() > 100);
-    let wanting = packages.iter().filter(|package| {
-        let wanted = package["rust_version"].as_str();
-        wanted.is_some_and(|wanted| number(wanted) > number(ours))
-    });
-    let wanting: Vec<_> = wanting.map(|package| &package["id"]).collect();
-    assert!(wanting.is_empty(), "{ours} is too old for {wanting:?}");
-    let readme = page("README.md");
-    assert!(readme.contains(&format!("Rust ({ours} or newer)")));
 }

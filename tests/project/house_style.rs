@@ -13,8 +13,8 @@ const MOST_FUNCTION_LINES: usize = 80;
 /// Most lines of a program in `src/bin`.
 const MOST_PROGRAM_LINES: usize = 60;
 
-/// What changes files for good.
-const CHANGES_FILES: [&str; 9] = [
+/// What changes files for good, or opens them past the lint of `clippy.toml`.
+const CHANGES_FILES: [&str; 14] = [
     "fs::rename",
     "fs::remove_file",
     "fs::remove_dir",
@@ -24,6 +24,11 @@ const CHANGES_FILES: [&str; 9] = [
     ".sync_all(",
     ".sync_data(",
     "renameat",
+    "linkat",
+    "mkdirat",
+    "openat",
+    "unistd::unlink",
+    "fcntl::open",
 ];
 /// The same in a `use std::fs::{...}`.
 const CHANGES_FILES_IMPORTED: [&str; 5] = ["rename", "remove_file", "copy", "hard_link", "write"];
@@ -219,9 +224,12 @@ fn what_is_to_stay_behind_one_module_stays_there() {
         ("bincode", ["format"].as_slice()),
         ("openraft", &["raft"]),
         // fs has SQLite open its files as all others are opened.
-        ("rusqlite", &["format", "fs", "migration", "storage"]),
-        ("redb", &["migration", "storage"]),
-        ("redb2", &["migration", "storage"]),
+        (
+            "rusqlite",
+            &["format", "fs", "statefile", "migration", "storage"],
+        ),
+        ("redb", &["statefile", "migration", "storage"]),
+        ("redb2", &["statefile"]),
         ("figment", &["config"]),
         ("toml_edit", &["config"]),
         ("sd_notify", &["notify"]),
@@ -244,6 +252,16 @@ fn what_is_to_stay_behind_one_module_stays_there() {
         }
     }
     assert_none(&wrong, "out of place");
+}
+
+/// So data that should have been migrated cannot be opened by mistake.
+#[test]
+fn storage_takes_from_migration_only_what_it_may_open() {
+    let mut storage = code_of_src();
+    storage.retain(|source| source.module() == "storage");
+    let lines = storage.iter().flat_map(|source| source.code.lines());
+    let found: Vec<_> = lines.filter(|line| line.contains("migration::")).collect();
+    assert_eq!(found, ["use crate::migration::{Prepared, Storage};"]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The three nodes of a legacy cluster, each on a machine of its own, and what
 //! an operator does with them.
 
-use super::node::{PROGRAMS, install, settle};
+use super::node::{PROGRAMS, install, provision};
 use super::{Machine, Network};
 use crate::common::client::{ask, until};
 use serde_json::Value;
@@ -87,7 +87,7 @@ impl Cluster {
     pub(crate) fn packaged(network: &Network, install: impl Fn(&Machine) + Sync) -> Self {
         Self::boot(network, &[], |machine, config, data| {
             install(machine);
-            settle(machine, config, data);
+            provision(machine, config, data);
         })
     }
 

@@ -20,12 +20,12 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/rig/rig.sh");
 const NAME: &str = "node";
 
 /// The right to have machines: one test at a time, in whatever process.
-struct Turn {
+struct MachineLock {
     _lock: File,
     cleaner: Child,
 }
 
-impl Turn {
+impl MachineLock {
     /// Waits for it. `None`, and the reason on standard error, where there can be no
     /// machines, unless `ASPEN_REQUIRE_ALL_TESTS=1` makes that a failure.
     fn take() -> Option<Arc<Self>> {
@@ -60,7 +60,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for MachineLock {
     fn drop(&mut self) {
         // The machines have gone before: each holds this.
         let _ = self.cleaner.kill();
@@ -72,12 +72,14 @@ impl Drop for Turn {
 ///
 /// It is a namespace of the thread that made it, and of the threads and processes
 /// that this one starts; nothing has to be removed afterwards.
-pub(crate) struct Network(Arc<Turn>);
+pub(crate) struct Network(Arc<MachineLock>);
 
 impl Network {
     /// Runs a test in a network of its own; not at all where there can be no machines.
     pub(crate) fn run(test: impl FnOnce(&Self) + Send) {
-        let Some(turn) = Turn::take() else { return };
+        let Some(turn) = MachineLock::take() else {
+            return;
+        };
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| {
                 unshare(CloneFlags::CLONE_NEWNET).unwrap();
@@ -100,17 +102,22 @@ impl Network {
 pub(crate) struct Machine {
     name: String,
     arguments: Vec<String>,
-    _turn: Arc<Turn>,
+    _turn: Arc<MachineLock>,
 }
 
 impl Machine {
     /// Boots a machine in which each of `programs` is `/usr/bin/` and its name;
     /// `None` where there can be none.
     pub(crate) fn boot(programs: &[&str]) -> Option<Self> {
-        Some(Self::new(NAME, None, programs, Turn::take()?))
+        Some(Self::new(NAME, None, programs, MachineLock::take()?))
     }
 
-    fn new(name: &str, address: Option<Ipv4Addr>, programs: &[&str], turn: Arc<Turn>) -> Self {
+    fn new(
+        name: &str,
+        address: Option<Ipv4Addr>,
+        programs: &[&str],
+        turn: Arc<MachineLock>,
+    ) -> Self {
         let bind = |program: &&str| {
             let name = Path::new(program).file_name().unwrap().to_str().unwrap();
             format!("--bind-ro={program}:/usr/bin/{name}")
@@ -191,7 +198,7 @@ impl Machine {
     /// Waits until a shell script succeeds. Nothing is measured: the bound only
     /// turns a hang into a failure, and says what the service was doing.
     pub(crate) fn wait_until(&self, script: &str) {
-        for _ in 0..600 {
+        for _ in 0..1800 {
             if self.run(script).status.success() {
                 return;
             }
@@ -203,7 +210,10 @@ impl Machine {
 
     /// The journal's entries that match, oldest first, each one JSON object.
     pub(crate) fn journal(&self, matches: &str) -> Vec<serde_json::Value> {
-        let lines = self.ok(&format!("journalctl -q -b -o json {matches}"));
+        // All that was said before is in it then.
+        let lines = self.ok(&format!(
+            "journalctl --sync; journalctl -q -b -o json {matches}"
+        ));
         lines
             .lines()
             .map(|line| serde_json::from_str(line).unwrap())

@@ -22,8 +22,12 @@ const LEGACY: &str = "alone-redb-2.6-clean";
 
 /// The legacy state machine.
 pub(crate) const SOURCE: &str = "/var/lib/aspen/state-machine.redb";
-/// Asks for the node's health; succeeds only where it is good.
-pub(crate) const HEALTH: &str = "curl -sf http://localhost:8080/health";
+/// Asks for the node's health until it is good: a disk that was slow for a moment is told, too. Fails
+/// where nobody answers.
+pub(crate) const HEALTH: &str = "curl -sf --retry 60 --retry-delay 1 http://localhost:8080/health";
+/// Succeeds where the node has opened its storage and serves.
+pub(crate) const SERVES: &str =
+    r#"curl -sf 'http://localhost:8080/livez?verbose' | grep -q '"phase":"serving"'"#;
 /// Succeeds while rows are copied.
 pub(crate) const COPYING: &str =
     "systemctl show -P StatusText aspen-node | grep -q '^Migrating .*: copy'";
@@ -40,13 +44,13 @@ pub(super) fn install(machine: &Machine, config: &str, data: &str) {
         include_str!("../../systemd/aspen.catalog"),
     );
     machine.ok("useradd --system --home-dir /var/lib/aspen --shell /usr/sbin/nologin aspen");
-    settle(machine, config, data);
+    provision(machine, config, data);
     machine.ok("journalctl --update-catalog; systemctl daemon-reload
          systemctl -q enable aspen-node; sync");
 }
 
 /// Gives an installed node its configuration and the golden files called `data`.
-pub(super) fn settle(machine: &Machine, config: &str, data: &str) {
+pub(super) fn provision(machine: &Machine, config: &str, data: &str) {
     machine.write("/etc/aspen/config.toml", config);
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden");
     let archive = std::fs::File::open(format!("{golden}/{data}.tar.zst")).unwrap();

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use aspen::storage::log::{Disk, Hand, Part};
+use aspen::storage::log::{Disk, DiskFile, Hand};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use redb::StorageBackend;
@@ -156,10 +156,10 @@ impl SimulatedDisk {
 }
 
 impl Disk for SimulatedDisk {
-    fn attach(&self, part: Part, file: FileBackend) -> Box<dyn StorageBackend> {
+    fn attach(&self, part: DiskFile, file: FileBackend) -> Box<dyn StorageBackend> {
         let file = Arc::new(file);
         let mut state = self.state();
-        if part == Part::Log {
+        if part == DiskFile::Log {
             state.power += 1;
             (state.on, state.writing) = (true, false);
             state.files.clear();

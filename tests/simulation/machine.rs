@@ -9,14 +9,16 @@ use std::time::Duration;
 use aspen::config::settings::{Backend, BackupKind, Protection, Secret, Verify};
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
-use aspen::migration::progress::{Control, Event, Observer, Phase};
+use aspen::migration::progress::Control;
 use aspen::migration::{self, Options};
-use aspen::raft::{self, CommandError, Node};
-use aspen::storage::{self, Contents, StateMachine};
+use aspen::raft::{self, CommandError, Consistency, Node};
+use aspen::storage::{self, StateDigests, StateMachine};
+use futures_util::future::join_all;
 use tempfile::TempDir;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::clients::Clients;
+use crate::common::Silent;
 use crate::disk::SimulatedDisk;
 use crate::network::Simulated;
 
@@ -26,7 +28,9 @@ pub(crate) const ELECTION: Duration = Duration::from_secs(1);
 /// Clients that a node serves at a time.
 const SERVED: usize = 4;
 /// How often a machine looks what it is told to do.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Reads of each client that are timed.
+const TIMED_READS: u32 = 20;
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Bytes of applied entries that stay in a log: so few that who is away for some seconds
@@ -47,6 +51,8 @@ pub(crate) enum Order {
     ReadAll,
     /// Tell what the node holds.
     Digest,
+    /// Have so many clients read all the time, and tell how long that takes.
+    TimeReads(u64),
 }
 
 pub(crate) struct Machine {
@@ -66,14 +72,8 @@ struct State {
     orders: VecDeque<Order>,
     /// How many orders were carried out.
     done: u64,
-    contents: Option<Contents>,
-}
-
-struct Silent;
-
-impl Observer for Silent {
-    fn event(&self, _event: &Event<'_>) {}
-    fn work(&self, _phase: Phase, _done: u64, _total: u64) {}
+    contents: Option<StateDigests>,
+    times: Vec<Duration>,
 }
 
 pub(crate) fn address(id: u64) -> Ipv4Addr {
@@ -129,8 +129,13 @@ impl Machine {
         self.disk.replace();
     }
 
-    pub(crate) fn contents(&self) -> Option<Contents> {
+    pub(crate) fn contents(&self) -> Option<StateDigests> {
         self.state().contents
+    }
+
+    /// How long the reads took that were timed last.
+    pub(crate) fn times(&self) -> Vec<Duration> {
+        self.state().times.clone()
     }
 
     /// It is off: nobody is served, and what it was told to do is not done.
@@ -155,7 +160,7 @@ impl Machine {
         loop {
             let order = self.state().orders.pop_front();
             match order {
-                None => sleep(LOOK).await,
+                None => sleep(POLL_INTERVAL).await,
                 Some(Order::Stop) => break,
                 Some(order) => {
                     self.carry_out(&node, order).await;
@@ -230,7 +235,26 @@ impl Machine {
             }
             Order::ReadAll => self.clients.read_all(node).await,
             Order::Digest => self.state().contents = node.digest().await.ok(),
+            Order::TimeReads(clients) => {
+                let clients = (0..clients).map(|client| time_reads(node, client));
+                let times = join_all(clients).await.concat();
+                self.state().times = times;
+            }
             Order::Stop => {}
         }
     }
+}
+
+/// Reads some times, and again as soon as it is answered.
+async fn time_reads(node: &Node, client: u64) -> Vec<Duration> {
+    // Not all in step.
+    sleep(Duration::from_millis(client % 16)).await;
+    let mut times = Vec::new();
+    for _ in 0..TIMED_READS {
+        let began = Instant::now();
+        let read = node.get("key".to_owned(), Consistency::Linearizable).await;
+        read.unwrap();
+        times.push(began.elapsed());
+    }
+    times
 }

@@ -35,7 +35,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use machine::ELECTION;
-use run::{Gone, Run, gaps, run};
+use run::{Gone, Run, gaps, read_times, run};
 
 /// Tells a test that it is a process of its own for one seed.
 const CHILD: &str = "ASPEN_TEST_SIMULATED_SEED";
@@ -61,13 +61,13 @@ fn child(test: &str, seed: u64) -> Output {
     command.output().unwrap()
 }
 
-fn said(output: &Output) -> String {
+fn printed(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 /// The last words of a run: what happened in it, and a digest of every moment of it.
 fn summary(output: &Output) -> Option<String> {
-    let lines = said(output);
+    let lines = printed(output);
     let line = lines.lines().find(|line| line.starts_with("seed "));
     line.map(str::to_owned)
 }
@@ -105,7 +105,7 @@ fn whatever_happens_to_a_cluster_it_answers_as_one() {
     });
     if let Some((seed, output)) = failed.into_inner().unwrap().pop() {
         let errors = String::from_utf8_lossy(&output.stderr);
-        panic!("ASPEN_TEST_SEED={seed}:\n{}{errors}", said(&output));
+        panic!("ASPEN_TEST_SEED={seed}:\n{}{errors}", printed(&output));
     }
 }
 
@@ -122,7 +122,7 @@ fn a_seed_has_the_same_happen_in_the_same_moments() {
     let seed = rand::random::<u32>().into();
     let [first, second] = [(); 2].map(|()| {
         let output = child(NAME, seed);
-        assert!(output.status.success(), "{seed}: {}", said(&output));
+        assert!(output.status.success(), "{seed}: {}", printed(&output));
         summary(&output).unwrap()
     });
     assert_eq!(first, second);
@@ -146,6 +146,19 @@ fn a_leader_that_is_gone_is_replaced_and_nobody_waits_for_it() {
         // broken. Once in a while that is every client which another node serves.
         let long = all.iter().filter(|gap| **gap >= ELECTION * 3);
         assert!(long.count() <= 1, "{gone:?}: {all:?}");
+    }
+}
+
+/// A read that came while a heartbeat was on its way waited for that one and for the next. On a
+/// follower, it waited for the way to the leader and for the leader's heartbeat.
+#[test]
+fn reads_of_distant_nodes_take_little_more_than_one_round_trip() {
+    const ONE_WAY: Duration = Duration::from_millis(10);
+    let times = read_times(1, ONE_WAY);
+    println!("alone, with others, on a follower: {times:?}");
+    let round_trips = |tenths| 2 * ONE_WAY * tenths / 10;
+    for (time, most) in times.into_iter().zip([12, 18, 12]) {
+        assert!(time <= round_trips(most), "{times:?}");
     }
 }
 

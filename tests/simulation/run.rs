@@ -25,7 +25,7 @@ pub(crate) const TICK: Duration = Duration::from_millis(1);
 /// How long a message takes at most, mostly.
 pub(crate) const LATENCY: Duration = Duration::from_millis(12);
 /// How long something may take that always happens in the end.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// What is simulated.
 pub(crate) struct Run {
@@ -33,6 +33,8 @@ pub(crate) struct Run {
     pub(crate) seconds: u64,
     pub(crate) lying_disks: bool,
     pub(crate) stale_reads: bool,
+    /// Three or five, as it happens, if it is not said.
+    pub(crate) nodes: Option<u64>,
 }
 
 impl Default for Run {
@@ -41,6 +43,7 @@ impl Default for Run {
             seconds: 120,
             lying_disks: false,
             stale_reads: false,
+            nodes: None,
         }
     }
 }
@@ -64,7 +67,7 @@ fn simulate(seed: u64, run: Run, live: impl FnOnce(&mut World) + Send + 'static)
         clock::set(Duration::ZERO);
         log::write();
         let mut world = World::new(seed, &run);
-        world.form();
+        world.form(run.nodes);
         live(&mut world);
     });
     if running.join().is_err() {
@@ -135,6 +138,42 @@ pub(crate) fn gaps(seed: u64, times: usize, gone: Gone) -> Vec<Duration> {
     told.iter().collect()
 }
 
+/// How long linearizable reads take in the median, if it is `one_way` from each of three nodes to each
+/// other one: on the leader alone, there with 64 at a time, and on a follower.
+pub(crate) fn read_times(seed: u64, one_way: Duration) -> [Duration; 3] {
+    let (tell, told) = mpsc::channel();
+    let three = Run {
+        nodes: Some(3),
+        ..Run::default()
+    };
+    simulate(seed, three, move |world| {
+        // Only what is timed goes on.
+        world.clients.stop.store(true, Ordering::Relaxed);
+        let clients = Arc::clone(&world.clients);
+        world.until("a request is never answered", |_| clients.rest());
+        let ids = world.ids();
+        for (at, a) in ids.iter().enumerate() {
+            for b in &ids[at + 1..] {
+                let (a, b) = (address(*a), address(*b));
+                world.sim.set_link_latency(a, b, one_way);
+            }
+        }
+        // What was on its way before is over.
+        world.pass(Duration::from_secs(3));
+        world.until("there is no leader", |world| world.leader().is_some());
+        let leader = world.leader().unwrap();
+        let follower = ids.into_iter().find(|id| *id != leader).unwrap();
+        for (id, clients) in [(leader, 1), (leader, 64), (follower, 1)] {
+            world.have(id, Order::TimeReads(clients), "a read is never answered");
+            let mut times = world.machines[&id].times();
+            times.sort_unstable();
+            tell.send(times[times.len() / 2]).unwrap();
+        }
+    });
+    let times: Vec<_> = told.iter().collect();
+    times.try_into().unwrap()
+}
+
 /// Fails if a task has had a thread do something: when that is done is not simulated.
 fn assert_alone() {
     for thread in std::fs::read_dir("/proc/self/task").unwrap() {
@@ -168,9 +207,10 @@ impl World {
         }
     }
 
-    /// Three nodes, or five, of any engines.
-    fn form(&mut self) {
-        let count = if self.dice.random_ratio(1, 4) { 5 } else { 3 };
+    /// So many nodes, of any engines.
+    fn form(&mut self, nodes: Option<u64>) {
+        let any = if self.dice.random_ratio(1, 4) { 5 } else { 3 };
+        let count = nodes.unwrap_or(any);
         let members: BTreeMap<_, _> = (1..=count).map(|id| (id, peer(id))).collect();
         for _ in 0..count {
             self.add(members.clone());
@@ -229,9 +269,9 @@ impl World {
 
     /// Goes on until `reached`.
     pub(crate) fn until(&mut self, missing: &str, mut reached: impl FnMut(&Self) -> bool) {
-        let end = self.sim.elapsed() + PATIENCE;
+        let end = self.sim.elapsed() + TIMEOUT;
         while !reached(self) {
-            assert!(self.sim.elapsed() < end, "{missing} after {PATIENCE:?}");
+            assert!(self.sim.elapsed() < end, "{missing} after {TIMEOUT:?}");
             self.pass(10 * TICK);
         }
     }

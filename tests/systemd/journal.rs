@@ -120,6 +120,7 @@ fn every_query_of_the_page_finds_what_it_asks_for() {
     );
     let Some(node) = Node::legacy() else { return };
     live_through_everything(&node);
+    node.ok("journalctl --sync");
     for (heading, queries) in &queries {
         let mut all = String::new();
         for query in queries {
@@ -139,4 +140,18 @@ fn every_query_of_the_page_finds_what_it_asks_for() {
     // What a reader of the explanations sees is complete.
     let explained = node.ok("journalctl -q -b -x -t aspen-node");
     assert!(!explained.contains("@ASPEN"), "{explained}");
+}
+
+/// They were lost without a word.
+#[test]
+fn lines_that_came_while_there_was_no_journal_are_counted_and_told_once_there_is_one() {
+    const SOCKET: &str = "/run/systemd/journal/socket";
+    let Some(node) = Node::legacy() else { return };
+    node.ok("systemctl start aspen-node");
+    node.ok(&format!("mv {SOCKET} {SOCKET}.away; pkill -HUP aspen-node"));
+    let lost = "grep -q '^aspen_logging_lost_lines_total [1-9]'";
+    node.wait_until(&format!("curl -sf http://localhost:8080/metrics | {lost}"));
+    node.ok(&format!("mv {SOCKET}.away {SOCKET}; pkill -HUP aspen-node"));
+    let told = format!("journalctl -q MESSAGE_ID={}", events::LOG_LINES_LOST);
+    node.wait_until(&format!("{told} | grep -q 'lost because the journal'"));
 }

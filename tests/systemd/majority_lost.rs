@@ -24,6 +24,9 @@ fn a_cluster_of_which_one_disk_is_left_begins_anew_with_what_is_on_it() {
             cluster.configure_sqlite(id);
         }
         cluster.systemctl_all("start");
+        for id in IDS {
+            cluster.wait_until_caught_up(id);
+        }
         let mut clients = clients(3, &IDS.map(api));
         for client in &mut clients {
             client.count_on();

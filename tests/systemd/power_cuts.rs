@@ -1,6 +1,7 @@
 //! The power of a cluster's machines fails under load, one machine's or all at
 //! once: what was acknowledged on any node is there on every node afterwards.
 
+use crate::common::client::put;
 use crate::common::load::{Writer, times, under_load, wait_up_to, writers};
 use crate::rig::Network;
 use crate::rig::cluster::{Cluster, IDS, api};
@@ -18,6 +19,14 @@ fn cluster(network: &Network) -> Cluster {
     // The installation is not what is tested.
     cluster.on_all("sync");
     cluster
+}
+
+/// Writes so often that the writers beside it have had answers, too.
+fn write_for_a_while() {
+    for n in 0..20 {
+        put(api(1), "beside", &n.to_string());
+    }
+    wait_up_to(1000);
 }
 
 /// Two writers on each node, while `disturb` runs.
@@ -48,7 +57,7 @@ fn the_power_of_the_leader_is_cut_under_load_and_nothing_acknowledged_is_lost() 
         for _ in 0..times(1, 3) {
             let leader = cluster.leader(1);
             load(&mut writers, || {
-                wait_up_to(1000);
+                write_for_a_while();
                 cluster.cut_power(&[leader]);
             });
             check(&cluster, &mut writers);
@@ -63,7 +72,7 @@ fn the_power_of_all_nodes_is_cut_under_load_and_nothing_acknowledged_is_lost() {
         let mut writers = writers(6, 100);
         for _ in 0..times(1, 3) {
             load(&mut writers, || {
-                wait_up_to(1000);
+                write_for_a_while();
                 cluster.cut_power(&IDS);
             });
             check(&cluster, &mut writers);

@@ -4,7 +4,7 @@
 //! Tests wait for states and never for times: the bound on waiting only turns a
 //! hang into a failure.
 
-use crate::rig::node::{COPYING, HEALTH, Node, SOURCE};
+use crate::rig::node::{COPYING, HEALTH, Node, SERVES, SOURCE};
 use crate::rig::{Machine, text};
 use aspen::telemetry::events;
 use serde_json::Value;
@@ -31,6 +31,7 @@ fn a_restart_returns_when_the_data_is_migrated_and_served() {
     node.configure_sqlite();
     node.ok("systemctl restart aspen-node");
     // No waiting: what follows is what "ready" means.
+    node.ok(SERVES);
     node.assert_migrated();
     assert_eq!(node.property("SubState"), "running");
     assert_ne!(node.property("WatchdogUSec"), "infinity");
@@ -176,7 +177,7 @@ fn while_it_migrates_the_status_counts_up_and_health_says_so() {
 fn a_migration_may_take_longer_than_the_limit_on_starts() {
     let Some(node) = Node::legacy() else { return };
     // It takes 61 steps.
-    node.drop_in("TimeoutStartSec=2s\nEnvironment=ASPEN_TEST_SLOW_MS_PER_STEP=60\n");
+    node.drop_in("TimeoutStartSec=8s\nEnvironment=ASPEN_TEST_SLOW_MS_PER_STEP=200\n");
     node.configure_sqlite();
     node.ok("systemctl restart aspen-node");
     node.assert_migrated();
@@ -184,7 +185,7 @@ fn a_migration_may_take_longer_than_the_limit_on_starts() {
     let microseconds =
         time("ActiveEnterTimestampMonotonic") - time("InactiveExitTimestampMonotonic");
     assert!(
-        microseconds > 2_000_000,
+        microseconds > 8_000_000,
         "too fast to show anything: {microseconds} us"
     );
 }
@@ -340,6 +341,7 @@ fn every_write_that_was_acknowledged_before_a_power_cut_is_there_after_it() {
         node.wait_until_active();
         let page =
             format!("curl -sf 'http://localhost:8080/api/kv?prefix=cut/{round}/&limit=1000'");
+        node.ok(HEALTH);
         let page: Value = serde_json::from_str(&node.ok(&page)).unwrap();
         let pairs = page["pairs"].as_array().unwrap();
         for n in acknowledged {
@@ -387,7 +389,7 @@ fn a_reload_keeps_the_node_running_and_reports_itself() {
 #[test]
 fn a_node_that_hangs_is_found_by_the_watchdog_and_restarted() {
     let Some(node) = Node::legacy() else { return };
-    node.drop_in("WatchdogSec=3s\nRestartSec=100ms\n");
+    node.drop_in("WatchdogSec=8s\nRestartSec=100ms\n");
     node.configure_sqlite();
     node.ok("systemctl restart aspen-node");
     let ping = "systemctl show -P WatchdogTimestampMonotonic aspen-node";
@@ -407,7 +409,7 @@ fn reloading_systemd_does_not_end_a_migration_however_old_it_is() {
     let Some(node) = Node::legacy() else { return };
     assert_eq!(node.property("TimeoutStartUSec"), "infinity");
     // 61 steps.
-    node.drop_in("Environment=ASPEN_TEST_SLOW_MS_PER_STEP=100\n");
+    node.drop_in("Environment=ASPEN_TEST_SLOW_MS_PER_STEP=300\n");
     node.configure_sqlite();
     node.ok("systemctl restart --no-block aspen-node");
     node.wait_until(COPYING);
@@ -440,7 +442,7 @@ fn a_start_that_hangs_ends_names_its_step_and_is_tried_again() {
 #[test]
 fn a_journal_that_stands_still_stops_neither_the_node_nor_its_next_start() {
     let Some(node) = Node::legacy() else { return };
-    node.drop_in("WatchdogSec=3s\n");
+    node.drop_in("WatchdogSec=8s\n");
     node.configure_sqlite();
     node.ok("systemctl restart aspen-node");
     // Many sockets, because the kernel bounds what one of them may have on its way.

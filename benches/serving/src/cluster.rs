@@ -2,6 +2,7 @@
 //! and follower, and how long nobody is answered when leadership moves.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,9 +76,14 @@ impl Cluster {
     }
 }
 
+/// Where configuration, output and data of a node are.
+pub(crate) fn dir_of(bench: &Bench, id: u64) -> PathBuf {
+    bench.dir.join(format!("cluster/{id}"))
+}
+
 /// Starts one node.
 pub(crate) fn start_node(bench: &Bench, peer: Peer, place: &Place) -> Result<Server> {
-    let dir = bench.dir.join(format!("cluster/{}", place.id));
+    let dir = dir_of(bench, place.id);
     std::fs::create_dir_all(&dir)?;
     Server::start_at(&bench.programs, peer, &dir, &Wrapping::default(), place)
 }

@@ -127,6 +127,12 @@ impl Outcome {
 
 /// Loads every key of `shape` and returns the keys loaded each second.
 pub(crate) async fn fill(server: &Server, shape: Shape) -> Result<f64> {
+    fill_by_steps(server, shape, 1).await
+}
+
+/// The same, with each key `step` keys after the one before. `step` and the number of keys must
+/// have no divisor in common.
+pub(crate) async fn fill_by_steps(server: &Server, shape: Shape, step: u64) -> Result<f64> {
     let client = Client::connect_when_ready(server.peer, server.port).await;
     drop(client.map_err(|error| server.blame(error))?);
     let began = Instant::now();
@@ -139,7 +145,8 @@ pub(crate) async fn fill(server: &Server, shape: Shape) -> Result<f64> {
             loop {
                 let first = next.fetch_add(BATCH, Ordering::Relaxed);
                 let last = shape.keys.min(first.saturating_add(BATCH));
-                let pairs: Vec<Pair> = (first..last).map(|id| shape.pair(id, 0)).collect();
+                let ids = (first..last).map(|n| n * step % shape.keys);
+                let pairs: Vec<Pair> = ids.map(|id| shape.pair(id, 0)).collect();
                 if pairs.is_empty() {
                     return Ok::<_, Failure>(());
                 }

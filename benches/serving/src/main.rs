@@ -3,6 +3,7 @@
 //! ```text
 //! cargo run --release --manifest-path benches/serving/Cargo.toml
 //!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace     may be repeated, default all
+//!     --scenario little-memory     as root: more data than memory
 //!     --quick           seconds instead of minutes, to try it out
 //!     --rounds R        of the comparison, default 3
 //!     --peers P,P       of sqlite, redb and etcd
@@ -27,6 +28,7 @@ mod distance;
 mod disturb;
 mod encryption;
 mod join;
+mod little_memory;
 mod load;
 mod server;
 mod setting;
@@ -53,6 +55,7 @@ enum Scenario {
     Encryption,
     Start,
     Trace,
+    LittleMemory,
 }
 
 /// How fast a node serves, beside etcd.
@@ -186,6 +189,7 @@ fn run() -> Result<()> {
             Scenario::Disturb => runtime.block_on(disturb::run(&bench))?,
             Scenario::Encryption => runtime.block_on(encryption::run(&bench))?,
             Scenario::Start => runtime.block_on(start::run(&bench))?,
+            Scenario::LittleMemory => runtime.block_on(little_memory::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
         }
     }

@@ -70,6 +70,39 @@ fn a_character_that_nobody_sees_is_refused_in_every_value_by_name() {
     );
 }
 
+/// Whatever reads a file of variables may take such a character for a part of a name. The variable was
+/// ignored, or refused with the advice to call it what it seemed to be called.
+#[test]
+fn a_character_that_nobody_sees_is_refused_in_the_name_of_a_variable() {
+    for (name, unseen) in [
+        ("\u{feff}ASPEN_DATA_DIR", "begins with a byte order mark"),
+        ("ASPEN_DATA_DIR\u{200b}", "ends in a zero width space"),
+        ("ASPEN_CLUSTER__SQLITE__POOL_SIZE ", "ends in a blank"),
+    ] {
+        let told = &Given::nothing().env(name, "/data").problems()[0];
+        assert!(
+            told.contains(&format!("unknown name, which {unseen}")),
+            "{told}"
+        );
+    }
+}
+
+#[test]
+fn a_character_that_nobody_sees_is_refused_in_a_secret_file_unless_it_ends_the_line() {
+    let secret = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
+    let given = |content: String| {
+        let given = Given::nothing();
+        let dir = given.dir.path().to_owned();
+        std::fs::write(dir.join("cluster.secret"), content).unwrap();
+        given.env("CREDENTIALS_DIRECTORY", dir)
+    };
+    let cluster = given(format!("{secret}\r\n")).settings().cluster;
+    assert_eq!(cluster.secret, Some(Secret::new(secret)));
+    let told = &given(format!("\u{feff}{secret}\n")).problems()[0];
+    let named = "not shown, which begins with a byte order mark (U+FEFF)";
+    assert!(told.contains(named) && !told.contains(secret), "{told}");
+}
+
 /// Names of people and places, and blanks between words, are seen.
 #[test]
 fn a_path_may_hold_every_character_that_is_seen() {

@@ -98,6 +98,11 @@ pub(crate) struct Status {
     #[serde(default)]
     #[schema(required)]
     pub(crate) feature_level: u32,
+    /// Members without which the cluster could go on to the next level that this node knows: they run an
+    /// older release, or have not answered since this node started.
+    #[serde(default)]
+    #[schema(required)]
+    pub(crate) feature_level_waits_for: Vec<u64>,
     /// `voter`, `learner`, `joining` (not added to a cluster yet), `removed`, or
     /// `barred`: its id was known with other data.
     pub(crate) membership: String,
@@ -168,6 +173,19 @@ pub(crate) struct Status {
     #[serde(default)]
     #[schema(required)]
     pub(crate) events: Vec<Event>,
+    #[serde(default)]
+    #[schema(required)]
+    pub(crate) requests: RecentRequests,
+}
+
+/// Reads and writes of keys that this node has answered lately.
+#[derive(Default, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RecentRequests {
+    /// How far back they are counted.
+    pub(crate) seconds: u64,
+    pub(crate) total: u64,
+    /// Those of them that got a status of 500 or higher.
+    pub(crate) failed: u64,
 }
 
 /// A cluster that began with a backup, or with a survivor of another one.
@@ -212,9 +230,25 @@ pub(crate) struct Member {
     /// Whether the member has answered the leader within the last election timeout.
     #[schema(required)]
     pub(crate) reachable: Option<bool>,
+    /// The version of the peer protocol that this node and the member speak. Only in `/status`, and only
+    /// while this node has a connection to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) protocol: Option<u32>,
     /// Only in `/admin/members`, and only if the member answers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) condition: Option<Condition>,
+    /// Only in `/admin/members`, and only while the member migrates its data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) migrating: Option<Migrating>,
+}
+
+/// How far the migration of a member is.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Migrating {
+    pub(crate) percent: u8,
+    /// About how many seconds it still takes; null while that cannot be told.
+    #[schema(required)]
+    pub(crate) seconds_left: Option<u64>,
 }
 
 /// `/admin/members` of release 0.1.0 has `role`, which is `voter` or `learner`.
@@ -303,6 +337,9 @@ pub(crate) struct Condition {
     /// Free space on its disk; null if the file system does not report it.
     #[schema(required)]
     pub(crate) disk_free_bytes: Option<u64>,
+    /// When a backup of it was last verified and kept, in seconds since 1970; null if none was.
+    #[schema(required)]
+    pub(crate) last_backup: Option<u64>,
 }
 
 /// The leader and its term.
@@ -378,6 +415,9 @@ pub(crate) struct MigrationCheck {
     /// Why a migration would fail, for people; empty if it would succeed.
     pub(crate) problems: Vec<String>,
 }
+
+/// The header in which a node that answers with a [`Digest`] gives its id.
+pub(crate) const NODE_ID_HEADER: &str = "aspen-node-id";
 
 /// Checksums of all data of this node. Nodes that have applied the same entries have the same
 /// checksums, whatever their engine.

@@ -5,9 +5,11 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{DeserializeOwned, MapAccess, Visitor};
+use serde::de::{DeserializeOwned, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
+
+use crate::format::limits::MAX_BATCH_KEYS;
 
 /// What a key is set to.
 #[derive(Serialize, Deserialize, ToSchema)]
@@ -28,17 +30,35 @@ pub(crate) struct Set {
 }
 
 /// Keys to set and to delete at once.
-#[derive(Serialize, Deserialize, ToSchema)]
+#[derive(Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+// Nodes read it as `ReadBatch`.
 pub(crate) struct Batch {
     /// Keys and their new values. Together with `delete` at most 1024 keys and 8 MiB.
-    #[serde(default, deserialize_with = "objects")]
+    #[serde(default)]
     #[schema(max_items = 1024)]
     pub(crate) set: Vec<Pair>,
     /// Keys to remove; those that do not exist are passed over.
     #[serde(default)]
     #[schema(max_items = 1024)]
     pub(crate) delete: Vec<String>,
+}
+
+/// A [`Batch`] that may have any length.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename = "Batch")]
+pub(crate) struct ReadBatch {
+    #[serde(default)]
+    pub(crate) set: First<Object<Pair>>,
+    #[serde(default)]
+    pub(crate) delete: First<String>,
+}
+
+/// As many items of a list as a batch may have. The others are only counted: a body has room for
+/// millions of empty keys, which take ten times as much in memory.
+pub(crate) struct First<T> {
+    pub(crate) items: Vec<T>,
+    pub(crate) others: usize,
 }
 
 /// A key and its new value.
@@ -101,13 +121,40 @@ fn given<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<String>>, D
     Option::deserialize(from).map(Some)
 }
 
-fn objects<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Pair>, D::Error> {
-    let objects = Vec::deserialize(from)?;
-    Ok(objects.into_iter().map(|Object(pair)| pair).collect())
+impl<T> Default for First<T> {
+    fn default() -> Self {
+        let (items, others) = (Vec::new(), 0);
+        Self { items, others }
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for First<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        struct Items<T>(PhantomData<T>);
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for Items<T> {
+            type Value = First<T>;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a sequence")
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<First<T>, A::Error> {
+                let mut first = First::default();
+                while let Some(item) = list.next_element()? {
+                    match first.items.len() < MAX_BATCH_KEYS {
+                        true => first.items.push(item),
+                        false => first.others += 1,
+                    }
+                }
+                Ok(first)
+            }
+        }
+        from.deserialize_seq(Items(PhantomData))
+    }
 }
 
 /// A struct that is written as an object: serde takes an array of its fields too.
-struct Object<T>(T);
+pub(crate) struct Object<T>(pub(crate) T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {

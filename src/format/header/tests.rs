@@ -158,3 +158,17 @@ fn redb_can_go_back_only_after_a_crash_in_a_commit_of_one_phase() {
     assert_eq!(fallback(RECOVERY_REQUIRED_BIT | TWO_PHASE_COMMIT_BIT), None);
     assert_eq!(fallback(0), None);
 }
+
+/// redb takes memory for each region of a file, whatever the disk holds of it.
+#[test]
+fn a_file_that_is_a_header_and_terabytes_of_nothing_is_refused() {
+    let file = tempfile::tempfile().unwrap();
+    let written = header(0, [7, 6]).bytes;
+    file.write_all_at(&written, 0).unwrap();
+    for (length, is_refused) in [(1 << 30, false), (1 << 36, true)] {
+        file.set_len(length).unwrap();
+        let read = Header::read(&file);
+        let found = matches!(read, Err(HeaderError::Hollow { .. }));
+        assert_eq!(found, is_refused, "{length}: {read:?}");
+    }
+}

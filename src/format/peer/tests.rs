@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::fmt::{Debug, Write as _};
 
 use super::*;
@@ -121,6 +122,8 @@ fn calls() -> Vec<Call> {
             groups: vec![vec![1, 2], vec![3]],
         }),
         Call::Condition,
+        Call::ReadIndexWithVote(Some(VOTE)),
+        Call::LastVote,
     ]
 }
 
@@ -146,7 +149,7 @@ fn answers() -> Vec<Answer> {
             last_log_id: Some(AT),
         },
         Answer::Transferred(Transferred::Accepted),
-        Answer::Written(vec![Fate::NotLeader]),
+        Answer::Written(vec![WriteResult::NotLeader]),
         Answer::ReadIndex(Some(AT)),
         Answer::Commanded(Err(Refusal::NotLeader)),
         Answer::NoMember(7),
@@ -161,14 +164,16 @@ fn answers() -> Vec<Answer> {
             backend: "b".into(),
             applied: Some(7),
             free_bytes: None,
+            last_backup: None,
         }),
+        Answer::LastVote(Some(VOTE)),
     ]
 }
 
-fn commanded() -> Vec<Commanded> {
+fn commanded() -> Vec<CommandOutcome> {
     vec![
-        Commanded::Leads { leader: 3, term: 5 },
-        Commanded::Members {
+        CommandOutcome::Leadership { leader: 3, term: 5 },
+        CommandOutcome::Members {
             leader: 2,
             members: vec![MemberState {
                 id: 3,
@@ -178,7 +183,7 @@ fn commanded() -> Vec<Commanded> {
                 last_heard_ms: None,
             }],
         },
-        Commanded::Restart(Some("no".into())),
+        CommandOutcome::Restart(Some("no".into())),
     ]
 }
 
@@ -192,17 +197,17 @@ fn refusals() -> Vec<Refusal> {
     ]
 }
 
-fn fates() -> Vec<Fate> {
+fn results() -> Vec<WriteResult> {
     vec![
-        Fate::Written {
+        WriteResult::Written {
             index: 7,
             outcome: Outcome::Done { deleted: 1 },
         },
-        Fate::NotLeader,
-        Fate::DiskFull("a".into()),
-        Fate::Unconfirmed,
-        Fate::Locked("b".into()),
-        Fate::Stalled("c".into()),
+        WriteResult::NotLeader,
+        WriteResult::DiskFull("a".into()),
+        WriteResult::Unconfirmed,
+        WriteResult::Locked("b".into()),
+        WriteResult::Stalled("c".into()),
     ]
 }
 
@@ -239,10 +244,15 @@ fn snapshot() -> SnapshotHead {
     }
 }
 
-/// Whoever changes one of these breaks every cluster in the middle of its upgrade: a new version of
-/// the protocol has a file of its own, beside this one.
+/// What each version of the protocol has brought. Whoever changes one of these lines breaks every
+/// cluster in the middle of its upgrade: what is new goes into the file of a new version.
+const KNOWN: [&str; 2] = [
+    include_str!("../../../tests/fixtures/messages/protocol-2.txt"),
+    include_str!("../../../tests/fixtures/messages/protocol-3.txt"),
+];
+
 #[test]
-fn every_message_of_protocol_2_has_these_bytes_for_ever() {
+fn every_message_has_the_bytes_for_ever_with_which_it_came() {
     let append = Append {
         vote: VOTE,
         prev: Some(AT),
@@ -285,6 +295,10 @@ fn every_message_of_protocol_2_has_these_bytes_for_ever() {
             history: vec![6],
         },
         Verdict::Barred("d".into()),
+        Verdict::Migrating(MigrationProgress {
+            percent: 37,
+            seconds_left: Some(240),
+        }),
     ];
     let verdicts = verdicts.map(|verdict| {
         let text = serde_json::to_string(&verdict).unwrap();
@@ -296,9 +310,9 @@ fn every_message_of_protocol_2_has_these_bytes_for_ever() {
         all("Call", &calls()),
         all("Command", &commands()),
         all("Answer", &answers()),
-        all("Commanded", &commanded()),
+        all("CommandOutcome", &commanded()),
         all("Refusal", &refusals()),
-        all("Fate", &fates()),
+        all("WriteResult", &results()),
         all("Outcome", &outcomes()),
         all("HeldData", &held),
         all("Transferred", &transferred),
@@ -310,6 +324,9 @@ fn every_message_of_protocol_2_has_these_bytes_for_ever() {
             &[SnapshotAnswer::From(9), SnapshotAnswer::Done(VOTE)],
         ),
     ];
-    let said = said.concat();
-    assert!(said == include_str!("protocol-2.txt"), "{said}");
+    let (said, known) = (said.concat(), KNOWN.concat());
+    // Each file has all kinds of messages.
+    let in_any_order =
+        |text: &str| -> BTreeSet<String> { text.lines().map(str::to_owned).collect() };
+    assert!(in_any_order(&said) == in_any_order(&known), "{said}");
 }

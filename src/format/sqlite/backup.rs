@@ -59,7 +59,8 @@ pub struct Contents {
     pub idempotency_checksum: String,
     /// The same of the metadata, without this record.
     pub metadata_checksum: String,
-    /// The cluster's id, as the node reported it: the state machine of a node that is alone has none.
+    /// The cluster's id, as the node reported it: that of a node alone on data of an older release is
+    /// not in the state machine.
     #[serde(default)]
     pub cluster_id: Option<String>,
 }

@@ -2,19 +2,30 @@
 //!
 //! SQLite plays any whole log into the database that lies beside it. Where somebody has put an older
 //! copy of one of the two back, old and new pages are mixed, and most of the time nothing notices. So
-//! a database counts the commits of its node, in a field of its header that SQLite keeps for
-//! applications (`user_version`, <https://sqlite.org/fileformat2.html>). Each log begins with a commit
-//! that writes only the count, as it is in the database then. A checkpoint copies the log's pages from
-//! there on. So the count in the database file is never lower than that at the beginning of its log,
-//! and never higher than that of both together.
+//! the states of a database are told apart by the entries that its commits have applied: the count
+//! only grows. The first commit of each log notes the count, as the database has it before, in a field
+//! of the header that SQLite keeps for applications (`user_version`,
+//! <https://sqlite.org/fileformat2.html>). A checkpoint copies the log's pages from there on. So the
+//! count in the database alone is never lower than that at the beginning of its log, and never higher
+//! than that of both together.
 //!
-//! Releases before 0.2 left the field alone: it is the same everywhere.
+//! The header is on the first page, and SQLite writes the pages of a commit in their order. So the note
+//! is at a known place of the log. It has no commit of its own: a log with nothing else would not tell
+//! how far it leads. Later commits leave the field as it is, since each would have to write that page,
+//! too.
+//!
+//! The first page may carry an older note, or none (0), where another program or a release before 0.2
+//! began the log. Then less is known of that log, and nothing is wrong. The same holds after a first
+//! commit that was larger than the page cache: it begins with other pages.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use rusqlite::Connection;
+use rusqlite::types::Type;
+use rusqlite::{Connection, OptionalExtension as _};
+
+use crate::format::record;
 
 /// Where the count is in a database file: 4 bytes, big-endian.
 const OFFSET: usize = 60;
@@ -22,17 +33,7 @@ const OFFSET: usize = 60;
 /// (<https://sqlite.org/fileformat2.html#wal_file_format>).
 const HEADERS: usize = 32 + 24;
 
-/// The count in the database file itself, whatever its log holds.
-///
-/// # Errors
-/// When it cannot be read.
-pub fn in_database(file: &File) -> io::Result<u32> {
-    let mut found = [0; 4];
-    file.read_exact_at(&mut found, OFFSET as u64)?;
-    Ok(u32::from_be_bytes(found))
-}
-
-/// The count with which a log begins; `None` if another program began it, or there is nothing in it.
+/// The count that is noted at the beginning of a log; `None` if there is none.
 ///
 /// # Errors
 /// When it cannot be read.
@@ -46,26 +47,43 @@ pub fn at_beginning(log: &File) -> io::Result<Option<u32>> {
         let bytes = bytes.get(at..).and_then(<[u8]>::first_chunk::<4>);
         bytes.map_or(0, |bytes| u32::from_be_bytes(*bytes))
     };
-    // Of this log, and not left of an older one; the first page; and all that the commit writes.
+    // Of this log, and not left of an older one; and the first page.
     let is_of_log = bytes[16..24] == bytes[40..48];
-    let is_count_alone = number(32) == 1 && number(36) != 0;
-    Ok((is_of_log && is_count_alone).then(|| number(HEADERS + OFFSET)))
+    let noted = (is_of_log && number(32) == 1).then(|| number(HEADERS + OFFSET));
+    Ok(noted.filter(|count| *count != 0))
 }
 
-/// The count as the database and its log have it together.
+/// The count as a connection sees it, modulo 2^32.
 ///
 /// # Errors
-/// When SQLite cannot read it.
-pub fn with_log(connection: &Connection) -> rusqlite::Result<u32> {
-    let count = connection.query_row("PRAGMA user_version", [], |row| row.get::<_, i32>(0));
-    count.map(i32::cast_unsigned)
+/// When SQLite cannot read it, or it is damaged.
+pub fn seen_by(connection: &Connection) -> rusqlite::Result<u32> {
+    const LAST: &str = "SELECT value FROM state_machine_meta WHERE key = ?1";
+    let last = connection.query_row(LAST, [record::LAST_APPLIED], |row| {
+        record::last_applied(row.get_ref(0)?.as_blob()?).map_err(|error| {
+            rusqlite::Error::FromSqlConversionFailure(0, Type::Blob, Box::new(error))
+        })
+    });
+    let next = last
+        .optional()?
+        .flatten()
+        .map(|last| last.index.wrapping_add(1));
+    let applied = u32::try_from(next.unwrap_or(0) & u64::from(u32::MAX)).unwrap_or(0);
+    // The field never goes back, whoever wrote it.
+    let noted = connection.query_row("PRAGMA user_version", [], |row| row.get::<_, i32>(0))?;
+    let noted = noted.cast_unsigned();
+    Ok(match noted != 0 && is_upto(applied, noted) {
+        true => noted,
+        false => applied,
+    })
 }
 
-/// Writes the count, in the transaction that is open or in one of its own.
+/// Notes the count, in the transaction that is open and has changed nothing yet.
 ///
 /// # Errors
-/// When SQLite cannot write it.
-pub fn write(connection: &Connection, count: u32) -> rusqlite::Result<()> {
+/// When SQLite cannot read or write it.
+pub fn note(connection: &Connection) -> rusqlite::Result<()> {
+    let count = seen_by(connection)?;
     connection.pragma_update(None, "user_version", count.cast_signed())
 }
 
@@ -73,9 +91,12 @@ pub fn write(connection: &Connection, count: u32) -> rusqlite::Result<()> {
 /// they have a third.
 #[must_use]
 pub fn belong_together(at_beginning: Option<u32>, in_database: u32, with_log: u32) -> bool {
-    // It begins anew after 2^32 commits.
-    let is_upto = |a: u32, b: u32| b.wrapping_sub(a) <= u32::MAX / 2;
     is_upto(in_database, with_log)
         && at_beginning
             .is_none_or(|beginning| in_database == with_log || is_upto(beginning, in_database))
+}
+
+/// Whether `b` is not lower than `a`. The count begins anew after 2^32 entries.
+fn is_upto(a: u32, b: u32) -> bool {
+    b.wrapping_sub(a) <= u32::MAX / 2
 }

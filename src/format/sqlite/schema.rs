@@ -1,6 +1,6 @@
 //! What a state machine in SQLite may contain.
 //!
-//! A trigger changes values that were acknowledged, a view or a virtual table
+//! A trigger changes values that were confirmed, a view or a virtual table
 //! can stand under the name of a table of ours, and an unknown table holds data
 //! that a copy would leave behind. So the schema of a file that comes in is
 //! compared with the statements that make the tables, word by word: whatever
@@ -27,12 +27,17 @@ CREATE TABLE sqlite_stat1(tbl,idx,stat);
 CREATE TABLE sqlite_stat4(tbl,idx,neq,nlt,ndlt,sample);
 CREATE TABLE sqlite_sequence(name,seq);";
 
+/// Most characters of a statement that may be one of ours. What others wrote may be long, and its
+/// words take many times as much memory.
+const MOST_CHARACTERS: usize = 4096;
+
 /// A row of `sqlite_schema`.
 struct Object {
     kind: String,
     name: String,
     table: String,
-    /// The statement that made it; none for the index of a constraint.
+    /// The statement that made it, or a little more than [`MOST_CHARACTERS`] of it; none for the index
+    /// of a constraint.
     sql: Option<String>,
 }
 
@@ -46,6 +51,7 @@ impl Object {
                     && OURS.contains(&self.table.as_str())
                     && self.name.starts_with(&name)
             }
+            Some(sql) if sql.len() > MOST_CHARACTERS => false,
             Some(sql) => {
                 let words = words(sql);
                 self.kind == "table"
@@ -208,7 +214,9 @@ fn remove(unknown: &[Object], path: &Path) -> String {
 }
 
 fn objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
-    let mut select = connection.prepare("SELECT type, name, tbl_name, sql FROM sqlite_schema")?;
+    let most = MOST_CHARACTERS + 1;
+    let select = format!("SELECT type, name, tbl_name, substr(sql, 1, {most}) FROM sqlite_schema");
+    let mut select = connection.prepare(&select)?;
     let rows = select.query_map([], |row| {
         Ok(Object {
             kind: row.get(0)?,
@@ -270,6 +278,8 @@ mod tests {
             "(key TEXT \"PRIMARY\" KEY, value TEXT NOT NULL)",
             "(key TEXT PRIMARY KEY, value TEXT)",
             "(value TEXT PRIMARY KEY, key TEXT NOT NULL)",
+            // Its words are ours, but it could be of any length.
+            &format!("(key TEXT PRIMARY KEY,{:5000}value TEXT NOT NULL)", ""),
         ];
         for definition in definitions {
             let statements = LEGACY.replace("state_machine_kv (", "old (")
@@ -309,6 +319,8 @@ mod tests {
             connection.execute_batch(SCHEMA).unwrap();
             connection.execute_batch(added).unwrap();
             let refused = check(&connection, &path).unwrap_err().to_string();
+            let has_data = refused.contains("copy what you need of it");
+            assert_eq!(has_data, added.contains("TABLE"), "{refused}");
             let (_, command) = refused.split_once("remove it: ").unwrap();
             // The shell's own words, and what it would hand to SQLite.
             let arguments = command.strip_prefix("sqlite3 ").unwrap();

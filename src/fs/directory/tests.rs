@@ -35,6 +35,25 @@ fn a_pipe_is_refused_at_once() {
     let said = durable::open(&pipe).unwrap_err().to_string();
     assert!(said.contains("not a regular file"), "{said}");
     assert!(durable::open_to_write(&pipe).is_err());
+    assert!(durable::read_configured(&pipe, 9).is_err());
+}
+
+/// The node's own user could have root open `/dev/watchdog`, or read `/dev/zero` for ever.
+#[test]
+fn what_the_configuration_names_is_read_through_links_and_only_if_it_is_a_file() {
+    let (_root, link, _) = planted("tls.crt");
+    assert_eq!(durable::read_configured(&link, 9).unwrap(), b"secret");
+    assert_eq!(durable::read_configured(&link, 2).unwrap(), b"se");
+    let device = link.with_file_name("device");
+    symlink("/dev/zero", &device).unwrap();
+    for other in [
+        device.as_path(),
+        link.parent().unwrap(),
+        Path::new("/dev/zero"),
+    ] {
+        let said = durable::read_configured(other, 9).unwrap_err().to_string();
+        assert!(said.contains("not a regular file"), "{said}");
+    }
 }
 
 #[test]
@@ -76,4 +95,71 @@ fn a_path_that_is_too_long_for_a_library_leads_through_a_handle() {
     let file = dir.path().join("file");
     assert_eq!(lasting_path(&file, 4096).unwrap(), file);
     assert!(lasting_path(&file, 5).unwrap().starts_with("/proc/self"));
+}
+
+#[test]
+fn a_data_directory_that_is_a_link_to_a_disk_that_is_not_mounted_is_told_as_such() {
+    let root = tempfile::tempdir().unwrap();
+    let (data, disk) = (root.path().join("data"), root.path().join("disk"));
+    symlink(&disk, &data).unwrap();
+    let said = durable::create_dir(&data)
+        .unwrap_err()
+        .into_io()
+        .to_string();
+    assert!(said.contains(disk.to_str().unwrap()), "{said}");
+    std::fs::create_dir(&disk).unwrap();
+    durable::create_dir(&data).unwrap();
+}
+
+/// Root gives the directories that it makes to their owner: no other one, which somebody has put a link to
+/// in their place.
+#[test]
+fn a_link_is_not_taken_for_a_directory_that_was_just_made() {
+    let root = tempfile::tempdir().unwrap();
+    let [made, link] = ["made", "link"].map(|name| root.path().join(name));
+    std::fs::create_dir(&made).unwrap();
+    symlink(&made, &link).unwrap();
+    Entry::of(&made).unwrap().open_dir().unwrap();
+    assert!(Entry::of(&link).unwrap().open_dir().is_err());
+}
+
+#[test]
+fn to_ask_whether_a_file_can_be_renamed_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("file");
+    assert!(Entry::of(&path).unwrap().may_unlink().is_err());
+    std::fs::write(&path, "kept").unwrap();
+    Entry::of(&path).unwrap().may_unlink().unwrap();
+    assert_eq!(std::fs::read(&path).unwrap(), b"kept");
+}
+
+/// CIFS and the shared folders of virtual machines say that there is nothing to sync.
+#[test]
+fn a_file_system_that_cannot_sync_a_directory_is_no_failure() {
+    durable::fsync_parent(Path::new("/proc/name")).unwrap();
+}
+
+#[test]
+fn a_watched_file_that_somebody_removes_is_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("file");
+    std::fs::write(&path, "").unwrap();
+    let held = HeldDirectory::open(dir.path()).unwrap();
+    watch(&path).unwrap();
+    assert_eq!(held.lost().unwrap(), None);
+    std::fs::remove_file(&path).unwrap();
+    // A check sees nothing while another test changes a name.
+    let lost = (0..1_000).find_map(|_| {
+        drop(watched());
+        held.lost().unwrap()
+    });
+    assert_eq!(lost, Some("file".into()));
+}
+
+#[test]
+fn a_new_file_has_the_bits_that_the_umask_would_take_away() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("file");
+    let made = Entry::of(&path).unwrap().create(OFlag::O_RDWR, 0o666);
+    assert_eq!(made.unwrap().metadata().unwrap().mode() & 0o777, 0o666);
 }

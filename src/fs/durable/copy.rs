@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
@@ -15,6 +16,9 @@ use super::{Result, context, crash_point, reflink};
 /// two hints to the kernel to start writing: large enough to cost nothing,
 /// small enough that a stop or a final fsync never waits long.
 pub const COPY_CHUNK: u64 = 8 << 20;
+/// Bytes of a hole that are looked at together.
+const HOLE_BYTES: usize = 1 << 20;
+static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
 /// The most that the kernel reads ahead for one request: the default of a disk's `read_ahead_kb`.
 const AHEAD_BYTES: u64 = 128 << 10;
 
@@ -87,8 +91,38 @@ fn copy_data(
     Ok(())
 }
 
-/// The next stretch of data at or after `at`; empty at the end where only a hole is left.
+/// The next stretch of data at or after `at`; empty where there is only a hole, or only a hole so far.
+///
+/// A hole is read, which costs no disk: file systems have told of holes where a program had just
+/// written (ZFS has done so for years), and whoever believed them made copies full of zeros. But it takes
+/// time, and so no more than [`COPY_CHUNK`] is read at once.
 fn next_data(file: &File, at: u64, length: u64) -> io::Result<(u64, u64)> {
+    let (start, end) = told_data(file, at, length)?;
+    let seen = start.min(at + COPY_CHUNK);
+    Ok(match not_zero(file, at, seen)? {
+        Some(found) => (found, seen),
+        None if seen < start => (seen, seen),
+        None => (start, end),
+    })
+}
+
+/// The first piece between two offsets that has anything else than zeros.
+fn not_zero(file: &File, mut at: u64, end: u64) -> io::Result<Option<u64>> {
+    let mut piece = Vec::new();
+    while at < end {
+        let length = (end - at).min(HOLE_BYTES as u64);
+        piece.resize(usize::try_from(length).map_err(io::Error::other)?, 0);
+        file.read_exact_at(&mut piece, at)?;
+        if !ZEROS.starts_with(&piece) {
+            return Ok(Some(at));
+        }
+        at += length;
+    }
+    Ok(None)
+}
+
+/// The same as the file system tells it.
+fn told_data(file: &File, at: u64, length: u64) -> io::Result<(u64, u64)> {
     use nix::unistd::{Whence, lseek};
     let seek = |position: u64, whence| -> io::Result<u64> {
         let position = i64::try_from(position).map_err(io::Error::other)?;
@@ -109,7 +143,6 @@ fn next_data(file: &File, at: u64, length: u64) -> io::Result<(u64, u64)> {
 }
 
 fn copy_range(from: &File, to: &File, at: u64, length: u64) -> io::Result<()> {
-    use std::os::unix::fs::FileExt as _;
     let end = at + length;
     let mut at = at;
     while at < end {
@@ -231,6 +264,39 @@ pub fn drop_page_cache(path: &Path) {
     }
 }
 
+/// The same for a file that is read at once, and fits into memory: in sequence, which takes less
+/// time than page by page.
+pub fn read_again(path: &Path) {
+    if let Ok(file) = super::open(path) {
+        forget(&file, 0, 0);
+        let (mut at, length) = (0, file.metadata().map_or(0, |about| about.len()));
+        // Holes would take memory, too.
+        while let Ok((start, end)) = told_data(&file, at, length)
+            && start < end
+        {
+            read_ahead(&file, start, end - start);
+            at = end;
+        }
+    }
+}
+
+/// Whether `file` has so many bytes of data, or more, as the file system tells it. The blocks that it
+/// counts for a file do not say so for some seconds after a program has written it (ZFS).
+#[must_use]
+pub fn has_data(file: &File, bytes: u64) -> bool {
+    let length = file.metadata().map_or(0, |about| about.len());
+    let (mut at, mut found) = (0, 0);
+    while found < bytes {
+        match told_data(file, at, length) {
+            Ok((start, end)) if start < end => (at, found) = (end, found + end - start),
+            Ok(_) => return false,
+            // Nobody knows.
+            Err(_) => return true,
+        }
+    }
+    true
+}
+
 fn advise(file: impl AsFd, offset: u64, length: u64, advice: PosixFadviseAdvice) {
     if let (Ok(offset), Ok(length)) = (i64::try_from(offset), i64::try_from(length)) {
         let _ = posix_fadvise(file, offset, length, advice);
@@ -244,4 +310,72 @@ fn write_range(file: &File, offset: u64, length: u64, flags: u32) -> nix::Result
     // SAFETY: plain system call on an open descriptor; it touches no memory of ours.
     let written = unsafe { libc::sync_file_range(file.as_raw_fd(), offset, length, flags) };
     nix::Error::result(written).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn what_is_called_a_hole_and_has_data_is_found() {
+        const MIB: u64 = 1 << 20;
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(b"data", 3 * MIB + 5).unwrap();
+        assert_eq!(not_zero(&file, 0, 3 * MIB).unwrap(), None);
+        assert_eq!(not_zero(&file, 0, 3 * MIB + 9).unwrap(), Some(3 * MIB));
+        let (found, _) = next_data(&file, 0, 3 * MIB + 9).unwrap();
+        assert!(found <= 3 * MIB + 5, "{found}");
+    }
+
+    /// A copy can be stopped at any time, and tells how far it is.
+    #[test]
+    fn a_hole_is_not_read_all_at_once() {
+        const LENGTH: u64 = 1 << 40;
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(LENGTH).unwrap();
+        assert!(next_data(&file, 0, LENGTH).unwrap().0 <= COPY_CHUNK);
+    }
+
+    #[test]
+    fn a_hole_is_no_data() {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&[1; 8192], 1 << 20).unwrap();
+        file.set_len(1 << 30).unwrap();
+        assert!(has_data(&file, 8192) && !has_data(&file, 1 << 25));
+    }
+
+    #[test]
+    fn a_growing_file_is_written_piece_by_piece_and_keeps_every_byte() {
+        let file = tempfile::tempfile().unwrap();
+        let (mut behind, piece) = (WriteBehind::new(0), vec![7; 9 << 20]);
+        for n in 0..3 {
+            let start = n * piece.len() as u64;
+            file.write_all_at(&piece, start).unwrap();
+            let end = start + piece.len() as u64;
+            behind.reach(&file, end);
+            assert_eq!((behind.gone, behind.begun), (start, end));
+        }
+        let mut found = vec![0; 3 * piece.len()];
+        file.read_exact_at(&mut found, 0).unwrap();
+        assert!(found.iter().all(|byte| *byte == 7));
+    }
+
+    #[test]
+    fn a_long_hole_is_passed_chunk_by_chunk() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(4 * COPY_CHUNK).unwrap();
+        // Not every file system tells of holes.
+        if !has_data(&file, 1) {
+            let next = next_data(&file, COPY_CHUNK, 4 * COPY_CHUNK).unwrap();
+            assert_eq!(next, (2 * COPY_CHUNK, 2 * COPY_CHUNK));
+        }
+    }
+
+    #[test]
+    fn a_search_for_data_that_fails_is_an_error() {
+        let (pipe, _) = nix::unistd::pipe().unwrap();
+        let error = told_data(&pipe.into(), 0, 1).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::ESPIPE));
+    }
 }

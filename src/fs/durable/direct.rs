@@ -82,17 +82,27 @@ mod tests {
             .write_all_at(&bytes, 2 * COPY_CHUNK + 12_345)
             .unwrap();
         let target = File::create(&to).unwrap();
-        let mut told = 0;
+        let mut reported = 0;
         let source = File::open(&from).unwrap();
         copy(&source, &target, &to, &mut |bytes| {
-            told += bytes;
+            reported += bytes;
             Ok(())
         })
         .unwrap();
         let (wanted, found) = (std::fs::read(&from).unwrap(), std::fs::read(&to).unwrap());
         assert!(wanted == found);
-        assert_eq!(told, wanted.len() as u64);
+        assert_eq!(reported, wanted.len() as u64);
         let flags = OFlag::from_bits_retain(fcntl(&target, FcntlArg::F_GETFL).unwrap());
         assert!(!flags.contains(OFlag::O_DIRECT));
+    }
+
+    #[test]
+    fn a_write_past_the_page_cache_that_fails_is_an_error() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, [1; ALIGNMENT]).unwrap();
+        let read_only = File::open(&file).unwrap();
+        if let Some(mut direct) = Direct::begin(&read_only, ALIGNMENT) {
+            assert!(direct.copy(file.as_file(), 0, ALIGNMENT as u64).is_err());
+        }
     }
 }

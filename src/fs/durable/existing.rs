@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 use std::fs::{File, Metadata};
-use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::io::{self, Read as _};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
@@ -53,6 +53,40 @@ pub fn require_file(path: &Path) -> io::Result<Metadata> {
     Entry::of(path)?.require_file()
 }
 
+/// Fails unless `path` leads to a directory. Unlike that of a file, the path of a directory may
+/// contain links, to another disk for example.
+///
+/// # Errors
+/// When nothing is there, or something else.
+pub fn require_dir(path: &Path) -> io::Result<()> {
+    directory::open_directory(path).map(drop)
+}
+
+/// Whether `path` leads to a directory.
+#[must_use]
+pub fn is_dir(path: &Path) -> bool {
+    require_dir(path).is_ok()
+}
+
+/// Whether two paths lead to the same directory.
+#[must_use]
+pub fn is_same_dir(a: &Path, b: &Path) -> bool {
+    let inode = |path| {
+        let about = directory::open_directory(path).and_then(|dir| dir.metadata());
+        about.map(|about| (about.dev(), about.ino())).ok()
+    };
+    inode(a).is_some_and(|a| inode(b) == Some(a))
+}
+
+/// The path of the directory `dir`, absolute and without links.
+///
+/// # Errors
+/// When nothing is there.
+#[allow(clippy::disallowed_methods)] // the path of a directory may contain links
+pub fn resolved_dir(dir: &Path) -> io::Result<PathBuf> {
+    dir.canonicalize()
+}
+
 /// Follows the links of a path from the command line or the configuration. Root follows only links
 /// that belong to root: others may have been put there to have root read or change another file.
 /// The file need not exist.
@@ -71,13 +105,61 @@ pub fn follow(path: &Path) -> io::Result<PathBuf> {
         if nix::unistd::geteuid().is_root() && about.uid() != 0 {
             return Err(entry.others_link_refused(about.uid()));
         }
-        // Links to open descriptors: only the kernel can follow them.
-        if path.starts_with("/proc") || path.starts_with("/dev/fd") {
+        if is_descriptor(&path) {
             return Ok(path);
         }
         path = parent(&path).join(entry.target()?);
     }
     Err(io::Error::from_raw_os_error(libc::ELOOP))
+}
+
+/// Whether it is a link to an open descriptor, which only the kernel can follow.
+fn is_descriptor(path: &Path) -> bool {
+    path.starts_with("/proc") || path.starts_with("/dev/fd")
+}
+
+/// Reads at most `most` bytes of a file that the command line names, its links followed as by
+/// [`follow`]. It may be a descriptor that this process was given, such as the shell's `<(...)`, or
+/// another pipe, which is waited for.
+///
+/// # Errors
+/// As [`follow`], or when it cannot be read.
+#[allow(clippy::disallowed_methods)] // only the kernel can open a descriptor by name
+pub fn read_given(path: &Path, most: u64) -> io::Result<Vec<u8>> {
+    let path = follow(path)?;
+    if is_descriptor(&path) {
+        return read(File::open(&path)?, most);
+    }
+    let entry = Entry::of(&path)?;
+    match entry.metadata()?.file_type().is_fifo() {
+        true => read(File::open(&path)?, most),
+        false => read(entry.open_any(OFlag::O_RDONLY)?, most),
+    }
+}
+
+/// Reads at most `most` bytes of a file that the configuration names, its links followed: what renews
+/// certificates makes such links.
+///
+/// The configuration may belong to the node's own user, and root reads it, too. So nothing else than
+/// a regular file is even opened: that may be enough for a device to act.
+///
+/// # Errors
+/// When it is something else, is missing, or cannot be read.
+#[allow(clippy::disallowed_methods)] // the links are followed on purpose
+pub fn read_configured(path: &Path, most: u64) -> io::Result<Vec<u8>> {
+    let path = path.canonicalize()?;
+    let entry = Entry::of(&path)?;
+    if !entry.metadata()?.is_file() {
+        let what = "it is not a regular file";
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
+    }
+    read(entry.open(OFlag::O_RDONLY)?, most)
+}
+
+fn read(file: File, most: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.take(most).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// Opens the log file that an operator named, for appending; made with `mode` when absent. It

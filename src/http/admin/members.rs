@@ -8,15 +8,23 @@ use crate::format::api::{answers, requests};
 use crate::http::error::{ApiError, Code};
 use crate::http::kv::json_body;
 use crate::http::openapi::{ChangeMembers, Inner, RemoveMember};
-use crate::http::{Shared, answer, input, status};
-use crate::raft::{MemberCondition, Members, Node};
+use crate::http::{AppState, answer, input, status};
+use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
 
-async fn answer(shared: &Shared, node: Node, members: Members) -> Response {
-    let mut conditions = node.conditions(&members).await;
-    let described = members.members.into_iter().map(|member| answers::Member {
-        http: shared.address(member.id).map(str::to_owned),
-        condition: conditions.remove(&member.id).map(condition),
-        ..status::member(member)
+async fn answer(shared: &AppState, node: Node, members: Members) -> Response {
+    let mut reports = node.reports(&members).await;
+    let described = members.members.into_iter().map(|member| {
+        let (condition, migrating) = match reports.remove(&member.id) {
+            Some(MemberReport::Runs(condition)) => (Some(self::condition(condition)), None),
+            Some(MemberReport::Migrates(progress)) => (None, Some(migrating(progress))),
+            None => (None, None),
+        };
+        answers::Member {
+            http: shared.address(member.id).map(str::to_owned),
+            condition,
+            migrating,
+            ..status::member(member)
+        }
     });
     let body = answers::Members {
         leader: members.leader,
@@ -31,13 +39,21 @@ fn condition(condition: MemberCondition) -> answers::Condition {
         backend: condition.backend,
         last_applied: condition.applied,
         disk_free_bytes: condition.free_bytes,
+        last_backup: condition.last_backup,
+    }
+}
+
+fn migrating(progress: MigrationProgress) -> answers::Migrating {
+    answers::Migrating {
+        percent: progress.percent,
+        seconds_left: progress.seconds_left,
     }
 }
 
 /// Who the members are and how they are.
 #[utoipa::path(get, path = "/admin/members", tag = "members", operation_id = "members",
     responses((status = 200, description = "The members", body = answers::Members), Inner))]
-pub(crate) async fn list(State(shared): State<Shared>) -> Result<Response, ApiError> {
+pub(crate) async fn list(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let members = node.members().await?;
     Ok(answer(&shared, node, members).await)
@@ -49,7 +65,7 @@ pub(crate) async fn list(State(shared): State<Shared>) -> Result<Response, ApiEr
     request_body = requests::NewMember,
     responses((status = 200, description = "It is such a member", body = answers::Members), ChangeMembers))]
 pub(crate) async fn set(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;
@@ -66,7 +82,7 @@ pub(crate) async fn set(
     params(("id" = u64, Path, description = "The member's id")),
     responses((status = 200, description = "It is a member no more", body = answers::Members), RemoveMember))]
 pub(crate) async fn remove(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, ApiError> {

@@ -7,14 +7,14 @@ use axum::response::Response;
 use crate::format::api::answers::MigrationCheck;
 use crate::http::error::ApiError;
 use crate::http::openapi::Files;
-use crate::http::{Shared, answer};
+use crate::http::{AppState, answer};
 
 /// Finds out what would keep the next start of this node from migrating its data to SQLite: reads
 /// every row, writes nothing, and reports all obstacles.
 #[utoipa::path(get, path = "/admin/migration", tag = "storage",
     responses((status = 200, description = "The result of the dry run", body = MigrationCheck), Files))]
 pub(in crate::http) async fn check(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     method: Method,
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;

@@ -13,8 +13,8 @@ use utoipa::ToSchema;
 
 use super::error::{ApiError, Code};
 use super::openapi::{Checkpointing, Digesting, Files, Inner};
-use super::{Shared, answer, input};
-use crate::format::api::answers::{Digest, Position};
+use super::{AppState, answer, input};
+use crate::format::api::answers::{Digest, NODE_ID_HEADER, Position};
 use crate::storage::Checkpoint;
 
 /// The node stops.
@@ -80,9 +80,10 @@ pub(super) struct Snapshot {
 /// entry, which the node may be about to apply.
 #[utoipa::path(get, path = "/admin/digest", tag = "storage",
     params(("at" = Option<u64>, Query, description = "Index of the last entry in the view")),
-    responses((status = 200, description = "The digests", body = Digest), Digesting))]
+    responses((status = 200, description = "The digests", body = Digest,
+        headers(("Aspen-Node-Id" = u64, description = "The node whose data was read"))), Digesting))]
 pub(super) async fn digest(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     method: Method,
     uri: Uri,
 ) -> Result<Response, ApiError> {
@@ -111,13 +112,16 @@ pub(super) async fn digest(
         idempotency_checksum: held.idempotency.to_string(),
         last_applied: held.last_applied.map(Position::from),
     };
-    Ok(answer::json(StatusCode::OK, &body))
+    let mut response = answer::json(StatusCode::OK, &body);
+    let id = node.status().node_id;
+    response.headers_mut().insert(NODE_ID_HEADER, id.into());
+    Ok(response)
 }
 
 /// Stops the node as SIGTERM does.
 #[utoipa::path(post, path = "/admin/shutdown", tag = "node",
     responses((status = 202, description = "The node stops", body = Stopping), Inner))]
-pub(super) async fn shutdown(State(shared): State<Shared>) -> Result<Response, ApiError> {
+pub(super) async fn shutdown(State(shared): State<AppState>) -> Result<Response, ApiError> {
     shared.node()?;
     shared.request_stop();
     let status = "stopping";
@@ -127,7 +131,7 @@ pub(super) async fn shutdown(State(shared): State<Shared>) -> Result<Response, A
 /// Moves the write-ahead log into the database and truncates it.
 #[utoipa::path(post, path = "/admin/checkpoint", tag = "storage",
     responses((status = 200, description = "Done", body = CheckpointDone), Checkpointing))]
-pub(super) async fn checkpoint(State(shared): State<Shared>) -> Result<Response, ApiError> {
+pub(super) async fn checkpoint(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let done = shared.node()?.checkpoint().await?;
     let done = done.map(CheckpointDone::from).unwrap_or_default();
     Ok(answer::json(StatusCode::OK, &done))
@@ -136,14 +140,14 @@ pub(super) async fn checkpoint(State(shared): State<Shared>) -> Result<Response,
 /// The same as `/admin/checkpoint`.
 #[utoipa::path(post, path = "/admin/checkpoint-wal", tag = "storage",
     responses((status = 200, description = "Done", body = CheckpointDone), Checkpointing))]
-pub(super) async fn checkpoint_wal(shared: State<Shared>) -> Result<Response, ApiError> {
+pub(super) async fn checkpoint_wal(shared: State<AppState>) -> Result<Response, ApiError> {
     checkpoint(shared).await
 }
 
 /// Makes a Raft snapshot now, so that the log may be shortened.
 #[utoipa::path(post, path = "/admin/snapshot", tag = "storage",
     responses((status = 200, description = "Done", body = Snapshot), Files))]
-pub(super) async fn snapshot(State(shared): State<Shared>) -> Result<Response, ApiError> {
+pub(super) async fn snapshot(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let done = shared.node()?.snapshot().await?;
     let snapshot = Snapshot {
         last_log_index: done.last_log_id.map(|id| id.index),

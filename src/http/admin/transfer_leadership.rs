@@ -8,7 +8,7 @@ use crate::format::api::{answers::Leader, requests};
 use crate::http::error::ApiError;
 use crate::http::kv::json_body;
 use crate::http::openapi::Lead;
-use crate::http::{Shared, answer, input};
+use crate::http::{AppState, answer, input};
 
 /// Has another node lead, and answers once it does. Writes wait meanwhile, and
 /// none is lost.
@@ -16,7 +16,7 @@ use crate::http::{Shared, answer, input};
     request_body = requests::Lead,
     responses((status = 200, description = "It leads", body = Leader), Lead))]
 pub(crate) async fn transfer(
-    State(shared): State<Shared>,
+    State(shared): State<AppState>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;

@@ -133,6 +133,13 @@ fn a_batch_is_taken_up_to_its_limits() {
     assert!(batch(keys(MAX_BATCH_KEYS).as_bytes()).is_ok());
     let refused = batch(keys(MAX_BATCH_KEYS + 1).as_bytes());
     assert_eq!(code(refused), Code::BatchTooLarge);
+    // Millions of them took ten times as much memory as the body.
+    let pair = json!({"key": "", "value": ""});
+    let many = json!({"set": vec![pair; 2000], "delete": vec![""; 5000]}).to_string();
+    let refused = batch(many.as_bytes()).unwrap_err();
+    let told = format!("{refused:?}");
+    assert!(told.contains("names 7000 keys"), "{told}");
+    assert_eq!(refused.code(), Code::BatchTooLarge);
     let values = |bytes: usize| {
         let half = "v".repeat(bytes / 2 - 1);
         json!({"set": [{"key": "a", "value": half}, {"key": "b", "value": half}]}).to_string()
@@ -266,6 +273,17 @@ fn other_queries_are_as_strict() {
     assert_eq!(code(verbose(Some("verbose=maybe"))), Code::BadRequest);
     assert!(nothing(None).is_ok());
     assert_eq!(code(nothing(Some("expect=v"))), Code::BadRequest);
+}
+
+#[test]
+fn the_address_of_a_member_is_one_that_nodes_can_reach_and_readers_can_see() {
+    let told = |peer: &str| {
+        let body = json!({"id": 4, "peer": peer, "role": "voter"}).to_string();
+        format!("{:?}", member(body.as_bytes()))
+    };
+    assert!(told("10.0.0.4:7000").starts_with("Ok("));
+    assert!(told("10.0.0.4").contains("not a host and a port"));
+    assert!(told("10.0.0.4:7000\u{200b}").contains("ends in a zero width space (U+200B)"));
 }
 
 proptest! {

@@ -36,8 +36,8 @@ pub(super) fn to_text(open: &str) -> String {
                 kind => ("", kind),
             };
             for word in ["HELP", "TYPE"] {
-                let said = if word == "HELP" { help } else { kind };
-                text.extend(["# ", word, " ", name, suffix, " ", said, "\n"]);
+                let description = if word == "HELP" { help } else { kind };
+                text.extend(["# ", word, " ", name, suffix, " ", description, "\n"]);
             }
         } else if !line.starts_with('#') {
             text.extend([line, "\n"]);

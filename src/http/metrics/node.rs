@@ -9,7 +9,7 @@ use prometheus_client::registry::{Registry, Unit};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::http::{Phase, Progress, Shared};
+use crate::http::{AppState, Phase, Progress};
 use crate::migration::history::Record;
 use crate::raft::Status;
 
@@ -23,7 +23,7 @@ type Labelled = Family<[(&'static str, String); 1], Gauge>;
 /// The same, in seconds.
 type Seconds = Family<[(&'static str, String); 1], Gauge<f64, AtomicU64>>;
 
-pub(super) fn registry(shared: &Shared, status: Option<&Status>) -> Registry {
+pub(super) fn registry(shared: &AppState, status: Option<&Status>) -> Registry {
     let mut registry = Registry::default();
     let aspen = registry.sub_registry_with_prefix("aspen");
     let phase = shared.phase();

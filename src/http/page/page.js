@@ -34,6 +34,11 @@ const time = (seconds) => {
   return days ? days + " d " + hours + " h" : hours ? hours + " h " + minutes + " min" : minutes + " min";
 };
 const latency = (seconds) => (seconds < 0.01 ? (seconds * 1000).toFixed(2) + " ms" : time(seconds));
+const share = (part, all) => {
+  const percent = (100 * part) / all;
+  return (percent === 0 ? "0" : percent < 0.1 ? "under 0.1" : percent.toFixed(percent < 10 ? 1 : 0)) + " %";
+};
+const left = (seconds) => (seconds === null || seconds === undefined ? "" : seconds < 10 ? "a few seconds left" : "about " + time(seconds) + " left");
 const moment = (text) => text.replace("T", " ").replace(/\.\d+/, "").replace(/Z$/, " UTC");
 
 // ---- What is shown
@@ -54,6 +59,8 @@ const GRADES = { healthy: "good", migrating: "warn", degraded: "warn", unhealthy
 function badges(...all) {
   $("badges").replaceChildren(...all.map(([text, grade]) => element("span", text, "badge " + (grade || ""))));
 }
+
+let nodeSeconds = 0; // the time of the last answer by the node's clock: the browser's may be wrong
 
 // Said only when it changes, so that a screen reader does not repeat it every two seconds.
 let noticed = "";
@@ -84,21 +91,31 @@ function rows(table, all) {
   }));
 }
 
+// The age of the newest backup, as far as this node and the members that answered know.
+function lastBackup(status, samples) {
+  const kept = [[value(samples, "aspen_last_backup_timestamp_seconds") || 0, ""]];
+  for (const { id, condition } of status.members) {
+    if (id !== status.node_id && condition && condition.last_backup) kept.push([condition.last_backup, ", of node " + id]);
+  }
+  const [at, whose] = kept.reduce((newest, one) => (one[0] > newest[0] ? one : newest));
+  return at ? time(Math.max(1, nodeSeconds - at)) + " ago" + whose : "none known";
+}
+
 function node(status, samples) {
   $("name").textContent = "node " + status.node_id;
   document.title = "Aspen node " + status.node_id + ": " + status.role;
-  const backup = value(samples, "aspen_last_backup_timestamp_seconds");
+  const { seconds, total, failed } = status.requests;
   facts($("node"), [
     ["Version", status.version],
     ["Uptime", time(status.uptime_seconds)],
     ["Node ID", count(status.node_id)],
     ["Cluster ID", element("dd", status.cluster_id || "none yet", "id")],
     ["Address", location.host],
-    ...(backup ? [["Last backup", time(Date.now() / 1000 - backup) + " ago"]] : []),
+    ["Last backup", lastBackup(status, samples)],
     ["Connections", count(value(samples, "aspen_http_connections")) + " of " + count(value(samples, "aspen_http_connections_limit"))],
-    ["Failed reads and writes", count(sum(samples, "aspen_http_requests_total", (labels) => ofKeys(labels) && labels.status >= 500))],
+    ["Error rate, last " + time(seconds), total ? share(failed, total) + " of " + count(total) : "no reads or writes"],
     ...(samples.get("aspen_tls_certificate_expiry_timestamp_seconds") || []).map((end) => {
-      const left = end.value - Date.now() / 1000;
+      const left = end.value - nodeSeconds;
       return ["Certificate, " + end.labels.listener, left > 0 ? "expires in " + time(left) : "has expired"];
     }),
   ]);
@@ -166,6 +183,15 @@ function tolerance(members) {
   return spare > 0 ? "The cluster goes on if " + spare + " more voter" + (spare > 1 ? "s fail." : " fails.") : "";
 }
 
+// Whether a member is up: a word, its grade, and what there is to say beside it.
+function standing(member, here) {
+  const { reachable, last_heard_ms, migrating } = member;
+  if (migrating) return ["migrating", "warn", [migrating.percent + " %", left(migrating.seconds_left)].filter(Boolean).join(", ")];
+  if (reachable || here) return ["up", "good", ""];
+  if (reachable !== false) return ["not known", "", ""];
+  return last_heard_ms === null ? ["not heard by this leader", "bad", ""] : ["unreachable", "bad", "for " + time(last_heard_ms / 1000)];
+}
+
 function members(status, all) {
   $("members").parentElement.hidden = status.members.length === 0;
   rows("members", status.members.map((member) => {
@@ -174,9 +200,13 @@ function members(status, all) {
     const name = here ? element("td", "node " + member.id + " (this one)") : linked(member);
     const known = (value, show) => (value === undefined || value === null ? "not known" : show(value));
     const never = member.reachable === false && member.last_heard_ms === null;
-    const contact = never ? "never" : known(member.last_heard_ms, (ms) => time(ms / 1000) + " ago");
+    const contact = never ? "not since the election" : known(member.last_heard_ms, (ms) => time(ms / 1000) + " ago");
     const { version, last_applied, disk_free_bytes } = member.condition || {};
-    return [name, role, known(version, String), member.address, element("td", contact, member.reachable === false ? "silent" : ""), known(last_applied, count), known(member.lag, count), known(disk_free_bytes, bytes)];
+    const [word, grade, more] = standing(member, here);
+    const [up, words] = [element("td"), element("span")];
+    words.append(element("span", word, "badge " + grade), more && " " + more);
+    up.append(words);
+    return [name, up, role, known(version, String), member.address, element("td", contact, member.reachable === false ? "silent" : ""), known(last_applied, count), known(member.lag, count), known(disk_free_bytes, bytes)];
   }));
   const others = !all && status.members.length > 1 && status.role !== "leader" && status.leader !== null;
   $("members-note").textContent = others ? "How far each is behind and who is reachable is known to the leader, node " + status.leader + "." : tolerance(status.members);
@@ -214,7 +244,7 @@ function record(migration) {
 // What to do with a node that takes no part.
 const OUTSIDE = {
   joining: (status) => "This node waits to be added to a cluster. On any member: `aspenctl members add " + status.node_id + " HOST:PORT`, with the address at which members reach its `cluster.peer_listen`.",
-  removed: () => "This node was removed from its cluster. Stop it; to come back it needs an empty data directory and an id that was never used.",
+  removed: (status) => "This node was removed from its cluster, and gets no new data. If that was intended, stop it: `systemctl disable --now aspen-node`. If not, add it again with the data that it has. On any member: `aspenctl members add " + status.node_id + " HOST:PORT`",
   barred: (status) => "This node takes no part: " + status.barred,
 };
 
@@ -410,15 +440,13 @@ const STEPS = {
 
 let watched = false; // whether this page saw a migration
 
-function migrating(percent, live) {
+function migrating({ percent, seconds_left }, live) {
   watched = true;
   badges(["migrating", "warn"]);
   document.title = "Aspen: migrating, " + percent + " %";
   $("migrating-bar").value = percent;
   $("migrating-percent").textContent = percent + " %";
-  const left = (live.uptime_seconds * (100 - percent)) / percent;
-  // Before that it is a guess at a guess.
-  $("migrating-left").textContent = percent < 5 ? "" : left < 10 ? "a few seconds left" : "about " + time(left) + " left";
+  $("migrating-left").textContent = left(seconds_left);
   rows("steps", (live.steps || []).map((step) => {
     const [what, format] = STEPS[step.name];
     if (step.state === "to_come") return [step.name, what, "to come", ""];
@@ -427,12 +455,16 @@ function migrating(percent, live) {
     return [step.name, what, far, step.done ? format(step.done / step.seconds) + "/s" : time(step.seconds)];
   }));
   live.steps?.forEach((step, place) => ($("steps").tBodies[0].rows[place].className = step.state));
+  rows("kept", (live.files || []).map((file) => [file.name, file.backup || "a backup beside it, once it is made", bytes(file.bytes)]));
 }
 
 async function ask(path) {
   const token = sessionStorage.getItem(TOKEN);
   const headers = token ? { Authorization: "Bearer " + token } : {};
-  const answer = await fetch(path, { headers, cache: "no-store", signal: AbortSignal.timeout(10000) });
+  // A proxy may show the page below a path of its own. Unlike the address, the origin has no password.
+  const url = new URL("." + path, location.origin + location.pathname);
+  const answer = await fetch(url, { headers, cache: "no-store", signal: AbortSignal.timeout(10000) });
+  nodeSeconds = (Date.parse(answer.headers.get("Date")) || Date.now()) / 1000;
   if (answer.status === 401 || answer.status === 403) throw new Unauthorized();
   return answer;
 }
@@ -440,7 +472,7 @@ async function ask(path) {
 async function look() {
   const health = await (await ask("/health")).json();
   if (health.status === "migrating") {
-    migrating(health.percent, await (await ask("/livez?verbose")).json());
+    migrating(health, await (await ask("/livez?verbose")).json());
     notices([]);
     show("migrating");
     return;
@@ -475,7 +507,11 @@ async function look() {
   if (status.disk_stalled) messages.push(["What is written here waits: " + status.disk_stalled, "bad"]);
   if (status.members_differ) messages.push(["The members hold different data: " + status.members_differ, "bad"]);
   if (status.storage_locked) messages.push(["Nothing is applied: " + status.storage_locked, "bad"]);
-  const silent = status.members.filter((member) => member.reachable === false).map((member) => member.id);
+  const { total, failed } = status.requests;
+  if (failed > 4 && failed > total / 20) messages.push(["Many reads and writes fail on this node. `/metrics` counts them by their reason, as `aspen_http_errors_total`.", "bad"]);
+  const away = status.members.filter((member) => member.migrating).map((member) => member.id);
+  if (away.length > 0) messages.push(["Node " + away.join(" and node ") + " migrates its data, and comes back by itself.", "warn"]);
+  const silent = status.members.filter((member) => member.reachable === false && !member.migrating).map((member) => member.id);
   if (silent.length > 0) {
     const serves = ready.status === "ready";
     messages.push(["Not reachable: node " + silent.join(", node ") + "." + (serves ? " The others serve." : "") + " On its machine: `systemctl status aspen-node`", serves ? "warn" : "bad"]);

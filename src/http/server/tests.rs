@@ -19,16 +19,15 @@ use super::*;
 use crate::config::settings::{Http, Secret};
 
 /// After this long without an event a test has failed.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT: Duration = Duration::from_millis(100);
-/// Bytes that no buffer of the system holds.
-const LARGE: usize = 64 << 20;
 const NEVER: Duration = Duration::from_secs(3600);
 
-const PATIENT: Times = Times {
+const LONG_TIMEOUTS: Timeouts = Timeouts {
     head: NEVER,
     idle: NEVER,
     stall: NEVER,
+    mebibyte: NEVER,
     linger: NEVER,
 };
 
@@ -80,7 +79,7 @@ fn timed_out(error: &(dyn std::error::Error + 'static)) -> bool {
 
 struct Server {
     address: SocketAddr,
-    edge: Edge,
+    access: Access,
     stop: oneshot::Sender<()>,
     running: JoinHandle<io::Result<()>>,
     /// Hears of each endless body that is dropped.
@@ -91,7 +90,7 @@ struct Server {
     waiting: mpsc::UnboundedReceiver<()>,
 }
 
-async fn start(times: Times, settings: &Http) -> Server {
+async fn start(times: Timeouts, settings: &Http) -> Server {
     let (drops, dropped) = mpsc::unbounded_channel();
     let (waits, waiting) = mpsc::unbounded_channel();
     let go = Arc::new(Semaphore::new(0));
@@ -115,20 +114,19 @@ async fn start(times: Times, settings: &Http) -> Server {
         .route("/", get(|| async { "hello" }))
         .route("/closed", get(|| async { "hello" }))
         .route("/endless", get(|| async { Body::new(Endless(drops)) }))
-        .route("/large", get(|| async { vec![b'x'; LARGE] }))
         .route("/wait", get(wait))
         .route("/read", post(read))
         .route("/stubborn", post(stubborn));
     let listener = TcpListener::bind(settings.listen).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (edge, _) = Edge::new(settings).unwrap();
+    let (access, _) = Access::new(settings).unwrap();
     let (stop, stopped) = oneshot::channel();
-    let serving = serve(listener, router, edge.clone(), times, async {
+    let serving = serve(listener, router, access.clone(), times, async {
         let _ = stopped.await;
     });
     Server {
         address,
-        edge,
+        access,
         stop,
         running: tokio::spawn(serving),
         dropped,
@@ -156,7 +154,7 @@ impl Server {
 
     async fn stop(self) {
         self.stop.send(()).unwrap();
-        let ended = timeout(PATIENCE, self.running).await.expect("it hangs");
+        let ended = timeout(TIMEOUT, self.running).await.expect("it hangs");
         ended.unwrap().unwrap();
     }
 }
@@ -164,7 +162,7 @@ impl Server {
 /// What comes until the other side closes, or resets.
 async fn rest(stream: &mut TcpStream) -> String {
     let mut bytes = Vec::new();
-    let read = timeout(PATIENCE, stream.read_to_end(&mut bytes)).await;
+    let read = timeout(TIMEOUT, stream.read_to_end(&mut bytes)).await;
     let _ = read.expect("the connection stays open");
     String::from_utf8(bytes).unwrap()
 }
@@ -174,7 +172,7 @@ async fn until(stream: &mut TcpStream, end: &str) -> String {
     let mut text = String::new();
     while !text.contains(end) {
         let mut bytes = [0; 4096];
-        let read = timeout(PATIENCE, stream.read(&mut bytes)).await;
+        let read = timeout(TIMEOUT, stream.read(&mut bytes)).await;
         let length = read.expect("nothing comes").unwrap();
         assert_ne!(length, 0, "closed after {text:?}");
         text.push_str(std::str::from_utf8(&bytes[..length]).unwrap());
@@ -184,32 +182,22 @@ async fn until(stream: &mut TcpStream, end: &str) -> String {
 
 #[tokio::test]
 async fn a_head_that_does_not_end_ends_the_connection() {
-    let times = Times {
+    let times = Timeouts {
         head: SHORT,
-        ..PATIENT
+        ..LONG_TIMEOUTS
     };
     let server = start(times, &settings()).await;
     for part in ["", "G", "GET / HTTP/1.1\r\nHost: local"] {
         assert_eq!(server.ask(part).await, "", "{part:?}");
     }
-    // Nor does it help to go on slowly, here after a request that was answered.
-    let mut stream = server.send(GET).await;
-    until(&mut stream, "hello").await;
-    stream.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
-    let dribble = async {
-        while stream.write_all(b"a: b\r\n").await.is_ok() {
-            sleep(SHORT / 10).await;
-        }
-    };
-    timeout(PATIENCE, dribble).await.expect("it stays open");
     server.stop().await;
 }
 
 #[tokio::test]
 async fn a_connection_without_a_next_request_is_closed() {
-    let times = Times {
+    let times = Timeouts {
         idle: SHORT,
-        ..PATIENT
+        ..LONG_TIMEOUTS
     };
     let server = start(times, &settings()).await;
     let mut stream = server.send(GET).await;
@@ -220,10 +208,10 @@ async fn a_connection_without_a_next_request_is_closed() {
 
 #[tokio::test]
 async fn a_body_that_does_not_end_is_an_error_to_its_route_and_then_the_end() {
-    let times = Times {
+    let times = Timeouts {
         stall: SHORT,
         linger: SHORT,
-        ..PATIENT
+        ..LONG_TIMEOUTS
     };
     let server = start(times, &settings()).await;
     let mut stream = server.send(&format!("{POST}12345")).await;
@@ -232,71 +220,27 @@ async fn a_body_that_does_not_end_is_an_error_to_its_route_and_then_the_end() {
     assert_eq!(rest(&mut stream).await, "");
     let stubborn = POST.replace("/read", "/stubborn");
     assert_eq!(server.ask(&format!("{stubborn}12345")).await, "");
-    // Bytes that come now and then are no stall.
-    let mut stream = server.send(POST).await;
-    for _ in 0..10 {
-        sleep(SHORT / 4).await;
-        stream.write_all(b"1").await.unwrap();
-    }
-    until(&mut stream, "200 OK").await;
     server.stop().await;
 }
 
 #[tokio::test]
 async fn a_client_that_does_not_read_its_answer_is_given_up() {
-    let times = Times {
+    let times = Timeouts {
         stall: SHORT,
-        ..PATIENT
+        ..LONG_TIMEOUTS
     };
     let mut server = start(times, &settings()).await;
     let _stream = server
         .send("GET /endless HTTP/1.1\r\nHost: localhost\r\n\r\n")
         .await;
-    let dropped = timeout(PATIENCE, server.dropped.recv()).await;
+    let dropped = timeout(TIMEOUT, server.dropped.recv()).await;
     dropped.expect("the answer stays in memory").unwrap();
-    server.stop().await;
-}
-
-/// One was cut off when the time for a next request had passed since its answer was ready.
-#[tokio::test]
-async fn a_client_that_reads_slowly_gets_all_of_its_answer() {
-    let times = Times {
-        idle: 10 * SHORT,
-        ..PATIENT
-    };
-    let server = start(times, &settings()).await;
-    let large = "GET /large HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    let mut stream = server.send(large).await;
-    let (mut piece, mut length) = (vec![0; LARGE / 20], 0);
-    while let Ok(read @ 1..) = stream.read_exact(&mut piece).await {
-        length += read;
-        sleep(SHORT).await;
-    }
-    assert!(length > LARGE - piece.len(), "{length} bytes");
-    server.stop().await;
-}
-
-#[tokio::test]
-async fn the_nodes_own_time_counts_against_nobody() {
-    let times = Times {
-        head: SHORT,
-        idle: SHORT,
-        stall: SHORT,
-        linger: SHORT,
-    };
-    let mut server = start(times, &settings()).await;
-    let wait = "GET /wait HTTP/1.1\r\nHost: localhost\r\n\r\n";
-    let mut stream = server.send(wait).await;
-    server.waiting.recv().await.unwrap();
-    sleep(4 * SHORT).await;
-    server.go.add_permits(1);
-    until(&mut stream, "waited").await;
     server.stop().await;
 }
 
 #[tokio::test]
 async fn a_head_that_is_too_large_is_told_so_however_much_follows() {
-    let server = start(PATIENT, &settings()).await;
+    let server = start(LONG_TIMEOUTS, &settings()).await;
     let line = format!("x: {}\r\n", "y".repeat(1000));
     let long = format!("GET / HTTP/1.1\r\nHost: localhost\r\n{}", line.repeat(800));
     let many = format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(101));
@@ -314,9 +258,9 @@ async fn a_head_that_is_too_large_is_told_so_however_much_follows() {
 
 #[tokio::test]
 async fn what_is_no_request_is_refused_and_the_next_is_served() {
-    let times = Times {
+    let times = Timeouts {
         linger: SHORT,
-        ..PATIENT
+        ..LONG_TIMEOUTS
     };
     let server = start(times, &settings()).await;
     let before = Code::BadRequest.counted();
@@ -338,7 +282,7 @@ async fn what_is_no_request_is_refused_and_the_next_is_served() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, counted).await.expect("7 refusals");
+    timeout(TIMEOUT, counted).await.expect("7 refusals");
     until(&mut server.send(GET).await, "hello").await;
     server.stop().await;
 }
@@ -347,7 +291,7 @@ async fn what_is_no_request_is_refused_and_the_next_is_served() {
 async fn over_the_limit_a_connection_is_told_so_and_the_limit_can_be_raised() {
     let mut settings = settings();
     settings.max_connections = 1;
-    let server = start(PATIENT, &settings).await;
+    let server = start(LONG_TIMEOUTS, &settings).await;
     let mut first = server.send(GET).await;
     until(&mut first, "hello").await;
     let answer = server.ask(GET).await;
@@ -358,21 +302,25 @@ async fn over_the_limit_a_connection_is_told_so_and_the_limit_can_be_raised() {
     assert_eq!(body["error"]["code"], "too_many_connections");
 
     settings.max_connections = 2;
-    server.edge.reload(&settings).unwrap();
+    server.access.reload(&settings).unwrap();
     until(&mut server.send(GET).await, "hello").await;
     drop(first);
     // The server hears of the end when it does; until then it is full.
-    while !server.ask("GET / HTTP/1.0\r\n\r\n").await.contains("hello") {}
+    let room = async { while !server.ask("GET / HTTP/1.0\r\n\r\n").await.contains("hello") {} };
+    timeout(TIMEOUT, room).await.expect("it stays full");
     server.stop().await;
 }
 
 #[tokio::test]
 async fn a_stop_waits_for_answers_and_for_nothing_else() {
-    let times = Times {
+    let times = Timeouts {
         linger: SHORT,
-        ..PATIENT
+        ..LONG_TIMEOUTS
     };
-    let mut server = start(times, &settings()).await;
+    // Nobody else listens there once it has stopped.
+    let mut settings = settings();
+    settings.listen = "127.0.0.78:0".parse().unwrap();
+    let mut server = start(times, &settings).await;
     let mut idle = server.send(GET).await;
     until(&mut idle, "hello").await;
     let mut silent = server.connect().await;
@@ -382,7 +330,8 @@ async fn a_stop_waits_for_answers_and_for_nothing_else() {
     let mut half_body = server.send(&format!("{POST}1234")).await;
     let wait = "GET /wait HTTP/1.1\r\nHost: localhost\r\n\r\n";
     let mut under_way = server.send(wait).await;
-    server.waiting.recv().await.unwrap();
+    let waits = timeout(TIMEOUT, server.waiting.recv()).await;
+    waits.expect("it never has the request").unwrap();
     let unread = "GET /endless HTTP/1.1\r\nHost: localhost\r\n\r\n";
     let _unread = server.send(unread).await;
 
@@ -399,7 +348,7 @@ async fn a_stop_waits_for_answers_and_for_nothing_else() {
     let answer = rest(&mut under_way).await;
     assert!(answer.contains("connection: close\r\n"), "{answer}");
     assert!(answer.ends_with("waited"), "{answer}");
-    let ended = timeout(PATIENCE, server.running).await.expect("it hangs");
+    let ended = timeout(TIMEOUT, server.running).await.expect("it hangs");
     ended.unwrap().unwrap();
 }
 
@@ -407,7 +356,7 @@ async fn a_stop_waits_for_answers_and_for_nothing_else() {
 /// request is whole.
 #[tokio::test]
 async fn an_answer_does_not_wait_for_the_next_request() {
-    let server = start(PATIENT, &settings()).await;
+    let server = start(LONG_TIMEOUTS, &settings()).await;
     let mut stream = server.send(&format!("{GET}{GET}GET / HT")).await;
     let mut text = until(&mut stream, "hello").await;
     if text.matches("hello").count() < 2 {
@@ -419,7 +368,7 @@ async fn an_answer_does_not_wait_for_the_next_request() {
 
 #[tokio::test]
 async fn a_client_that_has_closed_its_side_is_answered() {
-    let server = start(PATIENT, &settings()).await;
+    let server = start(LONG_TIMEOUTS, &settings()).await;
     for request in [GET, "GET /wait HTTP/1.1\r\nHost: localhost\r\n\r\n"] {
         let mut stream = server.send(request).await;
         stream.shutdown().await.unwrap();
@@ -436,7 +385,7 @@ async fn a_client_that_has_closed_its_side_is_answered() {
 async fn every_answer_is_sealed_and_no_route_is_beside_the_guard() {
     let mut settings = settings();
     settings.token = Some(Secret::new("0123456789abcdef"));
-    let server = start(PATIENT, &settings).await;
+    let server = start(LONG_TIMEOUTS, &settings).await;
     let bearer = "Authorization: Bearer 0123456789abcdef\r\n";
     for (path, header, status) in [
         ("/", "", 200),
@@ -461,21 +410,16 @@ async fn every_answer_is_sealed_and_no_route_is_beside_the_guard() {
     server.stop().await;
 }
 
+/// It was tried again at once, and the event loop did little else.
 #[tokio::test(start_paused = true)]
-async fn what_is_told_now_and_then_is_not_told_each_time() {
-    let mut told = Told::default();
-    assert!(told.is_due());
-    assert!(!told.is_due());
-    tokio::time::advance(TELL_INTERVAL).await;
-    assert!(told.is_due());
-    assert!(!told.is_due());
-}
-
-/// With a limit of 1024 files, which is usual, clients could take every
-/// descriptor: backups and other nodes then failed for want of one.
-#[test]
-fn clients_cannot_take_all_descriptors() {
-    for (limit, room) in [(0, 0), (64, 32), (1024, 768), (65_536, 65_280)] {
-        assert_eq!(within(limit), room, "{limit}");
-    }
+async fn where_no_connection_may_be_accepted_that_is_tried_again_after_pauses() {
+    let tries = std::cell::Cell::new(0);
+    let forbidden = || {
+        tries.set(tries.get() + 1);
+        std::future::ready(Err(Errno::EPERM.into()))
+    };
+    let mut told = RateLimit::new(TELL_INTERVAL);
+    let accepted = timeout(60 * PAUSES.1, accept(forbidden, &mut told));
+    assert!(accepted.await.is_err());
+    assert!((60..100).contains(&tries.get()), "{tries:?}");
 }

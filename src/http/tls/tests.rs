@@ -27,7 +27,7 @@ impl Files {
         let certificate = params.self_signed(&key).unwrap();
         std::fs::write(files.certificate(), certificate.pem()).unwrap();
         std::fs::write(files.key(), key.serialize_pem()).unwrap();
-        files.protect(0o640);
+        files.set_mode(0o640);
         files
     }
 
@@ -39,7 +39,7 @@ impl Files {
         self.0.path().join("tls.key")
     }
 
-    fn protect(&self, mode: u32) {
+    fn set_mode(&self, mode: u32) {
         std::fs::set_permissions(self.key(), PermissionsExt::from_mode(mode)).unwrap();
     }
 
@@ -124,7 +124,7 @@ fn a_certificate_that_clients_refuse_and_a_key_that_all_can_read_are_warned_of()
     let early = one(&Files::of(3000, 3001));
     assert!(early.contains("is not valid before 3000-01-01"), "{early}");
     let files = Files::of(2020, 4000);
-    files.protect(0o644);
+    files.set_mode(0o644);
     let open = one(&files);
     assert!(open.contains("tls.key can be read by every user"), "{open}");
 

@@ -6,7 +6,7 @@ use crate::config::settings::BackupKind;
 use crate::exit::Exit;
 use crate::format::sqlite::MAX_ROW_BYTES;
 use crate::fs::obstacles::Fixed;
-use crate::migration::refusal::remove;
+use crate::fs::shell;
 
 /// Problems that must be solved first.
 #[derive(Debug)]
@@ -33,6 +33,8 @@ pub enum Problem {
         needed: u64,
         /// Bytes free.
         found: u64,
+        /// Whether this user's quota sets the limit, not the disk.
+        by_quota: bool,
         /// The backup that is to be made, if one is.
         backup: Option<BackupKind>,
     },
@@ -56,6 +58,13 @@ pub enum Problem {
         /// Why.
         why: Fixed,
     },
+    /// A file can get no second name, which is what its backup is to be.
+    NoLink {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's reason.
+        why: String,
+    },
     /// The directory's file system cannot map a file into several processes.
     NoSharedMemory(PathBuf),
     /// The process may start no more threads.
@@ -78,12 +87,16 @@ impl std::fmt::Display for Problem {
                 dir,
                 needed,
                 found,
+                by_quota,
                 backup,
             } => write!(
                 f,
-                "not enough disk space in {}: {needed} bytes are needed, {found} are free; free some \
-                 (df -h){}",
+                "not enough disk space in {}: {needed} bytes are needed, {found} are {}{}",
                 dir.display(),
+                match by_quota {
+                    true => "left of this user's quota; free some, or raise it (quota)",
+                    false => "free; free some (df -h)",
+                },
                 match backup {
                     Some(BackupKind::Copy) => ", or set migration.backup = \"link\"",
                     _ => "",
@@ -110,18 +123,13 @@ impl std::fmt::Display for Problem {
                 f,
                 "{} can be neither renamed nor removed: {}",
                 path.display(),
-                match why {
-                    Fixed::Mount => {
-                        "it is a mount of its own; mount the whole data directory instead of this file"
-                    }
-                    Fixed::Immutable => "it is immutable; take that from it (chattr -i)",
-                    Fixed::AppendOnly =>
-                        "it can only be appended to; take that from it (chattr -a)",
-                    Fixed::Sticky => {
-                        "it belongs to another user, and its directory has the sticky bit; make this \
-                         user its owner (chown)"
-                    }
-                }
+                reason(*why)
+            ),
+            Self::NoLink { path, why } => write!(
+                f,
+                "{} can have no hard link, which migration.backup = \"link\" needs ({why}); set that to \
+                 \"auto\" or \"copy\"",
+                path.display()
             ),
             Self::NoSharedMemory(dir) => write!(
                 f,
@@ -139,13 +147,32 @@ impl std::fmt::Display for Problem {
                 "{} belongs to a database that is not there, and SQLite would play it into the copy; \
                  if that database is of no use any more: {}",
                 path.display(),
-                remove(std::slice::from_ref(path))
+                shell::remove(std::slice::from_ref(path))
             ),
             Self::HugeRow { number, bytes } => write!(
                 f,
                 "the row of key number {number} in key order has {bytes} bytes, and SQLite takes \
                  {MAX_ROW_BYTES} at most; delete it with the old version, then try again"
             ),
+        }
+    }
+}
+
+/// Why a file is fixed, and what to do about it.
+fn reason(why: Fixed) -> &'static str {
+    match why {
+        Fixed::Mount => {
+            "it is a mount of its own; mount the whole data directory instead of this file"
+        }
+        Fixed::Immutable => "it is immutable; take that from it (chattr -i)",
+        Fixed::AppendOnly => "it can only be appended to; take that from it (chattr -a)",
+        Fixed::Refused => {
+            "the system does not let this user; make it the owner of the file and of its directory \
+             (chown)"
+        }
+        Fixed::Sticky => {
+            "it belongs to another user, and its directory has the sticky bit; make this user its \
+             owner (chown)"
         }
     }
 }
@@ -167,7 +194,7 @@ impl Problem {
         match self {
             Self::Space { .. } | Self::Inodes { .. } | Self::NoThread => Exit::Io,
             Self::NotWritable(_) | Self::ReadOnly(_) => Exit::Permission,
-            Self::Fixed { .. } | Self::NoSharedMemory(_) => Exit::Config,
+            Self::Fixed { .. } | Self::NoLink { .. } | Self::NoSharedMemory(_) => Exit::Config,
             Self::InTheWay(_) | Self::HugeRow { .. } => Exit::Data,
         }
     }
@@ -191,5 +218,29 @@ mod tests {
         let forbidden = Problem::ReadOnly("/a".into());
         let problems = vec![space(), forbidden, Problem::InTheWay("/b".into())];
         assert_eq!(Problems(problems).exit(), Exit::Permission);
+    }
+
+    #[test]
+    fn whoever_insists_on_a_hard_link_that_cannot_be_made_reads_which_setting_to_change() {
+        let (path, why) = ("/data/file".into(), "Operation not permitted".to_owned());
+        let problem = Problem::NoLink { path, why };
+        let message = problem.to_string();
+        assert!(message.contains("migration.backup"), "{message}");
+        assert_eq!(problem.exit(), Exit::Config);
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_moved_is_told_with_its_cure() {
+        for (why, cure) in [
+            (Fixed::Mount, "mount the whole data directory"),
+            (Fixed::Immutable, "chattr -i"),
+            (Fixed::AppendOnly, "chattr -a"),
+            (Fixed::Sticky, "chown"),
+            (Fixed::Refused, "chown"),
+        ] {
+            let path = "/data/file".into();
+            let told = Problem::Fixed { path, why }.to_string();
+            assert!(told.contains(cure), "{told}");
+        }
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
-use super::{Known, LeaderClient};
-use crate::format::peer::{Answer, Call, Command, Commanded, Refusal};
+use super::{KnownLeader, LeaderClient};
+use crate::format::peer::{Answer, Call, Command, CommandOutcome, Refusal};
 use crate::raft::{CommandError, leadership_transfer, members};
 use crate::telemetry::Chain;
 
@@ -14,19 +14,19 @@ use crate::telemetry::Chain;
 const COMMAND_TIME: Duration = Duration::from_secs(25);
 
 impl LeaderClient {
-    /// Has the leader carry out a command. If there is none, waits for one for `patience`.
+    /// Has the leader carry out a command. If there is none, waits for one for `time_limit`.
     pub(in crate::raft) async fn command(
         &self,
         command: Command,
-        patience: Duration,
-    ) -> Result<Commanded, CommandError> {
+        time_limit: Duration,
+    ) -> Result<CommandOutcome, CommandError> {
         let began = Instant::now();
         let within = |rest: Duration| rest.saturating_sub(began.elapsed());
         loop {
             let done = match self.known() {
-                Known::Nobody => Err(Refusal::NotLeader),
-                Known::Me => self.carry_out(command.clone()).await,
-                Known::Other { id, address } => {
+                KnownLeader::Nobody => Err(Refusal::NotLeader),
+                KnownLeader::Me => self.carry_out(command.clone()).await,
+                KnownLeader::Other { id, address } => {
                     self.ask_command(id, &address, command.clone()).await
                 }
             };
@@ -37,22 +37,26 @@ impl LeaderClient {
                 Err(Refusal::NotYet(why)) => return Err(CommandError::NotYet(why)),
                 Err(Refusal::Unconfirmed) => return Err(CommandError::Unconfirmed),
                 Err(Refusal::NotLeader)
-                    if within(patience).is_zero() || self.no_member().is_some() =>
+                    if within(time_limit).is_zero() || self.no_member().is_some() =>
                 {
                     return Err(self.nobody().into());
                 }
-                Err(Refusal::NotLeader) => self.change(within(patience)).await?,
+                Err(Refusal::NotLeader) => self.change(within(time_limit)).await?,
             }
         }
     }
 
     /// A command on this node, if it leads.
-    pub(in crate::raft) async fn carry_out(&self, command: Command) -> Result<Commanded, Refusal> {
+    pub(in crate::raft) async fn carry_out(
+        &self,
+        command: Command,
+    ) -> Result<CommandOutcome, Refusal> {
         match command {
             Command::Lead(to) => {
                 let led =
-                    leadership_transfer::hand_over(&self.raft, self, to, self.election).await?;
-                Ok(Commanded::Leads {
+                    leadership_transfer::hand_over(&self.raft, &self.peers, to, self.election)
+                        .await?;
+                Ok(CommandOutcome::Leadership {
                     leader: led.leader,
                     term: led.term,
                 })
@@ -66,12 +70,12 @@ impl LeaderClient {
             }
             Command::RemoveMember(id) => {
                 let _changing = self.begin_change()?;
-                members::remove_member(&self.raft, self, id, self.election).await?;
+                members::remove_member(&self.raft, &self.peers, id, self.election).await?;
                 self.members()
             }
             Command::MayRestart(id) => {
                 let why_not = members::may_restart(&self.raft, id, self.election)?;
-                Ok(Commanded::Restart(why_not))
+                Ok(CommandOutcome::Restart(why_not))
             }
         }
     }
@@ -81,7 +85,7 @@ impl LeaderClient {
     /// cannot ask this about itself: it hands leadership over, and the next leader asks.
     async fn check_data(&self, id: u64, peer: &str) -> Result<(), Refusal> {
         if members::moves_itself(&self.raft, id, peer) {
-            leadership_transfer::hand_over(&self.raft, self, None, self.election).await?;
+            leadership_transfer::hand_over(&self.raft, &self.peers, None, self.election).await?;
             return Err(Refusal::NotLeader);
         }
         match self.peers.has_other_data(id, peer).await {
@@ -99,9 +103,9 @@ impl LeaderClient {
         }
     }
 
-    fn members(&self) -> Result<Commanded, Refusal> {
+    fn members(&self) -> Result<CommandOutcome, Refusal> {
         let (leader, members) = members::members(&self.raft, self.election)?;
-        Ok(Commanded::Members { leader, members })
+        Ok(CommandOutcome::Members { leader, members })
     }
 
     /// One change of members at a time.
@@ -111,10 +115,10 @@ impl LeaderClient {
     }
 
     /// Ends a change of members that another leader left halfway.
-    pub(in crate::raft) async fn settle(&self) {
+    pub(in crate::raft) async fn complete_change(&self) {
         // If the lock is taken, the change under way ends the old one first.
         if let Ok(_changing) = self.begin_change()
-            && let Err(refusal) = members::settle(&self.raft).await
+            && let Err(refusal) = members::complete_change(&self.raft).await
         {
             tracing::debug!("A change of members is still halfway: {refusal:?}");
         }
@@ -125,7 +129,7 @@ impl LeaderClient {
         id: u64,
         address: &str,
         command: Command,
-    ) -> Result<Commanded, Refusal> {
+    ) -> Result<CommandOutcome, Refusal> {
         let Some(link) = self.reach(id, address).await else {
             return Err(Refusal::NotLeader);
         };

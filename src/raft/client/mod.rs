@@ -3,40 +3,38 @@
 //! `write_batcher` groups writes. A write is tried again only if nothing was done for certain, or
 //! if it is idempotent. The caller decides for how long.
 //!
-//! The leader confirms reads, in one of two ways. *Majority* (ReadIndex): a majority has answered
-//! the leader since the read began. This relies on no clock. *Lease*: a majority has answered it
-//! within the last third of the election timeout. These voters elect no other leader for twice that
-//! time, even after a restart (`vote_lease`). This relies on two things: the rates of two monotonic
-//! clocks never differ by a factor of two, and no machine is suspended and goes on with its clock
-//! behind. A leader that hands over serves no read by its lease.
+//! The leader confirms reads (`read_index`), in one of two ways. *Majority* (ReadIndex): a majority
+//! has answered the leader since the read began. This relies on no clock. *Lease*: a majority has
+//! answered it within the last third of the election timeout. These voters elect no other leader for
+//! twice that time, even after a restart (`vote_lease`). This relies on two things: the rates of two
+//! monotonic clocks never differ by a factor of two, and no machine is suspended and goes on with its
+//! clock behind. A leader that hands over serves no read by its lease.
 //!
 //! A stale read with a bound needs no leader if the data here is recent enough. The node remembers
 //! when the last round *began* that a majority confirmed and whose index is applied here: all that
 //! was committed before that is applied, too. Only this node's own monotonic clock matters.
 
 mod forward_command;
+mod read_index;
 mod write_batcher;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
-use openraft::{LinearizerOption, ReadPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
-use self::write_batcher::Waiting;
+use self::write_batcher::PendingWrite;
 use super::Raft;
-use super::election_timing::READERS_LEASE;
 use super::network::{CONNECT_TIME, Link, PeerError, Peers};
-use super::types::{from_log_id, to_log_id};
+use super::types::from_log_id;
 use super::{Consistency, REQUEST_TIME, RequestError, WriteGate, Written};
 use crate::format::entry::Request;
-use crate::format::peer::{Answer, Call, Fate};
+use crate::format::peer::{Answer, WriteResult};
 use crate::format::record::LogId;
 
 /// How long to wait before asking again who leads, when nothing has changed.
@@ -58,7 +56,7 @@ pub(super) struct LeaderClient {
     peers: Peers,
     gate: Arc<WriteGate>,
     /// Bounded by the number of requests that the API lets in.
-    queue: mpsc::UnboundedSender<Waiting>,
+    queue: mpsc::UnboundedSender<PendingWrite>,
     election: Duration,
     /// Has a receiver for each message of forwarded writes that is under way.
     foreign: Arc<watch::Sender<()>>,
@@ -66,10 +64,12 @@ pub(super) struct LeaderClient {
     changing: Arc<tokio::sync::Mutex<()>>,
     /// When the last round that a majority confirmed and that is applied here began.
     recent: Arc<Mutex<Option<Instant>>>,
+    /// How long the majority took to confirm the last read on this node as their leader.
+    round_trip: Arc<Mutex<Duration>>,
 }
 
 /// Who leads and can be asked, as far as this node knows.
-enum Known {
+enum KnownLeader {
     Nobody,
     Me,
     Other { id: u64, address: String },
@@ -87,6 +87,7 @@ impl LeaderClient {
             foreign: Arc::new(watch::channel(()).0),
             changing: Arc::default(),
             recent: Arc::default(),
+            round_trip: Arc::default(),
         };
         // It ends when the last handle is dropped, so its own handle must not keep the queue open.
         let sending = Self {
@@ -97,12 +98,12 @@ impl LeaderClient {
         leader
     }
 
-    /// Writes on the leader. If there is none, waits for one for `patience`. An unconfirmed write
+    /// Writes on the leader. If there is none, waits for one for `time_limit`. An unconfirmed write
     /// is tried again only if it is idempotent.
     pub(super) async fn write(
         &self,
         request: Request,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Written, RequestError> {
         let began = Instant::now();
         let within = |rest: Duration| rest.saturating_sub(began.elapsed());
@@ -110,42 +111,46 @@ impl LeaderClient {
         // After an unconfirmed attempt, a later refusal does not prove that nothing was done.
         let mut unconfirmed = false;
         loop {
-            let fate = match self.refuses() {
+            let result = match self.refuses() {
                 // Refused at once: the writes before it in the queue may wait for the disk.
-                Some(fate) => Ok(fate),
+                Some(result) => Ok(result),
                 // A copy for each try would keep the event loop busy while it has a leader to
                 // elect.
-                None if matches!(self.known(), Known::Nobody) => Ok(Fate::NotLeader),
+                None if matches!(self.known(), KnownLeader::Nobody) => Ok(WriteResult::NotLeader),
                 None => {
-                    let (fate, told) = oneshot::channel();
+                    let (result, reply) = oneshot::channel();
                     let request = request.clone();
-                    match self.queue.send(Waiting { request, fate }) {
+                    match self.queue.send(PendingWrite { request, result }) {
                         Ok(()) => {
-                            let told = timeout(within(REQUEST_TIME), told).await;
-                            told.map(|told| told.unwrap_or(Fate::Unconfirmed))
+                            let reply = timeout(within(REQUEST_TIME), reply).await;
+                            reply.map(|reply| reply.unwrap_or(WriteResult::Unconfirmed))
                         }
                         Err(_) if unconfirmed => return Err(RequestError::Unconfirmed),
                         Err(_) => return Err(RequestError::Stopping),
                     }
                 }
             };
-            let fate = fate.unwrap_or(Fate::Unconfirmed);
-            unconfirmed |= fate == Fate::Unconfirmed;
-            let rest = match fate {
-                Fate::Written { index, outcome } => return Written::of(index, outcome),
-                Fate::DiskFull(why) if !unconfirmed => return Err(RequestError::DiskFull(why)),
-                Fate::Locked(why) if !unconfirmed => return Err(RequestError::Locked(why)),
-                Fate::Stalled(why) if !unconfirmed => return Err(RequestError::Stalled(why)),
-                Fate::NotLeader if !unconfirmed => match within(patience) {
+            let result = result.unwrap_or(WriteResult::Unconfirmed);
+            unconfirmed |= result == WriteResult::Unconfirmed;
+            let rest = match result {
+                WriteResult::Written { index, outcome } => return Written::of(index, outcome),
+                WriteResult::DiskFull(why) if !unconfirmed => {
+                    return Err(RequestError::DiskFull(why));
+                }
+                WriteResult::Locked(why) if !unconfirmed => return Err(RequestError::Locked(why)),
+                WriteResult::Stalled(why) if !unconfirmed => {
+                    return Err(RequestError::Stalled(why));
+                }
+                WriteResult::NotLeader if !unconfirmed => match within(time_limit) {
                     _ if self.no_member().is_some() => return Err(self.nobody()),
                     Duration::ZERO => return Err(self.nobody()),
                     rest => rest,
                 },
-                Fate::Unconfirmed
-                | Fate::NotLeader
-                | Fate::DiskFull(_)
-                | Fate::Locked(_)
-                | Fate::Stalled(_) => match within(REQUEST_TIME) {
+                WriteResult::Unconfirmed
+                | WriteResult::NotLeader
+                | WriteResult::DiskFull(_)
+                | WriteResult::Locked(_)
+                | WriteResult::Stalled(_) => match within(REQUEST_TIME) {
                     Duration::ZERO => return Err(RequestError::Unconfirmed),
                     _ if !once => return Err(RequestError::Unconfirmed),
                     rest => rest,
@@ -183,11 +188,11 @@ impl LeaderClient {
     }
 
     /// Waits until this node has applied all that was committed when the call began. If there is no
-    /// leader, waits for one for `patience`.
+    /// leader, waits for one for `time_limit`.
     pub(super) async fn confirm(
         &self,
         confirmation: Confirmation,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<(), RequestError> {
         let began = Instant::now();
         let within = |rest: Duration| rest.saturating_sub(began.elapsed());
@@ -195,9 +200,9 @@ impl LeaderClient {
             let asked = Instant::now();
             let confirmed = timeout(within(REQUEST_TIME), async {
                 match self.known() {
-                    Known::Nobody => Ok(None),
-                    Known::Me => self.read_index(confirmation).await,
-                    Known::Other { id, address } => {
+                    KnownLeader::Nobody => Ok(None),
+                    KnownLeader::Me => self.read_index(confirmation).await,
+                    KnownLeader::Other { id, address } => {
                         self.ask_read_index(id, &address, confirmation).await
                     }
                 }
@@ -211,10 +216,10 @@ impl LeaderClient {
                     }
                     return Ok(());
                 }
-                None if within(patience).is_zero() || self.no_member().is_some() => {
+                None if within(time_limit).is_zero() || self.no_member().is_some() => {
                     return Err(self.nobody());
                 }
-                None => self.change(within(patience)).await?,
+                None => self.change(within(time_limit)).await?,
             }
         }
     }
@@ -227,26 +232,6 @@ impl LeaderClient {
             writes: stays && self.gate.can_follow(),
             leads: stays && self.gate.can_lead(),
         }
-    }
-
-    /// Those of these nodes that say within `patience` that their disk takes writes, and whether
-    /// they could lead.
-    pub(super) async fn able(
-        &self,
-        nodes: Vec<(u64, String)>,
-        patience: Duration,
-    ) -> Vec<(u64, bool)> {
-        let asked = nodes.iter().map(|(id, address)| async move {
-            let link = self.peers.link(*id, address, patience).await?;
-            link.call(&Call::Disk, patience).await
-        });
-        let answers = join_all(asked).await.into_iter();
-        let able = nodes.iter().zip(answers);
-        let able = able.filter_map(|((id, _), answer)| match answer {
-            Ok(Answer::Disk { writes, leads }) if writes => Some((*id, leads)),
-            _ => None,
-        });
-        able.collect()
     }
 
     /// Returns once another node leads and the disk hangs here: writes that this node took may
@@ -263,7 +248,7 @@ impl LeaderClient {
     }
 
     /// Why this node refuses writes at the moment, if it leads.
-    fn refuses(&self) -> Option<Fate> {
+    fn refuses(&self) -> Option<WriteResult> {
         let leads = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
@@ -272,19 +257,19 @@ impl LeaderClient {
         leads.then(|| self.gate.refusal()).flatten()
     }
 
-    fn known(&self) -> Known {
+    fn known(&self) -> KnownLeader {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
-            None => Known::Nobody,
-            Some(id) if id == metrics.id => Known::Me,
+            None => KnownLeader::Nobody,
+            Some(id) if id == metrics.id => KnownLeader::Me,
             Some(id) => {
                 let members = metrics.membership_config.membership();
                 let stored = members.get_node(&id).map_or("", |node| &node.addr);
                 match self.peers.address(id, stored) {
                     // A joining node hears of a leader before it has the members' addresses.
-                    unknown if unknown.is_empty() => Known::Nobody,
-                    address => Known::Other { id, address },
+                    unknown if unknown.is_empty() => KnownLeader::Nobody,
+                    address => KnownLeader::Other { id, address },
                 }
             }
         }
@@ -340,78 +325,23 @@ impl LeaderClient {
     }
 
     /// Waits for a change of what is known about the leader, or a little while.
-    async fn change(&self, patience: Duration) -> Result<(), RequestError> {
+    async fn change(&self, time_limit: Duration) -> Result<(), RequestError> {
         let mut metrics = self.raft.server_metrics();
         // Changes from before this call do not count.
         let _ = metrics.changed().now_or_never();
         // Not for long: perhaps only the other node was wrong about who leads.
-        match timeout(PAUSE.min(patience), metrics.changed()).await {
+        match timeout(PAUSE.min(time_limit), metrics.changed()).await {
             Ok(Err(_)) => Err(RequestError::Stopping),
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }
 
-    /// The entry that has to be applied before a read; `None` when this node does not lead.
-    pub(super) async fn read_index(
-        &self,
-        confirmation: Confirmation,
-    ) -> Result<Option<LogId>, RequestError> {
-        let by = match confirmation {
-            Confirmation::Majority => ReadPolicy::ReadIndex.into(),
-            // Where the answers are too old, the leader asks for new ones.
-            Confirmation::Lease => {
-                LinearizerOption::new(Some(READERS_LEASE.of(self.election)), true)
-            }
-        };
-        let asked = self.raft.get_read_linearizer(by).await;
-        match asked {
-            Ok(linearizer) => Ok(Some(to_log_id(linearizer.read_log_id().log_id()))),
-            Err(error) if error.fatal().is_some() => Err(RequestError::Stopping),
-            Err(_) => Ok(None),
-        }
-    }
-
-    async fn ask_read_index(
-        &self,
-        id: u64,
-        address: &str,
-        confirmation: Confirmation,
-    ) -> Result<Option<LogId>, RequestError> {
-        let call = match confirmation {
-            Confirmation::Majority => Call::ReadIndex,
-            Confirmation::Lease => Call::LeaseRead,
-        };
-        let asked = async {
-            let link = self.peers.link(id, address, CONNECT_TIME).await?;
-            link.call(&call, REQUEST_TIME).await
-        };
-        let answered = tokio::select! {
-            biased;
-            answered = asked => answered,
-            // The next leader can tell as well.
-            () = self.deposed(id) => return Ok(None),
-        };
-        match answered {
-            Ok(Answer::ReadIndex(upto)) => Ok(upto),
-            Ok(Answer::NoMember(at)) => {
-                self.peers.local().removed(at);
-                Ok(None)
-            }
-            Ok(_) => Ok(None),
-            // Nothing was changed by asking: it may be asked again.
-            Err(error) => {
-                tracing::debug!("No read index: {error}");
-                Ok(None)
-            }
-        }
-    }
-
-    async fn applied(&self, upto: LogId, patience: Duration) -> Result<(), RequestError> {
+    async fn applied(&self, upto: LogId, time_limit: Duration) -> Result<(), RequestError> {
         let read = ReadLogId::from_log_id(from_log_id(upto));
         let wait = Linearizer::new(upto.node_id, read, None);
         tokio::select! {
             biased;
-            ready = wait.try_await_ready(&self.raft, Some(patience)) => match ready {
+            ready = wait.try_await_ready(&self.raft, Some(time_limit)) => match ready {
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(_)) => Err(RequestError::Timeout),
                 Err(_) => Err(RequestError::Stopping),

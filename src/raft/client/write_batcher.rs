@@ -10,9 +10,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-use super::{Known, LeaderClient};
+use super::{KnownLeader, LeaderClient};
 use crate::format::entry::Request;
-use crate::format::peer::{Answer, Call, Fate};
+use crate::format::peer::{Answer, Call, WriteResult};
 use crate::raft::REQUEST_TIME;
 use crate::telemetry::Chain;
 
@@ -27,31 +27,34 @@ const BATCH_BYTES: usize = 1 << 20;
 const MAX_UNDER_WAY: usize = 8;
 
 /// A write that waits to be sent.
-pub(super) struct Waiting {
+pub(super) struct PendingWrite {
     pub(super) request: Request,
-    pub(super) fate: oneshot::Sender<Fate>,
+    pub(super) result: oneshot::Sender<WriteResult>,
 }
 
-/// Who waits for the fate of a write.
-struct Asker {
+/// Who waits for the result of a write.
+struct Responder {
     /// `None` once told.
-    fate: Option<oneshot::Sender<Fate>>,
+    result: Option<oneshot::Sender<WriteResult>>,
     /// Whether the write happens once, however often it is asked for.
     once: bool,
 }
 
-impl Asker {
-    fn tell(&mut self, fate: Fate) {
-        if let Some(asker) = self.fate.take() {
+impl Responder {
+    fn tell(&mut self, result: WriteResult) {
+        if let Some(asker) = self.result.take() {
             // A client that went away does not wait for its answer.
-            let _ = asker.send(fate);
+            let _ = asker.send(result);
         }
     }
 }
 
 impl LeaderClient {
     /// Writes that another node forwarded; never forwarded again.
-    pub(in crate::raft) async fn propose_for_others(&self, requests: Vec<Request>) -> Vec<Fate> {
+    pub(in crate::raft) async fn propose_for_others(
+        &self,
+        requests: Vec<Request>,
+    ) -> Vec<WriteResult> {
         let _under_way = self.foreign.subscribe();
         self.propose_all(requests).await
     }
@@ -63,7 +66,7 @@ impl LeaderClient {
     }
 
     /// Writes on this node, if it leads; never forwarded.
-    async fn propose_all(&self, requests: Vec<Request>) -> Vec<Fate> {
+    async fn propose_all(&self, requests: Vec<Request>) -> Vec<WriteResult> {
         let count = requests.len();
         // Nothing has entered the log yet, so a short lock is waited for, unless another node leads
         // meanwhile.
@@ -72,39 +75,39 @@ impl LeaderClient {
             _ = self.gate.condition.unlocked() => {}
             () = self.deposed(self.gate.id) => {}
         }
-        if let Some(fate) = self.refuses() {
-            return vec![fate; count];
+        if let Some(result) = self.refuses() {
+            return vec![result; count];
         }
-        let mut fates = Vec::with_capacity(count);
+        let mut results = Vec::with_capacity(count);
         let proposed = async {
-            let mut results = self.raft.client_write_many(requests).await.ok()?;
-            while let Some(result) = results.next().await {
-                fates.push(match result.ok()? {
-                    Ok(written) => Fate::Written {
+            let mut written = self.raft.client_write_many(requests).await.ok()?;
+            while let Some(one) = written.next().await {
+                results.push(match one.ok()? {
+                    Ok(written) => WriteResult::Written {
                         index: written.log_id.index(),
                         outcome: written.response,
                     },
                     // Refused before it was appended. An entry that was appended and then replaced
                     // by another leader's is reported as discarded; other nodes may still have it.
-                    Err(ClientWriteError::ForwardToLeader(_)) => Fate::NotLeader,
-                    Err(_) => Fate::Unconfirmed,
+                    Err(ClientWriteError::ForwardToLeader(_)) => WriteResult::NotLeader,
+                    Err(_) => WriteResult::Unconfirmed,
                 });
             }
             Some(())
         };
-        // Writes that have no fate by then are unconfirmed, whatever the reason.
+        // Writes that have no result by then are unconfirmed, whatever the reason.
         tokio::select! {
             biased;
             _ = timeout(REQUEST_TIME, proposed) => {}
             _ = self.gate.condition.long_locked() => {}
             () = self.fell_behind() => {}
         }
-        fates.resize(count, Fate::Unconfirmed);
-        fates
+        results.resize(count, WriteResult::Unconfirmed);
+        results
     }
 
     /// Sends what waits to whoever leads by then.
-    pub(super) async fn forward(self, mut waiting: mpsc::UnboundedReceiver<Waiting>) {
+    pub(super) async fn forward(self, mut waiting: mpsc::UnboundedReceiver<PendingWrite>) {
         let places = Arc::new(Semaphore::new(MAX_UNDER_WAY));
         let mut taken = Vec::new();
         loop {
@@ -126,12 +129,12 @@ impl LeaderClient {
                 }
             }
             // Who was told that a write is unconfirmed does not expect it any more.
-            taken.retain(|waiting| !waiting.fate.is_closed());
+            taken.retain(|waiting| !waiting.result.is_closed());
             if taken.is_empty() {
                 continue;
             }
             let mut bytes = 0;
-            let fits = |waiting: &Waiting| {
+            let fits = |waiting: &PendingWrite| {
                 let room = bytes < BATCH_BYTES;
                 bytes += waiting.request.bytes();
                 room
@@ -143,57 +146,57 @@ impl LeaderClient {
         }
     }
 
-    async fn send(&self, batch: Vec<Waiting>, place: OwnedSemaphorePermit) {
+    async fn send(&self, batch: Vec<PendingWrite>, place: OwnedSemaphorePermit) {
         let (requests, mut askers): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .map(|waiting| {
                 let once = matches!(waiting.request, Request::Idempotent(_));
-                let fate = Some(waiting.fate);
-                (waiting.request, Asker { fate, once })
+                let result = Some(waiting.result);
+                (waiting.request, Responder { result, once })
             })
             .unzip();
-        let fates = match self.known() {
-            Known::Me => self.propose_all(requests).await,
-            Known::Other { id, address } => {
+        let results = match self.known() {
+            KnownLeader::Me => self.propose_all(requests).await,
+            KnownLeader::Other { id, address } => {
                 let mut forwarded = pin!(self.forwarded(id, &address, requests));
                 tokio::select! {
                     biased;
-                    fates = &mut forwarded => fates,
+                    results = &mut forwarded => results,
                     () = self.deposed(id) => {
                         // The old leader may answer late or never. Later writes must not wait for
                         // that, and idempotent ones can be sent to the next leader.
                         drop(place);
                         for asker in askers.iter_mut().filter(|asker| asker.once) {
-                            asker.tell(Fate::Unconfirmed);
+                            asker.tell(WriteResult::Unconfirmed);
                         }
                         forwarded.await
                     }
                 }
             }
-            Known::Nobody => vec![Fate::NotLeader; askers.len()],
+            KnownLeader::Nobody => vec![WriteResult::NotLeader; askers.len()],
         };
-        for (fate, asker) in fates.into_iter().zip(&mut askers) {
-            asker.tell(fate);
+        for (result, asker) in results.into_iter().zip(&mut askers) {
+            asker.tell(result);
         }
     }
 
-    async fn forwarded(&self, id: u64, address: &str, requests: Vec<Request>) -> Vec<Fate> {
+    async fn forwarded(&self, id: u64, address: &str, requests: Vec<Request>) -> Vec<WriteResult> {
         let count = requests.len();
         let Some(link) = self.reach(id, address).await else {
-            return vec![Fate::NotLeader; count];
+            return vec![WriteResult::NotLeader; count];
         };
         let answered = async { link?.call(&Call::Write(requests), REQUEST_TIME).await };
         match answered.await {
-            Ok(Answer::Written(fates)) if fates.len() == count => fates,
+            Ok(Answer::Written(results)) if results.len() == count => results,
             Ok(Answer::NoMember(at)) => {
                 self.peers.local().removed(at);
-                vec![Fate::NotLeader; count]
+                vec![WriteResult::NotLeader; count]
             }
-            Ok(_) => vec![Fate::Unconfirmed; count],
-            Err(error) if error.is_undone() => vec![Fate::NotLeader; count],
+            Ok(_) => vec![WriteResult::Unconfirmed; count],
+            Err(error) if error.is_undone() => vec![WriteResult::NotLeader; count],
             Err(error) => {
                 tracing::debug!("Forwarded writes are unconfirmed: {}", Chain(&error));
-                vec![Fate::Unconfirmed; count]
+                vec![WriteResult::Unconfirmed; count]
             }
         }
     }

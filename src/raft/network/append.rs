@@ -21,15 +21,14 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
 
 use super::sanity::{impossible, taken_back, written_anew};
-use super::{APPEND_TIME, Link, Local, PeerError, Peers, WINDOW_BYTES, grpc};
+use super::{APPEND_TIME, Link, Local, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
 use crate::format::entry::Vote;
 use crate::format::peer::{Append, Appended, decode, encode};
 use crate::format::record::{LogId, RecordError};
 use crate::raft::Raft;
 use crate::raft::types::{
-    Id, Types, from_entry, from_log_id, from_vote, rpc_error, to_entry, to_log_id, to_vote,
+    Id, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
 };
-use crate::telemetry::events;
 
 type Results<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
 
@@ -64,7 +63,7 @@ struct Pending {
 }
 
 /// The leader's end.
-struct Sending<S> {
+struct AppendSender<S> {
     peers: Peers,
     link: Link,
     /// `None` when there is no more to send.
@@ -76,12 +75,12 @@ struct Sending<S> {
     progress: Instant,
 }
 
-/// Streams `input` to a peer, which may take `patience` to begin its answer.
+/// Streams `input` to a peer, which may take `time_limit` to begin its answer.
 pub(in crate::raft) fn stream<'s, S>(
     peers: Peers,
     link: Link,
     input: S,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Results<'s>
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
@@ -89,8 +88,8 @@ where
     let (sender, mut receiver) = mpsc::channel(1);
     let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
     let asked = link.clone();
-    let opened = async move { asked.stream(grpc::APPEND, messages, patience).await };
-    let sending = Sending {
+    let opened = async move { asked.stream(grpc::APPEND, messages, time_limit).await };
+    let sending = AppendSender {
         answers: Answers::Awaited(Box::pin(opened)),
         peers,
         link,
@@ -108,7 +107,7 @@ where
     .boxed()
 }
 
-impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Sending<S> {
+impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
     /// The next answer; sends meanwhile.
     async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, PeerError>> {
         loop {
@@ -119,7 +118,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Sending<S> {
                 biased;
                 answer = self.answers.next(&self.link) => match self.answered(answer) {
                     Some(Ok(Ok(upto))) if self.is_repeated(upto.as_ref()) => {}
-                    told => return told,
+                    reply => return reply,
                 },
                 asked = next_append(&mut self.input), if room && self.input.is_some() => {
                     if let Err(error) = self.send(asked) {
@@ -221,7 +220,7 @@ async fn next_append<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin>(
 }
 
 /// The follower's end: what the stream of messages from node `from` does here.
-pub(super) fn receive(
+pub(in crate::raft) fn receive(
     raft: &Raft,
     local: &Arc<Local>,
     from: u64,
@@ -241,11 +240,8 @@ pub(super) fn receive(
                     Some((append, messages))
                 }
                 Err(why) => {
-                    tracing::warn!(
-                        MESSAGE_ID = events::PEER_MISUNDERSTOOD,
-                        ASPEN_MEMBER = from,
-                        "Node {from} sent an append that was refused: {why}"
-                    );
+                    let what = format!("an append that was refused: {why}");
+                    local.refusals.misunderstood(from, &what);
                     *noticed.lock() = Some(why);
                     None
                 }
@@ -292,7 +288,7 @@ fn understand(
         ));
         return Err("it would take back what was applied".to_owned());
     }
-    if let Some((log, _)) = &local.book
+    if let Some((log, _)) = &local.recorded_in
         && let Some(entry) = written_anew(log, &append)
     {
         let own = local.id();

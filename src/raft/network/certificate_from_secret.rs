@@ -11,7 +11,7 @@ use rcgen::{
 use rustls::RootCertStore;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use crate::certificate::Own;
+use crate::certificate::OwnCertificate;
 use crate::config::settings::Secret;
 
 /// What the key that is derived from the secret is for (RFC 5869, `info`).
@@ -29,7 +29,7 @@ pub(super) fn make(
     secret: &Secret,
     second: Option<&Secret>,
     authorities: &mut RootCertStore,
-) -> Result<Own, rcgen::Error> {
+) -> Result<OwnCertificate, rcgen::Error> {
     let issuer = authority(secret, authorities)?;
     if let Some(second) = second {
         authority(second, authorities)?;
@@ -44,7 +44,7 @@ pub(super) fn make(
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
     let certificate = params.signed_by(&key, &issuer)?;
-    Ok(Own {
+    Ok(OwnCertificate {
         chain: vec![certificate.into()],
         key: PrivateKeyDer::Pkcs8(key.serialize_der().into()),
         ends: 0,

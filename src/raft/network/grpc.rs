@@ -1,10 +1,11 @@
-//! gRPC with messages that are bytes: tonic frames them, over connections of
-//! our own, so that it is known whether a request was ever sent.
+//! gRPC with raw bytes as messages. tonic only frames them. Aspen manages the connections itself,
+//! so it knows whether a request was ever sent.
 
 use std::error::Error;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use http::uri::PathAndQuery;
@@ -14,20 +15,29 @@ use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Status, Streaming};
 
-use super::MAX_MESSAGE_BYTES;
+/// Most bytes of one message. Requests over 8 MiB do not enter the log, but
+/// legacy nodes had no such limit. They could not send more than this either.
+pub(in crate::raft) const MAX_MESSAGE_BYTES: usize = 64 << 20;
+
+/// The flow-control window of HTTP/2, per stream and per connection.
+pub(in crate::raft) const FLOW_WINDOW_BYTES: u32 = 4 << 20;
+
+/// The interval and the timeout of keep-alive pings on an idle connection.
+pub(in crate::raft) const PING_INTERVAL: Duration = Duration::from_secs(2);
+pub(in crate::raft) const PING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Requests with one answer.
-pub(super) const CALL: &str = "/aspen.Peer/Call";
+pub(in crate::raft) const CALL: &str = "/aspen.Peer/Call";
 /// The stream of appends.
-pub(super) const APPEND: &str = "/aspen.Peer/Append";
+pub(in crate::raft) const APPEND: &str = "/aspen.Peer/Append";
 /// The stream of a snapshot.
-pub(super) const SNAPSHOT: &str = "/aspen.Peer/Snapshot";
+pub(in crate::raft) const SNAPSHOT: &str = "/aspen.Peer/Snapshot";
 
-/// Messages are bytes.
+/// A codec that passes bytes through unchanged.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Raw;
+pub(in crate::raft) struct BytesCodec;
 
-impl Codec for Raw {
+impl Codec for BytesCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -42,7 +52,7 @@ impl Codec for Raw {
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for BytesCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -52,7 +62,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for BytesCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -63,7 +73,7 @@ impl Decoder for Raw {
 
 /// An open HTTP/2 connection, as tonic wants it.
 #[derive(Clone)]
-pub(super) struct Http2(pub(super) SendRequest<Body>);
+pub(in crate::raft) struct Http2(pub(in crate::raft) SendRequest<Body>);
 
 impl tower_service::Service<http::Request<Body>> for Http2 {
     type Response = http::Response<Incoming>;
@@ -81,7 +91,7 @@ impl tower_service::Service<http::Request<Body>> for Http2 {
 
 impl Http2 {
     fn client(&self) -> tonic::client::Grpc<Self> {
-        // HTTP/2 wants an authority; the connection knows whom it reaches.
+        // HTTP/2 requires an authority. Any name will do, because the connection is already open.
         let origin = http::Uri::from_static("http://peer");
         tonic::client::Grpc::with_origin(self.clone(), origin)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -89,17 +99,21 @@ impl Http2 {
     }
 
     /// One message, one answer.
-    pub(super) async fn unary(&self, path: &'static str, message: Bytes) -> Result<Bytes, Status> {
+    pub(in crate::raft) async fn unary(
+        &self,
+        path: &'static str,
+        message: Bytes,
+    ) -> Result<Bytes, Status> {
         let mut client = self.client();
         client.ready().await.map_err(closed)?;
         let request = tonic::Request::new(message);
         let path = PathAndQuery::from_static(path);
-        let answer = client.unary(request, path, Raw).await?;
+        let answer = client.unary(request, path, BytesCodec).await?;
         Ok(answer.into_inner())
     }
 
     /// A stream of messages, and the stream of answers.
-    pub(super) async fn stream<S>(
+    pub(in crate::raft) async fn stream<S>(
         &self,
         path: &'static str,
         messages: S,
@@ -111,15 +125,15 @@ impl Http2 {
         client.ready().await.map_err(closed)?;
         let request = tonic::Request::new(messages);
         let path = PathAndQuery::from_static(path);
-        let answers = client.streaming(request, path, Raw).await?;
+        let answers = client.streaming(request, path, BytesCodec).await?;
         Ok(answers.into_inner())
     }
 }
 
-/// Whether a request that failed like this was not looked at by its receiver: the
-/// connection was closed before it was sent (closed, or canceled while it stood in line),
-/// or its receiver closes it and said so (RFC 9113, 6.8 and 8.7).
-pub(super) fn was_not_taken(status: &Status) -> bool {
+/// Whether the peer certainly did not process the failed request. Either the connection closed
+/// before the request was sent, or the peer refused it with `GOAWAY` or `REFUSED_STREAM` (RFC 9113,
+/// 6.8 and 8.7).
+pub(in crate::raft) fn was_not_processed(status: &Status) -> bool {
     let mut error: Option<&dyn Error> = Some(status);
     while let Some(at) = error {
         if at

@@ -2,9 +2,9 @@
 //! made again.
 //!
 //! Whoever needs a connection while it is made waits for the same attempt. The attempt goes on even
-//! if nobody waits any more: a heartbeat may have less patience than connecting takes.
+//! if nobody waits any more: to connect may take longer than a heartbeat may wait.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,66 +12,39 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
-use super::grpc::{self, Http2};
-use super::handshake::{self, HandshakeError};
+use super::grpc::{self, FLOW_WINDOW_BYTES, Http2, PING_INTERVAL, PING_TIMEOUT};
+use super::handshake::{self, Agreed, HandshakeError};
+use super::peer_error::PeerError;
 use super::peer_identities::Found;
+use super::reachability::Reachability;
 use super::tls::Shown;
-use super::{CONNECT_TIME, FLOW_BYTES, Local, PING_INTERVAL, PING_TIME, Said};
+use super::{CONNECT_TIME, Local};
 use crate::format::entry::Vote;
 use crate::format::peer::{Answer, Call, Process, Purpose, decode, encode};
 use crate::format::record::LogId;
 use crate::raft::transport::Connection;
 use crate::telemetry::{Chain, events};
 
+/// Questions about votes that a peer may leave unanswered. Many more would keep appends from it.
+const MOST_QUESTIONS: usize = 64;
+
 /// How long requests that are under way may go on with a node that would not be let in any more.
 const LAST_ANSWERS: Duration = Duration::from_secs(2);
-
-/// Why a peer did not do what was asked.
-#[derive(Clone, Debug, thiserror::Error)]
-pub(in crate::raft) enum PeerError {
-    /// There is no connection: nothing was sent.
-    #[error("node {id} at {address} cannot be reached")]
-    Unreached {
-        id: u64,
-        address: String,
-        source: Arc<HandshakeError>,
-    },
-    /// It closes the connection, and has not looked at the request.
-    #[error("node {id} is stopping")]
-    Closing { id: u64 },
-    /// It may have done it.
-    #[error("node {id} did not answer in time")]
-    Timeout { id: u64 },
-    /// It may have done it.
-    #[error("node {id} broke off")]
-    Lost { id: u64, source: Box<Status> },
-    /// It has lost what it had confirmed, and is talked to no more.
-    #[error("node {id} lacks what it has confirmed")]
-    Forgot { id: u64 },
-    /// It may have done it.
-    #[error("node {id} answered {what}, which makes no sense")]
-    Nonsense { id: u64, what: String },
-}
-
-impl PeerError {
-    /// Whether it is certain that nothing was done.
-    pub(in crate::raft) fn is_undone(&self) -> bool {
-        matches!(self, Self::Unreached { .. } | Self::Closing { .. })
-    }
-}
 
 /// A connection to a peer; a cheap handle.
 #[derive(Clone)]
 pub(in crate::raft) struct Link {
     id: u64,
     http: Http2,
+    protocol: u32,
+    /// One place for each question about votes.
+    questions: Arc<Semaphore>,
 }
 
 impl Link {
@@ -79,10 +52,10 @@ impl Link {
     pub(in crate::raft) async fn call(
         &self,
         call: &Call,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Answer, PeerError> {
         let message = encode(call).map_err(|error| self.nonsense(&error))?;
-        let answer = timeout(patience, self.http.unary(grpc::CALL, message.into()));
+        let answer = timeout(time_limit, self.http.unary(grpc::CALL, message.into()));
         let answer = answer
             .await
             .map_err(|_| PeerError::Timeout { id: self.id })?;
@@ -95,18 +68,29 @@ impl Link {
         &self,
         path: &'static str,
         messages: S,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Streaming<Bytes>, PeerError>
     where
         S: futures_util::Stream<Item = Bytes> + Send + 'static,
     {
-        let answers = timeout(patience, self.http.stream(path, messages)).await;
+        let answers = timeout(time_limit, self.http.stream(path, messages)).await;
         let answers = answers.map_err(|_| PeerError::Timeout { id: self.id })?;
         answers.map_err(|status| self.lost(status))
     }
 
-    pub(super) fn id(&self) -> u64 {
+    /// A place for a question about votes, if there is one.
+    pub(in crate::raft) fn question(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.questions).try_acquire_owned().ok()
+    }
+
+    pub(in crate::raft) fn id(&self) -> u64 {
         self.id
+    }
+
+    /// The version of the peer protocol that both ends speak. What is new in one is sent only to who
+    /// speaks it: see `docs/compatibility.md`.
+    pub(in crate::raft) fn protocol(&self) -> u32 {
+        self.protocol
     }
 
     pub(super) fn timeout(&self) -> PeerError {
@@ -114,7 +98,7 @@ impl Link {
     }
 
     pub(super) fn lost(&self, status: Status) -> PeerError {
-        if grpc::was_not_taken(&status) {
+        if grpc::was_not_processed(&status) {
             return PeerError::Closing { id: self.id };
         }
         let source = Box::new(status);
@@ -140,7 +124,9 @@ struct Inner {
     local: Arc<Local>,
     addresses: BTreeMap<u64, String>,
     slots: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Slot>>>>,
-    said: Said,
+    reachability: Reachability,
+    /// Followers that lack what they have confirmed.
+    forgot: Mutex<BTreeSet<u64>>,
     confirmed: Confirmed,
 }
 
@@ -157,7 +143,7 @@ struct Slot {
 #[derive(Clone)]
 struct Open {
     address: String,
-    http: Http2,
+    link: Link,
     /// Set when no further requests may be sent on it.
     over: Arc<AtomicBool>,
 }
@@ -169,7 +155,8 @@ impl Peers {
             local,
             addresses,
             slots: Mutex::default(),
-            said: Said::default(),
+            reachability: Reachability::default(),
+            forgot: Mutex::default(),
             confirmed: Mutex::default(),
         }))
     }
@@ -180,7 +167,7 @@ impl Peers {
 
     /// Why others could not be reached when it was last tried.
     pub(in crate::raft) fn failures(&self) -> Vec<String> {
-        self.0.said.all()
+        self.0.reachability.failures()
     }
 
     /// The connection to a node, made if there is none.
@@ -188,7 +175,7 @@ impl Peers {
         &self,
         id: u64,
         stored: &str,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Link, PeerError> {
         let asked = Instant::now();
         if let Some(why) = self.0.local.barred() {
@@ -200,14 +187,14 @@ impl Peers {
             Arc::clone(slots.entry(id).or_default())
         };
         if let Ok(slot) = slot.try_lock()
-            && let Some(link) = slot.usable(id, &address)
+            && let Some(link) = slot.usable(&address)
         {
             return Ok(link);
         }
         let peers = self.clone();
         let connecting = tokio::spawn(async move {
             let mut slot = slot.lock().await;
-            if let Some(link) = slot.usable(id, &address) {
+            if let Some(link) = slot.usable(&address) {
                 return Ok(link);
             }
             if let Some((at, error)) = &slot.failed
@@ -219,9 +206,9 @@ impl Peers {
             slot.open = None;
             match connected {
                 Ok(open) => {
-                    let http = open.http.clone();
+                    let link = open.link.clone();
                     slot.open = Some(open);
-                    Ok(Link { id, http })
+                    Ok(link)
                 }
                 Err(error) => {
                     slot.failed = Some((Instant::now(), error.clone()));
@@ -229,11 +216,18 @@ impl Peers {
                 }
             }
         });
-        match timeout(patience, connecting).await {
+        match timeout(time_limit, connecting).await {
             Ok(Ok(connected)) => connected,
             Ok(Err(_)) => Err(self.unreached(id, stored, broken("the node is stopping").into())),
             Err(_) => Err(self.unreached(id, stored, too_slow().into())),
         }
+    }
+
+    /// The connection to a node, if there is one.
+    pub(in crate::raft) fn open(&self, id: u64) -> Option<Link> {
+        let slot = self.0.slots.lock().get(&id).cloned()?;
+        let slot = slot.try_lock().ok()?;
+        slot.usable(&self.address(id, ""))
     }
 
     /// Node `id` holds the log up to `upto`, as it says to the leader with this vote.
@@ -256,7 +250,7 @@ impl Peers {
         else {
             return Ok(());
         };
-        if !self.0.said.is_news(&format!("{id} forgot"), "") {
+        if !self.0.forgot.lock().insert(id) {
             return Err(PeerError::Forgot { id });
         }
         tracing::error!(
@@ -281,8 +275,7 @@ impl Peers {
 
     /// A connection of its own, for a snapshot, which would hold up everything else.
     pub(super) async fn own_link(&self, id: u64, stored: &str) -> Result<Link, PeerError> {
-        let http = self.connect(id, &self.address(id, stored)).await?.http;
-        Ok(Link { id, http })
+        Ok(self.connect(id, &self.address(id, stored)).await?.link)
     }
 
     /// Connects to member `id`: each records the other's data, and knows its process from then on.
@@ -296,9 +289,13 @@ impl Peers {
     }
 
     /// Only does the handshake with node `id`. Returns the process that answers.
-    pub(super) async fn say(&self, id: u64, purpose: Purpose) -> Result<Process, HandshakeError> {
-        let (_, _, process) = self.greet(id, &self.address(id, ""), purpose).await?;
-        Ok(process)
+    pub(in crate::raft) async fn say(
+        &self,
+        id: u64,
+        purpose: Purpose,
+    ) -> Result<Process, HandshakeError> {
+        let (_, _, there) = self.greet(id, &self.address(id, ""), purpose).await?;
+        Ok(there.process)
     }
 
     /// Whether the node at `address` has other data than node `id` had when it was met. As a
@@ -313,38 +310,7 @@ impl Peers {
         }
         let asked = timeout(CONNECT_TIME, self.greet(id, address, Purpose::Identify));
         let (_, _, there) = asked.await.map_err(|_| too_slow())??;
-        Ok(self.local().find(id, there, &[]) == Found::OtherData)
-    }
-
-    /// One of these nodes that belongs to another cluster, if one that answers does.
-    pub(in crate::raft) async fn elsewhere(&self, members: &BTreeMap<u64, String>) -> Option<u64> {
-        let others = members.keys().filter(|id| **id != self.local().id());
-        let asked = others.map(|id| async move {
-            let told = timeout(CONNECT_TIME, self.say(*id, Purpose::Identify)).await;
-            matches!(told, Ok(Err(HandshakeError::OtherCluster(_)))).then_some(*id)
-        });
-        join_all(asked).await.into_iter().flatten().next()
-    }
-
-    /// Meets the nodes with which this one is to form a cluster, if they answer. If one belongs to
-    /// a cluster already, this node is barred, so that it does not form another beside it.
-    pub(in crate::raft) async fn meet_founders(&self, members: &BTreeMap<u64, String>) {
-        let others = members.keys().filter(|id| **id != self.local().id());
-        let meetings = others.map(|id| async move {
-            let met = timeout(CONNECT_TIME, self.say(*id, Purpose::Requests)).await;
-            if let Ok(Err(HandshakeError::OtherCluster(why))) = met {
-                let own = self.local().id();
-                self.local().bar(&format!(
-                    "node {id}, with which it was to form a cluster, is of one already, or was given \
-                     other cluster.initial_members ({why}). If no node serves yet, make these the same \
-                     everywhere, empty the data directories, and start all again. To add this node to \
-                     the cluster of node {id}: empty its data directory, start it with cluster.join = \
-                     true, then aspenctl members add {own} {}",
-                    self.address(own, "HOST:PORT")
-                ));
-            }
-        });
-        join_all(meetings).await;
+        Ok(self.local().find(id, there.process, &[]) == Found::OtherData)
     }
 
     async fn greet(
@@ -352,13 +318,13 @@ impl Peers {
         id: u64,
         address: &str,
         purpose: Purpose,
-    ) -> Result<(Box<dyn Connection>, Option<Shown>, Process), HandshakeError> {
+    ) -> Result<(Box<dyn Connection>, Option<Shown>, Agreed), HandshakeError> {
         let local = self.local();
         let greeting = async {
             let stream = handshake::connect(local, address).await?;
-            let (mut stream, shown) = local.protect_to(stream, id).await?;
-            let process = handshake::ask(&mut stream, local, id, purpose).await?;
-            Ok((stream, shown, process))
+            let (mut stream, shown) = local.connect_tls(stream, id).await?;
+            let agreed = handshake::ask(&mut stream, local, id, purpose).await?;
+            Ok((stream, shown, agreed))
         };
         greeting
             .await
@@ -390,7 +356,7 @@ impl Peers {
         let whom = format!("{id} at {address}");
         match dialed.unwrap_or_else(|_| Err(too_slow().into())) {
             Ok(open) => {
-                if self.0.said.is_news(&whom, "") {
+                if self.0.reachability.reached(&whom) {
                     tracing::info!(
                         MESSAGE_ID = events::PEER_CONNECTED,
                         ASPEN_MEMBER = id,
@@ -407,7 +373,7 @@ impl Peers {
                     source: Arc::new(source),
                 };
                 let text = Chain(&error).to_string();
-                if self.0.said.is_news(&whom, &text) {
+                if self.0.reachability.failed(&whom, &text) {
                     tracing::warn!(
                         MESSAGE_ID = events::PEER_UNREACHABLE,
                         ASPEN_MEMBER = id,
@@ -421,20 +387,20 @@ impl Peers {
     }
 
     async fn dial(&self, id: u64, address: &str) -> Result<Open, HandshakeError> {
-        let (stream, shown, process) = self.greet(id, address, Purpose::Requests).await?;
+        let (stream, shown, agreed) = self.greet(id, address, Purpose::Requests).await?;
         let (cut, is_cut) = watch::channel(false);
         let mut http = hyper::client::conn::http2::Builder::new(Tasks(is_cut));
         http.timer(TokioTimer::new())
             .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIME)
+            .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
-            .initial_stream_window_size(FLOW_BYTES)
-            .initial_connection_window_size(FLOW_BYTES);
+            .initial_stream_window_size(FLOW_WINDOW_BYTES)
+            .initial_connection_window_size(FLOW_WINDOW_BYTES);
         let connected = http.handshake(TokioIo::new(stream)).await;
         let (sender, connection) = connected.map_err(io::Error::other)?;
         let over = Arc::new(AtomicBool::new(false));
-        let (unwelcome, told) = (
-            self.local().unwelcome(id, process.session, shown),
+        let (unwelcome, over_flag) = (
+            self.local().unwelcome(id, agreed.process.session, shown),
             Arc::clone(&over),
         );
         // It ends when it breaks, or when nobody holds the sender any more.
@@ -443,7 +409,7 @@ impl Peers {
             tokio::select! {
                 _ = &mut connection => {}
                 () = unwelcome => {
-                    told.store(true, Ordering::Relaxed);
+                    over_flag.store(true, Ordering::Relaxed);
                     let _ = timeout(LAST_ANSWERS, connection).await;
                     cut.send_replace(true);
                 }
@@ -451,7 +417,12 @@ impl Peers {
         });
         Ok(Open {
             address: address.to_owned(),
-            http: Http2(sender),
+            link: Link {
+                id,
+                http: Http2(sender),
+                protocol: agreed.protocol,
+                questions: Arc::new(Semaphore::new(MOST_QUESTIONS)),
+            },
             over,
         })
     }
@@ -480,13 +451,10 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Tasks 
 }
 
 impl Slot {
-    fn usable(&self, id: u64, wanted: &str) -> Option<Link> {
+    fn usable(&self, wanted: &str) -> Option<Link> {
         let open = self.open.as_ref()?;
-        let is_over = open.over.load(Ordering::Relaxed) || open.http.0.is_closed();
-        (open.address == wanted && !is_over).then(|| Link {
-            id,
-            http: open.http.clone(),
-        })
+        let is_over = open.over.load(Ordering::Relaxed) || open.link.http.0.is_closed();
+        (open.address == wanted && !is_over).then(|| open.link.clone())
     }
 }
 

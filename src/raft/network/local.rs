@@ -16,20 +16,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use super::peer_identities::{Found, PeerIdentities};
+use super::refusals::Refusals;
 use super::tls::{Secured, Shown, Tls};
 use crate::blocking::blocking;
 use crate::certificate::TlsError;
 use crate::config::settings::Protection;
-use crate::format::compatibility;
 use crate::format::peer::Process;
+use crate::format::versions;
 use crate::raft::start::StartError;
 use crate::raft::start::identity_records::{self, Identity};
-use crate::raft::transport::{Connection, Listener, Tcp, Transport};
+use crate::raft::transport::{Connection, Listener, Tcp, Transport, resolve};
 use crate::storage::log::Log;
 use crate::telemetry::{Chain, events};
 
@@ -40,9 +41,9 @@ pub(in crate::raft) struct Local {
     transport: Arc<dyn Transport>,
     process: Process,
     /// The marks of the last processes on this data.
-    pub(super) history: Vec<u64>,
+    pub(in crate::raft) history: Vec<u64>,
     /// The log in which changes are recorded.
-    pub(super) book: Option<(Log, PathBuf)>,
+    pub(in crate::raft) recorded_in: Option<(Log, PathBuf)>,
     /// Held while something is recorded.
     recording: Mutex<()>,
     /// When the last append of a leader came, heartbeats included. It counts even if a disk that
@@ -50,6 +51,7 @@ pub(in crate::raft) struct Local {
     leader_heard: parking_lot::Mutex<Option<Instant>>,
     /// Changes when a peer may no longer be welcome.
     changes: watch::Sender<()>,
+    pub(in crate::raft) refusals: Refusals,
     state: RwLock<State>,
 }
 
@@ -79,14 +81,15 @@ impl Local {
             process: Process {
                 incarnation: rand::random(),
                 session: rand::random(),
-                feature_level: compatibility::feature_level(),
+                feature_level: versions::feature_level(),
                 starts: 0,
             },
             history: Vec::new(),
-            book: None,
+            recorded_in: None,
             recording: Mutex::new(()),
             leader_heard: parking_lot::Mutex::default(),
             changes: watch::Sender::default(),
+            refusals: Refusals::default(),
             state: RwLock::default(),
         }
     }
@@ -97,8 +100,8 @@ impl Local {
         (self.process.starts, self.history) = identity_records::count_start(log, self.process)?;
         let met = identity_records::met(log, &path)?;
         let last = identity_records::last_met(log, &path)?;
-        self.write().identities = PeerIdentities::recorded(met, &last);
-        self.book = Some((log.clone(), path));
+        self.state.write().identities = PeerIdentities::recorded(met, &last);
+        self.recorded_in = Some((log.clone(), path));
         Ok(())
     }
 
@@ -121,7 +124,7 @@ impl Local {
 
     /// Has every connection use TLS, with a certificate on both ends. Returns warnings about this
     /// node's own, one sentence each.
-    pub(in crate::raft) fn protect(
+    pub(in crate::raft) fn configure_tls(
         &mut self,
         protection: &Protection,
     ) -> Result<Vec<String>, TlsError> {
@@ -132,18 +135,15 @@ impl Local {
 
     /// Takes over another secret or newer certificates. Connections that these refuse are closed.
     pub(in crate::raft) fn renew(&self, protection: &Protection) -> Result<Vec<String>, TlsError> {
-        self.tls
-            .as_ref()
-            .map_or(Ok(Vec::new()), |tls| tls.reload(protection))
+        let renewed = self.tls.as_ref().map(|tls| tls.reload(protection));
+        renewed.unwrap_or_else(|| Ok(Vec::new()))
     }
 
     /// Connects to `address`, unprotected as yet.
-    pub(super) async fn connect(&self, address: &str) -> io::Result<Box<dyn Connection>> {
-        let reached = tokio::net::lookup_host(address).await?;
+    pub(in crate::raft) async fn connect(&self, address: &str) -> io::Result<Box<dyn Connection>> {
+        let mut reached = resolve(address).await?;
         let protected = self.tls.is_some();
-        let reached: Vec<_> = reached
-            .filter(|address| protected || address.ip().to_canonical().is_loopback())
-            .collect();
+        reached.retain(|address| protected || address.ip().to_canonical().is_loopback());
         if reached.is_empty() {
             let why = "it is on another machine, to which nothing is said unprotected: set \
                        cluster.secret, or cluster.tls_certificate, cluster.tls_key and cluster.tls_ca";
@@ -153,7 +153,7 @@ impl Local {
     }
 
     /// Protects a connection to node `id`, if connections are.
-    pub(super) async fn protect_to(
+    pub(in crate::raft) async fn connect_tls(
         &self,
         stream: Box<dyn Connection>,
         id: u64,
@@ -174,7 +174,7 @@ impl Local {
     }
 
     /// Protects a connection from another node, if connections are. Which node that is comes later.
-    pub(super) async fn accept(&self, stream: Box<dyn Connection>) -> io::Result<Secured> {
+    pub(in crate::raft) async fn accept(&self, stream: Box<dyn Connection>) -> io::Result<Secured> {
         match &self.tls {
             Some(tls) => tls.accept(stream).await,
             None => Ok((stream, None)),
@@ -182,7 +182,7 @@ impl Local {
     }
 
     /// Why a connection failed, if that can be told from how it did.
-    pub(super) fn explain(&self, error: &io::Error) -> Option<&'static str> {
+    pub(in crate::raft) fn explain(&self, error: &io::Error) -> Option<&'static str> {
         self.tls.as_ref()?.explain(error)
     }
 
@@ -197,18 +197,18 @@ impl Local {
 
     /// Sets the cluster's id in memory.
     pub(in crate::raft) fn join(&self, cluster: &str, provisional: bool) {
-        let mut state = self.write();
+        let mut state = self.state.write();
         state.cluster = Some(cluster.to_owned());
         state.provisional = provisional;
     }
 
     /// From now on this node joins the cluster of the first node that connects.
     pub(in crate::raft) fn wait_for_cluster(&self) {
-        self.write().joins = true;
+        self.state.write().joins = true;
     }
 
     pub(in crate::raft) fn cluster(&self) -> Option<String> {
-        self.read().cluster.clone()
+        self.state.read().cluster.clone()
     }
 
     /// The id on which the cluster has agreed.
@@ -217,17 +217,17 @@ impl Local {
     }
 
     pub(in crate::raft) fn is_provisional(&self) -> bool {
-        self.read().provisional
+        self.state.read().provisional
     }
 
     /// Whether a node without a cluster takes that of whoever connects.
     pub(in crate::raft) fn joins(&self) -> bool {
-        self.read().joins
+        self.state.read().joins
     }
 
     /// The membership that this node knows.
     pub(in crate::raft) fn set_members(&self, at: Option<u64>, members: BTreeMap<u64, String>) {
-        let mut state = self.write();
+        let mut state = self.state.write();
         (state.members_at, state.members) = (at, members);
     }
 
@@ -237,7 +237,7 @@ impl Local {
     }
 
     /// Whether a majority has let this process in: it has elected it, or its leader.
-    pub(super) fn is_admitted(&self) -> bool {
+    pub(in crate::raft) fn is_admitted(&self) -> bool {
         self.leader_heard.lock().is_some()
     }
 
@@ -248,46 +248,51 @@ impl Local {
 
     /// The feature level that the cluster uses, as far as this node knows.
     pub(in crate::raft) fn feature_level(&self) -> u32 {
-        self.read().feature_level
+        self.state.read().feature_level
     }
 
     pub(in crate::raft) fn set_feature_level(&self, level: u32) {
-        self.write().feature_level = level;
+        self.state.write().feature_level = level;
     }
 
-    /// The highest feature level that all of these nodes read; none if one was not heard of yet.
-    pub(in crate::raft) fn common_feature_level(
+    /// The highest feature level that each of these nodes reads; none of one not heard of yet.
+    pub(in crate::raft) fn feature_levels(
         &self,
         members: impl Iterator<Item = u64>,
-    ) -> Option<u32> {
-        let state = self.read();
+    ) -> BTreeMap<u64, Option<u32>> {
+        let state = self.state.read();
         let levels = members.map(|id| match id == self.id {
-            true => Some(self.process.feature_level),
-            false => state.identities.feature_level(id),
+            true => (id, Some(self.process.feature_level)),
+            false => (id, state.identities.feature_level(id)),
         });
-        levels.min().flatten()
+        levels.collect()
     }
 
-    pub(super) fn members_at(&self) -> Option<u64> {
-        self.read().members_at
+    pub(in crate::raft) fn members_at(&self) -> Option<u64> {
+        self.state.read().members_at
     }
 
     /// A member's address in the membership; empty if it is none.
-    pub(super) fn address_of(&self, id: u64) -> String {
-        self.read().members.get(&id).cloned().unwrap_or_default()
+    pub(in crate::raft) fn address_of(&self, id: u64) -> String {
+        self.state
+            .read()
+            .members
+            .get(&id)
+            .cloned()
+            .unwrap_or_default()
     }
 
-    pub(super) fn is_member(&self, id: u64) -> bool {
-        self.read().members.contains_key(&id)
+    pub(in crate::raft) fn is_member(&self, id: u64) -> bool {
+        self.state.read().members.contains_key(&id)
     }
 
     /// Why this node takes no part in the cluster, if it is barred.
     pub(in crate::raft) fn barred(&self) -> Option<String> {
-        self.read().barred.clone()
+        self.state.read().barred.clone()
     }
 
     pub(in crate::raft) fn bar(&self, why: &str) {
-        let mut state = self.write();
+        let mut state = self.state.write();
         if state.barred.is_none() {
             state.barred = Some(why.to_owned());
             drop(state);
@@ -302,13 +307,13 @@ impl Local {
 
     /// Whether another node knows a later membership, to which this one does not belong.
     pub(in crate::raft) fn is_removed(&self) -> bool {
-        let state = self.read();
+        let state = self.state.read();
         state.removed_at > state.members_at
     }
 
     /// Another node knows a membership to which this node does not belong.
     pub(in crate::raft) fn removed(&self, at: u64) {
-        let mut state = self.write();
+        let mut state = self.state.write();
         let known = state.members_at.is_some() && Some(at) > state.members_at;
         if known && Some(at) > state.removed_at {
             state.removed_at = Some(at);
@@ -323,14 +328,18 @@ impl Local {
     }
 
     /// Makes `cluster` this node's cluster, for ever if the cluster has agreed on that id.
-    pub(in crate::raft) async fn settle(&self, cluster: &str, agreed: bool) -> Result<(), String> {
+    pub(in crate::raft) async fn record_cluster(
+        &self,
+        cluster: &str,
+        agreed: bool,
+    ) -> Result<(), String> {
         let _recording = self.recording.lock().await;
         {
-            let state = self.read();
-            let settled = state.cluster.is_some() && !state.provisional;
+            let state = self.state.read();
+            let definitive = state.cluster.is_some() && !state.provisional;
             match &state.cluster {
-                Some(ours) if settled && ours == cluster => return Ok(()),
-                Some(ours) if settled => return Err(format!("this is cluster {ours}")),
+                Some(ours) if definitive && ours == cluster => return Ok(()),
+                Some(ours) if definitive => return Err(format!("this is cluster {ours}")),
                 Some(ours) if !agreed && ours == cluster => return Ok(()),
                 _ => tracing::info!("This node is of cluster {cluster}"),
             }
@@ -349,7 +358,7 @@ impl Local {
 
     /// Whether it is recorded with which data node `id` was met.
     pub(in crate::raft) fn has_met(&self, id: u64) -> bool {
-        self.read().identities.is_recorded(id)
+        self.state.read().identities.is_recorded(id)
     }
 
     /// Whether the data of node `id`, a member, is recorded, and its current process known.
@@ -358,17 +367,17 @@ impl Local {
     }
 
     /// What a process is that speaks as node `id`, on data with this history.
-    pub(super) fn find(&self, id: u64, process: Process, history: &[u64]) -> Found {
-        self.read().identities.find(id, process, history)
+    pub(in crate::raft) fn find(&self, id: u64, process: Process, history: &[u64]) -> Found {
+        self.state.read().identities.find(id, process, history)
     }
 
     /// The current process of node `id`.
     pub(in crate::raft) fn session(&self, id: u64) -> Option<u128> {
-        self.read().identities.session(id)
+        self.state.read().identities.session(id)
     }
 
     /// Makes `process` the current one of node `id`, unless `before` was replaced meanwhile.
-    pub(super) async fn meet(
+    pub(in crate::raft) async fn meet(
         &self,
         id: u64,
         process: Process,
@@ -382,7 +391,7 @@ impl Local {
             ));
         }
         let is_new = {
-            let mut state = self.write();
+            let mut state = self.state.write();
             state.identities.take(id, process);
             state.members.contains_key(&id) && !state.identities.is_recorded(id)
         };
@@ -391,11 +400,11 @@ impl Local {
             self.keep(id).await?;
         }
         if let Some((log, _)) = self
-            .book
+            .recorded_in
             .as_ref()
-            .filter(|_| current != Some(process.session))
+            .filter(|_| current != Some(process.session) && self.has_met(id))
         {
-            identity_records::save_last_met(log, &self.read().identities.last());
+            identity_records::save_last_met(log, &self.state.read().identities.last());
         }
         Ok(())
     }
@@ -403,44 +412,45 @@ impl Local {
     /// Records the data of node `id`, now a member, if it was met earlier. Returns whether it was.
     pub(in crate::raft) async fn keep_met(&self, id: u64) -> bool {
         let _recording = self.recording.lock().await;
-        let was_met = self.read().identities.incarnation(id).is_some();
+        let was_met = self.state.read().identities.incarnation(id).is_some();
         was_met && self.keep(id).await.is_ok()
     }
 
     /// Records with which data node `id` was met, a member.
     async fn keep(&self, id: u64) -> Result<(), String> {
-        let mut recorded = self.read().identities.to_record();
+        let mut recorded = self.state.read().identities.to_record();
         recorded.extend(
-            self.read()
+            self.state
+                .read()
                 .identities
                 .incarnation(id)
                 .map(|known| (id, known)),
         );
         self.record(move |log, path| identity_records::record_met(log, &recorded, path))
             .await?;
-        self.write().identities.keep(id);
+        self.state.write().identities.keep(id);
         Ok(())
     }
 
     /// Two processes speak as node `id` at once.
-    pub(super) fn double(&self, id: u64, sessions: [u128; 2]) {
-        self.write().identities.double(id, sessions);
+    pub(in crate::raft) fn double(&self, id: u64, sessions: [u128; 2]) {
+        self.state.write().identities.double(id, sessions);
         self.changes.send_replace(());
     }
 
     /// Node `id` has lost what it confirmed: from now on, whatever it has is other data.
-    pub(super) async fn disown(&self, id: u64) -> Result<(), String> {
+    pub(in crate::raft) async fn disown(&self, id: u64) -> Result<(), String> {
         let _recording = self.recording.lock().await;
-        self.write().identities.disown(id);
+        self.state.write().identities.disown(id);
         self.changes.send_replace(());
-        let recorded = self.read().identities.to_record();
+        let recorded = self.state.read().identities.to_record();
         self.record(move |log, path| identity_records::record_met(log, &recorded, path))
             .await
     }
 
     /// Resolves once a connection to or from node `id` has to close: this process of it, or what it
     /// has shown, counts no longer.
-    pub(super) fn unwelcome(
+    pub(in crate::raft) fn unwelcome(
         self: &Arc<Self>,
         id: u64,
         session: u128,
@@ -453,7 +463,7 @@ impl Local {
             let left = async {
                 loop {
                     {
-                        let state = local.read();
+                        let state = local.state.read();
                         if state.barred.is_some() || !state.identities.is_welcome(id, session) {
                             return;
                         }
@@ -476,7 +486,7 @@ impl Local {
         &self,
         write: impl FnOnce(&Log, &std::path::Path) -> Result<(), StartError> + Send + 'static,
     ) -> Result<(), String> {
-        let Some((log, path)) = self.book.clone() else {
+        let Some((log, path)) = self.recorded_in.clone() else {
             return Ok(());
         };
         let written = blocking(move || write(&log, &path)).await;
@@ -485,13 +495,5 @@ impl Local {
             Ok(Err(error)) => Err(Chain(&error).to_string()),
             Err(_) => Err("the node is stopping".into()),
         }
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read()
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write()
     }
 }

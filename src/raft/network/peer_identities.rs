@@ -1,9 +1,9 @@
-//! With which data, and in which process, each other node was met.
+//! Which data and which process each other node had when this node met it.
 //!
 //! Each data directory has an *incarnation*, a random number made with it, and each process that
 //! works on it a *session*. A node whose data was lost, copied or set back has forgotten votes that
-//! it gave and entries that it confirmed. Its vote could elect a leader that lacks an acknowledged
-//! write. There are three signs of that:
+//! it gave and entries that it confirmed. Its vote could elect a leader that lacks a confirmed write.
+//! There are three signs of that:
 //!
 //! - An id comes back with another incarnation: the data was lost.
 //! - Two sessions are alive at once: they work on two copies of one directory.
@@ -12,9 +12,9 @@
 //! Invariants:
 //!
 //! - What is known of a member's data is durable, and so is its last process. What is known of
-//!   others is forgotten with this process, and bounded by [`MOST_STRANGERS`].
-//! - A process becomes the current one of its id only if it speaks after the one before it. So an
-//!   earlier one that speaks again runs beside it.
+//!   others is forgotten with this process, and bounded by [`MAX_NON_MEMBERS`].
+//! - The last process that appeared under an id is the current one. So if an earlier one speaks
+//!   again, both run at once.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ use crate::format::peer::Process;
 const LOST: u128 = 0;
 
 /// Most nodes that are remembered without being members.
-const MOST_STRANGERS: usize = 64;
+const MAX_NON_MEMBERS: usize = 64;
 
 /// Most processes that are remembered of each: the last so many starts.
 const MOST_SESSIONS: usize = 16;
@@ -45,7 +45,7 @@ struct PeerIdentity {
 
 /// What a process is that speaks as a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(in crate::raft) enum Found {
     /// The first of its id, or the one that is known.
     Known,
     /// A process that was not heard of, on the data that is known.
@@ -62,11 +62,11 @@ pub(super) enum Found {
 
 /// Who holds each id.
 #[derive(Debug, Default)]
-pub(super) struct PeerIdentities(BTreeMap<u64, PeerIdentity>);
+pub(in crate::raft) struct PeerIdentities(BTreeMap<u64, PeerIdentity>);
 
 impl PeerIdentities {
     /// What the log records: the data of each member, and who worked on it last.
-    pub(super) fn recorded(
+    pub(in crate::raft) fn recorded(
         incarnations: BTreeMap<u64, u128>,
         last: &BTreeMap<u64, Process>,
     ) -> Self {
@@ -84,7 +84,7 @@ impl PeerIdentities {
     }
 
     /// What the log is to record.
-    pub(super) fn to_record(&self) -> BTreeMap<u64, u128> {
+    pub(in crate::raft) fn to_record(&self) -> BTreeMap<u64, u128> {
         let recorded = self.0.iter().filter(|(_, holder)| holder.recorded);
         recorded
             .map(|(id, holder)| (*id, holder.incarnation))
@@ -92,14 +92,14 @@ impl PeerIdentities {
     }
 
     /// Who worked last on the data of each member, for the log to record.
-    pub(super) fn last(&self) -> BTreeMap<u64, Process> {
+    pub(in crate::raft) fn last(&self) -> BTreeMap<u64, Process> {
         let members = self.0.iter().filter(|(_, holder)| holder.recorded);
         members
             .filter_map(|(id, holder)| Some((*id, holder.last?)))
             .collect()
     }
 
-    pub(super) fn find(&self, id: u64, process: Process, history: &[u64]) -> Found {
+    pub(in crate::raft) fn find(&self, id: u64, process: Process, history: &[u64]) -> Found {
         let Some(holder) = self.0.get(&id) else {
             return Found::Known;
         };
@@ -127,34 +127,34 @@ impl PeerIdentities {
     }
 
     /// The current process of a node.
-    pub(super) fn session(&self, id: u64) -> Option<u128> {
+    pub(in crate::raft) fn session(&self, id: u64) -> Option<u128> {
         self.0.get(&id)?.sessions.last().copied()
     }
 
     /// The highest feature level that the current process of a node reads, once it was heard of.
-    pub(super) fn feature_level(&self, id: u64) -> Option<u32> {
+    pub(in crate::raft) fn feature_level(&self, id: u64) -> Option<u32> {
         let holder = self.0.get(&id)?;
         let current = holder.last.filter(|_| !holder.sessions.is_empty());
         current.map(|process| process.feature_level)
     }
 
     /// Whether the data of node `id` is known for good.
-    pub(super) fn is_recorded(&self, id: u64) -> bool {
+    pub(in crate::raft) fn is_recorded(&self, id: u64) -> bool {
         self.0.get(&id).is_some_and(|holder| holder.recorded)
     }
 
     /// The data with which node `id` was met.
-    pub(super) fn incarnation(&self, id: u64) -> Option<u128> {
+    pub(in crate::raft) fn incarnation(&self, id: u64) -> Option<u128> {
         self.0.get(&id).map(|holder| holder.incarnation)
     }
 
     /// Makes `process` the current one of node `id`.
-    pub(super) fn take(&mut self, id: u64, process: Process) {
-        let strangers = self.0.iter().filter(|(_, holder)| !holder.recorded);
-        let strangers: Vec<_> = strangers.map(|(id, _)| *id).collect();
-        if strangers.len() >= MOST_STRANGERS && !self.0.contains_key(&id) {
+    pub(in crate::raft) fn take(&mut self, id: u64, process: Process) {
+        let non_members = self.0.iter().filter(|(_, holder)| !holder.recorded);
+        let non_members: Vec<_> = non_members.map(|(id, _)| *id).collect();
+        if non_members.len() >= MAX_NON_MEMBERS && !self.0.contains_key(&id) {
             // Any of them: none is a member.
-            if let Some(forgotten) = strangers.first() {
+            if let Some(forgotten) = non_members.first() {
                 self.0.remove(forgotten);
             }
         }
@@ -173,32 +173,59 @@ impl PeerIdentities {
     }
 
     /// Node `id` is a member: what is known of its data is for good.
-    pub(super) fn keep(&mut self, id: u64) {
+    pub(in crate::raft) fn keep(&mut self, id: u64) {
         if let Some(holder) = self.0.get_mut(&id) {
             holder.recorded = true;
         }
     }
 
     /// These processes of node `id` run at once.
-    pub(super) fn double(&mut self, id: u64, sessions: [u128; 2]) {
+    pub(in crate::raft) fn double(&mut self, id: u64, sessions: [u128; 2]) {
         if let Some(holder) = self.0.get_mut(&id) {
             holder.doubled = sessions.to_vec();
         }
     }
 
     /// Node `id` has lost what it confirmed: from now on, whatever it has is other data.
-    pub(super) fn disown(&mut self, id: u64) {
+    pub(in crate::raft) fn disown(&mut self, id: u64) {
         let holder = self.0.entry(id).or_default();
         (holder.incarnation, holder.recorded) = (LOST, true);
     }
 
     /// Whether requests go on between this node and a process that it has let in.
-    pub(super) fn is_welcome(&self, id: u64, session: u128) -> bool {
+    pub(in crate::raft) fn is_welcome(&self, id: u64, session: u128) -> bool {
         self.0.get(&id).is_none_or(|holder| {
             let is_current = holder.sessions.last().is_none_or(|last| *last == session);
             is_current && holder.incarnation != LOST && !holder.doubled.contains(&session)
         })
     }
+}
+
+/// What an operator is told if two processes run as node `id`.
+pub(in crate::raft) fn doubled(id: u64) -> String {
+    format!(
+        "two processes run as node {id}, on copies of one data directory, and neither counts: stop \
+         both, set the copy aside, and start the other one again. If that is refused, replace the member"
+    )
+}
+
+/// The same if its data was set back.
+pub(in crate::raft) fn older_copy(id: u64) -> String {
+    format!(
+        "node {id} was started again since its data directory was copied, and this is the copy: it may \
+         have forgotten votes and entries. Put the newer directory back, or remove the node (aspenctl \
+         members remove {id}) and add a new one. If too few others are left for that, as when all were \
+         set back: aspenctl new-cluster, on the node that aspenctl status names"
+    )
+}
+
+/// The same if it has come back with other data.
+pub(in crate::raft) fn other_data(id: u64) -> String {
+    format!(
+        "node {id} was here before with other data, and may have forgotten votes and entries: remove \
+         it (aspenctl members remove {id}), and add a node with an id that was never used and an \
+         empty data directory"
+    )
 }
 
 /// Whether `process` works on the data that `last` left, as far as its history tells: it has `last`
@@ -284,7 +311,7 @@ mod tests {
         for id in 10..10_000 {
             identities.take(id, process(1, 1));
         }
-        assert_eq!(identities.0.len(), MOST_STRANGERS + 1);
+        assert_eq!(identities.0.len(), MAX_NON_MEMBERS + 1);
         assert_eq!(identities.to_record(), BTreeMap::from([(2, 7)]));
     }
 

@@ -6,7 +6,7 @@ use crate::format::entry::{Entry, Payload, Vote};
 use crate::format::peer::Append;
 use crate::format::record::LogId;
 use crate::raft::Raft;
-use crate::raft::types::to_log_id;
+use crate::raft::types::{to_log_id, to_vote};
 use crate::storage::log::Log;
 
 /// How far ahead of this node another one can be: a hundred years of elections one after another,
@@ -16,7 +16,11 @@ const ENTRIES_AHEAD: u64 = 1 << 52;
 
 /// Why no node can have sent this, if so: elections and writes never lead to such a term or place.
 /// If it were taken over, there might be none after it.
-pub(super) fn impossible(raft: &Raft, vote: &Vote, last: Option<LogId>) -> Option<&'static str> {
+pub(in crate::raft) fn impossible(
+    raft: &Raft,
+    vote: &Vote,
+    last: Option<LogId>,
+) -> Option<&'static str> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     if vote.term > metrics.current_term.saturating_add(TERMS_AHEAD) {
@@ -34,12 +38,12 @@ pub(super) fn impossible(raft: &Raft, vote: &Vote, last: Option<LogId>) -> Optio
 ///
 /// An elected leader has all that a majority has confirmed, unless a member was restored from an
 /// older copy and has forgotten it. openraft assumes that this never happens.
-pub(super) fn taken_back(raft: &Raft, append: &Append) -> Option<LogId> {
+pub(in crate::raft) fn taken_back(raft: &Raft, append: &Append) -> Option<LogId> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let applied = metrics.last_applied.as_ref().map(to_log_id)?;
-    let leader = (append.vote.term, append.vote.node_id);
-    if append.vote.term < metrics.current_term || leader < (applied.term, applied.node_id) {
+    let known = to_vote(&metrics.vote);
+    if (append.vote.term, append.vote.node_id) < (known.term, known.node_id) {
         // From an earlier leader: openraft refuses it. One term can have two.
         return None;
     }
@@ -57,13 +61,11 @@ pub(super) fn taken_back(raft: &Raft, append: &Append) -> Option<LogId> {
 /// No leader writes two entries in one place. But one whose memory was set back, with its virtual
 /// machine, has forgotten those that it wrote since, and openraft takes the new ones for these. Only
 /// entries in memory are compared: the others elect another leader before there are many.
-pub(super) fn written_anew(log: &Log, append: &Append) -> Option<LogId> {
+pub(in crate::raft) fn written_anew(log: &Log, append: &Append) -> Option<LogId> {
     let (first, last) = (append.entries.first()?, append.entries.last()?);
     let first = first.log_id.index;
-    if !log.in_memory(first) {
-        return None;
-    }
-    let known = log.read(first..last.log_id.index.saturating_add(1), u64::MAX);
+    let places = first..last.log_id.index.saturating_add(1);
+    let known = log.read_recent(&places, u64::MAX)?;
     let pairs = append.entries.iter().zip(known.unwrap_or_default());
     let is_other = |(new, known): &(&Entry, Entry)| {
         let are_writes = matches!((&new.payload, &known.payload), (Payload::Normal(_), _));
@@ -98,10 +100,10 @@ mod tests {
             };
             (0..).zip(values).map(entry).collect::<Vec<_>>()
         };
-        let (told, done) = channel();
+        let (sender, done) = channel();
         log.append(
             entries(["a", "b"]),
-            Box::new(move |end| told.send(end).unwrap()),
+            Box::new(move |end| sender.send(end).unwrap()),
         );
         done.recv().unwrap().unwrap();
         let append = |values| Append {

@@ -1,12 +1,12 @@
 //! A snapshot's way from the leader's state machine to another's.
 //!
 //! 1. The leader makes a copy, as a file without a name, and its digest.
-//! 2. It offers the copy; the other answers from which byte on it needs it. If it needs nothing,
-//!    because there is a newer leader or it has as much already, that is the end.
+//! 2. It offers the copy. The other node answers from which byte on it needs the copy. If it needs
+//!    nothing, because there is a newer leader or it has as much already, that is the end.
 //! 3. The bytes follow, and are written as they come. The disk is told to write every few
 //!    megabytes, so that the last sync is short.
-//! 4. When all are there, the digest is checked and the file synced. What it says of its last entry
-//!    and membership is compared with the offer. Then it is installed.
+//! 4. When all are there, the digest is checked and the file synced. The last entry and the
+//!    membership in the file are compared with the offer. Then the file is installed.
 //!
 //! Invariants:
 //!
@@ -35,32 +35,37 @@ use tonic::{Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
 pub(in crate::raft) use self::send::send;
-use super::Service;
+#[cfg(test)]
+pub(in crate::raft) use self::send::send_as;
+use super::Local;
 use super::sanity::impossible;
 use crate::blocking::blocking;
 use crate::format::entry::Vote;
 use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
 use crate::fs::durable;
+use crate::raft::Raft;
 use crate::raft::state_machine::SnapshotData;
 use crate::raft::types::{Meta, from_log_id, from_stored, from_vote, to_log_id, to_vote};
 use crate::storage::{self, Applied};
-use crate::telemetry::{Chain, counters, events};
+use crate::telemetry::{Chain, counters, events, milliseconds};
 
 /// How long a transfer may make no progress before it is given up, and the
 /// consensus library begins another one.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// Bytes between two requests to the disk to write.
 const WRITEBACK: u64 = 8 << 20;
 
 /// Where snapshots arrive.
 pub(in crate::raft) struct Receiver {
+    raft: Raft,
+    local: Arc<Local>,
     path: PathBuf,
-    part: Arc<Mutex<Option<Part>>>,
+    partial: Arc<Mutex<Option<Partial>>>,
 }
 
 /// What has arrived of a snapshot.
-struct Part {
+struct Partial {
     digest: u128,
     bytes: u64,
     have: u64,
@@ -68,24 +73,30 @@ struct Part {
     file: Arc<File>,
 }
 
-type Held = OwnedMutexGuard<Option<Part>>;
+type PartialGuard = OwnedMutexGuard<Option<Partial>>;
 
 impl Receiver {
     /// `path` is where the file is kept until it is installed.
-    pub(in crate::raft) fn new(path: PathBuf) -> Self {
+    pub(in crate::raft) fn new(raft: Raft, local: Arc<Local>, path: PathBuf) -> Self {
         Self {
+            raft,
+            local,
             path,
-            part: Arc::default(),
+            partial: Arc::default(),
         }
     }
 
     /// The file for an offer, and how many bytes of it are there already.
-    async fn take_up(&self, mut held: Held, head: &SnapshotHead) -> Result<(Held, u64), Status> {
+    async fn take_up(
+        &self,
+        mut held: PartialGuard,
+        head: &SnapshotHead,
+    ) -> Result<(PartialGuard, u64), Status> {
         let (digest, bytes) = (head.digest, head.bytes);
-        if let Some(part) = held.as_ref()
-            && (part.digest, part.bytes) == (digest, bytes)
+        if let Some(partial) = held.as_ref()
+            && (partial.digest, partial.bytes) == (digest, bytes)
         {
-            let have = part.have;
+            let have = partial.have;
             return Ok((held, have));
         }
         let path = self.path.clone();
@@ -93,7 +104,7 @@ impl Receiver {
         let begun = blocking(move || {
             *held = None;
             storage::discard_snapshot(&path)?;
-            *held = Some(Part {
+            *held = Some(Partial {
                 digest,
                 bytes,
                 have: 0,
@@ -106,7 +117,7 @@ impl Receiver {
         Ok((held.map_err(|error| failed(&error))?, 0))
     }
 
-    async fn forget(&self, mut held: Held) {
+    async fn forget(&self, mut held: PartialGuard) {
         let path = self.path.clone();
         let removed = blocking(move || {
             *held = None;
@@ -123,65 +134,68 @@ fn failed(error: &(dyn std::error::Error + 'static)) -> Status {
 }
 
 /// The receiving end: what the stream of messages from node `from` does here.
-pub(super) fn receive(
-    service: &Arc<Service>,
+pub(in crate::raft) fn receive(
+    receiver: &Arc<Receiver>,
     from: u64,
     messages: Streaming<Bytes>,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
-    let (answers, mut told) = mpsc::channel(2);
-    let service = Arc::clone(service);
+    let (answers, mut outgoing) = mpsc::channel(2);
+    let receiver = Arc::clone(receiver);
     // In a task of its own: an installation that has begun must not be given up.
     tokio::spawn(async move {
-        if let Err(status) = take(&service, from, messages, &answers).await {
-            tracing::warn!(
-                MESSAGE_ID = events::SNAPSHOT_FAILED,
-                ASPEN_MEMBER = from,
-                "The snapshot from node {from} was not taken: {}",
-                status.message()
-            );
+        if let Err(status) = take(&receiver, from, messages, &answers).await {
+            let whose = format!("snapshot of {from}");
+            if let Some(why) = receiver.local.refusals.news(&whose, status.message()) {
+                tracing::warn!(
+                    MESSAGE_ID = events::SNAPSHOT_FAILED,
+                    ASPEN_MEMBER = from,
+                    "The snapshot from node {from} was not taken: {why}"
+                );
+            }
             let _ = answers.send(Err(status)).await;
         }
     });
-    Box::pin(stream::poll_fn(move |cx| told.poll_recv(cx)))
+    Box::pin(stream::poll_fn(move |cx| outgoing.poll_recv(cx)))
 }
 
 type Answers = mpsc::Sender<Result<Bytes, Status>>;
 
 async fn take(
-    service: &Service,
+    receiver: &Receiver,
     from: u64,
     mut messages: Streaming<Bytes>,
     answers: &Answers,
 ) -> Result<(), Status> {
-    let receiver = &service.receiver;
     let offer = next(&mut messages).await?;
     let head: SnapshotHead =
         decode(&offer).map_err(|error| Status::invalid_argument(error.to_string()))?;
-    if let Some(vote) = unneeded(service, from, &head)? {
+    if let Some(vote) = unneeded(receiver, from, &head)? {
         return say(answers, SnapshotAnswer::Done(vote)).await;
     }
     let busy = |_| Status::unavailable("another snapshot is being received");
-    let held = Arc::clone(&receiver.part).try_lock_owned().map_err(busy)?;
+    let held = Arc::clone(&receiver.partial)
+        .try_lock_owned()
+        .map_err(busy)?;
     let (mut held, have) = receiver.take_up(held, &head).await?;
     say(answers, SnapshotAnswer::From(have)).await?;
-    let Some(part) = held.as_mut() else {
+    let Some(partial) = held.as_mut() else {
         return Err(Status::internal("the file is gone"));
     };
-    while part.have < part.bytes {
+    while partial.have < partial.bytes {
         let chunk = next(&mut messages).await?;
-        if let Err(status) = part.write(chunk).await {
+        if let Err(status) = partial.write(chunk).await {
             receiver.forget(held).await;
             return Err(status);
         }
     }
-    let installed = install(service, from, head, part).await;
+    let installed = install(receiver, from, head, partial).await;
     // It was consumed, or is of no use.
     receiver.forget(held).await;
     say(answers, SnapshotAnswer::Done(installed?)).await
 }
 
 async fn next(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
-    let message = timeout(PATIENCE, messages.message()).await;
+    let message = timeout(STALL_TIME, messages.message()).await;
     let message =
         message.map_err(|_| Status::deadline_exceeded("the snapshot does not go on"))??;
     message.ok_or_else(|| Status::invalid_argument("the snapshot ends early"))
@@ -195,7 +209,7 @@ async fn say(answers: &Answers, answer: SnapshotAnswer) -> Result<(), Status> {
 
 /// The vote to answer with when the snapshot is not needed; an error when no
 /// leader can have sent it.
-fn unneeded(service: &Service, from: u64, head: &SnapshotHead) -> Result<Option<Vote>, Status> {
+fn unneeded(receiver: &Receiver, from: u64, head: &SnapshotHead) -> Result<Option<Vote>, Status> {
     let wrong = |why: &str| Err(Status::invalid_argument(why));
     if !head.vote.committed || head.vote.node_id != from {
         return wrong("it is not from the leader that it names");
@@ -206,14 +220,14 @@ fn unneeded(service: &Service, from: u64, head: &SnapshotHead) -> Result<Option<
     if (last.term, last.node_id) > (head.vote.term, head.vote.node_id) {
         return wrong("it is of a later term than its leader");
     }
-    let cluster = service.local().agreed_cluster();
+    let cluster = receiver.local.agreed_cluster();
     if head.cluster.is_some() && cluster.is_some() && cluster != head.cluster {
         return wrong("it is of another cluster");
     }
-    if let Some(what) = impossible(&service.raft, &head.vote, Some(last)) {
+    if let Some(what) = impossible(&receiver.raft, &head.vote, Some(last)) {
         return wrong(what);
     }
-    let metrics = service.raft.metrics();
+    let metrics = receiver.raft.metrics();
     let metrics = metrics.borrow_watched();
     let vote = to_vote(&metrics.vote);
     let of = |vote: &Vote| (vote.term, vote.node_id, vote.committed);
@@ -231,7 +245,7 @@ fn unneeded(service: &Service, from: u64, head: &SnapshotHead) -> Result<Option<
     }
 }
 
-impl Part {
+impl Partial {
     async fn write(&mut self, chunk: Bytes) -> Result<(), Status> {
         let length = chunk.len() as u64;
         if length == 0 || length > self.bytes - self.have {
@@ -259,17 +273,17 @@ impl Part {
 
 /// Step 4. Returns the vote in effect afterwards.
 async fn install(
-    service: &Service,
+    receiver: &Receiver,
     from: u64,
     head: SnapshotHead,
-    part: &Part,
+    partial: &Partial,
 ) -> Result<Vote, Status> {
-    if part.hash.digest128() != head.digest {
+    if partial.hash.digest128() != head.digest {
         return Err(Status::data_loss(
             "the snapshot's bytes do not give its digest",
         ));
     }
-    let (path, file) = (service.receiver.path.clone(), Arc::clone(&part.file));
+    let (path, file) = (receiver.path.clone(), Arc::clone(&partial.file));
     let offered = Applied {
         last_applied: head.last_applied,
         membership: head.membership,
@@ -296,9 +310,9 @@ async fn install(
         },
         snapshot: SnapshotData::Received(path),
     };
-    tracing::info!("Installing a snapshot of {} bytes", part.bytes);
+    tracing::info!("Installing a snapshot of {} bytes", partial.bytes);
     let began = Instant::now();
-    let installed = service
+    let installed = receiver
         .raft
         .install_full_snapshot(from_vote(head.vote), snapshot)
         .await
@@ -310,14 +324,14 @@ async fn install(
     }
     let took = began.elapsed();
     counters::SNAPSHOTS_INSTALLED.observe(took);
-    let milliseconds = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+    let milliseconds = milliseconds(took);
     tracing::info!(
         MESSAGE_ID = events::SNAPSHOT_INSTALLED,
         ASPEN_MEMBER = from,
-        ASPEN_BYTES = part.bytes,
+        ASPEN_BYTES = partial.bytes,
         ASPEN_DURATION_MS = milliseconds,
         "The snapshot of {} bytes from node {from} is installed after {milliseconds} ms",
-        part.bytes
+        partial.bytes
     );
     Ok(vote)
 }

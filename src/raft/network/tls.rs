@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //!
-//! - A certificate is one node's: it names [`name_of`] that node, and is for servers and clients.
+//! - A certificate is for one node: it holds the name of that node ([`name_of`]), and is valid for
+//!   servers and clients.
 //! - Newer secrets and certificates hold for connections that exist, too: [`Tls::distrusted`] finds
 //!   those that would be refused now.
 //! - No session is resumed: a ticket would outlive the certificate for which it was given.
@@ -26,7 +27,7 @@ use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::certificate_from_secret;
-use crate::certificate::{self, Names, Own, TlsError};
+use crate::certificate::{self, Names, OwnCertificate, TlsError};
 use crate::config::settings::{PeerFiles, Protection, Secret};
 use crate::raft::transport::Connection;
 use crate::telemetry::counters;
@@ -39,12 +40,12 @@ const AUTHORITIES: (&str, &str) = ("certificate", "cluster.tls_ca");
 const REVOKED: (&str, &str) = ("certificate revocation list", "cluster.tls_crl");
 
 /// The name of node `id` in its certificate.
-pub(super) fn name_of(id: u64) -> String {
+pub(in crate::raft) fn name_of(id: u64) -> String {
     format!("node-{id}.aspen")
 }
 
 /// What both directions need; replaced while connections are served.
-pub(super) struct Tls {
+pub(in crate::raft) struct Tls {
     id: u64,
     by_secret: bool,
     current: watch::Sender<Arc<Current>>,
@@ -57,11 +58,11 @@ struct Current {
 }
 
 /// A connection, and what the other end has shown; nothing where nothing is protected.
-pub(super) type Secured = (Box<dyn Connection>, Option<Shown>);
+pub(in crate::raft) type Secured = (Box<dyn Connection>, Option<Shown>);
 
 /// The certificates that a peer has shown, and when.
 #[derive(Clone)]
-pub(super) struct Shown {
+pub(in crate::raft) struct Shown {
     chain: Arc<[CertificateDer<'static>]>,
     at: UnixTime,
 }
@@ -76,14 +77,17 @@ impl Shown {
     }
 
     /// Whether it is the certificate of node `id`.
-    pub(super) fn names(&self, id: u64) -> bool {
+    pub(in crate::raft) fn names(&self, id: u64) -> bool {
         self.chain.first().is_some_and(|own| names(own, id))
     }
 }
 
 impl Tls {
     /// Reads the files, if there are any. Returns warnings about them, one sentence each.
-    pub(super) fn load(id: u64, protection: &Protection) -> Result<(Self, Vec<String>), TlsError> {
+    pub(in crate::raft) fn load(
+        id: u64,
+        protection: &Protection,
+    ) -> Result<(Self, Vec<String>), TlsError> {
         let (current, doubts) = read(id, protection)?;
         let current = watch::Sender::new(Arc::new(current));
         let by_secret = matches!(protection, Protection::Secret { .. });
@@ -96,14 +100,14 @@ impl Tls {
     }
 
     /// As [`Self::load`], for new connections, and to find those that would be refused now.
-    pub(super) fn reload(&self, protection: &Protection) -> Result<Vec<String>, TlsError> {
+    pub(in crate::raft) fn reload(&self, protection: &Protection) -> Result<Vec<String>, TlsError> {
         let (current, doubts) = read(self.id, protection)?;
         self.current.send_replace(Arc::new(current));
         Ok(doubts)
     }
 
     /// Protects a connection to node `id`.
-    pub(super) async fn connect(
+    pub(in crate::raft) async fn connect(
         &self,
         stream: Box<dyn Connection>,
         id: u64,
@@ -116,7 +120,7 @@ impl Tls {
     }
 
     /// Protects a connection from another node.
-    pub(super) async fn accept(&self, stream: Box<dyn Connection>) -> io::Result<Secured> {
+    pub(in crate::raft) async fn accept(&self, stream: Box<dyn Connection>) -> io::Result<Secured> {
         let acceptor = self.current.borrow().acceptor.clone();
         let stream = acceptor.accept(stream).await?;
         let shown = Shown::new(stream.get_ref().1.peer_certificates());
@@ -124,7 +128,7 @@ impl Tls {
     }
 
     /// Why a connection failed, if that can be told from how it did.
-    pub(super) fn explain(&self, error: &io::Error) -> Option<&'static str> {
+    pub(in crate::raft) fn explain(&self, error: &io::Error) -> Option<&'static str> {
         let inner = error.get_ref()?.downcast_ref::<rustls::Error>()?;
         Some(match (inner, self.by_secret) {
             (rustls::Error::InvalidCertificate(why), by_secret) => match (why, by_secret) {
@@ -156,7 +160,10 @@ impl Tls {
 
     /// Resolves once a peer that shows this would be refused. One that has merely expired since may
     /// stay: it was good when it was shown.
-    pub(super) fn distrusted(&self, shown: Shown) -> impl Future<Output = ()> + Send + 'static {
+    pub(in crate::raft) fn distrusted(
+        &self,
+        shown: Shown,
+    ) -> impl Future<Output = ()> + Send + 'static {
         let mut current = self.current.subscribe();
         async move {
             let refuses = |now: &Arc<Current>| match &*shown.chain {
@@ -186,9 +193,18 @@ fn names(certificate: &CertificateDer<'_>, id: u64) -> bool {
 
 /// What this node shows, and whom it believes.
 struct Material {
-    own: Own,
+    own: OwnCertificate,
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
+}
+
+/// Reads what protects the connections of node `id`, as a start or a reload would. Returns warnings
+/// about it, one sentence each.
+///
+/// # Errors
+/// When a file cannot be read or used.
+pub fn check_protection(id: u64, protection: &Protection) -> Result<Vec<String>, TlsError> {
+    read(id, protection).map(|(_, doubts)| doubts)
 }
 
 fn read(id: u64, protection: &Protection) -> Result<(Current, Vec<String>), TlsError> {
@@ -229,11 +245,29 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
         .crl
         .as_ref()
         .map(|path| certificate::all(path, REVOKED));
-    let verifiers = verifiers(authorities, revoked.transpose()?.unwrap_or_default());
-    let (servers, clients) = verifiers.map_err(|source| TlsError::Revoked {
-        path: files.crl.clone().unwrap_or_default(),
+    let revoked = revoked.transpose()?.unwrap_or_default();
+    let path = || files.crl.clone().unwrap_or_default();
+    if certificate::share_an_issuer(&revoked) {
+        return Err(TlsError::RevokedTwice(path()));
+    }
+    let unusable = |source| TlsError::Revoked {
+        path: path(),
         source,
-    })?;
+    };
+    let (_, without_lists) = verifiers(authorities.clone(), Vec::new()).map_err(unusable)?;
+    let (servers, clients) = verifiers(authorities, revoked).map_err(unusable)?;
+    // The other nodes have the same files, and will judge this node as it judges itself.
+    let refusal = |verifier: &dyn ClientCertVerifier| {
+        let (first, rest) = own.chain.split_first()?;
+        verifier
+            .verify_client_cert(first, rest, UnixTime::now())
+            .err()
+    };
+    if refusal(&*without_lists).is_none()
+        && refusal(&*clients).is_some_and(|why| why != CertificateError::Revoked.into())
+    {
+        return Err(TlsError::RevokedByOther(path()));
+    }
     Ok(Material {
         own,
         servers,

@@ -4,16 +4,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use super::Node;
 use crate::blocking::OPERATORS;
 use crate::config::settings::BackupKind;
 use crate::format::Kind;
-use crate::format::peer::{Answer, Call, Command, Commanded, MemberCondition, MemberState};
+use crate::format::peer::{Answer, Call, Command, CommandOutcome, MemberState};
 use crate::fs::names::DataDir;
-use crate::migration::preflight::{self, Rehearsal, Wanted};
-use crate::raft::{CommandError, LEADER_TIME, Leads, Members, RequestError, members};
+use crate::migration::preflight::{self, PlannedWrites, Rehearsal};
+use crate::raft::start::identity_records;
+use crate::raft::{
+    CommandError, LEADER_TIME, Leadership, MemberReport, Members, RequestError, members,
+};
 use crate::storage::{Range, StateMachine, StorageError};
+use crate::telemetry::counters;
 
 /// Pairs and bytes that a dry run reads at a time.
 const PAGE: usize = 1000;
@@ -21,6 +27,10 @@ const PAGE_BYTES: usize = 1 << 20;
 
 /// How long a member may take to tell its condition: the caller waits for all of them.
 const CONDITION_TIME: Duration = Duration::from_millis(300);
+
+/// How long whoever has made a backup waits until that is recorded. A disk that is full or hangs
+/// records it later.
+const RECORD_TIME: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Asks the disk for what [`status`](Self::status) tells of it. Does not wait for a disk that
@@ -33,9 +43,9 @@ impl Node {
     ///
     /// # Errors
     /// See [`CommandError`]. One that is not done yet may be done a moment later.
-    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<Leads, CommandError> {
+    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<Leadership, CommandError> {
         match self.command(Command::Lead(to)).await? {
-            Commanded::Leads { leader, term } => Ok(Leads { leader, term }),
+            CommandOutcome::Leadership { leader, term } => Ok(Leadership { leader, term }),
             _ => Err(CommandError::Unconfirmed),
         }
     }
@@ -47,7 +57,7 @@ impl Node {
     pub async fn members(&self) -> Result<Members, CommandError> {
         let asked = self.0.leader.command(Command::Members, Duration::ZERO);
         match asked.await {
-            Ok(Commanded::Members { leader, members }) => Ok(self.led_by(leader, members)),
+            Ok(CommandOutcome::Members { leader, members }) => Ok(self.led_by(leader, members)),
             Err(CommandError::Request(RequestError::Stopping)) => {
                 Err(RequestError::Stopping.into())
             }
@@ -65,23 +75,43 @@ impl Node {
         }
     }
 
-    /// The condition of each member that tells it within 300 ms.
-    pub async fn conditions(&self, members: &Members) -> BTreeMap<u64, MemberCondition> {
+    /// What each member says of itself, if it does within 300 ms.
+    pub async fn reports(&self, members: &Members) -> BTreeMap<u64, MemberReport> {
         let asked = members.members.iter().map(|member| async move {
             if member.id == self.0.options.id {
-                return Some((member.id, self.0.service.condition().await));
+                let condition = self.0.service.condition().await;
+                return Some((member.id, MemberReport::Runs(condition)));
             }
             let link = self
                 .0
                 .peers
                 .link(member.id, &member.address, CONDITION_TIME);
-            let link = link.await.ok()?;
+            let link = match link.await {
+                Ok(link) => link,
+                Err(error) => {
+                    let progress = error.migration()?;
+                    return Some((member.id, MemberReport::Migrates(progress)));
+                }
+            };
             match link.call(&Call::Condition, CONDITION_TIME).await {
-                Ok(Answer::Condition(condition)) => Some((member.id, condition)),
+                Ok(Answer::Condition(it)) => Some((member.id, MemberReport::Runs(it))),
                 _ => None,
             }
         });
         join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Notes that a backup of this node was kept at this time, in seconds since 1970. It is known
+    /// after a restart, too.
+    pub async fn note_backup(&self, at: u64) {
+        counters::LAST_BACKUP.set(at);
+        let (sender, recorded) = oneshot::channel();
+        let done = Box::new(move |_: std::io::Result<()>| {
+            // Nobody waits any more if it takes long.
+            let _ = sender.send(());
+        });
+        identity_records::save_last_backup(&self.0.gate.log, at, done);
+        let _ = timeout(RECORD_TIME, recorded).await;
     }
 
     /// Has node `id` be a member that others reach at `peer`: a voter, once it has
@@ -109,7 +139,7 @@ impl Node {
 
     async fn change(&self, command: Command) -> Result<Members, CommandError> {
         match self.command(command).await? {
-            Commanded::Members { leader, members } => Ok(self.led_by(leader, members)),
+            CommandOutcome::Members { leader, members } => Ok(self.led_by(leader, members)),
             _ => Err(CommandError::Unconfirmed),
         }
     }
@@ -121,7 +151,7 @@ impl Node {
     pub async fn may_restart(&self) -> Result<Option<String>, CommandError> {
         let command = Command::MayRestart(self.0.options.id);
         match self.0.leader.command(command, Duration::ZERO).await? {
-            Commanded::Restart(why_not) => Ok(why_not),
+            CommandOutcome::Restart(why_not) => Ok(why_not),
             _ => Err(CommandError::Unconfirmed),
         }
     }
@@ -141,7 +171,7 @@ impl Node {
         let dir = DataDir::new(self.0.gate.space.dir());
         let rehearsed = self.on(&OPERATORS, move |machine| {
             let (redb, sqlite) = (dir.redb(), dir.sqlite());
-            let wanted = Wanted {
+            let wanted = PlannedWrites {
                 target: &sqlite,
                 kind: Kind::Sqlite,
                 backup: Some(backup),
@@ -153,7 +183,7 @@ impl Node {
         rehearsed.await.map(Some)
     }
 
-    async fn command(&self, command: Command) -> Result<Commanded, CommandError> {
+    async fn command(&self, command: Command) -> Result<CommandOutcome, CommandError> {
         self.0.leader.command(command, LEADER_TIME).await
     }
 }

@@ -1,7 +1,6 @@
 //! How a node ends: leadership first, then consensus, then its files.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -30,6 +29,7 @@ impl Node {
         let Inner {
             raft,
             leader,
+            peers,
             options,
             disk,
             gate,
@@ -46,7 +46,7 @@ impl Node {
         );
         // One that nobody answers cannot win.
         let _ = decided.await;
-        match leadership_transfer::hand_over(raft, leader, None, options.election_timeout).await {
+        match leadership_transfer::hand_over(raft, peers, None, options.election_timeout).await {
             Ok(_) | Err(Refusal::NotLeader) => {}
             Err(Refusal::Refused(why)) => tracing::info!("Leadership is not handed over: {why}"),
             Err(refusal) => tracing::warn!(
@@ -78,7 +78,7 @@ impl Node {
         node.watching.abort();
         node.disk.end().await;
         let condition = &node.gate.condition;
-        condition.stopping.store(true, Ordering::Relaxed);
+        condition.stop();
         if !condition.disk_progress().hangs {
             return self.close().await;
         }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::StartError;
 use crate::format::peer::Process;
 use crate::format::record::{self, LogId};
-use crate::storage::log::Log;
+use crate::storage::log::{Done, Log};
 
 /// Key of the identity in the log's metadata table: JSON.
 const IDENTITY: &str = "identity";
@@ -35,6 +35,10 @@ const MET: &str = "met";
 
 /// Key of the last process of each other node by id: JSON.
 const LAST_MET: &str = "last_met";
+
+/// Key of the time at which a backup of this node was last kept, in seconds since 1970: 8 bytes,
+/// little-endian.
+const LAST_BACKUP: &str = "last_backup";
 
 /// Whose data this is, recorded at the first start. A provisional cluster id is replaced later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,6 +149,18 @@ pub(in crate::raft) fn forget_others(log: &Log, path: &Path) -> Result<(), Start
     record_met(log, &BTreeMap::new(), path)?;
     log.set_meta(ORPHANED, b"")?;
     Ok(log.set_meta(INCARNATION, &rand::random::<u128>().to_le_bytes())?)
+}
+
+/// When a backup of this node was last kept, in seconds since 1970.
+pub(in crate::raft) fn last_backup(log: &Log) -> Result<Option<u64>, StartError> {
+    let bytes = log.meta(LAST_BACKUP)?;
+    let bytes = bytes.and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
+    Ok(bytes.map(u64::from_le_bytes))
+}
+
+/// Records that, without waiting; `done` when it is durable.
+pub(in crate::raft) fn save_last_backup(log: &Log, at: u64, done: Done) {
+    log.save_meta(LAST_BACKUP, &at.to_le_bytes(), done);
 }
 
 fn identity_damaged(path: &Path, source: serde_json::Error) -> StartError {

@@ -2,8 +2,8 @@
 //!
 //! A node that is alone keeps its term when it starts again. So two copies of its data that each ran
 //! for a while have different entries under the same log ids, and ids do not tell which state
-//! machine belongs to which log. Their last writes do, but for those that depend on what was there
-//! before.
+//! machine belongs to which log. Their last writes do tell, except for those whose effect depends on
+//! what was there before.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -47,8 +47,8 @@ pub(in crate::raft) fn check(
                 return Err(StartError::Inconsistent(format!(
                     "the state machine has applied up to {applied}, but does not hold what entry {} of \
                      the log {} wrote: they are of two copies of this node that ran apart, or somebody \
-                     changed the database. Restore both from one backup, or begin a new cluster with \
-                     this state machine: {}",
+                     changed the database. Restore both from one backup. Only if no other node is \
+                     left, begin a new cluster with this state machine: {}",
                     entry.log_id,
                     path.display(),
                     way_out()

@@ -1,7 +1,11 @@
 //! What a start refuses, and what it takes.
 
 #![allow(clippy::unwrap_used)]
+use std::sync::Arc;
+use std::time::Duration;
+
 use super::*;
+use crate::raft::Tcp;
 
 fn id(term: u64, index: u64) -> LogId {
     LogId {
@@ -21,7 +25,7 @@ fn checked(
         last_applied: applied,
         ..Applied::default()
     };
-    check(&Pair {
+    check(&LogAndState {
         backend: "sqlite",
         applied: &applied,
         bounds: Bounds { last_purged, last },
@@ -70,7 +74,7 @@ fn corruption_is_told_with_both_positions() {
         &[
             "term=1, index=2",
             "purged up to term=1, index=5",
-            "aspen-migrate",
+            "put the newer one back",
         ],
     );
     let nothing = checked(None, Some(id(1, 5)), Some(id(1, 9)), None);
@@ -82,10 +86,56 @@ fn corruption_is_told_with_both_positions() {
     );
 }
 
+/// The data was moved away first, and the restore refused the address 0.0.0.0: the next start began
+/// with nothing.
+#[test]
+fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_nothing_before() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().join("data");
+    let command = |listen: &str, member: Option<&str>| {
+        let options = Options {
+            id: 2,
+            members: member
+                .map(|address| (2, address.to_owned()))
+                .into_iter()
+                .collect(),
+            join: false,
+            peer_listen: listen.parse().unwrap(),
+            protection: None,
+            election_timeout: Duration::ZERO,
+            heartbeat: Duration::ZERO,
+            compare: Duration::ZERO,
+            log_keep: 0,
+            readers: 1,
+            transport: Arc::new(Tcp),
+            disk: None,
+        };
+        restore_command(&dir.join("raft-log.redb"), "sqlite", &options)
+    };
+    let at = dir.display();
+    let expected = |peer: &str| {
+        format!(
+            "aspenctl restore --from {at}/state-machine.db --data-dir {at}.restored --node-id 2{peer} \
+             && mv -T {at} {at}.old && mv -T {at}.restored {at}"
+        )
+    };
+    for (listen, member, peer) in [
+        (
+            "0.0.0.0:7000",
+            Some("b.example:7000"),
+            " --peer b.example:7000",
+        ),
+        ("10.0.0.2:7000", None, " --peer 10.0.0.2:7000"),
+        ("0.0.0.0:7000", None, ""),
+    ] {
+        assert_eq!(command(listen, member), expected(peer));
+    }
+}
+
 #[test]
 fn a_log_that_ends_before_the_snapshot_that_was_just_installed_fits() {
     let installed = |installing| {
-        check(&Pair {
+        check(&LogAndState {
             backend: "sqlite",
             applied: &Applied {
                 last_applied: Some(id(2, 9)),

@@ -5,7 +5,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::format::entry::{Idempotent, Plain};
-use crate::storage::Contents;
+use crate::storage::StateDigests;
 use Backend::{Memory, Redb, Sqlite};
 
 const VALUE: &str = "a value that takes its place in the log and in the state machine";
@@ -96,8 +96,8 @@ fn once(key: &str) -> Request {
 }
 
 /// The digest that all nodes have, once they have applied the same.
-async fn held_by_all(cluster: &Cluster) -> Contents {
-    let look = async {
+async fn held_by_all(cluster: &Cluster) -> StateDigests {
+    let poll = async {
         loop {
             let mut held = Vec::new();
             for node in cluster.nodes() {
@@ -109,7 +109,7 @@ async fn held_by_all(cluster: &Cluster) -> Contents {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let held = tokio::time::timeout(PATIENCE, look).await.unwrap();
+    let held = tokio::time::timeout(TIMEOUT, poll).await.unwrap();
     assert!(held.iter().all(|h| *h == held[0]), "{held:?}");
     held[0]
 }

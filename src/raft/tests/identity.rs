@@ -1,8 +1,14 @@
 //! Who is who, where disks were lost, copied or exchanged.
 
+use std::collections::BTreeSet;
+
 use super::members::refused;
 use super::*;
+use crate::blocking::in_a_test;
 use crate::raft::CommandError;
+use crate::raft::cluster_formation::form;
+use crate::raft::log_storage::LogStore;
+use crate::storage::log::Log;
 
 /// Three nodes that have all met, of which two have lost their disks. The third is down.
 async fn two_empty_and_one_with_data() -> (Cluster, String) {
@@ -149,4 +155,29 @@ async fn a_node_that_was_alone_does_not_start_beside_the_cluster_that_the_others
         error.to_string().contains("which is of another one"),
         "{error}"
     );
+}
+
+/// Its power was cut, or its disk was full, before it had written the id. No later start wrote it, and
+/// its state machine could be taken for that of another node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_alone_whose_first_start_was_cut_short_writes_its_id_at_the_next() {
+    let mut cluster = Cluster::new(&[Backend::Sqlite]);
+    let dir = DataDir::new(cluster.dirs[0].path());
+    let log = in_a_test(|| Log::open(&dir.raft_log(), None)).unwrap();
+    let alone = Options {
+        members: BTreeMap::new(),
+        ..cluster.options(1)
+    };
+    form(&LogStore::new(log.clone(), 1), &alone).await.unwrap();
+    log.close().unwrap();
+    let mut ids = BTreeSet::new();
+    for _ in 0..2 {
+        cluster.start_alone(1, false).await;
+        ids.insert(cluster.id().await);
+        cluster.stop(1).await;
+        let machine = fresh(&dir, Backend::Sqlite);
+        ids.insert(machine.applied().unwrap().cluster.unwrap());
+        in_a_test(move || machine.close()).unwrap();
+    }
+    assert_eq!(ids.len(), 1, "{ids:?}");
 }

@@ -27,6 +27,7 @@ async fn nodes_with_the_same_members_form_one_cluster_in_any_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_comes_late_deposes_nobody() {
     let mut cluster = Cluster::new(&SQLITE);
+    cluster.election = SLOW_ELECTION;
     for id in [1, 2] {
         cluster.start(id).await;
     }
@@ -50,7 +51,7 @@ async fn a_member_that_comes_late_deposes_nobody() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whatever_is_written_on_one_node_is_read_on_every_other_at_once() {
-    let cluster = Cluster::all(&[Backend::Sqlite, Backend::Redb, Backend::Memory]).await;
+    let cluster = Cluster::slow_to_elect(&[Backend::Sqlite, Backend::Redb, Backend::Memory]).await;
     for round in 0..20 {
         for writer in 1..=3 {
             let value = format!("{round} of {writer}");
@@ -71,7 +72,7 @@ async fn whatever_is_written_on_one_node_is_read_on_every_other_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn outcomes_come_back_from_the_leader_to_who_asked() {
-    let cluster = Cluster::all(&SQLITE).await;
+    let cluster = Cluster::slow_to_elect(&SQLITE).await;
     // Nothing else comes between the writes.
     cluster.id().await;
     let node = cluster.node(cluster.follower().await);
@@ -97,7 +98,7 @@ async fn outcomes_come_back_from_the_leader_to_who_asked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_forwarded_writes_each_happen_once_and_in_a_block_each() {
-    let cluster = Cluster::patient(&SQLITE).await;
+    let cluster = Cluster::slow_to_elect(&SQLITE).await;
     let node = cluster.node(cluster.follower().await).clone();
     let writes = (0..500).map(|n| {
         let node = node.clone();
@@ -226,7 +227,7 @@ async fn half_formed() -> Cluster {
         provisional: true,
         since: None,
     };
-    record(&log, &identity, &path).unwrap();
+    in_a_test(|| record(&log, &identity, &path)).unwrap();
     let (done, saved) = tokio::sync::oneshot::channel();
     let vote = Vote {
         term: 1,
@@ -254,7 +255,7 @@ async fn a_node_that_has_voted_and_has_no_entry_yet_joins_those_who_went_on_with
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_voted_and_has_no_entry_yet_starts_before_the_others_and_joins_them() {
     let mut cluster = half_formed().await;
-    let began = tokio::time::timeout(PATIENCE, cluster.start(3));
+    let began = tokio::time::timeout(TIMEOUT, cluster.start(3));
     began.await.expect("a start needs nobody else");
     assert!(cluster.node(3).ready().await.is_err());
     cluster.start(1).await;

@@ -50,7 +50,7 @@ impl Cluster {
                 }
             }
         };
-        let decided = timeout(PATIENCE, decided).await;
+        let decided = timeout(TIMEOUT, decided).await;
         decided.expect("it is under way for ever")
     }
 
@@ -139,7 +139,7 @@ async fn a_lone_node_grows_to_a_cluster_of_three_and_one_of_them_replaces_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_node_is_removed_and_another_one_takes_its_place() {
-    let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
+    let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     // A node that never heard the id would be refused as one of another cluster.
     cluster.id().await;
     set(cluster.node(1), "key", "value").await.unwrap();
@@ -177,7 +177,7 @@ async fn eventually_refused(cluster: &Cluster, leader: u64, alive: u64, dead: u6
         if members.any(|member| member.id == dead && member.reachable == Some(false)) {
             return refused(cluster.node(leader).remove_member(alive).await);
         }
-        assert!(began.elapsed() < PATIENCE);
+        assert!(began.elapsed() < TIMEOUT);
         sleep(Duration::from_millis(20)).await;
     }
 }
@@ -244,7 +244,7 @@ async fn with_a_lost_disk() -> (Cluster, u64) {
 
 /// A node that lost its disk and came back under its old id had forgotten its
 /// votes and what it had confirmed: it could vote a second time, and for a node
-/// that lacks what it had acknowledged.
+/// that lacks what it had confirmed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_disk_takes_no_part_under_its_old_id() {
     let (mut cluster, leader) = with_a_lost_disk().await;

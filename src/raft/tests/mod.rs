@@ -4,12 +4,14 @@
 
 mod authority;
 mod catch_up;
+mod consensus_suite;
 mod identity;
 mod leading;
 mod life;
 mod members;
 #[path = "../../../tests/common/memory.rs"]
 mod memory;
+mod received;
 mod restored;
 mod slow;
 mod strangers;
@@ -21,15 +23,18 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use self::authority::Authority;
+use self::consensus_suite::fresh;
 use self::memory::quick_dir;
-use super::suite::fresh;
 use super::{Consistency, Node, Options, RequestError, Status, Tcp, Written};
 use crate::config::settings::{Backend, Protection, Secret};
 use crate::format::entry::Request;
 use crate::fs::names::DataDir;
 
 /// How long something may take that always happens in the end.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// So long an election that on a busy machine, too, nobody takes another for dead.
+const SLOW_ELECTION: Duration = Duration::from_millis(2_500);
 
 const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
 
@@ -78,11 +83,13 @@ impl Cluster {
         Self::new(backends).started().await
     }
 
-    /// With so much patience that on a busy machine, too, nobody takes another for dead.
-    async fn patient(backends: &[Backend]) -> Self {
+    async fn slow_to_elect(backends: &[Backend]) -> Self {
         let mut cluster = Self::new(backends);
-        cluster.election = Duration::from_millis(2_500);
-        cluster.started().await
+        cluster.election = SLOW_ELECTION;
+        let cluster = cluster.started().await;
+        // The first election may take longer than a request waits for it.
+        cluster.leader().await;
+        cluster
     }
 
     async fn started(mut self) -> Self {
@@ -177,28 +184,28 @@ fn secret(text: &str) -> Protection {
     }
 }
 
-/// What `look` returns once it is something.
-async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// What `poll` returns once it is something.
+async fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let found = async {
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = poll() {
                 return found;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let found = tokio::time::timeout(PATIENCE, found).await;
+    let found = tokio::time::timeout(TIMEOUT, found).await;
     found.unwrap_or_else(|_| panic!("there never was {what}"))
 }
 
-/// Returns once `look` is true.
-async fn eventually_async<F: Future<Output = bool>>(what: &str, mut look: impl FnMut() -> F) {
+/// Returns once `poll` is true.
+async fn eventually_async<F: Future<Output = bool>>(what: &str, mut poll: impl FnMut() -> F) {
     let found = async {
-        while !look().await {
+        while !poll().await {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let found = tokio::time::timeout(PATIENCE, found).await;
+    let found = tokio::time::timeout(TIMEOUT, found).await;
     found.unwrap_or_else(|_| panic!("there never was {what}"));
 }
 

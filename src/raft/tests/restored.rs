@@ -19,7 +19,7 @@ fn copy_of(from: &std::path::Path) -> tempfile::TempDir {
 /// leader showed no lag.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
-    let mut cluster = Cluster::patient(&[Backend::Sqlite; 3]).await;
+    let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "old").await.unwrap();
     let restored = cluster.follower().await;
     let at = usize::try_from(restored).unwrap() - 1;
@@ -128,10 +128,10 @@ async fn an_older_copy_of_a_member_elects_nobody_who_lacks_what_it_had_confirmed
     );
 }
 
-/// Two nodes led in one term, and took each other's acknowledged writes back.
+/// Two nodes led in one term, and took each other's confirmed writes back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_told_and_neither_counts() {
-    let mut cluster = Cluster::patient(&[Backend::Sqlite; 3]).await;
+    let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "old").await.unwrap();
     let twice = cluster.leader().await;
     let at = usize::try_from(twice).unwrap() - 1;
@@ -160,7 +160,7 @@ async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_told_and_neither_coun
     let told = cluster.node(twice).status().barred.unwrap();
     assert!(told.contains("two processes run as node"), "{told}");
     assert!(set(&second, "key", "lost").await.is_err());
-    // The others go on with all that was acknowledged.
+    // The others go on with all that was confirmed.
     let other = *cluster.running.keys().find(|id| **id != twice).unwrap();
     assert_eq!(
         get(cluster.node(other), "key").await.as_deref(),
@@ -176,7 +176,7 @@ async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_told_and_neither_coun
 /// The advice was to remove the healthy one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_with_an_id_that_is_in_use_is_told_to_take_another() {
-    let cluster = Cluster::patient(&[Backend::Sqlite; 3]).await;
+    let cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
     cluster.until_all_have_met().await;
     let empty = quick_dir();
@@ -218,7 +218,8 @@ async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
         missing: String::new(),
     };
     let address = &cluster.addresses[&3];
-    let founded = in_a_test(|| crate::raft::found(&log, None, 3, address, &recovery).unwrap());
+    let founded =
+        in_a_test(|| crate::raft::found_cluster(&log, None, 3, address, &recovery).unwrap());
     cluster.start(3).await;
     cluster.stop(3).await;
     let purged = in_a_test(|| Log::open(&log, None).unwrap().bounds().last_purged);

@@ -56,7 +56,7 @@ async fn pass(mut near: TcpStream, mut far: TcpStream, delay: watch::Receiver<Du
 
 /// Three nodes whose answers to each other take as long as the sender says.
 async fn distant() -> (Cluster, watch::Sender<Duration>) {
-    let mut cluster = Cluster::patient(&[Backend::Sqlite; 3]).await;
+    let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     for id in 1..=3 {
         cluster.stop(id).await;
     }
@@ -124,10 +124,10 @@ async fn a_peer_that_refuses_connections_is_asked_now_and_then() {
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
     let away = cluster.follower().await;
     cluster.stop(away).await;
-    let door = TcpListener::bind(&cluster.addresses[&away]).await.unwrap();
+    let listener = TcpListener::bind(&cluster.addresses[&away]).await.unwrap();
     let (told, asked) = watch::channel(0);
     tokio::spawn(async move {
-        while let Ok((caller, _)) = door.accept().await {
+        while let Ok((caller, _)) = listener.accept().await {
             drop(caller);
             told.send_modify(|count| *count += 1);
         }

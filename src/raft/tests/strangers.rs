@@ -1,4 +1,4 @@
-//! Who is not of the cluster, or pretends.
+//! Peers that are not members of the cluster, or that impersonate a member.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -6,15 +6,16 @@ use tokio::net::TcpStream;
 use super::super::network::{Local, PeerError, Peers};
 use super::authority::Authority;
 use super::*;
+use crate::blocking::in_a_test;
 use crate::format::entry::{Idempotent, Plain, Vote};
 use crate::format::limits::MAX_KEY_BYTES;
-use crate::format::peer::{Answer, Call, Candidacy};
+use crate::format::peer::{Answer, Call, Candidacy, Purpose};
 use crate::format::record::LogId;
 
-/// A node that is none of `cluster`, and speaks as `id`.
+/// A peer outside `cluster` that claims to be node `id`.
 pub(super) fn stranger(cluster: &Cluster, id: u64, cluster_id: &str, secret: &str) -> Peers {
     let mut local = Local::new(id);
-    local.protect(&super::secret(secret)).unwrap();
+    local.configure_tls(&super::secret(secret)).unwrap();
     if let Some(node) = cluster.running.get(&id) {
         local.pose_as(node.process());
     }
@@ -23,8 +24,8 @@ pub(super) fn stranger(cluster: &Cluster, id: u64, cluster_id: &str, secret: &st
 }
 
 pub(super) async fn asks(peers: &Peers, to: u64, call: &Call) -> Result<Answer, PeerError> {
-    let link = peers.link(to, "", PATIENCE).await?;
-    link.call(call, PATIENCE).await
+    let link = peers.link(to, "", TIMEOUT).await?;
+    link.call(call, TIMEOUT).await
 }
 
 /// A term that only a stranger can bring into a cluster. The cluster's own may grow by
@@ -68,6 +69,16 @@ async fn strangers_are_turned_away_and_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_member_can_bar_a_node() {
+    let cluster = Cluster::all(&[Backend::Memory; 3]).await;
+    set(cluster.node(1), "key", "value").await.unwrap();
+    let outsider = stranger(&cluster, 9, &cluster.id().await, SECRET);
+    let bar = Purpose::Bar(cluster.node(1).process(), "a lie".to_owned());
+    outsider.say(1, bar).await.unwrap();
+    assert_eq!(get(cluster.node(1), "key").await.as_deref(), Some("value"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_speaks_for_another_is_refused_and_changes_nothing() {
     let cluster = Cluster::all(&[Backend::Memory; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
@@ -100,7 +111,7 @@ async fn nonsense_on_the_listener_ends_its_connection_only() {
         b"",
     ] {
         let mut stream = TcpStream::connect(&cluster.addresses[&1]).await.unwrap();
-        // It may be gone before all has been said.
+        // The node may close the connection before all bytes are written.
         let _ = stream.write_all(nonsense).await;
         let _ = stream.shutdown().await;
         let mut answer = Vec::new();
@@ -134,7 +145,8 @@ async fn nodes_with_certificates_of_one_authority_form_a_cluster() {
     }
 }
 
-/// Any certificate of the authority made its holder any node: one for a web application, too.
+/// Regression: any certificate of the authority, even that of a web application, let its holder act
+/// as any node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_has_no_certificate_of_that_node_is_turned_away() {
     let cluster = with_tls().await;
@@ -147,7 +159,7 @@ async fn whoever_has_no_certificate_of_that_node_is_turned_away() {
     ours.sign(8, "node-8.aspen", 4000);
     let mut mixed = theirs.files(7);
     mixed.ca = ours.files(7).ca;
-    // As node 8, which it is, its own side lets it try.
+    // The last peer starts as node 8, so that it accepts its own certificate. Then it claims id 2.
     for (files, own) in [
         (None, 2),
         (Some(ours.files(7)), 2),
@@ -157,9 +169,8 @@ async fn whoever_has_no_certificate_of_that_node_is_turned_away() {
     ] {
         let mut local = Local::new(own);
         if let Some(files) = &files {
-            local
-                .protect(&Protection::Certificates(files.clone()))
-                .unwrap();
+            let files = Protection::Certificates(files.clone());
+            in_a_test(|| local.configure_tls(&files)).unwrap();
         }
         local.speak_as(2);
         local.join(&id, false);
@@ -186,7 +197,7 @@ fn a_node_does_not_start_with_a_certificate_that_is_not_its_own() {
     ] {
         authority.sign_for(1, name, 4000, &usages);
         let files = Protection::Certificates(authority.files(1));
-        let refused = Local::new(1).protect(&files).unwrap_err();
+        let refused = Local::new(1).configure_tls(&files).unwrap_err();
         assert_eq!(refused.exit(), crate::exit::Exit::Config);
         let text = refused.to_string();
         assert!(text.contains("DNS:node-1.aspen"), "{text}");
@@ -199,7 +210,7 @@ async fn a_node_that_shows_the_certificate_of_another_one_is_not_connected_to() 
     let authority = cluster.tls.as_ref().unwrap();
     let mut local = Local::new(2);
     let files = Protection::Certificates(authority.files(2));
-    local.protect(&files).unwrap();
+    in_a_test(|| local.configure_tls(&files)).unwrap();
     local.join(&cluster.id().await, false);
     let swapped = BTreeMap::from([(1, cluster.addresses[&3].clone())]);
     let other = Peers::new(Arc::new(local), swapped);
@@ -221,11 +232,11 @@ async fn silent(from: SocketAddr, to: SocketAddr) {
     }
 }
 
-/// Whoever reached the port for other nodes could hold all its places by saying
-/// nothing, and members waited behind: a node that had restarted never came back.
+/// Regression: silent connections to the peer port could fill the handshake queue. Members waited
+/// behind them, so a restarted node never rejoined.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_strangers_in_any_number_do_not_keep_a_member_out() {
-    let mut cluster = Cluster::patient(&[Backend::Memory; 3]).await;
+    let mut cluster = Cluster::slow_to_elect(&[Backend::Memory; 3]).await;
     set(cluster.node(1), "key", "before").await.unwrap();
     let mut strangers = tokio::task::JoinSet::new();
     for to in cluster.addresses.values() {
@@ -247,9 +258,9 @@ async fn silent_strangers_in_any_number_do_not_keep_a_member_out() {
     strangers.shutdown().await;
 }
 
-/// A member of an older release, or one that is not what it seems, checks nothing itself.
+/// The leader validates forwarded writes, because an older or malicious member may not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_no_client_may_make_enters_the_log_through_no_member_either() {
+async fn an_invalid_write_is_refused_when_a_member_forwards_it() {
     let cluster = Cluster::all(&[Backend::Memory; 3]).await;
     let leader = cluster.leader().await;
     let from = cluster.follower().await;
@@ -275,9 +286,9 @@ async fn a_write_that_no_client_may_make_enters_the_log_through_no_member_either
     assert!(matches!(answer, Ok(Answer::Written(_))), "{answer:?}");
 }
 
-/// Taken over, it is the last one: nobody could be elected after it.
+/// If a node adopted the largest term, no later election would be possible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_term_or_a_place_that_no_cluster_reaches_is_refused() {
+async fn an_impossibly_large_term_or_index_is_refused() {
     let cluster = Cluster::all(&[Backend::Memory; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
     let member = stranger(&cluster, 2, &cluster.id().await, SECRET);

@@ -12,7 +12,7 @@ use super::Handle;
 /// What a log is written to, and when.
 pub trait Disk: Debug + Send + Sync {
     /// Returns what is read and written in place of `file`, which only this log has open.
-    fn attach(&self, part: Part, file: FileBackend) -> Box<dyn StorageBackend>;
+    fn attach(&self, part: DiskFile, file: FileBackend) -> Box<dyn StorageBackend>;
 
     /// Something waits to be written: `hand.write()` is to be called until it returns false, at a
     /// moment of this disk's choice, but not from within this call.
@@ -32,7 +32,7 @@ pub trait Disk: Debug + Send + Sync {
 
 /// The files of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum DiskFile {
     /// The log itself. Attached when the log is opened, before all else.
     Log,
     /// Its WAL.
@@ -44,7 +44,7 @@ pub enum Part {
 pub(super) struct FileSystem;
 
 impl Disk for FileSystem {
-    fn attach(&self, _: Part, file: FileBackend) -> Box<dyn StorageBackend> {
+    fn attach(&self, _: DiskFile, file: FileBackend) -> Box<dyn StorageBackend> {
         Box::new(file)
     }
 

@@ -8,11 +8,15 @@ use crate::exit::Exit;
 use crate::format::record::RecordError;
 use crate::fs::durable::{self, DurableError};
 use crate::resources::{self, Exhausted};
+use crate::storage::redb::in_place;
 
-/// What an operator can do about a damaged log. A node that comes back under its id without its
-/// log, or with an older copy, would be barred by the others.
-const WAY_OUT: &str = "restore the data directory from a backup if this is the only node; in a cluster, \
-                       remove this node, and add one with another id and an empty data directory";
+/// What an operator can do about a damaged log. A node that is alone goes on from its state machine,
+/// which has all but the last writes; in memory, it has those up to its snapshot. A node that comes back
+/// to others under its id without its log, or with an older copy, would be barred by them.
+const WAY_OUT: &str = "if this is the only node, move it and raft-log.journal away (mv, never rm), and \
+                       start again: the last writes may be missing, and with storage_backend = \
+                       \"memory\" all after memory-snapshot.db; in a cluster, remove this node, and add \
+                       one with another id and an empty data directory";
 
 /// Why the log cannot be opened, read or written. Cheap to clone: everybody who
 /// waits is told the same.
@@ -23,7 +27,7 @@ pub enum LogError {
     Create(Arc<DurableError>),
     /// redb does not open it.
     #[error(
-        "cannot open the Raft log {}; if it is damaged, {WAY_OUT}",
+        "cannot open the Raft log {}. What to do if it is damaged: {WAY_OUT}",
         path.display()
     )]
     Open {
@@ -162,21 +166,7 @@ impl LogError {
     pub fn exit(&self) -> Exit {
         match self {
             Self::Create(error) => error.exit(),
-            Self::Open { source, .. } | Self::Redb { source, .. } => match &**source {
-                // redb reports a foreign or truncated file as an I/O error.
-                redb::Error::Io(error)
-                    if matches!(
-                        error.kind(),
-                        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
-                    ) =>
-                {
-                    Exit::Data
-                }
-                redb::Error::Io(error) => Exit::of_io(error),
-                redb::Error::DatabaseAlreadyOpen => Exit::Locked,
-                redb::Error::PreviousIo => Exit::Io,
-                _ => Exit::Data,
-            },
+            Self::Open { source, .. } | Self::Redb { source, .. } => in_place::exit(source),
             Self::Full { .. } => Exit::Io,
             Self::Old { .. }
             | Self::NoTable { .. }

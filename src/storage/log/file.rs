@@ -16,20 +16,21 @@ use redb::backends::FileBackend;
 use redb::{Builder, Database, ReadableDatabase as _, Table};
 
 use super::LogError;
-use super::disk::{Disk, Part};
-use super::enospc_retry::EnospcRetry;
+use super::disk::{Disk, DiskFile};
 use super::error::{cannot_open, damaged};
-use super::inspect::{Found, look};
+use super::inspect::{LogSummary, summarize};
 use super::preallocation::{self, Preallocation};
 use super::recent_entries::Encoded;
 use super::redb_backend::Backend;
-use super::tables::{ENTRIES, META, Meta, contained};
+use super::tables::{ENTRIES, META, Meta};
 use super::wal::{self, Unflushed};
+use crate::blocking::assert_may_wait;
 use crate::format::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
 use crate::format::record::{self, LogId};
 use crate::fs::durable;
 use crate::fs::names;
-use crate::storage::redb::settle;
+use crate::storage::enospc_retry::EnospcRetry;
+use crate::storage::redb::in_place::{self, Opened, commit_empty, contained};
 
 /// Memory for cached pages: those that a large transaction changes, and the inner pages. Recent
 /// entries have a cache of their own. redb's default is 1 GiB.
@@ -40,7 +41,7 @@ pub(super) struct LogFile {
     pub(super) path: PathBuf,
     pub(super) enospc_retry: Arc<EnospcRetry>,
     /// `None` once closed.
-    database: RwLock<Option<Database>>,
+    database: RwLock<Option<Opened>>,
     pub(super) syncs: Arc<AtomicU64>,
 }
 
@@ -65,7 +66,10 @@ impl LogFile {
         path: &Path,
         begins_after: Option<LogId>,
         disk: &dyn Disk,
-    ) -> Result<(Self, Found), LogError> {
+    ) -> Result<(Self, LogSummary), LogError> {
+        // The process before may have died in a failed sync. The kernel would still show what never
+        // reached the disk, and the WAL would count as flushed.
+        durable::read_again(path);
         let existing = durable::open_to_write(path);
         let file = match existing {
             Err(error) if error.kind() == io::ErrorKind::NotFound => create(path, begins_after)?,
@@ -75,20 +79,18 @@ impl LogFile {
         if file.metadata().is_ok_and(|metadata| metadata.len() == 0) {
             return Err(damaged(path, "it is empty".into()));
         }
-        let (enospc_retry, syncs) = (Arc::<EnospcRetry>::default(), Arc::<AtomicU64>::default());
+        let (enospc_retry, syncs) = (Arc::new(EnospcRetry::of_log()), Arc::<AtomicU64>::default());
         let written =
             preallocation::written(&file).map_err(|error| cannot_open(path, error.into()))?;
-        let database = contained(|| {
-            let file = Backend {
-                file: disk.attach(Part::Log, FileBackend::new(file)?),
-                preallocation: Preallocation::new(written),
-                enospc_retry: Arc::clone(&enospc_retry),
-                syncs: Arc::clone(&syncs),
-            };
-            Ok(Builder::new()
-                .set_cache_size(CACHE_BYTES)
-                .create_with_backend(file)?)
+        let attached = FileBackend::new(file).map(|file| Backend {
+            file: disk.attach(DiskFile::Log, file),
+            preallocation: Preallocation::new(written),
+            enospc_retry: Arc::clone(&enospc_retry),
+            syncs: Arc::clone(&syncs),
         });
+        let database = attached
+            .map_err(redb::Error::from)
+            .and_then(|file| in_place::open(file, CACHE_BYTES));
         let database = database.map_err(|error| match error {
             redb::Error::UpgradeRequired(version) => LogError::Old {
                 path: path.to_owned(),
@@ -96,22 +98,20 @@ impl LogFile {
             },
             error => cannot_open(path, error),
         })?;
-        let mut found = look(path, &database)?;
+        let mut found = summarize(path, &database)?;
         if let Some(mark) = found.mark.take() {
             let unflushed = wal::unflushed(path, disk, &mark, found.bounds.last)?;
             let flushed = contained(|| flush_wal(&database, &unflushed));
-            flushed.map_err(|error| {
-                durable::drop_page_cache(path);
-                LogError::of("write to", path, error)
-            })?;
-            found = look(path, &database)?;
+            flushed.map_err(|error| LogError::of("write to", path, error))?;
+            found = summarize(path, &database)?;
         } else {
             wal::require_flushed(path, found.bounds.last, found.flushed.as_deref())?;
         }
         // The file has no mark now, so nothing in the WAL counts.
         let removed = durable::remove_spare(&names::raft_log_wal(path));
         removed.map_err(|error| LogError::Create(Arc::new(error)))?;
-        contained(|| settle(&database)).map_err(|error| LogError::of("write", path, error))?;
+        contained(|| commit_empty(&database))
+            .map_err(|error| LogError::of("write", path, error))?;
         durable::watch(path).map_err(|error| LogError::Create(Arc::new(error)))?;
         let file = Self {
             path: path.to_owned(),
@@ -127,7 +127,7 @@ impl LogFile {
         &self,
         work: impl FnOnce(&mut Tables<'_>) -> Result<T, redb::Error>,
     ) -> Result<T, redb::Error> {
-        let written = self.with(|database| {
+        self.with(|database| {
             let transaction = database.begin_write()?;
             let result = work(&mut Tables {
                 entries: transaction.open_table(ENTRIES)?,
@@ -135,9 +135,7 @@ impl LogFile {
             })?;
             transaction.commit()?;
             Ok(result)
-        });
-        // Else the next start would take the WAL for flushed.
-        written.inspect_err(|_| durable::drop_page_cache(&self.path))
+        })
     }
 
     /// The entries from `from` up to `to`, exclusive, or up to the first that is
@@ -184,6 +182,7 @@ impl LogFile {
         &self,
         work: impl FnOnce(&Database) -> Result<T, redb::Error>,
     ) -> Result<T, redb::Error> {
+        assert_may_wait();
         let database = self.database.read();
         let database = database.as_ref().ok_or(redb::Error::DatabaseClosed)?;
         contained(|| work(database))
@@ -192,7 +191,7 @@ impl LogFile {
     /// Closes the file so that the next open has nothing to repair.
     pub(super) fn close(&self) -> Result<(), redb::Error> {
         let database = self.database.write().take();
-        contained(|| Ok(database.map_or(Ok(()), Database::close)?))
+        database.map_or(Ok(()), Opened::close)
     }
 
     /// How often file and WAL were made durable since they were opened.

@@ -12,12 +12,13 @@ use redb::{
 
 use super::error::{cannot_open, damaged, missing};
 use super::recent_entries::ENTRY_OVERHEAD;
-use super::tables::{ENTRIES, META, contained, decode};
+use super::tables::{ENTRIES, META, decode};
 use super::wal::{FLUSHED, MARK};
 use super::{Bounds, LogError};
 use crate::format::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
 use crate::format::record::{self, LogId, RecordError};
 use crate::format::tables;
+use crate::storage::redb::in_place::contained;
 
 /// Entries that are read when the log is opened, to check them and to estimate the size of all. A
 /// power of two.
@@ -29,7 +30,7 @@ const SAMPLE_BYTES: u64 = 1 << 20;
 const FEWEST: u64 = 8;
 
 /// What an opened file holds.
-pub(super) struct Found {
+pub(super) struct LogSummary {
     pub(super) bounds: Bounds,
     /// The index of the first entry, or of the one to come.
     pub(super) begin: u64,
@@ -46,7 +47,7 @@ pub(super) struct Found {
 /// Reads the records and checks what costs little: the first and the last entry
 /// and some between them are there and are what their keys say, there are as
 /// many as should be, and they begin where purging ended.
-pub(super) fn look(path: &Path, database: &Database) -> Result<Found, LogError> {
+pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, LogError> {
     let failed = |error| cannot_open(path, error);
     let read = contained(|| {
         let read = database.begin_read()?;
@@ -82,7 +83,7 @@ pub(super) fn look(path: &Path, database: &Database) -> Result<Found, LogError> 
 
     let sample = contained(|| sample(path, &read.open_table(ENTRIES)?)).map_err(failed)?;
     let behind = last_purged.map_or(0, |purged| purged.index.saturating_add(1));
-    let mut found = Found {
+    let mut found = LogSummary {
         bounds: Bounds {
             last_purged,
             last: last_purged,

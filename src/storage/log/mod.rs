@@ -31,7 +31,6 @@
 //!   never an empty log.
 
 mod disk;
-mod enospc_retry;
 mod entry_sizes;
 mod error;
 mod file;
@@ -57,19 +56,20 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use self::disk::FileSystem;
-pub use self::disk::{Disk, Hand, Part};
+pub use self::disk::{Disk, DiskFile, Hand};
 pub use self::error::LogError;
 use self::file::LogFile;
-use self::queue::{Change, Shared, State};
+use self::queue::{Change, State, WriteQueue};
 use self::recent_entries::{Encoded, Purge, RECENT_BYTES, RecentEntries};
 use self::writer::Writer;
+use crate::blocking::assert_may_wait;
 use crate::format::entry::{Entry, VOTE, Vote};
 use crate::format::record::LogId;
 use crate::storage::Work;
 use crate::threads;
 
 /// How often a caller that waits for a record to be set checks whether the disk is full.
-const LOOK_FOR_SPACE: Duration = Duration::from_millis(50);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Called once, when an operation is durable or has failed for good. It must be quick: it runs on
 /// the thread that writes, or on the caller's if the operation is refused at once.
@@ -93,7 +93,7 @@ pub struct Bounds {
 pub struct Log(Arc<Handle>);
 
 struct Handle {
-    shared: Arc<Shared>,
+    shared: Arc<WriteQueue>,
     writing: Writing,
 }
 
@@ -124,7 +124,7 @@ impl Log {
     ) -> Result<Self, LogError> {
         let (file, found) = LogFile::open(path, begins_after, disk.as_ref())?;
         let recent = RecentEntries::new(found.bounds, found.begin, found.bytes, recent_bytes);
-        let shared = Arc::new(Shared::new(file, recent, found.vote, found.committed));
+        let shared = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
         let writer = Writer::new(Arc::clone(&shared), disk);
         let thread = threads::start("raft-log", move || writer.run());
         let thread = thread.map_err(|error| {
@@ -151,7 +151,7 @@ impl Log {
     ) -> Result<Self, LogError> {
         let (file, found) = LogFile::open(path, begins_after, disk.as_ref())?;
         let recent = RecentEntries::new(found.bounds, found.begin, found.bytes, RECENT_BYTES);
-        let shared = Arc::new(Shared::new(file, recent, found.vote, found.committed));
+        let shared = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
         let writer = Writer::new(Arc::clone(&shared), Arc::clone(&disk));
         let writer = Box::new(Mutex::new(writer));
         Ok(Self(Arc::new(Handle {
@@ -160,7 +160,7 @@ impl Log {
         })))
     }
 
-    /// See [`Shared::ask`].
+    /// See [`WriteQueue::ask`].
     fn ask(&self, done: Done, change: impl FnOnce(&mut State) -> Result<Change, LogError>) {
         self.shared().ask(done, change);
         if let Writing::Hand(disk, _) = &self.0.writing {
@@ -270,18 +270,27 @@ impl Log {
     /// # Errors
     /// When the file cannot be read or an entry is damaged.
     pub fn read(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
-        let path = &self.shared().file.path;
         let (from, encoded) = self.read_encoded(range, max_bytes)?;
-        let entries = encoded.iter().zip(from..);
-        entries
-            .map(|(bytes, index)| tables::decode(path, index, bytes))
-            .collect()
+        self.decode(from, &encoded)
     }
 
-    /// Whether reading from `index` on needs no disk.
+    /// All entries in `range` that are there, if they are in memory and have no more than `most`
+    /// bytes. Never waits for the disk.
     #[must_use]
-    pub fn in_memory(&self, index: u64) -> bool {
-        self.shared().state().recent.first <= index
+    pub fn read_recent(
+        &self,
+        range: &Range<u64>,
+        most: u64,
+    ) -> Option<Result<Vec<Entry>, LogError>> {
+        let (from, encoded) = self.shared().state().recent.all(range, most)?;
+        Some(self.decode(from, &encoded))
+    }
+
+    fn decode(&self, from: u64, encoded: &[Encoded]) -> Result<Vec<Entry>, LogError> {
+        let entries = encoded.iter().zip(from..);
+        entries
+            .map(|(bytes, index)| tables::decode(&self.shared().file.path, index, bytes))
+            .collect()
     }
 
     /// The index of the first entry and the entries' bytes.
@@ -355,12 +364,13 @@ impl Log {
         value: &[u8],
         gives_up: impl Fn() -> bool,
     ) -> Result<bool, LogError> {
-        let (told, end) = mpsc::channel();
-        let done: Done = Box::new(move |result| drop(told.send(result)));
+        assert_may_wait();
+        let (sender, end) = mpsc::channel();
+        let done: Done = Box::new(move |result| drop(sender.send(result)));
         self.save_meta(name, value, done);
         self.0.write_all();
         let result = loop {
-            match end.recv_timeout(LOOK_FOR_SPACE) {
+            match end.recv_timeout(SPACE_POLL_INTERVAL) {
                 Ok(result) => break result,
                 Err(RecvTimeoutError::Disconnected) => break Err(LogError::Closed.into()),
                 Err(RecvTimeoutError::Timeout) if gives_up() => return Ok(false),
@@ -423,7 +433,7 @@ impl Log {
         self.0.close()
     }
 
-    fn shared(&self) -> &Arc<Shared> {
+    fn shared(&self) -> &Arc<WriteQueue> {
         &self.0.shared
     }
 

@@ -5,8 +5,10 @@
 //! again. So the file is filled with zeros a piece ahead of the last page: one fdatasync in
 //! hundreds pays for all. Pages that are freed and used again have their blocks.
 //!
-//! Invariant: no byte at or after `filled` was ever written, so the zeros overwrite nothing. Where
-//! that position is not known, `filled` is too high rather than too low, which only costs time.
+//! Invariant: no byte at or after `filled` was ever written, so there is nothing to overwrite. Where
+//! that position is not known, `filled` is too high rather than too low, which only costs time. File
+//! systems have been wrong about it (ZFS has told of holes in files that had just been written). So
+//! only zeros are ever overwritten by zeros.
 
 use std::fs::File;
 use std::io;
@@ -19,8 +21,8 @@ use redb::StorageBackend;
 use crate::fs::durable;
 
 /// How much is filled at once: some milliseconds of writing, for thousands of entries.
-const AHEAD: usize = 1 << 20;
-static ZEROS: [u8; AHEAD] = [0; AHEAD];
+const CHUNK_BYTES: usize = 1 << 20;
+static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
 
 /// How far a file is filled.
 #[derive(Debug)]
@@ -79,18 +81,22 @@ fn fill(file: &dyn StorageBackend, filled: &mut u64, end: u64) -> io::Result<()>
     if end <= *filled {
         return Ok(());
     }
-    let upto = file.len()?.min(end + AHEAD as u64);
+    let upto = file.len()?.min(end + CHUNK_BYTES as u64);
     // A page far beyond the others leaves a hole before it.
-    let from = (*filled).max(upto.saturating_sub(2 * AHEAD as u64));
+    let from = (*filled).max(upto.saturating_sub(2 * CHUNK_BYTES as u64));
     *filled = upto.max(end);
-    let mut at = from;
+    let (mut at, mut there) = (from, Vec::new());
     while at < upto {
-        let length = (upto - at).min(AHEAD as u64);
+        let length = (upto - at).min(CHUNK_BYTES as u64);
         let zeros = usize::try_from(length).map_or(&ZEROS[..], |length| &ZEROS[..length]);
-        match file.write(at, zeros) {
-            // There may still be room for the page itself.
-            Err(error) if durable::is_full(&error) => return Ok(()),
-            result => result?,
+        there.resize(zeros.len(), 0);
+        file.read(at, &mut there)?;
+        if there == zeros {
+            match file.write(at, zeros) {
+                // There may still be room for the page itself.
+                Err(error) if durable::is_full(&error) => return Ok(()),
+                result => result?,
+            }
         }
         at += length;
     }
@@ -156,6 +162,21 @@ mod tests {
     }
 
     #[test]
+    fn what_a_file_system_takes_for_a_hole_is_kept_if_it_is_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = file(&dir);
+        file.set_len(LENGTH).unwrap();
+        let (page, place) = ([7; 4096], 3 * 4096);
+        file.write_all_at(&page, place).unwrap();
+        let backend = FileBackend::new(file.try_clone().unwrap()).unwrap();
+        let misreported = Filled(backend, Preallocation::new(0));
+        misreported.write(0, &[1; 4096]);
+        let mut found = [0; 4096];
+        file.read_exact_at(&mut found, place).unwrap();
+        assert_eq!(found, page);
+    }
+
+    #[test]
     fn a_page_behind_the_last_brings_blocks_for_those_to_come() {
         let dir = tempfile::tempdir().unwrap();
         let file = file(&dir);
@@ -165,7 +186,7 @@ mod tests {
         preallocation.write(0, &[1; 4096]);
         file.sync_all().unwrap();
         let blocks = file.metadata().unwrap().blocks();
-        assert!(blocks * 512 >= AHEAD as u64, "{blocks} blocks");
+        assert!(blocks * 512 >= CHUNK_BYTES as u64, "{blocks} blocks");
         preallocation.write(4096, &[1; 4096]);
         file.sync_all().unwrap();
         assert_eq!(file.metadata().unwrap().blocks(), blocks);
@@ -181,6 +202,6 @@ mod tests {
         preallocation.set_len(4096);
         preallocation.set_len(LENGTH);
         preallocation.write(4096, &[1; 4096]);
-        assert!(written(&file).unwrap() > AHEAD as u64);
+        assert!(written(&file).unwrap() > CHUNK_BYTES as u64);
     }
 }

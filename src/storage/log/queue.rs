@@ -48,7 +48,7 @@ pub(super) struct Operation {
 }
 
 /// What handles and the writer share.
-pub(super) struct Shared {
+pub(super) struct WriteQueue {
     pub(super) file: LogFile,
     state: Mutex<State>,
     asked: Condvar,
@@ -89,7 +89,7 @@ pub(super) enum Ended {
     Filed(Result<Option<LogId>, LogError>),
 }
 
-impl Shared {
+impl WriteQueue {
     pub(super) fn new(
         file: LogFile,
         recent: RecentEntries,

@@ -190,6 +190,20 @@ impl RecentEntries {
         fitting.map(|(_, entry)| Arc::clone(&entry.bytes)).collect()
     }
 
+    /// All entries in `range` that the log holds, and the index of the first, if they are here and
+    /// have no more than `most` bytes.
+    pub(super) fn all(&self, range: &Range<u64>, most: u64) -> Option<(u64, Vec<Encoded>)> {
+        let Range { start, end } = self.within(range);
+        if start >= end {
+            return Some((start, Vec::new()));
+        }
+        if start < self.first {
+            return None;
+        }
+        let entries = self.collect(start..end, most, false);
+        (entries.len() as u64 == end - start).then_some((start, entries))
+    }
+
     /// See [`Log::index_for_last`](super::Log::index_for_last).
     pub(super) fn index_for_last(&self, bytes: u64) -> u64 {
         self.sizes.index_for_last(bytes)

@@ -2,15 +2,17 @@
 //! that finds no room is repeated (`enospc_retry`).
 
 use std::io;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use redb::{BackendError, StorageBackend};
+use redb::StorageBackend;
 
-use super::enospc_retry::EnospcRetry;
 use super::preallocation::Preallocation;
+use crate::fs::durable;
+use crate::resources::Exhausted;
+use crate::storage::enospc_retry::EnospcRetry;
+use crate::storage::redb::in_place::forward_close_and_locks;
 use crate::telemetry::counters;
 
 #[derive(Debug)]
@@ -34,7 +36,7 @@ impl StorageBackend for Backend {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let file = self.file.as_ref();
         self.enospc_retry
-            .retry(|| self.preallocation.set_len(file, len))
+            .retry(|| self.preallocation.set_len(file, len), lacks)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -48,38 +50,13 @@ impl StorageBackend for Backend {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let file = self.file.as_ref();
         self.enospc_retry
-            .retry(|| self.preallocation.write(file, offset, data))
+            .retry(|| self.preallocation.write(file, offset, data), lacks)
     }
 
-    fn close(&self) -> io::Result<()> {
-        self.file.close()
-    }
+    forward_close_and_locks!();
+}
 
-    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        self.file.try_lock_range(start, end)
-    }
-
-    fn try_lock_shared_range(
-        &self,
-        start: Bound<u64>,
-        end: Bound<u64>,
-    ) -> Result<bool, BackendError> {
-        self.file.try_lock_shared_range(start, end)
-    }
-
-    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.file.lock_range(start, end)
-    }
-
-    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.file.lock_shared_range(start, end)
-    }
-
-    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
-        self.file.unlock_range(start, end)
-    }
-
-    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
-        self.file.query_lock_range(start, end)
-    }
+/// What there was no room in, if that is why a write failed.
+fn lacks(error: &io::Error) -> Option<Exhausted> {
+    durable::is_full(error).then(|| Exhausted::of(error).unwrap_or(Exhausted::Disk))
 }

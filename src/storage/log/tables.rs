@@ -9,7 +9,6 @@ use super::LogError;
 use super::error::damaged;
 use crate::format::entry::Entry;
 use crate::format::tables;
-use crate::panics;
 
 pub(super) const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new(tables::RAFT_LOG);
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::RAFT_META);
@@ -31,14 +30,4 @@ pub(super) fn decode(path: &Path, index: u64, bytes: &[u8]) -> Result<Entry, Log
             format!("entry {index} says that it is entry {found}"),
         )),
     }
-}
-
-/// Runs `work`; a panic in redb, which trusts a file that was closed cleanly,
-/// becomes an error.
-pub(super) fn contained<T>(
-    work: impl FnOnce() -> Result<T, redb::Error>,
-) -> Result<T, redb::Error> {
-    // redb makes nothing durable of what `work` leaves half done.
-    panics::contained(work)
-        .unwrap_or_else(|said| Err(redb::Error::Corrupted(format!("redb panicked: {said}"))))
 }

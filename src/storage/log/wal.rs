@@ -43,7 +43,7 @@ use redb::StorageBackend;
 use redb::backends::FileBackend;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::disk::{Disk, Part};
+use super::disk::{Disk, DiskFile};
 use super::recent_entries::Encoded;
 use super::tables::{Meta, decode};
 use super::{LogError, error};
@@ -139,7 +139,7 @@ impl Wal {
         let made = || -> io::Result<_> {
             let file = durable::create_spare(&path).map_err(io::Error::other)?;
             let file = FileBackend::new(file).map_err(io::Error::other)?;
-            let file = disk.attach(Part::Wal, file);
+            let file = disk.attach(DiskFile::Wal, file);
             file.set_len(2 * segment)?;
             let mut at = 0;
             while at < 2 * segment {
@@ -181,7 +181,7 @@ impl Wal {
     }
 
     /// Begins the next epoch, in the other segment, of which everything is flushed.
-    pub(super) fn turn(&mut self) {
+    pub(super) fn rotate(&mut self) {
         self.epoch += 1;
         self.at = 0;
     }
@@ -301,8 +301,8 @@ pub(super) fn require_flushed(
         read => read.map_err(|error| error::cannot_open(path, error.into()))?,
     };
     let (even, odd) = bytes.split_at(bytes.len() / 2);
-    let mut records = [even, odd].into_iter().filter_map(Record::at);
-    let is_newer = |record: Record<'_>| {
+    let mut records = [even, odd].into_iter().filter_map(WalRecord::at);
+    let is_newer = |record: WalRecord<'_>| {
         flushed != Some(&record.id.to_le_bytes())
             && last.is_none_or(|last| record.first > last.index)
     };
@@ -342,7 +342,7 @@ pub(super) fn unflushed(
         opened => opened.map_err(cannot)?,
     };
     let opened = FileBackend::new(opened).map_err(|error| cannot(io::Error::other(error)))?;
-    let opened = disk.attach(Part::Wal, opened);
+    let opened = disk.attach(DiskFile::Wal, opened);
     let length = opened.len().map_err(cannot)?;
     if length > MOST_LENGTH || mark.segment.checked_mul(2) != Some(length) {
         return Err(lacks("confirmed entries are missing with a part of".into()));
@@ -352,7 +352,7 @@ pub(super) fn unflushed(
     let (even, odd) = bytes.split_at(bytes.len() / 2);
     let of = |epoch: u64| if epoch.is_multiple_of(2) { even } else { odd };
 
-    for record in [even, odd].into_iter().filter_map(Record::at) {
+    for record in [even, odd].into_iter().filter_map(WalRecord::at) {
         if record.id != mark.id {
             return Err(lacks(
                 "confirmed entries are missing: of another log is".into(),
@@ -367,8 +367,8 @@ pub(super) fn unflushed(
     let mut found = Unflushed::default();
     let mut next = last.map(|last| last.index.saturating_add(1));
     for epoch in [mark.epoch, mark.epoch.saturating_add(1)] {
-        let of_epoch = |record: &Record<'_>| (record.id, record.epoch) == (mark.id, epoch);
-        let whole = |bytes| Record::at(bytes).filter(of_epoch);
+        let of_epoch = |record: &WalRecord<'_>| (record.id, record.epoch) == (mark.id, epoch);
+        let whole = |bytes| WalRecord::at(bytes).filter(of_epoch);
         let mut rest = of(epoch);
         while let Some(record) = whole(rest) {
             if next.is_some_and(|next| next != record.first) {
@@ -396,7 +396,7 @@ pub(super) fn unflushed(
 }
 
 /// A whole record.
-struct Record<'b> {
+struct WalRecord<'b> {
     id: u64,
     epoch: u64,
     first: u64,
@@ -406,7 +406,7 @@ struct Record<'b> {
     pages: usize,
 }
 
-impl<'b> Record<'b> {
+impl<'b> WalRecord<'b> {
     /// The record at the beginning of `bytes`; `None` if there is no whole one.
     fn at(bytes: &'b [u8]) -> Option<Self> {
         let head = bytes.first_chunk::<HEADER>()?;

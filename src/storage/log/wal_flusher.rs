@@ -11,7 +11,7 @@ use redb::ReadableTable as _;
 use super::LogError;
 use super::disk::Disk;
 use super::file::{Tables, save_committed, save_position};
-use super::queue::{Change, Ended, FlusherState, Shared};
+use super::queue::{Change, Ended, FlusherState, WriteQueue};
 use super::wal::{self, MARK, Mark, Wal};
 use crate::format::entry::{Entry, LAST_PURGED};
 use crate::format::record::LogId;
@@ -25,11 +25,11 @@ const PURGE_STEP: u64 = 4096;
 pub(super) enum Job {
     /// Making a WAL.
     Make,
-    File(Batch),
+    File(FlushBatch),
 }
 
 /// What goes into the file in one transaction.
-pub(super) struct Batch {
+pub(super) struct FlushBatch {
     pub(super) changes: Vec<Change>,
     /// How many operations the file then has.
     pub(super) upto: u64,
@@ -41,9 +41,9 @@ pub(super) struct Batch {
     pub(super) mark: Option<Mark>,
 }
 
-impl Batch {
+impl FlushBatch {
     /// Writes the batch to the file. Returns the end of the purge, if that is now complete.
-    pub(super) fn file(&self, shared: &Shared) -> Result<Option<LogId>, LogError> {
+    pub(super) fn file(&self, shared: &WriteQueue) -> Result<Option<LogId>, LogError> {
         let written = shared.file.write(|tables| {
             for change in &self.changes {
                 apply(tables, change)?;
@@ -68,7 +68,7 @@ impl Batch {
 
 /// Does jobs, one at a time.
 pub(super) struct WalFlusher {
-    shared: Arc<Shared>,
+    shared: Arc<WriteQueue>,
     pub(super) disk: Arc<dyn Disk>,
     thread: Option<(Sender<Job>, JoinHandle<()>)>,
     /// The job that waits, where there is no thread.
@@ -76,7 +76,7 @@ pub(super) struct WalFlusher {
 }
 
 impl WalFlusher {
-    pub(super) fn new(shared: Arc<Shared>, disk: Arc<dyn Disk>) -> Self {
+    pub(super) fn new(shared: Arc<WriteQueue>, disk: Arc<dyn Disk>) -> Self {
         Self {
             shared,
             disk,
@@ -154,15 +154,15 @@ impl WalFlusher {
 }
 
 impl Job {
-    fn run(self, shared: &Shared, disk: &dyn Disk) -> Ended {
+    fn run(self, shared: &WriteQueue, disk: &dyn Disk) -> Ended {
         let path = &shared.file.path;
-        panics::contained(|| self.carry_out(shared, disk)).unwrap_or_else(|said| {
-            let error = redb::Error::Corrupted(format!("a thread panicked: {said}"));
+        panics::contained(|| self.carry_out(shared, disk)).unwrap_or_else(|reason| {
+            let error = redb::Error::Corrupted(format!("a thread panicked: {reason}"));
             Ended::Filed(Err(LogError::of("write to", path, error)))
         })
     }
 
-    fn carry_out(self, shared: &Shared, disk: &dyn Disk) -> Ended {
+    fn carry_out(self, shared: &WriteQueue, disk: &dyn Disk) -> Ended {
         match self {
             Self::Make => {
                 let syncs = Arc::clone(&shared.file.syncs);

@@ -17,9 +17,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::disk::Disk;
-use super::queue::{Change, Ended, Group, Operation, Shared};
+use super::queue::{Change, Ended, Group, Operation, WriteQueue};
 use super::wal::Wal;
-use super::wal_flusher::{Batch, Job, WalFlusher};
+use super::wal_flusher::{FlushBatch, Job, WalFlusher};
 use super::{Done, LogError};
 use crate::format::record::LogId;
 use crate::fs::durable;
@@ -43,7 +43,7 @@ enum Stage {
 
 /// Who writes.
 pub(super) struct Writer {
-    shared: Arc<Shared>,
+    shared: Arc<WriteQueue>,
     flusher: WalFlusher,
     stage: Stage,
     /// What is in the WAL and nobody flushes yet.
@@ -61,7 +61,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(shared: Arc<Shared>, disk: Arc<dyn Disk>) -> Self {
+    pub(super) fn new(shared: Arc<WriteQueue>, disk: Arc<dyn Disk>) -> Self {
         Self {
             flusher: WalFlusher::new(Arc::clone(&shared), disk),
             shared,
@@ -80,8 +80,8 @@ impl Writer {
     /// wait for this thread would wait for ever.
     pub(super) fn run(self) -> Result<(), LogError> {
         let shared = Arc::clone(&self.shared);
-        panics::contained(|| self.write()).unwrap_or_else(|said| {
-            let error = redb::Error::Corrupted(format!("a thread panicked: {said}"));
+        panics::contained(|| self.write()).unwrap_or_else(|reason| {
+            let error = redb::Error::Corrupted(format!("a thread panicked: {reason}"));
             let error = LogError::of("write to", &shared.file.path, error);
             let waiting = shared.state().fail(error.clone());
             for done in waiting {
@@ -212,7 +212,7 @@ impl Writer {
             return Ok(Some(changes));
         }
         if !wal.has_room(&entries) {
-            self.turn()?;
+            self.rotate()?;
         }
         let Stage::Used(wal) = &mut self.stage else {
             return Ok(Some(changes));
@@ -249,7 +249,7 @@ impl Writer {
         };
         let mut all = std::mem::take(&mut self.unflushed);
         all.extend(changes);
-        let batch = Batch {
+        let batch = FlushBatch {
             changes: all,
             upto,
             committed,
@@ -260,7 +260,7 @@ impl Writer {
         self.stage = match std::mem::replace(&mut self.stage, Stage::Making) {
             Stage::Made(wal) => Stage::Used(wal),
             Stage::Used(mut wal) => {
-                wal.turn();
+                wal.rotate();
                 Stage::Used(wal)
             }
             stage => stage,
@@ -270,11 +270,11 @@ impl Writer {
     }
 
     /// Has the current segment of the WAL flushed, and goes on in the other one.
-    fn turn(&mut self) -> Result<(), LogError> {
+    fn rotate(&mut self) -> Result<(), LogError> {
         self.attend(true);
         self.failed()?;
         if let Stage::Used(wal) = &mut self.stage {
-            let batch = Batch {
+            let batch = FlushBatch {
                 changes: std::mem::take(&mut self.unflushed),
                 upto: self.upto,
                 // Not the current position: it may lie beyond what the file then holds.
@@ -282,7 +282,7 @@ impl Writer {
                 purge: self.purging,
                 mark: Some(wal.next_mark()),
             };
-            wal.turn();
+            wal.rotate();
             self.flusher.start(Job::File(batch));
         }
         Ok(())
@@ -299,7 +299,7 @@ impl Writer {
                 self.flusher.start(Job::Make);
             }
             Stage::Used(_) if self.purging.is_some() && self.flusher.is_idle() => {
-                if let Err(error) = self.turn() {
+                if let Err(error) = self.rotate() {
                     self.fail(error, Vec::new());
                 }
             }

@@ -9,37 +9,42 @@
 //!   far: free space is checked before a transaction begins.
 //! - A snapshot is installed as a new file. It is open before it gets the
 //!   name, so that nothing can fail after the rename, which is the commit point.
+//! - Only the file that is in use is replaced, or opened again ([`ExaminedFile`]).
 
+pub(super) mod in_place;
+mod scan;
 mod write;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use redb::backends::FileBackend;
-use redb::{
-    Builder, Database, ReadTransaction, ReadableDatabase as _, ReadableTable as _, TableDefinition,
-    TableHandle as _,
-};
+use redb::{Database, ReadableDatabase as _, TableDefinition, TableHandle as _};
 
+use self::in_place::{Opened, commit_empty, contained};
+use self::scan::{Row, each_row, records};
 use self::write::Rows;
 use super::apply::{self, Advance};
 use super::digest::Digesting;
 use super::page::{self, Collector};
 use super::{
-    Applied, Checkpoint, Contents, Page, Range, Sizes, StateMachine, StorageError, disk_reserve,
-    snapshot_file,
+    Applied, Checkpoint, Page, Range, Sizes, StateDigests, StateMachine, StorageError,
+    disk_reserve, snapshot_file,
 };
+use crate::blocking::assert_may_wait;
 use crate::format::entry::{Entry, Outcome, Payload};
 use crate::format::record::LogId;
 use crate::format::tables;
+use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
-use crate::migration::source::Metadata;
-use crate::migration::target;
+use crate::statefile::copy_control::CopyControl;
+use crate::statefile::copy_rows;
+use crate::statefile::reader::Metadata;
+use crate::statefile::writer;
 
 const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(tables::KV);
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::META);
@@ -57,10 +62,14 @@ const CACHE_BYTES: usize = 64 << 20;
 const RESERVE_BYTES: u64 = 16 << 20;
 /// Space that a row needs, as a multiple of its length: its page is written anew.
 const GROWTH: u64 = 2;
+/// The longest file that a start reads from the disk again. That takes a second or two.
+const READ_AGAIN_BYTES: u64 = 256 << 20;
 
 /// An open database.
 pub(super) struct Redb {
     path: PathBuf,
+    /// The file that is open, or was open last.
+    file: Mutex<ExaminedFile>,
     state: RwLock<State>,
     applied: RwLock<Applied>,
     /// Locked for reading while a snapshot is made, for writing while the file is exchanged.
@@ -72,7 +81,7 @@ pub(super) struct Redb {
 }
 
 enum State {
-    Open(Database),
+    Open(Opened),
     /// It failed and has to be opened again.
     Failed,
     Closed,
@@ -81,8 +90,13 @@ enum State {
 impl Redb {
     /// Opens an existing file; one that was not closed is repaired in place.
     pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
-        let database = open(path)?;
-        settle(&database).map_err(|source| StorageError::Redb {
+        if durable::metadata(path).is_ok_and(|about| about.len() <= READ_AGAIN_BYTES) {
+            // The process before may have died in a failed sync. The kernel would still show what
+            // never reached the disk.
+            durable::read_again(path);
+        }
+        let (database, file) = open(path)?;
+        contained(|| commit_empty(&database)).map_err(|source| StorageError::Redb {
             operation: "write",
             path: path.to_owned(),
             source: Box::new(source),
@@ -91,6 +105,7 @@ impl Redb {
         durable::watch(path)?;
         Ok(Self {
             path: path.to_owned(),
+            file: Mutex::new(file),
             state: RwLock::new(State::Open(database)),
             applied: RwLock::new(applied),
             snapshots: RwLock::new(()),
@@ -105,6 +120,7 @@ impl Redb {
         operation: &'static str,
         work: impl FnOnce(&Database) -> Result<T, redb::Error>,
     ) -> Result<T, StorageError> {
+        assert_may_wait();
         let mut state = self.state.read();
         if matches!(*state, State::Failed) {
             drop(state);
@@ -114,18 +130,22 @@ impl Redb {
         let State::Open(database) = &*state else {
             return Err(StorageError::Closed);
         };
-        let result = work(database);
+        let result = contained(|| work(database));
         drop(state);
         result.map_err(|source| {
             if matches!(source, redb::Error::Io(_) | redb::Error::PreviousIo) {
                 self.has_failed();
             }
-            StorageError::Redb {
-                operation,
-                path: self.path.clone(),
-                source: Box::new(source),
-            }
+            self.failed(operation, source)
         })
+    }
+
+    fn failed(&self, operation: &'static str, source: redb::Error) -> StorageError {
+        StorageError::Redb {
+            operation,
+            path: self.path.clone(),
+            source: Box::new(source),
+        }
     }
 
     fn has_failed(&self) {
@@ -141,11 +161,26 @@ impl Redb {
             return Err(StorageError::Closed);
         }
         if matches!(*state, State::Failed) {
-            let database = open(&self.path)?;
+            if !self.is_in_place()? {
+                return Err(StorageError::Replaced(self.path.clone()));
+            }
+            // The kernel may still show a commit whose sync has failed.
+            durable::drop_page_cache(&self.path);
+            let (database, file) = open(&self.path)?;
             self.set_applied(read_applied(&database, &self.path)?);
+            *self.file.lock() = file;
             *state = State::Open(database);
         }
         Ok(())
+    }
+
+    /// Whether the file still has its name.
+    fn is_in_place(&self) -> Result<bool, StorageError> {
+        let found = self.file.lock().is_at(&self.path);
+        found.map_err(|source| StorageError::File {
+            path: self.path.clone(),
+            source,
+        })
     }
 
     fn set_applied(&self, applied: Applied) {
@@ -184,29 +219,35 @@ impl Redb {
     }
 }
 
-fn open(path: &Path) -> Result<Database, StorageError> {
+/// The database at `path`, and its file once more, which knows it by its inode.
+fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
     let failed = |source: redb::Error| StorageError::OpenRedb {
         path: path.to_owned(),
         source: Box::new(source),
     };
-    let open = || -> Result<Database, redb::Error> {
+    let open = || -> Result<_, redb::Error> {
+        let examined = ExaminedFile::new(durable::open(path)?)?;
         let file = durable::open_to_write(path)?;
         // redb would make a new database in an empty file.
         if file.metadata()?.len() == 0 {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it is empty").into());
         }
-        let database = Builder::new()
-            .set_cache_size(CACHE_BYTES)
-            .create_with_backend(FileBackend::new(file)?);
-        Ok(database?)
+        let database = in_place::open(FileBackend::new(file)?, CACHE_BYTES)?;
+        let is_same = examined.is_at(path)?;
+        Ok((database, examined, is_same))
     };
-    let database = open().map_err(failed)?;
-    let names = || -> Result<Vec<String>, redb::Error> {
+    let (database, file, is_same) = open().map_err(failed)?;
+    if !is_same {
+        return Err(StorageError::Replaced(path.to_owned()));
+    }
+    let names = contained(|| {
         let read = database.begin_read()?;
         let tables = read.list_tables()?;
-        Ok(tables.map(|table| table.name().to_owned()).collect())
-    };
-    let names = names().map_err(failed)?;
+        Ok(tables
+            .map(|table| table.name().to_owned())
+            .collect::<Vec<_>>())
+    });
+    let names = names.map_err(failed)?;
     // A repair can leave nothing of a damaged file. That must not pass for an empty state machine.
     match [tables::KV, tables::META]
         .into_iter()
@@ -216,48 +257,18 @@ fn open(path: &Path) -> Result<Database, StorageError> {
             path: path.to_owned(),
             table,
         }),
-        None => Ok(database),
+        None => Ok((database, file)),
     }
 }
 
-/// Makes an empty commit in one phase. Closing or repairing the file was a commit in two phases.
-/// After one of those, the header cannot tell a crash in the next commit from a flipped bit
-/// ([`Header::commit`](crate::format::header::Header::commit)), unless that commit changes no data.
-pub(super) fn settle(database: &Database) -> Result<(), redb::Error> {
-    Ok(database.begin_write()?.commit()?)
-}
-
 fn read_applied(database: &Database, path: &Path) -> Result<Applied, StorageError> {
-    let records = database
-        .begin_read()
-        .map_err(redb::Error::from)
-        .and_then(|read| records(&read));
+    let records = contained(|| records(&database.begin_read()?));
     let records = records.map_err(|source| StorageError::Redb {
         operation: "read",
         path: path.to_owned(),
         source: Box::new(source),
     })?;
     Ok(Applied::from(&Metadata::new(records)?))
-}
-
-fn records(read: &ReadTransaction) -> Result<BTreeMap<String, Vec<u8>>, redb::Error> {
-    let mut records = BTreeMap::new();
-    for row in read.open_table(META)?.iter()? {
-        let (key, value) = row?;
-        records.insert(key.value().to_owned(), value.value().to_vec());
-    }
-    Ok(records)
-}
-
-/// The idempotent writes in the order of the log, if there is a table of them.
-fn idempotency(
-    read: &ReadTransaction,
-) -> Result<Option<redb::Range<'static, u64, Remembered>>, redb::Error> {
-    match read.open_table(IDEMPOTENCY) {
-        Ok(table) => Ok(Some(table.range::<u64>(..)?)),
-        Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
-        Err(error) => Err(error.into()),
-    }
 }
 
 impl StateMachine for Redb {
@@ -340,31 +351,17 @@ impl StateMachine for Redb {
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
         let _installing = self.snapshots.read();
         let read = self.with("read", |database| Ok(database.begin_read()?))?;
-        let failed = |source| StorageError::Redb {
-            operation: "read",
-            path: self.path.clone(),
-            source: Box::new(source),
-        };
-        let metadata = Metadata::new(records(&read).map_err(failed)?)?;
+        let failed = |source| self.failed("read", source);
+        let metadata = Metadata::new(contained(|| records(&read)).map_err(failed)?)?;
         let applied = Applied::from(&metadata);
-        snapshot_file::write(to, &metadata, &self.stop, |reader| {
-            let mut scan = || -> Result<(), redb::Error> {
-                for row in read.open_table(KV)?.iter()? {
-                    let (key, value) = row?;
-                    if reader.row(key.value(), value.value()).is_err() {
-                        return Ok(());
-                    }
+        snapshot_file::write(to, &metadata, &self.stop, |sender| {
+            let take = |row: Row<'_>| match row {
+                Row::Pair(key, value) => sender.row(key, value).is_ok(),
+                Row::Idempotent(index, key, record) => {
+                    sender.idempotent(index, key, record).is_ok()
                 }
-                for row in idempotency(&read)?.into_iter().flatten() {
-                    let (index, value) = row?;
-                    let (key, record) = value.value();
-                    if reader.idempotent(index.value(), key, record).is_err() {
-                        break;
-                    }
-                }
-                Ok(())
             };
-            scan().map_err(failed)
+            each_row(&read, take).map_err(failed)
         })?;
         Ok(applied)
     }
@@ -373,34 +370,18 @@ impl StateMachine for Redb {
         &self,
         stop: &AtomicBool,
         viewed: &mut dyn FnMut(),
-    ) -> Result<Contents, StorageError> {
+    ) -> Result<StateDigests, StorageError> {
         let _installing = self.snapshots.read();
         let read = self.with("read", |database| Ok(database.begin_read()?))?;
         viewed();
-        let failed = |source| StorageError::Redb {
-            operation: "read",
-            path: self.path.clone(),
-            source: Box::new(source),
-        };
-        let metadata = Metadata::new(records(&read).map_err(failed)?)?;
+        let failed = |source| self.failed("read", source);
+        let metadata = Metadata::new(contained(|| records(&read)).map_err(failed)?)?;
         let mut digesting = Digesting::new([stop, &self.stop]);
-        let mut scan = || -> Result<(), redb::Error> {
-            for row in read.open_table(KV)?.iter()? {
-                let (key, value) = row?;
-                if digesting.pair(key.value(), value.value()).is_err() {
-                    return Ok(());
-                }
-            }
-            for row in idempotency(&read)?.into_iter().flatten() {
-                let (index, value) = row?;
-                let (key, record) = value.value();
-                if digesting.idempotent(index.value(), key, record).is_err() {
-                    return Ok(());
-                }
-            }
-            Ok(())
+        let take = |row: Row<'_>| match row {
+            Row::Pair(key, value) => digesting.pair(key, value).is_ok(),
+            Row::Idempotent(index, key, record) => digesting.idempotent(index, key, record).is_ok(),
         };
-        scan().map_err(failed)?;
+        each_row(&read, take).map_err(failed)?;
         match digesting.stopped() {
             true => Err(StorageError::Closed),
             false => Ok(digesting.finish(metadata.last_applied)),
@@ -415,20 +396,24 @@ impl StateMachine for Redb {
         durable::remove(&temporary)?;
         let file = durable::create_new(&temporary)?;
         let rows = source.rows()?;
-        let control = snapshot_file::unwatched(&self.stop);
-        let built = crate::migration::row_stream::stream(&mut source, rows, &control, |feed| {
-            target::redb::build(&temporary, &file, feed, &metadata, &self.stop)
+        let control = CopyControl::unwatched(&self.stop);
+        let built = copy_rows::stream(&mut source, rows, &control, |feed| {
+            writer::redb::build(&temporary, &file, feed, &metadata, &self.stop)
         });
         drop(source);
         let installed = built.map_err(StorageError::from).and_then(|_| {
             durable::fsync(&file, &temporary)?;
             let _snapshots = self.snapshots.write();
-            let new = open(&temporary)?;
+            let (new, file) = open(&temporary)?;
             let mut state = self.state.write();
             if matches!(*state, State::Closed) {
                 return Err(StorageError::Closed);
             }
-            durable::rename_over(&temporary, &self.path)?;
+            let mut old = self.file.lock();
+            if !old.give_way(&self.path, &temporary)? {
+                return Err(StorageError::Replaced(self.path.clone()));
+            }
+            *old = file;
             *state = State::Open(new);
             self.set_applied(Applied::from(&metadata));
             Ok(())

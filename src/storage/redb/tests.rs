@@ -1,4 +1,4 @@
-//! What is redb's own; what every engine does is in `storage::tests`.
+//! Tests that apply only to redb. The tests for all engines are in `storage::tests`.
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::format::entry::Request;
@@ -17,13 +17,13 @@ fn set(index: u64, key: &str, value: &str) -> Entry {
 /// A node that was killed in its first commit after a start could never open its data again: the
 /// header pointed back at another commit.
 #[test]
-fn an_open_database_can_be_judged_after_a_crash_in_the_next_commit() {
+fn an_open_database_can_be_recovered_after_a_crash_in_the_next_commit() {
     const FLAGS: usize = 9;
     const TWO_PHASE_COMMIT: u8 = 4;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.redb");
     let file = durable::create_new(&path).unwrap();
-    target::redb::create_empty(&path, &file).unwrap();
+    writer::redb::create_empty(&path, &file).unwrap();
     let flags = || std::fs::read(&path).unwrap()[FLAGS];
     assert_ne!(flags() & TWO_PHASE_COMMIT, 0, "closed");
     for _ in 0..2 {
@@ -38,10 +38,10 @@ fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.redb");
     let file = durable::create_new(&path).unwrap();
-    target::redb::create_empty(&path, &file).unwrap();
+    writer::redb::create_empty(&path, &file).unwrap();
     let store = Redb::open(&path).unwrap();
     store.apply(&[set(1, "a", "1")]).unwrap();
-    // What redb says of everything after a failed write.
+    // After a failed write, redb returns this error for every operation.
     let failed = store.with("write", |_| Err::<(), _>(redb::Error::PreviousIo));
     let failed = failed.unwrap_err();
     assert!(!failed.is_full());

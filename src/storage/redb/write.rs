@@ -3,7 +3,7 @@
 use redb::{AccessGuard, ReadableTable as _, Table, WriteTransaction};
 
 use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, KV, Remembered};
-use crate::format::idempotency::Record;
+use crate::format::idempotency::IdempotencyRecord;
 use crate::format::record::RecordError;
 use crate::storage::apply;
 
@@ -12,10 +12,10 @@ pub(super) struct Rows<'a> {
     write: &'a WriteTransaction,
     pairs: Table<'a, &'static str, &'static str>,
     /// Opened, and made, for the first idempotent write.
-    idempotent: Option<Idempotent<'a>>,
+    idempotent: Option<IdempotencyTables<'a>>,
 }
 
-struct Idempotent<'a> {
+struct IdempotencyTables<'a> {
     records: Table<'a, u64, Remembered>,
     by_key: Table<'a, &'static str, u64>,
 }
@@ -29,10 +29,10 @@ impl<'a> Rows<'a> {
         })
     }
 
-    fn idempotent(&mut self) -> Result<&mut Idempotent<'a>, redb::Error> {
+    fn idempotent(&mut self) -> Result<&mut IdempotencyTables<'a>, redb::Error> {
         let open = match self.idempotent.take() {
             Some(open) => open,
-            None => Idempotent {
+            None => IdempotencyTables {
                 records: self.write.open_table(IDEMPOTENCY)?,
                 by_key: self.write.open_table(IDEMPOTENCY_KEYS)?,
             },
@@ -60,7 +60,7 @@ impl apply::Rows for Rows<'_> {
 }
 
 impl apply::Remembered for Rows<'_> {
-    fn recall(&mut self, key: &str) -> Result<Option<(u64, Record)>, redb::Error> {
+    fn recall(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
         let tables = self.idempotent()?;
         let index = tables.by_key.get(key)?.map(|index| index.value());
         let Some(index) = index else {
@@ -72,15 +72,20 @@ impl apply::Remembered for Rows<'_> {
         }
     }
 
-    fn oldest(&mut self) -> Result<Option<(u64, Record)>, redb::Error> {
+    fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
         of_entry(self.idempotent()?.records.first()?)
     }
 
-    fn newest(&mut self) -> Result<Option<(u64, Record)>, redb::Error> {
+    fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
         of_entry(self.idempotent()?.records.last()?)
     }
 
-    fn remember(&mut self, index: u64, key: &str, record: Record) -> Result<(), redb::Error> {
+    fn remember(
+        &mut self,
+        index: u64,
+        key: &str,
+        record: IdempotencyRecord,
+    ) -> Result<(), redb::Error> {
         let record = record.encode().map_err(damaged)?;
         let tables = self.idempotent()?;
         tables.records.insert(index, (key, record.as_slice()))?;
@@ -97,15 +102,17 @@ impl apply::Remembered for Rows<'_> {
     }
 }
 
-type Found<'a> = (AccessGuard<'a, u64>, AccessGuard<'a, Remembered>);
+type StoredWrite<'a> = (AccessGuard<'a, u64>, AccessGuard<'a, Remembered>);
 
-fn of_entry(found: Option<Found<'_>>) -> Result<Option<(u64, Record)>, redb::Error> {
-    let record = |(index, value): Found<'_>| Ok((index.value(), decode(value.value().1)?));
+fn of_entry(
+    found: Option<StoredWrite<'_>>,
+) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
+    let record = |(index, value): StoredWrite<'_>| Ok((index.value(), decode(value.value().1)?));
     found.map(record).transpose()
 }
 
-fn decode(record: &[u8]) -> Result<Record, redb::Error> {
-    Record::decode(record).map_err(damaged)
+fn decode(record: &[u8]) -> Result<IdempotencyRecord, redb::Error> {
+    IdempotencyRecord::decode(record).map_err(damaged)
 }
 
 fn damaged(error: RecordError) -> redb::Error {

@@ -17,12 +17,11 @@
 //! pauses: thousands of scattered pages, given to the disk at once, would delay every sync of the
 //! Raft log by 50 ms.
 //!
-//! A reader of an old state (a snapshot of ours, somebody's `sqlite3` shell) keeps step 1 from
-//! getting to the end. Then step 2 is left out, and the log grows until that reader is done. Only a
-//! checkpoint by hand waits for it.
+//! A reader of an old state (a snapshot, a `sqlite3` shell) keeps step 1 from getting to the end. Then
+//! step 2 is left out, and the log grows until that reader is done. A checkpoint by hand waits for it.
 //!
-//! Safe to die anywhere: SQLite syncs the log before it copies a page out of
-//! it, and the database before the log begins anew.
+//! Safe to die anywhere: SQLite syncs the log before it copies a page out of it, and the database
+//! before the log begins anew.
 
 use std::fs::File;
 use std::path::Path;
@@ -31,12 +30,12 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
-use super::Shared;
+use super::Database;
 use crate::format::sqlite::{self, Access, OpenError, schema};
-use crate::fs::shell;
-use crate::fs::{durable, names};
+use crate::fs::{durable, names, shell};
 use crate::storage::{Checkpoint, Sizes, StorageError};
-use crate::telemetry::{counters, events};
+use crate::telemetry::log_limit::RateLimit;
+use crate::telemetry::{counters, events, milliseconds};
 
 /// The log's length at which a checkpoint begins: long enough that a page that
 /// is written again and again is copied once, short enough to be read quickly
@@ -59,7 +58,7 @@ const MANUAL_PAUSE: Duration = Duration::from_millis(50);
 /// After so long without a commit the log is emptied.
 const IDLE: Duration = Duration::from_secs(5);
 /// How often it is checked whether the node is idle, while the log holds anything.
-const LOOK: Duration = Duration::from_secs(1);
+const IDLE_POLL: Duration = Duration::from_secs(1);
 /// First and longest pause between two tries while a reader holds on to the log; each is twice the
 /// one before. A reader that only lost its turn on the processor is soon done.
 const PINNED_PAUSES: (Duration, Duration) = (READER_WAIT, Duration::from_millis(640));
@@ -129,10 +128,6 @@ struct Done {
     held: Duration,
 }
 
-fn milliseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 impl Done {
     fn count(&self) {
         // An empty log is emptied in no time, which says nothing.
@@ -142,13 +137,15 @@ impl Done {
     }
 }
 
-impl Shared {
+impl Database {
     fn run(
         &self,
         files: &Checkpointer,
         last: &'static str,
         gently: bool,
     ) -> Result<Done, StorageError> {
+        // What SQLite writes to first is the index of the log, which is mapped.
+        durable::wait_for_disk(&files.database);
         let failed = |source| self.checkpoint_failed(source);
         let (began, before) = (Instant::now(), self.sizes());
         let rest_pages = REST_BYTES / self.wal_monitor.page_bytes().max(1);
@@ -218,7 +215,7 @@ impl Shared {
         done.after = emptied.after;
         done.took += emptied.took;
         done.count();
-        let told = Checkpoint {
+        let totals = Checkpoint {
             wal_bytes_before: before.wal.unwrap_or(0),
             wal_bytes_after: done.after.wal.unwrap_or(0),
             wal_pages: done.pages,
@@ -229,18 +226,18 @@ impl Shared {
         tracing::info!(
             target: "aspen::storage",
             MESSAGE_ID = events::WAL_CHECKPOINT,
-            ASPEN_PAGES = told.checkpointed_pages,
-            ASPEN_WAL_BYTES = told.wal_bytes_after,
+            ASPEN_PAGES = totals.checkpointed_pages,
+            ASPEN_WAL_BYTES = totals.wal_bytes_after,
             ASPEN_DURATION_MS = milliseconds(began.elapsed()),
             "WAL checkpoint: {} pages in {} ms, write-ahead log {} -> {} bytes, database {} -> {} bytes",
-            told.checkpointed_pages,
+            totals.checkpointed_pages,
             began.elapsed().as_millis(),
-            told.wal_bytes_before,
-            told.wal_bytes_after,
-            told.database_bytes_before,
-            told.database_bytes_after,
+            totals.wal_bytes_before,
+            totals.wal_bytes_after,
+            totals.database_bytes_before,
+            totals.database_bytes_after,
         );
-        Ok(told)
+        Ok(totals)
     }
 
     /// Tries again until it is complete, or it is [`MANUAL_WAIT`] after `began`.
@@ -306,7 +303,7 @@ impl Shared {
         let (mut pinned, mut written_back) = (None, 0);
         while self
             .wal_monitor
-            .wait(pinned.unwrap_or(LOOK), pinned.is_some())
+            .wait(pinned.unwrap_or(IDLE_POLL), pinned.is_some())
         {
             if self.wal_monitor.commits() != commits {
                 (commits, quiet_since) = (self.wal_monitor.commits(), Instant::now());
@@ -337,10 +334,9 @@ impl Shared {
 }
 
 /// Routine checkpoints, added up between two lines in the log.
-#[derive(Default)]
 struct Report {
-    last_line: Option<Instant>,
-    last_failure: Option<Instant>,
+    lines: RateLimit,
+    failures: RateLimit,
     count: u64,
     pages: u64,
     took: Duration,
@@ -349,6 +345,21 @@ struct Report {
     warned: bool,
     /// A table that is not Aspen's was reported.
     altered: bool,
+}
+
+impl Default for Report {
+    fn default() -> Self {
+        Self {
+            lines: RateLimit::new(REPORT_EVERY),
+            failures: RateLimit::new(REPORT_EVERY),
+            count: 0,
+            pages: 0,
+            took: Duration::ZERO,
+            held: Duration::ZERO,
+            warned: false,
+            altered: false,
+        }
+    }
 }
 
 impl Report {
@@ -367,12 +378,10 @@ impl Report {
     }
 
     fn take(&mut self, done: Result<Done, StorageError>, path: &Path) {
-        let due = |last: Option<Instant>| last.is_none_or(|at| at.elapsed() >= REPORT_EVERY);
         let done = match done {
             Ok(done) => done,
             Err(error) => {
-                if due(self.last_failure) {
-                    self.last_failure = Some(Instant::now());
+                if self.failures.allow().is_some() {
                     tracing::warn!(
                         target: "aspen::storage",
                         MESSAGE_ID = events::WAL_LARGE,
@@ -417,7 +426,7 @@ impl Report {
             done.before.wal.unwrap_or(0),
             done.held.as_micros(),
         );
-        if due(self.last_line) {
+        if self.lines.allow().is_some() {
             tracing::info!(
                 target: "aspen::storage",
                 MESSAGE_ID = events::WAL_CHECKPOINT,
@@ -432,11 +441,7 @@ impl Report {
                 self.held.as_millis(),
                 done.after.database,
             );
-            *self = Self {
-                last_line: Some(Instant::now()),
-                last_failure: self.last_failure,
-                ..Self::default()
-            };
+            (self.count, self.pages, self.took, self.held) = Default::default();
         }
     }
 }
@@ -480,7 +485,7 @@ mod tests {
     fn a_table_of_another_program_is_warned_of_once_while_the_node_serves() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state-machine.db");
-        crate::migration::target::sqlite::create_empty(&path).unwrap();
+        crate::statefile::writer::sqlite::create_empty(&path).unwrap();
         let (connection, mut report) = (Connection::open(&path).unwrap(), Report::default());
         let mut warnings = || {
             let checked = schema::check(&connection, &path);

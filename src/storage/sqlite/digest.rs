@@ -3,21 +3,22 @@
 //! The write-ahead log cannot be reset while the view is held, and grows meanwhile. So nothing else
 //! is done in that view, and it ends with the last row.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use rusqlite::Connection;
-
-use super::{Shared, read_applied};
+use super::{Database, read_applied};
 use crate::format::sqlite::{self, Access};
+use crate::statefile::reader::sqlite::SqliteReader;
+use crate::statefile::reader::{Enough, SourceError};
 use crate::storage::digest::Digesting;
-use crate::storage::{Contents, StorageError};
+use crate::storage::{StateDigests, StorageError};
+use crate::telemetry::Chain;
 
-impl Shared {
+impl Database {
     pub(super) fn digest(
         &self,
         stop: &AtomicBool,
         viewed: &mut dyn FnMut(),
-    ) -> Result<Contents, StorageError> {
+    ) -> Result<StateDigests, StorageError> {
         // Keeps out whoever would exchange the file, or drop the locks on it, under the connection.
         let _installing = self.snapshots.read();
         if self.wal_monitor.stopped() {
@@ -29,8 +30,8 @@ impl Shared {
         // The first read takes the state; from here on it is that of one commit.
         let applied = read_applied(&connection).map_err(failed)??;
         viewed();
-        let mut digesting = Digesting::new([stop, &self.stop]);
-        walk(&connection, &mut digesting).map_err(failed)?;
+        let reader = SqliteReader::within(connection, &self.path);
+        let digesting = read(&reader, [stop, &self.stop])?;
         match digesting.stopped() {
             true => Err(StorageError::Closed),
             false => Ok(digesting.finish(applied.last_applied)),
@@ -38,16 +39,38 @@ impl Shared {
     }
 }
 
-fn walk(connection: &Connection, digesting: &mut Digesting<'_>) -> rusqlite::Result<()> {
-    let mut select = connection.prepare("SELECT key, value FROM state_machine_kv ORDER BY key")?;
-    let mut rows = select.query([])?;
-    while let Some(row) = rows.next()? {
-        let (key, value) = (row.get_ref(0)?.as_str()?, row.get_ref(1)?.as_str()?);
-        if digesting.pair(key, value).is_err() {
-            return Ok(());
-        }
+fn read<'a>(
+    reader: &SqliteReader,
+    stops: [&'a AtomicBool; 2],
+) -> Result<Digesting<'a>, SourceError> {
+    let mut digesting = Digesting::new(stops);
+    match sorted_pairs(reader, stops) {
+        Some(sorted) => digesting = sorted,
+        None => reader.scan(&mut |key, value| digesting.pair(key, value).map_err(|_| Enough))?,
     }
-    sqlite::scan_idempotency(connection, |index, key, record| {
-        digesting.idempotent(index, key, record)
-    })
+    reader.scan_idempotency(&mut |index, key, record| {
+        digesting.idempotent(index, key, record).map_err(|_| Enough)
+    })?;
+    Ok(digesting)
+}
+
+/// `None` where SQLite reads the pairs in key order faster, or they cannot be sorted.
+fn sorted_pairs<'a>(reader: &SqliteReader, stops: [&'a AtomicBool; 2]) -> Option<Digesting<'a>> {
+    if !reader.is_worth_sorting() {
+        return None;
+    }
+    let mut digesting = Digesting::new(stops);
+    let stopped = || stops.iter().any(|stop| stop.load(Ordering::Relaxed));
+    let mut take = |key: &str, value: &str| digesting.pair(key, value).map_err(|_| Enough);
+    match reader.scan_sorted(&stopped, &mut take) {
+        Err(why) if !stopped() => {
+            tracing::info!(
+                "The state machine is larger than memory, and its digest reads it in key order, \
+                 which takes longer: {}",
+                Chain(&why)
+            );
+            None
+        }
+        _ => Some(digesting),
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! In write-ahead-log mode a lock is one byte of the `-shm` file
 //! (<https://www.sqlite.org/walformat.html>, section 2.3). The kernel lists who holds which
-//! byte. Nothing is opened for that but `/proc`: closing a file of the database would drop
+//! byte. This module opens only `/proc`: closing a file of the database would drop
 //! this process's own locks on it.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -12,20 +12,20 @@ use crate::fs::{durable, names, shell};
 
 /// The byte that a writer locks.
 const WRITE: u64 = 120;
-/// The bytes of those who read the write-ahead log.
+/// The bytes that readers of the write-ahead log lock.
 const READ: std::ops::RangeInclusive<u64> = 123..=127;
 
 /// The other process that writes to the database at `path`, or has begun to.
 pub(super) fn writer(path: &Path) -> String {
-    others(path, |first, last| (first..=last).contains(&WRITE))
+    other_holders(path, |first, last| (first..=last).contains(&WRITE))
 }
 
 /// The other processes that read an old state of the database at `path`, or write to it.
 pub(super) fn readers(path: &Path) -> String {
-    others(path, |first, last| first <= *READ.end() && last >= WRITE)
+    other_holders(path, |first, last| first <= *READ.end() && last >= WRITE)
 }
 
-fn others(path: &Path, holds: impl Fn(u64, u64) -> bool) -> String {
+fn other_holders(path: &Path, holds: impl Fn(u64, u64) -> bool) -> String {
     let [_, index, _] = names::sqlite_companions(path);
     let inode = durable::metadata(&index).map_or(0, |about| about.ino());
     // A service in a sandbox may not see this file.
@@ -60,16 +60,16 @@ fn kernel_text(path: &str) -> std::io::Result<String> {
 
 /// A POSIX lock on some bytes of a file.
 #[derive(Debug, PartialEq, Eq)]
-struct Lock {
+struct PosixLock {
     process: u32,
     inode: u64,
     first: u64,
     last: u64,
 }
 
-/// Reads a line such as `1: POSIX  ADVISORY  WRITE 4711 08:01:131 120 120`. One that
-/// waits for a lock has an arrow behind the number, and is left out.
-fn parse(line: &str) -> Option<Lock> {
+/// Reads a line such as `1: POSIX  ADVISORY  WRITE 4711 08:01:131 120 120`. Skips the line of a
+/// process that waits for a lock: it has an arrow after the number.
+fn parse(line: &str) -> Option<PosixLock> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     if fields.next()? != "POSIX" {
         return None;
@@ -78,7 +78,7 @@ fn parse(line: &str) -> Option<Lock> {
     let inode = fields.next()?.rsplit(':').next()?.parse().ok()?;
     let first = fields.next()?.parse().ok()?;
     let last = fields.next()?.parse().unwrap_or(u64::MAX);
-    Some(Lock {
+    Some(PosixLock {
         process,
         inode,
         first,
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn a_lock_is_read_as_the_kernel_lists_it() {
-        let lock = Lock {
+        let lock = PosixLock {
             process: 4711,
             inode: 131,
             first: 120,

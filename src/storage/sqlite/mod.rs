@@ -4,7 +4,7 @@
 //! Invariants:
 //!
 //! - Rows and metadata change in one transaction; `applied` in memory follows
-//!   after the commit, so that it never says more than a read would find.
+//!   after the commit, so it is never ahead of what a read finds.
 //! - The file's locks are POSIX locks, which closing *any* descriptor of the
 //!   file in this process drops. Nothing here opens the database but SQLite and
 //!   [`Writer`](write::Writer), whose descriptor outlives the connections.
@@ -39,14 +39,14 @@ use self::wal_monitor::WalMonitor;
 use self::write::Writer;
 use super::apply::Advance;
 use super::page::{self, Collector};
-use super::{Applied, Checkpoint, Contents, Page, Range, Sizes, StateMachine, StorageError};
+use super::{Applied, Checkpoint, Page, Range, Sizes, StateDigests, StateMachine, StorageError};
 use crate::blocking::{assert_may_wait, in_background};
 use crate::exit::Exit;
 use crate::format::entry::{Entry, Outcome};
 use crate::format::record::{LogId, RecordError};
 use crate::format::sqlite;
 use crate::fs::{durable, names};
-use crate::migration::source::Metadata;
+use crate::statefile::reader::Metadata;
 use crate::telemetry::{self, Chain, events};
 use crate::threads;
 
@@ -55,17 +55,17 @@ const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
 /// Applying slows down for a copy once the write-ahead log is this many times as long as when a
 /// checkpoint begins (192 MiB). At twice that length it is slowest, so that the log stays below
 /// what counts as unhealthy.
-const PACED: u64 = 6;
+const THROTTLE_FACTOR: u64 = 6;
 /// The longest pause before a batch: some 10 MB a second of write-ahead log.
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// An open database.
 pub(super) struct Sqlite {
-    shared: Arc<Shared>,
+    shared: Arc<Database>,
     checkpoints: Mutex<Option<JoinHandle<()>>>,
 }
 
-struct Shared {
+struct Database {
     path: PathBuf,
     /// `None` once closed. This mutex is fair, so that a checkpoint gets it on a busy node too.
     writer: Mutex<Option<Writer>>,
@@ -79,7 +79,7 @@ struct Shared {
     wal_monitor: Arc<WalMonitor>,
     /// Length of the log at which a checkpoint begins.
     threshold: u64,
-    /// Ends what takes long when the node stops.
+    /// Cancels long operations when the node stops.
     stop: Arc<AtomicBool>,
 }
 
@@ -94,7 +94,7 @@ impl Sqlite {
         let checkpointer = Checkpointer::open(path, Arc::clone(&writer.database))?;
         let pool = Pool::new(path, pool_size)?;
         let applied = pool.read(read_applied)??;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(Database {
             path: path.to_owned(),
             writer: Mutex::new(Some(writer)),
             checkpointer: Mutex::new(Some(checkpointer)),
@@ -106,8 +106,8 @@ impl Sqlite {
             threshold,
             stop: Arc::default(),
         });
-        let keeper = Arc::clone(&shared);
-        let thread = threads::start("checkpoint", move || keeper.keep_short());
+        let checkpointed = Arc::clone(&shared);
+        let thread = threads::start("checkpoint", move || checkpointed.keep_short());
         let thread = thread.map_err(|error| StorageError::File {
             path: path.to_owned(),
             source: error.into(),
@@ -119,7 +119,7 @@ impl Sqlite {
     }
 }
 
-impl Shared {
+impl Database {
     fn failed(&self, operation: &'static str, source: rusqlite::Error) -> StorageError {
         StorageError::Sqlite {
             operation,
@@ -139,7 +139,7 @@ impl Shared {
         }
     }
 
-    /// By name: to open and close the files would drop SQLite's locks on them.
+    /// Uses paths: opening and closing the files would drop SQLite's locks on them.
     fn sizes(&self) -> Sizes {
         let bytes = |path: &Path| durable::metadata(path).map_or(0, |about| about.len());
         let [log, ..] = names::sqlite_companions(&self.path);
@@ -153,7 +153,7 @@ impl Shared {
         self.applied.read().clone()
     }
 
-    /// How far these entries take it.
+    /// How these entries advance the applied state.
     fn advance(&self, entries: &[Entry]) -> Option<Advance> {
         Advance::by(entries, &self.applied.read())
     }
@@ -180,12 +180,12 @@ impl Shared {
         Ok(outcomes)
     }
 
-    /// Only for a copy, which ends by itself. Others may read an old state for days.
+    /// Pauses only for this node's copies, which end soon. Other processes may read for days.
     fn pause(&self) -> Duration {
         if self.copying.load(Ordering::Relaxed) == 0 {
             return Duration::ZERO;
         }
-        let range = self.threshold.saturating_mul(PACED);
+        let range = self.threshold.saturating_mul(THROTTLE_FACTOR);
         let over = self.wal_monitor.bytes().saturating_sub(range).min(range);
         LONGEST_PAUSE.mul_f64(over as f64 / range.max(1) as f64)
     }
@@ -260,6 +260,7 @@ impl Shared {
             return Ok(());
         };
         // The last connection to close checkpoints and removes the write-ahead log.
+        durable::wait_for_disk(&database);
         let closed = connection
             .close()
             .map_err(|(_, source)| self.failed("close", source));
@@ -282,7 +283,7 @@ impl StateMachine for Sqlite {
                 })
             };
             match keys.len() {
-                // One statement is one view.
+                // A single statement is consistent without a transaction.
                 0 | 1 => read(),
                 _ => in_one_view(connection, read),
             }
@@ -323,6 +324,13 @@ impl StateMachine for Sqlite {
         self.shared.apply(entries)
     }
 
+    fn finish_apply(&self) {
+        assert_may_wait();
+        if let Some(writer) = self.shared.writer.lock().as_ref() {
+            writer.note_readers();
+        }
+    }
+
     fn pause(&self) -> Duration {
         self.shared.pause()
     }
@@ -339,7 +347,7 @@ impl StateMachine for Sqlite {
         &self,
         stop: &AtomicBool,
         viewed: &mut dyn FnMut(),
-    ) -> Result<Contents, StorageError> {
+    ) -> Result<StateDigests, StorageError> {
         self.shared.digest(stop, viewed)
     }
 

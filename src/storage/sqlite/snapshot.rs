@@ -13,7 +13,8 @@
 //! 3. Empty the write-ahead log into the old database: **SQLite would replay a log that is left
 //!    beside the new one**. Close, and remove log and index, which another process (a `sqlite3`
 //!    shell) may have kept.
-//! 4. Rename, sync the directory. **The commit point.**
+//! 4. Rename, sync the directory. **The commit point.** Only the file that was open is replaced: if
+//!    another program has put one in its place, that one stays, and the node ends.
 //! 5. Open what now has the name, and let everybody go on.
 //!
 //! Safe to die at any point: before 4 the old database is whole without a log,
@@ -31,17 +32,17 @@ use rusqlite::backup::{Backup, StepResult};
 
 use super::checkpoint::{Checkpointer, TRUNCATE};
 use super::write::Writer;
-use super::{Shared, read_applied};
+use super::{Database, read_applied};
 use crate::format::sqlite::{self, Access, schema};
+use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, lease, names};
-use crate::migration::source::Enough;
 use crate::storage::{Applied, StorageError, snapshot_file};
 
 /// Bytes copied between two checks whether to stop. After each such step the kernel is asked to
 /// write, so that a final sync has little left to do.
 const STEP_BYTES: u64 = 2 << 20;
 
-impl Shared {
+impl Database {
     /// Writes a copy into the empty file `to`.
     pub(super) fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
         let _installing = self.snapshots.read();
@@ -97,12 +98,6 @@ impl Shared {
     /// Takes the copy at `from` in place of the database.
     pub(super) fn install(&self, from: &Path) -> Result<Applied, StorageError> {
         let (source, metadata) = snapshot_file::check(from, &self.stop)?;
-        // Every row must be text: later reads would fail on any other.
-        let stopped = || self.stop.load(Ordering::Relaxed);
-        source.scan(&mut |_, _| if stopped() { Err(Enough) } else { Ok(()) })?;
-        if stopped() {
-            return Err(StorageError::Closed);
-        }
         drop(source);
         let applied = Applied::from(&metadata);
         self.adopt(from)?;
@@ -114,6 +109,11 @@ impl Shared {
         }
         self.pool.pause();
         let exchanged = self.exchange(from, &mut checkpointer, &mut writer);
+        if matches!(exchanged, Err(StorageError::Replaced(_))) {
+            // Nobody may take what is there for the state machine.
+            self.pool.close();
+            return exchanged.map(|()| applied);
+        }
         let reopened = match writer.is_some() {
             true => Ok(()),
             false => self.reopen(&mut checkpointer, &mut writer),
@@ -169,6 +169,14 @@ impl Shared {
         let Some(old) = writer.as_ref() else {
             return Err(StorageError::Closed);
         };
+        let file_error = |source| StorageError::File {
+            path: self.path.clone(),
+            source,
+        };
+        let database = Arc::clone(&old.database);
+        if !durable::is_name_of(&self.path, &database).map_err(file_error)? {
+            return Err(StorageError::Replaced(self.path.clone()));
+        }
         let blocked = old
             .connection
             .query_row(TRUNCATE, [], |row| row.get::<_, bool>(0));
@@ -177,6 +185,9 @@ impl Shared {
         }
         *checkpointer = None;
         **writer = None;
+        // It is open once more, but no connection has locks to lose by that.
+        let old = database.try_clone().and_then(ExaminedFile::new);
+        let old = old.map_err(file_error)?;
         // A connection of another program keeps the old log and its index once it has read. One that
         // has not would find the new ones, and move what they hold into the old file.
         let [_, index, _] = names::sqlite_companions(&self.path);
@@ -189,7 +200,9 @@ impl Shared {
             durable::remove(&companion)?;
         }
         durable::fsync_parent(&self.path)?;
-        durable::rename_over(from, &self.path)?;
+        if !old.give_way(&self.path, from)? {
+            return Err(StorageError::Replaced(self.path.clone()));
+        }
         Ok(durable::fsync_parent(&self.path)?)
     }
 

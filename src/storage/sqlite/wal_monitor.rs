@@ -46,11 +46,11 @@ impl WalMonitor {
         let (before_bytes, bytes) = (bytes(before), bytes(pages));
         let threshold = self.threshold_bytes;
         let step = (threshold / STEPS).max(1);
-        let is_told = match bytes < threshold {
+        let crossed_limit = match bytes < threshold {
             true => before_bytes / step < bytes / step,
             false => before_bytes < threshold,
         };
-        if before == 0 || is_told {
+        if before == 0 || crossed_limit {
             // Under the lock: otherwise a thread between its check and its wait would miss it.
             let _stop = self.stop.lock();
             self.changed.notify_all();

@@ -7,18 +7,20 @@
 
 use std::cell::Cell;
 use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::libc::F_WRLCK;
 use rusqlite::types::Type;
 use rusqlite::{CachedStatement, Connection, OptionalExtension as _, Row};
 
 use super::wal_monitor::WalMonitor;
 use crate::format::entry::{Entry, Outcome};
-use crate::format::idempotency::Record;
+use crate::format::idempotency::IdempotencyRecord;
 use crate::format::sqlite::{self, Access, OpenError, commit_count};
-use crate::fs::{durable, names};
+use crate::fs::{durable, lock, names};
 use crate::storage::apply::{self, Remembered, Rows};
 
 /// Page cache of the writer: random keys find the inner pages and many of the
@@ -37,9 +39,7 @@ pub(super) struct Writer {
     /// Closed after every connection of this process: closing any descriptor of
     /// the file drops the locks that they hold on it.
     pub(super) database: Arc<File>,
-    /// How many commits the database has counted: see [`commit_count`].
-    commits: Cell<u32>,
-    /// Whether the next commit may be the first of its write-ahead log.
+    /// Whether the next commit may be the first of its write-ahead log: see [`commit_count`].
     begins_log: Cell<bool>,
 }
 
@@ -49,6 +49,7 @@ impl Writer {
             path: path.to_owned(),
             source,
         };
+        distrust_cache(path);
         let connection = sqlite::open(path, Access::Write)?;
         let opened = (|| {
             connection.busy_timeout(LOCK_WAIT)?;
@@ -56,11 +57,9 @@ impl Writer {
             connection.pragma_update(None, "cache_size", -CACHE_KIB)?;
             connection.pragma_update(None, "journal_size_limit", LOG_KEPT_BYTES)?;
             connection.set_prepared_statement_cache_capacity(STATEMENTS);
-            let page_bytes =
-                connection.query_row("PRAGMA page_size", [], |row| row.get::<_, u32>(0))?;
-            Ok((page_bytes, commit_count::with_log(&connection)?))
+            connection.query_row("PRAGMA page_size", [], |row| row.get::<_, u32>(0))
         })();
-        let (page_bytes, commits) = opened.map_err(|source| OpenError::Sqlite {
+        let page_bytes = opened.map_err(|source| OpenError::Sqlite {
             path: path.to_owned(),
             source,
         })?;
@@ -75,7 +74,6 @@ impl Writer {
         let mut writer = Self {
             connection,
             database: Arc::new(database),
-            commits: Cell::new(commits),
             begins_log: Cell::new(true),
         };
         let (wal_monitor, listener) = (Arc::clone(wal_monitor), Arc::clone(wal_monitor));
@@ -102,14 +100,11 @@ impl Writer {
         records: &[(&'static str, Vec<u8>)],
     ) -> rusqlite::Result<Vec<Outcome>> {
         let run = |sql| self.connection.prepare_cached(sql)?.execute([]);
-        if self.begins_log.get() {
-            commit_count::write(&self.connection, self.commits.get())?;
-            self.begins_log.set(false);
-        }
         run("BEGIN IMMEDIATE")?;
         let applied = (|| {
-            let commits = self.commits.get().wrapping_add(1);
-            commit_count::write(&self.connection, commits)?;
+            if self.begins_log.get() {
+                commit_count::note(&self.connection)?;
+            }
             let outcomes = apply::apply(&mut Statements::prepare(&self.connection)?, entries)?;
             let mut set = self.connection.prepare_cached(
                 "INSERT INTO state_machine_meta VALUES (?1, ?2) \
@@ -119,8 +114,7 @@ impl Writer {
                 set.execute((record.0, &record.1))?;
             }
             run("COMMIT")?;
-            self.commits.set(commits);
-            self.note_readers();
+            self.begins_log.set(false);
             Ok(outcomes)
         })();
         if applied.is_err() && !self.connection.is_autocommit() {
@@ -141,13 +135,42 @@ impl Writer {
     /// Reads once after a commit. The first reader that does notes so in the shared index of the
     /// write-ahead log. Where a quota is used up, there may be no room for that later, and readers
     /// would wait; right after a commit there is.
-    fn note_readers(&self) {
+    pub(super) fn note_readers(&self) {
         let read = self
             .connection
             .prepare_cached("SELECT 1 FROM state_machine_meta LIMIT 1");
         // The commit stands, whatever becomes of this.
         let _ = read.and_then(|mut read| read.exists([]));
     }
+}
+
+/// Has SQLite read the write-ahead log from the disk, and copy all of it at the next checkpoint. The
+/// process before may have died of a failed sync: the kernel then still shows what never reached the
+/// disk. While another program has the database open, the index says that it was copied.
+///
+/// To be called before this process opens the database: closing the files drops its locks.
+fn distrust_cache(path: &Path) {
+    let [log, index, _] = names::sqlite_companions(path);
+    match durable::open_to_write(&index) {
+        // What another program writes at this moment goes by the index.
+        Ok(index) if !forget_index(&index).unwrap_or(false) => {}
+        _ => durable::read_again(&log),
+    }
+}
+
+/// Has SQLite make the index of the write-ahead log anew, which it does without a valid header.
+/// `false` if another program holds a lock for writing, for checkpoints or for making the index.
+fn forget_index(index: &File) -> std::io::Result<bool> {
+    /// Where these locks are, and the two copies of the header: <https://sqlite.org/walformat.html>.
+    const LOCKS: (i64, i64) = (120, 3);
+    const NO_HEADER: [u8; 96] = [0; 96];
+    if !lock::lock_range(index, F_WRLCK, LOCKS)? {
+        return Ok(false);
+    }
+    if index.metadata()?.len() >= NO_HEADER.len() as u64 {
+        index.write_all_at(&NO_HEADER, 0)?;
+    }
+    Ok(true)
 }
 
 /// Most cached statements of the writer: its own and those of idempotent writes.
@@ -159,11 +182,11 @@ struct Statements<'a> {
     set: CachedStatement<'a>,
     delete: CachedStatement<'a>,
     /// Made for the first idempotent write of a batch: others need none of it.
-    idempotent: Option<Idempotent<'a>>,
+    idempotent: Option<IdempotencyStatements<'a>>,
 }
 
 /// Statements on the table of idempotent writes.
-struct Idempotent<'a> {
+struct IdempotencyStatements<'a> {
     recall: CachedStatement<'a>,
     oldest: CachedStatement<'a>,
     newest: CachedStatement<'a>,
@@ -185,16 +208,16 @@ impl<'a> Statements<'a> {
         })
     }
 
-    fn idempotent(&mut self) -> rusqlite::Result<&mut Idempotent<'a>> {
+    fn idempotent(&mut self) -> rusqlite::Result<&mut IdempotencyStatements<'a>> {
         let ready = match self.idempotent.take() {
             Some(ready) => ready,
-            None => Idempotent::prepare(self.connection)?,
+            None => IdempotencyStatements::prepare(self.connection)?,
         };
         Ok(self.idempotent.insert(ready))
     }
 }
 
-impl<'a> Idempotent<'a> {
+impl<'a> IdempotencyStatements<'a> {
     fn prepare(connection: &'a Connection) -> rusqlite::Result<Self> {
         // A legacy node's file lacks the table.
         connection
@@ -232,22 +255,27 @@ impl Rows for Statements<'_> {
 }
 
 impl Remembered for Statements<'_> {
-    fn recall(&mut self, key: &str) -> rusqlite::Result<Option<(u64, Record)>> {
+    fn recall(&mut self, key: &str) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
         let select = &mut self.idempotent()?.recall;
         select.query_row([key], remembered).optional()
     }
 
-    fn oldest(&mut self) -> rusqlite::Result<Option<(u64, Record)>> {
+    fn oldest(&mut self) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
         let select = &mut self.idempotent()?.oldest;
         select.query_row([], remembered).optional()
     }
 
-    fn newest(&mut self) -> rusqlite::Result<Option<(u64, Record)>> {
+    fn newest(&mut self) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
         let select = &mut self.idempotent()?.newest;
         select.query_row([], remembered).optional()
     }
 
-    fn remember(&mut self, index: u64, key: &str, record: Record) -> rusqlite::Result<()> {
+    fn remember(
+        &mut self,
+        index: u64,
+        key: &str,
+        record: IdempotencyRecord,
+    ) -> rusqlite::Result<()> {
         let record = record
             .encode()
             .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
@@ -263,8 +291,8 @@ impl Remembered for Statements<'_> {
     }
 }
 
-fn remembered(row: &Row<'_>) -> rusqlite::Result<(u64, Record)> {
-    let record = Record::decode(row.get_ref(1)?.as_blob()?);
+fn remembered(row: &Row<'_>) -> rusqlite::Result<(u64, IdempotencyRecord)> {
+    let record = IdempotencyRecord::decode(row.get_ref(1)?.as_blob()?);
     let record = record.map_err(|error| {
         rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, Box::new(error))
     })?;

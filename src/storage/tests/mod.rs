@@ -3,6 +3,7 @@
 
 mod digest;
 mod idempotency;
+mod journals;
 mod model;
 mod promises;
 mod snapshots;
@@ -17,11 +18,11 @@ use tempfile::TempDir;
 use super::memory::Memory;
 use super::redb::Redb;
 use super::sqlite::Sqlite;
-use super::{Contents, Range, StateMachine, StorageError};
+use super::{Range, StateDigests, StateMachine, StorageError};
 use crate::format::entry::{Entry, Idempotent, Payload, Plain, Request};
 use crate::format::record::LogId;
 use crate::fs::durable;
-use crate::migration::target;
+use crate::statefile::writer;
 
 /// An engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,10 +87,10 @@ pub(super) fn file(engine: Engine, dir: &Path) -> PathBuf {
 /// Makes an empty one, as a fresh start does.
 pub(super) fn make(engine: Engine, path: &Path) {
     match engine {
-        Engine::Sqlite => target::sqlite::create_empty(path).unwrap(),
+        Engine::Sqlite => writer::sqlite::create_empty(path).unwrap(),
         Engine::Redb => {
             let file = durable::create_new(path).unwrap();
-            target::redb::create_empty(path, &file).unwrap();
+            writer::redb::create_empty(path, &file).unwrap();
         }
         Engine::Memory => {}
     }
@@ -134,7 +135,7 @@ pub(super) fn once(index: u64, key: &str, change: Plain) -> Entry {
     entry(index, Request::Idempotent(Box::new(once)))
 }
 
-pub(super) fn digest(store: &dyn StateMachine) -> Contents {
+pub(super) fn digest(store: &dyn StateMachine) -> StateDigests {
     store.digest(&AtomicBool::new(false), &mut || {}).unwrap()
 }
 

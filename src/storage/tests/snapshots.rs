@@ -1,14 +1,15 @@
 //! A snapshot of any engine installs into any other, whole or not at all.
 
-use std::path::Path;
-use std::process::Command;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{Bed, ENGINES, Engine, ON_DISK, at, contents, digest, once, set};
 use crate::format::entry::{Entry, Outcome, Payload, Plain};
 use crate::format::record::Membership;
 use crate::fs::names;
-use crate::storage::StateMachine;
+use crate::storage::{StateMachine, StorageError};
 
 fn membership(index: u64) -> Entry {
     Entry {
@@ -91,6 +92,50 @@ fn a_snapshot_of_any_engine_installs_into_any_engine() {
     }
 }
 
+/// A snapshot as release 0.1.0 wrote it, in `dir`. It gave the same as a backup.
+fn earlier_snapshot(dir: &Path) -> PathBuf {
+    const ARCHIVE: &[u8] = include_bytes!("../../../tests/fixtures/release-0.1.0/backup.tar.zst");
+    let mut archive = ruzstd::decoding::StreamingDecoder::new(ARCHIVE).unwrap();
+    let mut tar = Command::new("tar");
+    tar.args(["-x", "--strip-components=1", "-C"]).arg(dir);
+    let mut tar = tar.stdin(Stdio::piped()).spawn().unwrap();
+    std::io::copy(&mut archive, &mut tar.stdin.take().unwrap()).unwrap();
+    assert!(tar.wait().unwrap().success());
+    dir.join("backup.db")
+}
+
+#[test]
+fn a_snapshot_of_release_0_1_0_installs_into_any_engine() {
+    for bed in Bed::all() {
+        let snapshot = earlier_snapshot(bed.dir.path());
+        let applied = bed.store.install_snapshot(&snapshot).unwrap();
+        assert_eq!(applied.last_applied.map(|last| last.index), Some(79));
+        let pairs = digest(&*bed.store).pairs;
+        let checksum = "578838b0c7e6b88b9253f9557882b37d";
+        assert_eq!((pairs.rows, &*pairs.to_string()), (196, checksum));
+    }
+}
+
+/// Releases refuse a snapshot with a table that they do not know.
+#[test]
+fn at_feature_level_0_a_snapshot_has_the_tables_of_release_0_1_0_and_no_other() {
+    let statements = |path: &Path| {
+        let connection = rusqlite::Connection::open(path).unwrap();
+        let all = "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL";
+        let mut select = connection.prepare(all).unwrap();
+        let statements = select.query_map([], |row| row.get::<_, String>(0));
+        BTreeSet::from_iter(statements.unwrap().map(Result::unwrap))
+    };
+    for bed in Bed::all() {
+        bed.store.apply(&[remembered(1, "once")]).unwrap();
+        let snapshot = bed.empty_file("snapshot");
+        bed.store.write_snapshot(&snapshot).unwrap();
+        let known = statements(&earlier_snapshot(bed.dir.path()));
+        let found = statements(&snapshot);
+        assert!(found.is_subset(&known), "{:?}: {found:#?}", bed.engine);
+    }
+}
+
 #[test]
 fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
     let (old, mut new) = (Bed::new(Engine::Sqlite), Bed::new(Engine::Memory));
@@ -110,6 +155,29 @@ fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
     assert!(
         crate::storage::memory::Memory::open(&super::file(Engine::Memory, new.dir.path())).is_err()
     );
+}
+
+/// An operator may put a backup in place while the node runs.
+#[test]
+fn a_snapshot_does_not_replace_what_another_program_has_put_in_place() {
+    for bed in Bed::all() {
+        let other = Bed::new(Engine::Memory);
+        fill(&*other.store, 1, 10);
+        let snapshots = ["first", "second"].map(|name| bed.empty_file(name));
+        for snapshot in &snapshots {
+            other.store.write_snapshot(snapshot).unwrap();
+        }
+        // Only from then on does one in memory have a file.
+        bed.store.install_snapshot(&snapshots[0]).unwrap();
+        let path = super::file(bed.engine, bed.dir.path());
+        let theirs = bed.dir.path().join("theirs");
+        std::fs::write(&theirs, "newer").unwrap();
+        std::fs::rename(&theirs, &path).unwrap();
+        let refused = bed.store.install_snapshot(&snapshots[1]).unwrap_err();
+        let is_told = matches!(refused, StorageError::Replaced(_));
+        assert!(is_told, "{:?}: {refused}", bed.engine);
+        assert_eq!(std::fs::read(&path).unwrap(), b"newer");
+    }
 }
 
 #[test]

@@ -4,53 +4,64 @@ use crate::common::client::{ask, put, until};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
 
-use super::{ctl, said, settle, settled, text};
+use super::again::until_printed;
+use super::{ctl, printed, ready_cluster, start_ready, text};
 
 #[test]
 fn one_endpoint_is_enough_to_see_and_to_compare_all_members() {
-    let mut cluster = settled();
+    let mut cluster = ready_cluster();
     put(cluster.address(1), "key", "value");
-    let all = said(&ctl(&cluster, &[1], &["status"], ""), 0);
+    let all = until_printed(|| ctl(&cluster, &[1], &["status"], ""), 0, "");
     assert_eq!(all.matches("sqlite").count(), 3, "{all}");
-    let compared = said(&ctl(&cluster, &[1], &["digest"], ""), 0);
+    let compared = until_printed(|| ctl(&cluster, &[1], &["digest"], ""), 0, "");
     assert_eq!(compared.matches("http://").count(), 3, "{compared}");
     let away = cluster.others(cluster.leader())[0];
     cluster.kill(away);
     // Two that hold the same are not all.
     for asked in [&cluster.ids()[..], &cluster.ids()[..1]] {
-        let refused = ctl(&cluster, asked, &["digest"], "");
-        assert_eq!(said(&refused, 69), "");
         let why = format!("node {away} does not: http://");
-        assert!(text(&refused).contains(&why), "{refused:?}");
+        let digest = || ctl(&cluster, asked, &["digest"], "");
+        assert_eq!(until_printed(digest, 69, &why), "");
     }
 }
 
 #[test]
 fn a_removed_node_that_is_asked_first_is_told_from_the_cluster_that_it_has_left() {
-    let cluster = settled();
+    let cluster = ready_cluster();
     let removed = cluster.followers()[0];
     let left = cluster.others(removed);
     let remove = ["members", "remove", &removed.to_string()];
-    said(&ctl(&cluster, &left, &remove, ""), 0);
+    printed(&ctl(&cluster, &left, &remove, ""), 0);
     let asked = [&[removed], &left[..]].concat();
-    let told = said(&ctl(&cluster, &asked, &["status"], ""), 1);
-    let problems: Vec<_> = told.lines().filter(|line| line.starts_with('!')).collect();
+    // Of the others there is nothing to say: it is the only such line.
     let only = format!("! node {removed} was removed: stop it, and leave it out of --endpoint");
-    assert_eq!(problems, [only], "{told}");
-    let compared = said(&ctl(&cluster, &asked, &["digest"], ""), 0);
+    let status = || {
+        let mut status = ctl(&cluster, &asked, &["status"], "");
+        let problems = text(&status)
+            .lines()
+            .filter(|line| line.starts_with('!'))
+            .count();
+        status
+            .stdout
+            .extend(format!("\n{problems} problems").bytes());
+        status
+    };
+    let told = until_printed(status, 1, "\n1 problems");
+    assert!(told.lines().any(|line| line == only), "{told}");
+    let compared = until_printed(|| ctl(&cluster, &asked, &["digest"], ""), 0, "");
     assert_eq!(compared.matches("http://").count(), 2, "{compared}");
 
     // What it holds is old, and must not take the place of good backups.
     put(cluster.address(left[0]), "later", "value");
     let dir = scratch();
     let backup = ["backup", dir.to_str().unwrap(), "--keep", "1"];
-    said(&ctl(&cluster, &[removed], &backup, ""), 75);
-    assert!(said(&ctl(&cluster, &asked, &backup, ""), 0).contains(": 1 keys, verified"));
+    printed(&ctl(&cluster, &[removed], &backup, ""), 75);
+    assert!(printed(&ctl(&cluster, &asked, &backup, ""), 0).contains(": 1 keys, verified"));
 }
 
 #[test]
 fn without_a_majority_nobody_is_said_to_lead_and_what_is_left_can_be_read() {
-    let mut cluster = settled();
+    let mut cluster = ready_cluster();
     let left = cluster.leader();
     put(cluster.address(left), "key", "value");
     for id in cluster.others(left) {
@@ -64,15 +75,15 @@ fn without_a_majority_nobody_is_said_to_lead_and_what_is_left_can_be_read() {
     let members = ask(address, "GET", "/admin/members", None).json();
     assert!(members["leader"].is_null(), "{members}");
     let ctl = |arguments: &[&str]| ctl(&cluster, &[left], arguments, "");
-    assert_eq!(said(&ctl(&["leader"]), 1), "no node leads\n");
-    let status = said(&ctl(&["status"]), 1);
+    assert_eq!(printed(&ctl(&["leader"]), 1), "no node leads\n");
+    let status = printed(&ctl(&["status"]), 1);
     let longest = format!("the most up-to-date log here is that of node {left}, up to entry ");
     assert!(status.contains("! no node leads"), "{status}");
     assert!(status.contains(&longest), "{status}");
-    assert_eq!(said(&ctl(&["get", "key", "--stale"]), 0), "value\n");
-    assert_eq!(said(&ctl(&["list", "--stale"]), 0), "key\tvalue\n");
+    assert_eq!(printed(&ctl(&["get", "key", "--stale"]), 0), "value\n");
+    assert_eq!(printed(&ctl(&["list", "--stale"]), 0), "key\tvalue\n");
     let exported = "{\"key\":\"key\",\"value\":\"value\"}\n";
-    assert_eq!(said(&ctl(&["export", "-", "--stale"]), 0), exported);
+    assert_eq!(printed(&ctl(&["export", "-", "--stale"]), 0), exported);
 }
 
 #[test]
@@ -85,15 +96,15 @@ fn the_ordinary_token_is_enough_for_the_status_and_a_missing_one_is_asked_for() 
         ("ASPEN_HTTP__TOKEN", "the-token-of-clients".to_owned()),
         ("ASPEN_HTTP__ADMIN_TOKEN", "the-token-of-admins".to_owned()),
     ];
-    let cluster = settle(cluster);
+    let cluster = start_ready(cluster);
     let token = format!("--token-file={}", token.display());
     for asked in [&[1][..], &[1, 2, 3]] {
-        let status = said(&ctl(&cluster, asked, &[&token, "status"], ""), 0);
+        let status = until_printed(|| ctl(&cluster, asked, &[&token, "status"], ""), 0, "");
         assert_eq!(status.matches(" leader ").count(), 1, "{status}");
-        let leader = said(&ctl(&cluster, asked, &[&token, "leader"], ""), 0);
+        let leader = printed(&ctl(&cluster, asked, &[&token, "leader"], ""), 0);
         assert!(["1\n", "2\n", "3\n"].contains(&&*leader), "{leader}");
         let refused = ctl(&cluster, asked, &["status"], "");
-        assert_eq!(said(&refused, 77), "");
+        assert_eq!(printed(&refused, 77), "");
         assert!(text(&refused).contains("--token-file"), "{refused:?}");
     }
 }
@@ -101,16 +112,16 @@ fn the_ordinary_token_is_enough_for_the_status_and_a_missing_one_is_asked_for() 
 #[test]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn a_node_that_migrates_is_said_to_do_so_and_not_to_be_away() {
-    let mut cluster = settle(Cluster::legacy("redb"));
+    let mut cluster = start_ready(Cluster::legacy("redb"));
     let one = cluster.followers()[0];
     cluster.stop(one);
     cluster.set_backend(one, "sqlite");
     let launch = cluster.launch(one, &cluster.members());
-    let mut node = launch.env("ASPEN_TEST_SLOW_MS_PER_STEP", "100").start();
+    let mut node = launch.env("ASPEN_TEST_SLOW_MS_PER_STEP", "1000").start();
     assert!(node.says(": copy"));
-    let status = said(&ctl(&cluster, &cluster.ids()[..1], &["status"], ""), 1);
     let migrates = format!("! node {one} does not serve: the node is migrating its data (");
-    assert!(status.contains(&migrates), "{status}");
-    node.ready();
+    let status = || ctl(&cluster, &cluster.ids()[..1], &["status"], "");
+    until_printed(status, 1, &migrates);
+    // It would take a minute.
     node.stop().with(0);
 }

@@ -9,7 +9,8 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use crate::common::fixture::scratch;
 use crate::common::node::{bare_node, free_address, node_on};
 
-use super::{PROGRAM, fed, offline, said, text};
+use super::again::until_printed;
+use super::{PROGRAM, fed, offline, printed, text};
 
 /// Writes a new certificate, in which no address is, and its key.
 fn certify(dir: &Path, is_ca: IsCa) {
@@ -23,7 +24,7 @@ fn certify(dir: &Path, is_ca: IsCa) {
 
 #[track_caller]
 fn refused(output: &Output, why: &str) {
-    assert_eq!(said(output, 69), "");
+    assert_eq!(printed(output, 69), "");
     assert!(text(output).contains(why), "{output:?}");
 }
 
@@ -49,9 +50,9 @@ fn the_node_on_this_machine_is_trusted_by_the_certificate_that_its_configuration
         command.env_clear().env("ASPEN_CONFIG", &config);
         fed(command.args(arguments), "")
     };
-    said(&local(&["put", "key", "value"]), 0);
-    said(&local(&["backup", &file("backup.db")]), 0);
-    said(&local(&["status"]), 0);
+    printed(&local(&["put", "key", "value"]), 0);
+    printed(&local(&["backup", &file("backup.db")]), 0);
+    printed(&local(&["status"]), 0);
 
     // Whoever names the node has to trust it by other means.
     let endpoint = format!("--endpoint=https://{address}");
@@ -64,9 +65,7 @@ fn the_node_on_this_machine_is_trusted_by_the_certificate_that_its_configuration
     certify(&dir, IsCa::Ca(BasicConstraints::Unconstrained));
     refused(&local(&["get", "key"]), "systemctl reload aspen-node");
     node.signal(Signal::SIGHUP);
-    while local(&["get", "key"]).status.code() != Some(0) {
-        std::thread::sleep(std::time::Duration::from_millis(20));
-    }
+    until_printed(|| local(&["get", "key"]), 0, "value");
     let authority = format!("--cacert={}", file("tls.crt"));
     let named = offline(&[&endpoint, &authority, "get", "key"]);
     refused(&named, "basicConstraints = CA:false");

@@ -1,12 +1,17 @@
-//! Faults with whose data it is: members that come back as they were once, or twice.
+//! Faults with whose data it is: members that come back as they were once, or twice, or as a cluster
+//! of their own.
 
+use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Command;
 
+use nix::sys::signal::Signal;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::common::client::Client;
 use crate::common::fixture::{Scratch, scratch};
-use crate::common::node::bare_node;
+use crate::common::node::{Node, bare_node, exchange};
 use crate::faults::{Fault, a_while, victim};
 use crate::site::{Site, eventually};
 
@@ -38,30 +43,14 @@ pub(crate) const TWIN: Fault = Fault {
         site.kill(victim);
         let copy = copy_of(&site.data(victim));
         site.start(victim);
-        let config = std::fs::read_to_string(site.log(victim).with_extension("toml")).unwrap();
-        let (data, log) = (site.data(victim), site.log(victim));
-        let config = config
-            .replace(data.to_str().unwrap(), copy.join("data").to_str().unwrap())
-            .replace(log.to_str().unwrap(), copy.join("log").to_str().unwrap());
-        let lines = config.lines().map(|line| match line.split(' ').next() {
-            Some("listen") => line.replace(":8080", ":8081"),
-            Some("peer_listen") => line.replace(":7000", ":7001"),
-            _ => line.to_owned(),
-        });
-        let lines: Vec<_> = lines.collect();
-        std::fs::write(copy.join("toml"), lines.join("\n")).unwrap();
-        let mut twin = bare_node().config(&copy.join("toml")).start();
-        let mut http = site.http(victim);
-        http.set_port(8081);
-        twin.probe(http);
-        twin.ready();
+        let (twin, http) = start_beside(site, victim, &copy, &copy.join("data"), 7001);
         until_barred("the copy", || {
             let answer = Client::new(http).ask("GET", "/status", None);
             answer.ok().map(|answer| answer.json())
         });
         until_barred("the member", || site.status(victim));
         std::thread::sleep(a_while(dice));
-        twin.signal(nix::sys::signal::Signal::SIGKILL);
+        twin.signal(Signal::SIGKILL);
         twin.end().killed();
         site.kill(victim);
         site.start(victim);
@@ -81,6 +70,107 @@ pub(crate) const REMOVED: Fault = Fault {
         site.add_voter();
     },
 };
+
+/// An operator puts an old backup in the place of a member's state machine, with its Raft log or
+/// without. It is refused, and the member goes on with its own data.
+pub(crate) const OLD_BACKUP: Fault = Fault {
+    name: "old backup",
+    strike: |site, dice| {
+        let victim = victim(site, dice);
+        let backup = backup_of(site, victim);
+        std::thread::sleep(a_while(dice));
+        site.kill(victim);
+        let (data, copy) = (site.data(victim), copy_of(&site.data(victim)));
+        let mut replaced = vec!["state-machine.redb", "state-machine.db-wal"];
+        if dice.random() {
+            replaced.extend(["raft-log.redb", "raft-log.journal"]);
+        }
+        for name in replaced {
+            // Not every node has all of them.
+            let _ = std::fs::remove_file(data.join(name));
+        }
+        std::fs::write(data.join("state-machine.db"), backup).unwrap();
+        let config = site.log(victim).with_extension("toml");
+        let refused = bare_node().config(&config).start().end();
+        // A node on redb refuses any SQLite file.
+        assert!(matches!(refused.code(), Some(65 | 78)), "{refused:?}");
+        std::fs::remove_dir_all(&data).unwrap();
+        std::fs::rename(copy.join("data"), &data).unwrap();
+        site.start(victim);
+    },
+};
+
+/// An operator restores one member from an old backup, though the others serve. It is a cluster of
+/// its own at the member's address, and nothing of it gets into the other one.
+pub(crate) const RESTORED: Fault = Fault {
+    name: "restored",
+    strike: |site, dice| {
+        let victim = victim(site, dice);
+        let (dir, data) = (scratch(), site.data(victim));
+        let backup = dir.join("backup.db");
+        std::fs::write(&backup, backup_of(site, victim)).unwrap();
+        std::thread::sleep(a_while(dice));
+        site.kill(victim);
+        std::fs::remove_dir_all(&data).unwrap();
+        let mut restore = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
+        restore.args(["restore".as_ref(), "--from".as_ref(), backup.as_os_str()]);
+        restore.args(["--data-dir".as_ref(), data.as_os_str()]);
+        restore.arg(format!("--node-id={victim}"));
+        restore.arg(format!("--peer={}", site.peer(victim)));
+        let restored = restore.output().unwrap();
+        assert!(restored.status.success(), "{restored:?}");
+        let (node, http) = start_beside(site, victim, &dir, &data, 7000);
+        // No client has written this: whoever reads it elsewhere has found an error.
+        let body = serde_json::json!({ "value": "4000000000 of another cluster" });
+        let written = Client::new(http).ask("PUT", "/api/kv/contended/0", Some(&body));
+        assert_eq!(written.unwrap().status, 200);
+        std::thread::sleep(a_while(dice));
+        node.signal(Signal::SIGKILL);
+        node.end().killed();
+        replace(site, dice, victim);
+    },
+};
+
+/// Starts a node as member `id` once more, on `data`, with its API where no client looks for it.
+fn start_beside(
+    site: &Site,
+    id: u64,
+    dir: &Path,
+    data: &Path,
+    peer_port: u16,
+) -> (Node, SocketAddr) {
+    let config = std::fs::read_to_string(site.log(id).with_extension("toml")).unwrap();
+    let config = config
+        .replace(site.data(id).to_str().unwrap(), data.to_str().unwrap())
+        .replace(
+            site.log(id).to_str().unwrap(),
+            dir.join("log").to_str().unwrap(),
+        );
+    let is_sqlite = data.join("state-machine.db").exists();
+    let lines = config.lines().map(|line| match line.split(' ').next() {
+        Some("listen") => line.replace(":8080", ":8081"),
+        Some("peer_listen") => line.replace(":7000", &format!(":{peer_port}")),
+        // A restore makes SQLite of any backup.
+        Some("storage_backend") if is_sqlite => line.replace("redb", "sqlite"),
+        _ => line.to_owned(),
+    });
+    let lines: Vec<_> = lines.collect();
+    std::fs::write(dir.join("toml"), lines.join("\n")).unwrap();
+    let mut node = bare_node().config(&dir.join("toml")).start();
+    let mut http = site.http(id);
+    http.set_port(8081);
+    node.probe(http);
+    node.ready();
+    (node, http)
+}
+
+/// What a member holds now.
+fn backup_of(site: &Site, id: u64) -> Vec<u8> {
+    eventually("no backup is ever made", || {
+        let (head, backup) = exchange(site.http(id), "GET", "/admin/backup", &[], "");
+        head.starts_with("HTTP/1.1 200").then_some(backup)
+    })
+}
 
 /// A new node takes the place of a member that takes no part.
 fn replace(site: &mut Site, dice: &mut StdRng, victim: u64) {

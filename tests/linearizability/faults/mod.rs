@@ -4,6 +4,7 @@
 
 pub(crate) mod clocks;
 pub(crate) mod identities;
+pub(crate) mod releases;
 
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,10 @@ use crate::site::{Site, eventually};
 /// How long a fault lasts, in milliseconds: from less than a heartbeat to more
 /// than two elections.
 const LASTS: std::ops::Range<u64> = 20..2500;
+
+/// How long a message takes from one node to another, in milliseconds: in a house, a country, the
+/// world.
+const DISTANCES: [u64; 3] = [1, 20, 200];
 
 /// One kind of fault.
 #[derive(Clone, Copy)]
@@ -63,23 +68,6 @@ pub(crate) const RESTART: Fault = Fault {
             site.stop(victim);
         }
         site.start_all();
-    },
-};
-
-/// A node comes back as the release after this one, or goes back to this one. Node 1 never does:
-/// when all have, there is no way back.
-pub(crate) const OTHER_RELEASE: Fault = Fault {
-    name: "other release",
-    strike: |site, dice| {
-        let ids: Vec<_> = site.ids().into_iter().filter(|id| *id != 1).collect();
-        let victim = ids[dice.random_range(0..ids.len())];
-        match dice.random() {
-            true => site.kill(victim),
-            false => site.stop(victim),
-        }
-        let (name, ahead) = ("ASPEN_TEST_RELEASES_AHEAD", u8::from(dice.random::<bool>()));
-        *site.environment(victim) = vec![(name.to_owned(), ahead.to_string())];
-        site.start(victim);
     },
 };
 
@@ -207,6 +195,25 @@ pub(crate) const SLOW: Fault = Fault {
     },
 };
 
+/// All ways are as long as they like, each direction by itself, and change while messages are on
+/// them.
+pub(crate) const FAR_APART: Fault = Fault {
+    name: "far apart",
+    strike: |site, dice| {
+        for _ in 0..2 {
+            for from in site.ids() {
+                for to in site.ids() {
+                    let time = DISTANCES[dice.random_range(0..DISTANCES.len())];
+                    site.far(from, to, Duration::from_millis(time));
+                }
+            }
+            // Long enough for many requests, however far.
+            std::thread::sleep(Duration::from_millis(dice.random_range(1000..3000)));
+        }
+        site.heal(dice.random());
+    },
+};
+
 /// Disks are full, all of them at times; the node that is killed meanwhile
 /// comes back when there is space.
 pub(crate) const FULL_DISK: Fault = Fault {
@@ -287,7 +294,7 @@ pub(crate) const FOREIGN_LOCK: Fault = Fault {
         let victim = victim(site, dice);
         let database = site.data(victim).join("state-machine.db");
         let connection = Connection::open(database).unwrap();
-        connection.busy_timeout(Duration::from_secs(10)).unwrap();
+        connection.busy_timeout(Duration::from_secs(60)).unwrap();
         connection.execute_batch("BEGIN IMMEDIATE").unwrap();
         writes_go_on(site, victim, "a foreign lock");
         std::thread::sleep(a_while(dice));

@@ -98,6 +98,29 @@ fn a_page_that_is_not_in_the_file_is_refused() {
     }
 }
 
+/// redb takes memory for the regions that a header names: 2 GiB for a file of 10 KiB.
+#[test]
+fn a_header_that_asks_for_more_memory_than_any_file_needs_is_refused() {
+    const HEAD: usize = 16;
+    const REGION: usize = 20;
+    const TRACKER_TOP: usize = 36;
+    for (at, number) in [
+        (HEAD, u32::MAX),
+        (REGION, u32::MAX),
+        (REGION, 1),
+        (REGION, 0),
+        (TRACKER_TOP, 31 << 27),
+    ] {
+        let mut pages = plain();
+        pages.not_closed();
+        pages.0[at..at + 4].copy_from_slice(&number.to_le_bytes());
+        // No regions: else the file would count as cut short.
+        pages.0[24..32].fill(0);
+        let told = attempt(&pages.0).unwrap_err();
+        assert!(told.contains("regions"), "{at} {number}: {told}");
+    }
+}
+
 /// A page's checksum covers those of its children, so that one that holds for a
 /// page below itself would have to be found by trying. Nothing relies on that.
 #[test]
@@ -161,6 +184,7 @@ fn changed_pages_with_valid_checksums_neither_end_nor_keep_the_process() {
     let subjects = [
         "legacy/plain",
         "legacy/unclean",
+        "golden/ordinary-redb-4.6-clean",
         "golden/ordinary-redb-4.6-unclean",
     ];
     for subject in subjects {

@@ -11,6 +11,8 @@
 //! last two commits.
 
 mod crafted;
+mod in_place;
+mod schemas;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use aspen::config::settings::{Backend, BackupKind};
 
-use super::on_disk::{Silent, start_watched};
+use super::on_disk::start_watched;
 use super::{R, S};
+use crate::common::Silent;
 use crate::common::fixture::{self, Scratch, scratch};
 use crate::common::{MIGRATE, finished, listing, read};
 

@@ -12,10 +12,13 @@ use aspen::exit::Exit;
 use aspen::migration::progress::{Event, Observer, Phase};
 use aspen::migration::{MigrationError, Prepared};
 
-use super::on_disk::{Silent, start_watched};
+use super::on_disk::start_watched;
 use super::{R, S};
+use crate::common::Silent;
+use crate::common::disk::{Disk, is_root};
 use crate::common::fixture::{self, Scratch, scratch};
-use crate::common::{listing, read};
+use crate::common::killed::killed_in_transaction;
+use crate::common::{contents, listing, read};
 
 const LOG: &str = "raft-log.redb";
 const KINDS: [BackupKind; 3] = [BackupKind::Auto, BackupKind::Copy, BackupKind::Link];
@@ -35,7 +38,7 @@ impl<F: FnOnce() + Send> Observer for Meanwhile<F> {
 }
 
 /// A start with `backend` during which `act` is done at the event that is `chosen`.
-fn start_while(
+pub(super) fn start_while(
     dir: &Path,
     backend: Backend,
     kind: BackupKind,
@@ -73,7 +76,9 @@ fn backups(dir: &Path, of: &str) -> Vec<PathBuf> {
 
 /// It is made beside the copy, and may be done later than that.
 fn wait_for_backup(dir: &Path, of: &str) {
+    let since = std::time::Instant::now();
     while backups(dir, of).is_empty() {
+        assert!(since.elapsed().as_secs() < 60, "there is no backup of {of}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -339,6 +344,91 @@ fn a_raft_log_that_shares_its_blocks_with_a_copy_of_the_operators_gets_its_own()
         [read::sha256(&log), read::sha256(&kept)],
         [before.clone(), before]
     );
+}
+
+/// `cp -al` makes such a copy, and so do programs that look for equal files to save space.
+#[test]
+fn a_database_and_its_write_ahead_log_that_are_shared_with_such_a_copy_get_their_own_blocks() {
+    let fixture = fixture::one("golden", "ordinary-sqlite-unclean");
+    let dir = fixture.unpack();
+    let beside = ["", "-wal"].map(|end| {
+        let [own, kept] = [S, "kept by hand"].map(|name| dir.join(format!("{name}{end}")));
+        std::fs::hard_link(&own, &kept).unwrap();
+        [own, kept]
+    });
+    start(&dir, Backend::Sqlite).unwrap();
+    for [own, kept] in &beside {
+        let inode = |path: &Path| path.metadata().unwrap().ino();
+        assert_ne!(inode(own), inode(kept));
+        assert_eq!(read::sha256(own), read::sha256(kept));
+    }
+    let rows = read::sqlite_table(&dir.join(S), "state_machine_kv");
+    assert_eq!(read::rows_sha256(&rows), fixture.state().rows_sha256);
+}
+
+/// The other name is none of Aspen's, and no reason not to serve.
+#[test]
+fn a_database_that_is_shared_is_used_as_it_is_where_there_is_no_room_for_another() {
+    if !is_root("a disk without room for a second database") {
+        return;
+    }
+    // Less than what a start leaves free.
+    let disk = Disk::tmpfs(8 << 20);
+    let (own, kept) = (disk.path().join(S), disk.path().join("kept by hand"));
+    let fixture = fixture::one("golden", "ordinary-sqlite-clean");
+    std::fs::copy(fixture.unpack().join(S), &own).unwrap();
+    std::fs::hard_link(&own, &kept).unwrap();
+    let is_told = |event: &Event<'_>| matches!(event, Event::StaysShared { .. });
+    start_while(
+        disk.path(),
+        Backend::Sqlite,
+        BackupKind::Auto,
+        is_told,
+        || (),
+    )
+    .unwrap();
+    assert_eq!(listing(disk.path()), ["aspen.lock", "kept by hand", S]);
+    assert_eq!(own.metadata().unwrap().nlink(), 2);
+}
+
+/// The copy by hard links would have the older database and the node's newer write-ahead log.
+#[test]
+fn a_database_stays_shared_where_there_is_room_for_it_and_not_for_its_write_ahead_log() {
+    if !is_root("a disk without room for a second write-ahead log") {
+        return;
+    }
+    let disk = Disk::tmpfs(32 << 20);
+    let data = fixture::one("golden", "ordinary-sqlite-unclean").unpack();
+    let [own, log] = [S.to_owned(), format!("{S}-wal")].map(|name| {
+        let own = disk.path().join(&name);
+        std::fs::copy(data.join(&name), &own).unwrap();
+        std::fs::hard_link(&own, disk.path().join(format!("kept {name}"))).unwrap();
+        own
+    });
+    // As long as it once was: SQLite keeps the file when it begins anew.
+    let file = std::fs::File::options().write(true).open(&log).unwrap();
+    file.set_len(20 << 20).unwrap();
+    let is_told = |event: &Event<'_>| matches!(event, Event::StaysShared { .. });
+    let (backend, backup) = (Backend::Sqlite, BackupKind::Auto);
+    start_while(disk.path(), backend, backup, is_told, || ()).unwrap();
+    assert_eq!(own.metadata().unwrap().nlink(), 2);
+}
+
+/// Until SQLite has taken the transaction back, nobody can tell what the database was made from. A node
+/// that is to use redb leaves that to others.
+#[test]
+fn a_database_in_which_another_program_was_killed_still_says_what_it_was_made_from() {
+    let (dir, _) = two_states();
+    start(&dir, Backend::Sqlite).unwrap();
+    let (database, backup) = (dir.join(S), backups(&dir, R).remove(0));
+    killed_in_transaction(&database);
+    std::fs::copy(&backup, dir.join(R)).unwrap();
+    let before = contents(&dir);
+    assert_eq!(start(&dir, Backend::Redb).unwrap_err().exit(), Exit::Config);
+    assert_eq!(contents(&dir), before);
+    let prepared = start(&dir, Backend::Sqlite).unwrap();
+    assert_eq!(prepared.record.unwrap().backup, Some(backup));
+    assert!(!dir.join(R).exists());
 }
 
 #[test]

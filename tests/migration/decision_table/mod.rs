@@ -1,6 +1,7 @@
 //! The decision table, three times: row by row, as laws that hold for every
 //! inventory there can be, and with real files in a real directory.
 
+mod altered_copies;
 mod commands;
 mod meanwhile;
 mod on_disk;
@@ -12,7 +13,7 @@ use aspen::format::Kind;
 use aspen::migration::history::Record;
 use aspen::migration::inspect::{Inventory, RedbFile, SqliteFile};
 use aspen::migration::plan::{Decision, Refusal, decide};
-use aspen::migration::source::Identity;
+use aspen::statefile::reader::Identity;
 use proptest::prelude::*;
 
 const R: &str = "state-machine.redb";

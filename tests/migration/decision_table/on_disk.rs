@@ -8,20 +8,13 @@ use aspen::config::settings::{Backend, BackupKind, Verify};
 use aspen::exit::Exit;
 use aspen::fs::lock::{LockError, LockedDir};
 use aspen::fs::names::DataDir;
-use aspen::migration::progress::{Control, Event, Observer, Phase};
+use aspen::migration::progress::{Control, Observer};
 use aspen::migration::{MigrationError, Options, Prepared, Storage, prepare};
 
 use super::{R, S};
+use crate::common::Silent;
 use crate::common::fixture::{self, Fixture, Scratch, scratch};
 use crate::common::{contents, convert, listing, read};
-
-/// Nobody listens.
-pub(super) struct Silent;
-
-impl Observer for Silent {
-    fn event(&self, _: &Event<'_>) {}
-    fn work(&self, _: Phase, _: u64, _: u64) {}
-}
 
 fn start(dir: &Path, backend: Backend) -> Result<Prepared, MigrationError> {
     start_watched(dir, backend, BackupKind::Copy, 3, &Silent)
@@ -475,7 +468,7 @@ fn missing_is_not_corrupt() {
                 let before = contents(&dir);
                 let error = start(&dir, backend).unwrap_err();
                 assert!(error.to_string().contains(name), "{error}");
-                assert!([Exit::Data, Exit::Io].contains(&error.exit()), "{error}");
+                assert_eq!(error.exit(), Exit::Data, "{error}");
                 assert_eq!(contents(&dir), before);
             }
         }

@@ -181,14 +181,17 @@ fn wait_until_full(pipe: &std::io::PipeReader, size: i32) {
     }
 }
 
+/// The tool publishes the copy between the last line of the checks and the
+/// summary. So it is stopped up to the line before: there it waits for the pipe
+/// with the last line of the checks, and cannot be further.
 #[test]
-fn a_signal_at_any_line_before_the_summary_leaves_nothing_behind() {
+fn a_signal_at_any_line_before_the_copy_is_verified_leaves_nothing_behind() {
     let work = legacy_node();
     let node = work.join("data/node-1");
     File::create(node.join("aspen.lock")).unwrap();
     let before = contents(&node);
     let text = GUIDE.replace(SAMPLED, &FULL.replace("CHECKSUM", CHECKSUM));
-    let (progress, _) = text.split_once("\nMigration Summary").unwrap();
+    let (progress, _) = text.split_once("      Verification passed!").unwrap();
     let ends = progress.match_indices('\n').map(|(at, _)| at + 1);
     for (number, end) in ends.enumerate() {
         let signal = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP][number % 3];

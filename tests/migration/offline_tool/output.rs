@@ -149,9 +149,18 @@ fn json_is_one_object_with_the_same_facts_and_nothing_else() {
 fn a_dry_run_of_a_nodes_migration_reads_its_raft_log_too() {
     let work = legacy_node();
     std::fs::write(work.join("data/node-1/raft-log.redb"), "no log").unwrap();
+    let node = work.join("data/node-1");
+    // As docs/operations.md has it, in the data directory.
+    let bare = ["state-machine.redb", "state-machine.db"];
+    for (from, [source, target]) in [(&*work, [REDB, SQLITE]), (node.as_path(), bare)] {
+        let dry = run(tool(from, source, target).arg("--dry-run"));
+        assert_eq!(dry.code, 65, "{}", dry.err);
+        assert!(dry.err.contains("raft-log.redb"), "{}", dry.err);
+    }
+    // A node may have none.
+    std::fs::remove_file(node.join("raft-log.redb")).unwrap();
     let dry = run(tool(&work, REDB, SQLITE).arg("--dry-run"));
-    assert_eq!(dry.code, 65, "{}", dry.err);
-    assert!(dry.err.contains("raft-log.redb"), "{}", dry.err);
+    assert_eq!(dry.code, 0, "{}", dry.err);
     assert_eq!(run(&mut tool(&work, REDB, SQLITE)).code, 0);
 }
 
@@ -240,7 +249,7 @@ fn the_errors_begin_as_the_guide_quotes_them() {
     assert!(exists.err.starts_with(expected), "{}", exists.err);
     assert_eq!(std::fs::read(work.join(SQLITE)).unwrap(), b"somebody's");
 
-    use aspen::migration::target::TargetError;
+    use aspen::statefile::writer::TargetError;
     let (wanted, found) = (1234, 1233);
     let count = TargetError::Count { wanted, found };
     assert!(count.to_string().starts_with("Key count mismatch: "));
@@ -250,6 +259,13 @@ fn the_errors_begin_as_the_guide_quotes_them() {
     assert!(value.to_string().starts_with("Value mismatch for key "));
     assert!(!value.to_string().contains("secret"), "logs hold no keys");
     assert_eq!(value.exit().code(), 65);
+    // A disk may have failed, and the copy may be right the next time.
+    let sqlite = TargetError::Sqlite {
+        operation: "read back",
+        path: SQLITE.into(),
+        source: rusqlite::Error::InvalidQuery,
+    };
+    assert_eq!(sqlite.exit().code(), 74);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,8 +10,9 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::{REDB, SQLITE, legacy_node, plain_rows, rows_of, run, tool};
+use crate::common::disk::is_root;
 use crate::common::fixture::{self, scratch};
-use crate::common::{MIGRATE, contents, convert, listing, read};
+use crate::common::{MIGRATE, contents, convert, has, listing, read};
 
 #[test]
 fn odd_file_names_are_file_names_like_any_other() {
@@ -58,6 +59,22 @@ fn odd_file_names_are_file_names_like_any_other() {
         let object: Value = serde_json::from_str(&failed.out).unwrap();
         assert_eq!(object["exit_code"], 66);
     }
+}
+
+/// With one at its end, the target would lie beside the place where the node looks for it.
+#[test]
+fn a_path_with_a_character_that_nobody_sees_is_refused_by_name() {
+    let work = legacy_node();
+    for (source, target, named) in [
+        (REDB, "x.db\r", "U+000D"),
+        (REDB, "x.db ", "U+0020"),
+        ("\u{feff}x.redb", "x.db", "U+FEFF"),
+    ] {
+        let refused = run(&mut tool(&work, source, target));
+        assert_eq!(refused.code, 64, "{}", refused.err);
+        assert!(refused.err.contains(named), "{}", refused.err);
+    }
+    assert_eq!(listing(&work), ["data"]);
 }
 
 /// SQLite has names that are no paths, and a URI can name another file, or none.
@@ -167,9 +184,8 @@ fn a_target_whose_directory_is_missing_is_an_error_that_names_it() {
 fn a_write_that_fails_leaves_nothing_behind() {
     let work = legacy_node();
     let before = contents(&work.join("data/node-1"));
-    // No file may grow past 16 KiB, and the signal that would say so is ignored.
-    let limited =
-        format!("trap '' XFSZ; ulimit -f 16; exec {MIGRATE} --source {REDB} --target {SQLITE}");
+    // No file may grow past 16 KiB, and the signal that says so kills whoever does not handle it.
+    let limited = format!("ulimit -f 16; exec {MIGRATE} --source {REDB} --target {SQLITE}");
     let run = run(Command::new("bash")
         .current_dir(&*work)
         .args(["-c", &limited]));
@@ -178,6 +194,47 @@ fn a_write_that_fails_leaves_nothing_behind() {
     let mut after = contents(&work.join("data/node-1"));
     after.remove("aspen.lock");
     assert_eq!(after, before);
+}
+
+/// After a power cut its directory might not have it any more, and the source might be gone by then.
+#[test]
+fn a_target_whose_name_cannot_be_made_durable_is_taken_away_again() {
+    if !has(&["strace"]) {
+        return;
+    }
+    let work = legacy_node();
+    let node = work.join("data/node-1");
+    let before = contents(&node);
+    let mut failing = Command::new("strace");
+    failing
+        .current_dir(&*work)
+        .args(["-f", "-qq", "-o", "/dev/null"]);
+    failing.args(["-e", "trace=fsync", "-e", "inject=fsync:error=EIO", "-P"]);
+    failing.arg(&node).arg(MIGRATE);
+    failing.args(["--source", REDB, "--target", SQLITE]);
+    let run = run(&mut failing);
+    assert_eq!(run.code, 74, "{}", run.err);
+    let mut after = contents(&node);
+    after.remove("aspen.lock");
+    assert_eq!(after, before);
+}
+
+/// Where a node's files are not its directory's owner's, its new state machine has to be like them.
+#[test]
+fn what_root_converts_belongs_to_the_sources_owner_beside_it_and_to_root_elsewhere() {
+    const USER: u32 = 65_534;
+    if !is_root("a source of another user") {
+        return;
+    }
+    let (work, elsewhere) = (legacy_node(), scratch());
+    chown(work.join("data/node-1"), Some(0), Some(0)).unwrap();
+    let source = work.join(REDB);
+    chown(&source, Some(USER), Some(USER)).unwrap();
+    for (target, user) in [(work.join(SQLITE), USER), (elsewhere.join("x.db"), 0)] {
+        let run = convert(&source, &target, &[]);
+        assert_eq!(run.code, 0, "{}", run.err);
+        assert_eq!(target.metadata().unwrap().uid(), user);
+    }
 }
 
 /// The tool's command as a user who owns none of the files: `nobody` where the
@@ -234,6 +291,24 @@ fn what_this_user_may_not_do_is_told_apart_from_what_fails() {
     assert_eq!(contents(&node), before);
     assert_eq!(rows_of(&open.join("x.db")), plain_rows());
     set_mode(&node, 0o755);
+}
+
+/// It was called damaged, with the advice to put a backup in its place.
+#[test]
+fn a_write_ahead_log_that_this_user_may_not_read_is_no_damage() {
+    let (data, work) = (
+        fixture::one("golden", "ordinary-sqlite-unclean").unpack(),
+        scratch(),
+    );
+    set_mode(data.parent().unwrap(), 0o755);
+    set_mode(&data, 0o755);
+    set_mode(&work, 0o777);
+    set_mode(&data.join("state-machine.db"), 0o444);
+    set_mode(&data.join("state-machine.db-wal"), 0o000);
+    let (source, target) = (data.join("state-machine.db"), work.join("x.redb"));
+    let run = run(&mut as_another_user(&work, &source, &target));
+    assert!([74, 77].contains(&run.code), "{run:?}");
+    assert!(run.err.contains("state-machine.db"), "{}", run.err);
 }
 
 /// Closing it was not to change a SQLite source; so it must be readable where

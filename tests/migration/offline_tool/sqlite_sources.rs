@@ -5,6 +5,8 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use rusqlite::{Connection, ErrorCode};
 
 use super::{REDB, SQLITE, legacy_node, plain_rows, run, tool};
@@ -19,21 +21,29 @@ fn sqlite_node() -> Scratch {
     work
 }
 
-/// Starts a conversion that takes a second or two, and waits until it has begun.
+/// Starts a conversion, which stands still once it has begun.
 fn begun(work: &Path, source: &str, target: &str) -> Child {
     let mut slow = tool(work, source, target);
-    slow.env("ASPEN_TEST_SLOW_MS_PER_STEP", "20");
+    slow.env("ASPEN_TEST_SLOW_MS_PER_STEP", "50");
     let child = slow.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let child = child.unwrap();
     let temporary = work.join(format!("{target}.aspen-tmp"));
     let deadline = Instant::now() + Duration::from_secs(60);
     while !temporary.exists() {
         assert!(Instant::now() < deadline, "it did not begin");
         std::thread::sleep(Duration::from_millis(1));
     }
-    child.unwrap()
+    send(&child, Signal::SIGSTOP);
+    child
 }
 
+fn send(child: &Child, signal: Signal) {
+    kill(Pid::from_raw(child.id().try_into().unwrap()), signal).unwrap();
+}
+
+/// Has it go on, and waits for its end.
 fn ended(child: Child) -> Run {
+    send(&child, Signal::SIGCONT);
     finished(&child.wait_with_output().unwrap())
 }
 

@@ -7,6 +7,8 @@ use futures_util::future::BoxFuture;
 
 use super::*;
 use crate::config::settings::{Protection, Secret};
+use crate::raft::network::Peers;
+use crate::raft::server::verdict::answer;
 use crate::raft::transport::{Listener, Transport};
 use crate::telemetry::Chain;
 
@@ -24,7 +26,7 @@ fn protected(id: u64, secret: &str, second: Option<&str>) -> Local {
         own: Secret::new(secret),
         second: second.map(Secret::new),
     };
-    local.protect(&protection).unwrap();
+    local.configure_tls(&protection).unwrap();
     local
 }
 
@@ -36,7 +38,7 @@ fn peers(local: Local) -> Peers {
 async fn meet(asks: &Peers, to: u64, answers: &Peers) -> (Result<(), String>, Result<u64, String>) {
     let (here, there) = tokio::io::duplex(4096);
     let asking = async {
-        let (mut here, _) = asks.local().protect_to(Box::new(here), to).await?;
+        let (mut here, _) = asks.local().connect_tls(Box::new(here), to).await?;
         ask(&mut here, asks.local(), to, Purpose::Requests).await
     };
     let answering = async {
@@ -100,8 +102,8 @@ async fn a_connection_that_is_never_made_is_no_handshake_that_broke_off() {
     }
     let mut local = local(1, "c");
     local.reach_by(Arc::new(Silent));
-    let patience = Duration::from_secs(60);
-    let linked = peers(local).link(2, "127.0.0.1:7000", patience).await;
+    let time_limit = Duration::from_secs(60);
+    let linked = peers(local).link(2, "127.0.0.1:7000", time_limit).await;
     let why = Chain(&linked.map(drop).unwrap_err()).to_string();
     assert!(why.contains("name resolution or the network"), "{why}");
 }
@@ -164,7 +166,7 @@ async fn a_legacy_node_that_was_behind_takes_the_id_of_who_knew_more() {
     }
     // What was confirmed counts more than what is later.
     let (asks, answers) = (legacy(1, "c", 3, hosts), legacy(2, "d", 8, hosts));
-    asks.settle("c", true).await.unwrap();
+    asks.record_cluster("c", true).await.unwrap();
     let (asks, answers) = (peers(asks), peers(answers));
     assert_eq!(meet(&asks, 2, &answers).await, (Ok(()), Ok(1)));
     assert_eq!(answers.local().cluster().as_deref(), Some("c"));
@@ -248,12 +250,15 @@ async fn nonsense_and_other_versions_are_refused() {
         let length = u16::try_from(bytes.len()).unwrap();
         [&length.to_le_bytes(), bytes].concat()
     };
+    let own = versions::protocols()[1];
+    let [lowest, highest] = [own + 1, own + 2];
+    let refusal = format!("not {lowest} to {highest}");
     let newer = serde_json::json!({
-        "protocols": [compatibility::protocols()[1] + 1, compatibility::protocols()[1] + 2], "cluster": "c", "from": 1, "to": 2,
+        "protocols": [lowest, highest], "cluster": "c", "from": 1, "to": 2,
         "process": {"incarnation": 1, "session": 1},
     });
     for (sent, part) in [
-        (framed(newer.to_string().as_bytes()), "not 3 to 4"),
+        (framed(newer.to_string().as_bytes()), refusal.as_str()),
         (framed(&[1, 0, 0, 0, 1]), "no Aspen node of this release"),
         (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(), "broke off"),
         (vec![0, 0], "no Aspen node"),
@@ -284,11 +289,11 @@ async fn a_release_that_does_not_read_what_the_cluster_writes_is_refused_from_ei
     let (new, old) = (peers(new), peers(old));
     assert!(meet(&new, 2, &old).await.0.is_ok());
     assert!(meet(&old, 1, &new).await.0.is_ok());
+    let levels = new.local().feature_levels([1, 2, 3].into_iter());
     assert_eq!(
-        new.local().common_feature_level([1, 2].into_iter()),
-        Some(0)
+        levels,
+        BTreeMap::from([(1, Some(1)), (2, Some(0)), (3, None)])
     );
-    assert_eq!(new.local().common_feature_level([1, 3].into_iter()), None);
     new.local().set_feature_level(1);
     for (asked, _) in [meet(&new, 2, &old).await, meet(&old, 1, &new).await] {
         let why = asked.unwrap_err();

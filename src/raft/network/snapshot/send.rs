@@ -1,4 +1,4 @@
-//! The leader's end.
+//! Sends a snapshot: the leader's end.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -12,13 +12,13 @@ use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::PATIENCE;
+use super::STALL_TIME;
 use crate::blocking::{DropInBackground, blocking};
 use crate::format::entry::Vote;
 use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
 use crate::raft::network::{Link, PeerError, Peers, grpc};
 use crate::raft::snapshot_files::SnapshotFile;
-use crate::telemetry::{Chain, counters, events};
+use crate::telemetry::{Chain, counters, events, milliseconds};
 
 /// Bytes of one message.
 const CHUNK: usize = 256 << 10;
@@ -85,7 +85,7 @@ pub(in crate::raft) async fn send(
                     "The snapshot for node {id} stopped at {reached}: {}",
                     Chain(&error)
                 );
-                if since.elapsed() > PATIENCE {
+                if since.elapsed() > STALL_TIME {
                     tracing::warn!(
                         MESSAGE_ID = events::SNAPSHOT_FAILED,
                         ASPEN_MEMBER = id,
@@ -100,9 +100,21 @@ pub(in crate::raft) async fn send(
     }
 }
 
+/// Sends `copy` to node `id` as what `head` says that it is.
+#[cfg(test)]
+pub(in crate::raft) async fn send_as(
+    peers: &Peers,
+    id: u64,
+    head: &SnapshotHead,
+    copy: File,
+) -> Result<Vote, PeerError> {
+    let link = peers.own_link(id, "").await?;
+    send_from(&link, head, &Arc::new(DropInBackground::new(copy)), &mut 0).await
+}
+
 fn sent(id: u64, bytes: u64, took: Duration) {
     counters::SNAPSHOTS_SENT.observe(took);
-    let milliseconds = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+    let milliseconds = milliseconds(took);
     tracing::info!(
         MESSAGE_ID = events::SNAPSHOT_SENT,
         ASPEN_MEMBER = id,
@@ -127,10 +139,10 @@ async fn send_from(
     let (sender, mut receiver) = mpsc::channel(QUEUED);
     let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
     let offer = encode(head).map_err(|error| link.nonsense(&error))?;
-    let mut answers = link.stream(grpc::SNAPSHOT, messages, PATIENCE).await?;
+    let mut answers = link.stream(grpc::SNAPSHOT, messages, STALL_TIME).await?;
     let broken = |_| link.lost(Status::unavailable("the stream of the snapshot ended"));
     sender.send(Bytes::from(offer)).await.map_err(broken)?;
-    let mut next = match answer(link, &mut answers, PATIENCE).await? {
+    let mut next = match answer(link, &mut answers, STALL_TIME).await? {
         SnapshotAnswer::From(next) => next,
         SnapshotAnswer::Done(vote) => return Ok(vote),
     };
@@ -156,7 +168,7 @@ async fn send_from(
                 })),
             }
         };
-        timeout(PATIENCE, sent)
+        timeout(STALL_TIME, sent)
             .await
             .map_err(|_| link.timeout())??;
         *reached = next.max(*reached);
@@ -171,9 +183,9 @@ async fn send_from(
 async fn answer(
     link: &Link,
     answers: &mut Streaming<Bytes>,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<SnapshotAnswer, PeerError> {
-    let answer = timeout(patience, answers.message()).await;
+    let answer = timeout(time_limit, answers.message()).await;
     let answer = answer.map_err(|_| link.timeout())?;
     let answer = answer.map_err(|status| link.lost(status))?;
     let ended = || link.lost(Status::unavailable("the stream of the snapshot ended"));

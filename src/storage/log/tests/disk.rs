@@ -18,7 +18,7 @@ pub(super) struct Faults {
     grow: AtomicI32,
     pub(super) sync: AtomicI32,
     /// The only file that they apply to; `None` for both.
-    pub(super) only: Mutex<Option<Part>>,
+    pub(super) only: Mutex<Option<DiskFile>>,
     /// Bytes that were read.
     read: AtomicU64,
     /// Whether syncing waits.
@@ -51,7 +51,7 @@ impl Faults {
         Log::open_with(path, None, recent_bytes, disk).unwrap()
     }
 
-    fn wrap(self: &Arc<Self>, part: Part, file: FileBackend) -> Faulty {
+    fn wrap(self: &Arc<Self>, part: DiskFile, file: FileBackend) -> Faulty {
         let faults = Arc::clone(self);
         Faulty { part, file, faults }
     }
@@ -62,7 +62,7 @@ impl Faults {
 struct FaultyDisk(Arc<Faults>);
 
 impl Disk for FaultyDisk {
-    fn attach(&self, part: Part, file: FileBackend) -> Box<dyn StorageBackend> {
+    fn attach(&self, part: DiskFile, file: FileBackend) -> Box<dyn StorageBackend> {
         Box::new(self.0.wrap(part, file))
     }
 
@@ -80,7 +80,7 @@ impl Drop for Held<'_> {
 
 #[derive(Debug)]
 struct Faulty {
-    part: Part,
+    part: DiskFile,
     file: FileBackend,
     faults: Arc<Faults>,
 }
@@ -164,7 +164,7 @@ impl StorageBackend for Faulty {
 pub(super) fn until_stalled(log: &Log) -> String {
     let since = Instant::now();
     loop {
-        assert!(since.elapsed() < PATIENCE, "it never stalls");
+        assert!(since.elapsed() < TIMEOUT, "it never stalls");
         if let Some(reason) = log.stalled() {
             return reason;
         }
@@ -187,7 +187,7 @@ fn on_a_full_disk_nothing_fails_and_nothing_is_lost() {
         faults.write.store(number, Ordering::SeqCst);
         let results: Vec<_> = (2000..2100)
             .map(|index| {
-                let (done, result) = promise();
+                let (done, result) = completion();
                 log.append(vec![entry(1, index, 100)], done);
                 result
             })
@@ -216,7 +216,7 @@ fn a_file_that_may_not_grow_is_waited_for_as_well() {
     let faults = Arc::<Faults>::default();
     let log = faults.open(&path, u64::MAX);
     faults.grow.store(nix::libc::EDQUOT, Ordering::SeqCst);
-    let (done, result) = promise();
+    let (done, result) = completion();
     // More than a new file has room for.
     log.append((0..100).map(|n| entry(1, n, 100_000)).collect(), done);
     until_stalled(&log);
@@ -234,7 +234,7 @@ fn a_log_that_is_closed_while_the_disk_is_full_confirms_nothing_and_keeps_what_i
     let log = faults.open(&path, 0);
     wait(|done| log.append(entries(1, 0..10), done));
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
-    let (done, result) = promise();
+    let (done, result) = completion();
     log.append(entries(1, 10..20), done);
     until_stalled(&log);
     assert!(log.close().is_err());
@@ -261,7 +261,7 @@ fn an_error_of_the_device_is_final_and_everybody_is_told() {
         let log = faults.open(&path, u64::MAX);
         wait(|done| log.append(entries(1, 0..10), done));
         fault(&faults).store(number, Ordering::SeqCst);
-        let (done, result) = promise();
+        let (done, result) = completion();
         log.append(entries(1, 10..20), done);
         let error = ended(&result).unwrap_err();
         assert_eq!(
@@ -276,7 +276,7 @@ fn an_error_of_the_device_is_final_and_everybody_is_told() {
             |log, done| log.purge(id(1, 5), done),
             |log, done| log.truncate_after(Some(id(1, 5)), done),
         ] {
-            let (done, result) = promise();
+            let (done, result) = completion();
             ask(&log, done);
             ended(&result).unwrap_err();
         }
@@ -341,7 +341,7 @@ fn opening_reads_few_of_the_entries_that_are_large() {
     // A debug build of redb reads all of the file.
     let faults = Arc::new(Faults::default());
     let file = File::options().read(true).write(true).open(&path).unwrap();
-    let file = faults.wrap(Part::Log, FileBackend::new(file).unwrap());
+    let file = faults.wrap(DiskFile::Log, FileBackend::new(file).unwrap());
     drop(redb::Builder::new().create_with_backend(file).unwrap());
     let anyway = faults.read.swap(0, Ordering::SeqCst);
 

@@ -67,7 +67,7 @@ fn what_is_no_log_is_an_error_and_never_an_empty_log() {
     for content in [b"".as_slice(), b"x", &[0; 8192], b"SQLite format 3\0"] {
         let (_dir, path) = place();
         std::fs::write(&path, content).unwrap();
-        refused(&path, Exit::Data, &["restore"]);
+        refused(&path, Exit::Data, &["start again"]);
         assert_eq!(std::fs::read(&path).unwrap(), content);
     }
     let (_dir, path) = place();
@@ -76,7 +76,7 @@ fn what_is_no_log_is_an_error_and_never_an_empty_log() {
     transaction.open_table(ENTRIES).unwrap();
     transaction.commit().unwrap();
     drop(database);
-    refused(&path, Exit::Data, &["raft_meta", "restore"]);
+    refused(&path, Exit::Data, &["raft_meta", "start again"]);
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn a_truncated_file_is_an_error() {
     let whole = std::fs::read(&path).unwrap();
     for part in [100, 4096, whole.len() / 2] {
         std::fs::write(&path, &whole[..part]).unwrap();
-        refused(&path, Exit::Data, &["restore"]);
+        refused(&path, Exit::Data, &["start again"]);
     }
 }
 
@@ -122,7 +122,7 @@ fn gaps_and_wrong_entries_are_found_when_the_log_is_opened() {
     for (entries, meta, word) in cases {
         let (_dir, path) = place();
         written(&path, entries, meta);
-        refused(&path, Exit::Data, &[word, "restore"]);
+        refused(&path, Exit::Data, &[word, "start again"]);
     }
 }
 
@@ -150,7 +150,7 @@ fn damage_that_reaches_over_a_sixtieth_of_the_log_is_found_when_it_is_opened() {
             entry.1 = b"damaged";
         }
         written(&path, &entries, &[]);
-        refused(&path, Exit::Data, &["entry", "restore"]);
+        refused(&path, Exit::Data, &["entry", "start again"]);
     }
 }
 
@@ -172,7 +172,7 @@ fn a_damaged_entry_between_others_is_named_when_it_is_read() {
         text.contains("entry 501") && text.contains("raft-log.redb"),
         "{text}"
     );
-    // Purging is a way past it.
+    // Purging removes the damaged entry.
     wait(|done| log.purge(id(1, 501), done));
     assert_eq!(all(&log).len(), 498);
 }

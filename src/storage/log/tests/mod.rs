@@ -40,10 +40,10 @@ fn entries(term: u64, range: Range<u64>) -> Vec<Entry> {
 }
 
 /// After so long the log hangs.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A `done`, and where its result arrives.
-fn promise() -> (Done, Receiver<io::Result<()>>) {
+fn completion() -> (Done, Receiver<io::Result<()>>) {
     let (told, result) = channel();
     (Box::new(move |end| told.send(end).unwrap()), result)
 }
@@ -55,12 +55,12 @@ fn nobody() -> Done {
 
 /// Waits for an answer. Where there is none, a test fails rather than hangs.
 fn ended(answer: &Receiver<io::Result<()>>) -> io::Result<()> {
-    answer.recv_timeout(PATIENCE).unwrap()
+    answer.recv_timeout(TIMEOUT).unwrap()
 }
 
 /// Asks, and waits until it is durable.
 fn wait(ask: impl FnOnce(Done)) {
-    let (done, result) = promise();
+    let (done, result) = completion();
     ask(done);
     ended(&result).unwrap();
 }

@@ -152,7 +152,9 @@ impl Model {
 
     fn read(&self, log: &Log, range: Range<u64>, most: u64) {
         let read = log.read(range.clone(), most).unwrap();
+        let recent = log.read_recent(&range, most);
         let expected = self.within(range);
+        assert!(recent.is_none_or(|recent| recent.unwrap() == expected));
         assert_eq!(read, expected[..read.len()]);
         assert_eq!(read.is_empty(), expected.is_empty());
         let size = |entry: &Entry| entry.encode().unwrap().len() as u64;

@@ -17,7 +17,7 @@ fn entries_can_be_read_at_once_and_one_sync_serves_all_that_wait() {
     let before = log.syncs();
     let results: Vec<_> = (1..500)
         .map(|index| {
-            let (done, result) = promise();
+            let (done, result) = completion();
             log.append(vec![entry(1, index, 100)], done);
             result
         })
@@ -47,7 +47,7 @@ fn what_replaces_entries_that_are_on_their_way_is_what_everybody_reads() {
     log.truncate_after(Some(id(1, 14)), nobody());
     log.append(entries(2, 15..18), nobody());
     log.truncate_after(Some(id(1, 4)), nobody());
-    let (done, result) = promise();
+    let (done, result) = completion();
     log.append(entries(3, 5..12), done);
     let expected = [entries(1, 0..5), entries(3, 5..12)].concat();
     assert_eq!(all(&log), expected);
@@ -120,7 +120,7 @@ fn what_would_leave_a_gap_or_stand_on_others_is_refused_and_changes_nothing() {
     wait(|done| log.append(entries(1, 0..3), done));
     let gap = [entries(1, 3..4), entries(1, 5..6)].concat();
     for wrong in [entries(1, 4..5), entries(1, 2..3), gap] {
-        let (done, result) = promise();
+        let (done, result) = completion();
         log.append(wrong, done);
         let error = ended(&result).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
@@ -133,13 +133,13 @@ fn what_would_leave_a_gap_or_stand_on_others_is_refused_and_changes_nothing() {
 fn after_closing_nothing_is_taken_and_all_that_was_asked_for_is_there() {
     let (_dir, path) = place();
     let log = open(&path);
-    let (done, result) = promise();
+    let (done, result) = completion();
     log.append(entries(1, 0..1000), done);
     log.save_committed(Some(id(1, 998)));
     log.close().unwrap();
     ended(&result).unwrap();
     log.close().unwrap();
-    let (done, result) = promise();
+    let (done, result) = completion();
     log.append(entries(1, 1000..1001), done);
     ended(&result).unwrap_err();
     assert!(matches!(log.set_meta("a", b"b"), Err(LogError::Closed)));
@@ -194,7 +194,7 @@ fn a_panic_of_the_writer_is_no_success_and_ends_the_log() {
     let log = open(&path);
     log.append(entries(1, 0..2), Box::new(|_| panic!("for the test")));
     for first in [2, 3] {
-        let (done, result) = promise();
+        let (done, result) = completion();
         log.append(entries(1, first..first + 1), done);
         assert!(!matches!(result.recv(), Ok(Ok(()))));
     }

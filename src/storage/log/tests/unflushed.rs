@@ -104,7 +104,7 @@ fn a_log_whose_journal_is_missing_damaged_or_newer_does_not_open() {
         let error = Log::open(copy, None).err().expect("it opened");
         let text = error.to_string();
         assert_eq!(error.exit(), Exit::Data, "{text}");
-        for word in [word, "confirmed entries", "restore", "raft-log.redb"] {
+        for word in [word, "confirmed entries", "start again", "raft-log.redb"] {
             assert!(text.contains(word), "{word} is not in: {text}");
         }
     };
@@ -176,12 +176,12 @@ fn vote() -> Vote {
 fn while_the_file_has_no_room_what_has_room_in_the_journal_is_confirmed() {
     let (_dir, path) = place();
     let (faults, log) = log_with_journal(&path);
-    *faults.only.lock().unwrap() = Some(Part::Log);
+    *faults.only.lock().unwrap() = Some(DiskFile::Log);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
     let mut next = log.bounds().last.unwrap().index + 1;
     // Until both segments are full.
     let held = loop {
-        let (done, result) = promise();
+        let (done, result) = completion();
         log.append(entries(1, next..next + 1), done);
         next += 1;
         assert!(next < MANY, "the WAL is never full");
@@ -210,7 +210,7 @@ fn while_the_file_has_no_room_what_has_room_in_the_journal_is_confirmed() {
 fn a_log_that_is_closed_while_its_file_has_no_room_keeps_in_its_journal_what_it_confirmed() {
     let (_dir, path) = place();
     let (faults, log) = log_with_journal(&path);
-    *faults.only.lock().unwrap() = Some(Part::Log);
+    *faults.only.lock().unwrap() = Some(DiskFile::Log);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
     let mut next = log.bounds().last.unwrap().index + 1;
     while log.stalled().is_none() {
@@ -226,10 +226,10 @@ fn a_log_that_is_closed_while_its_file_has_no_room_keeps_in_its_journal_what_it_
 #[test]
 fn an_error_of_either_file_is_final_and_what_was_confirmed_is_there_afterwards() {
     for (part, number) in [
-        (Part::Wal, nix::libc::EIO),
+        (DiskFile::Wal, nix::libc::EIO),
         // After a failed fsync, free space does not help either.
-        (Part::Wal, nix::libc::ENOSPC),
-        (Part::Log, nix::libc::EIO),
+        (DiskFile::Wal, nix::libc::ENOSPC),
+        (DiskFile::Log, nix::libc::EIO),
     ] {
         let (_dir, path) = place();
         let (faults, log) = log_with_journal(&path);
@@ -237,19 +237,19 @@ fn an_error_of_either_file_is_final_and_what_was_confirmed_is_there_afterwards()
         faults.sync.store(number, Ordering::SeqCst);
         let mut next = log.bounds().last.unwrap().index + 1;
         let error = loop {
-            let (done, result) = promise();
+            let (done, result) = completion();
             log.append(entries(1, next..next + 1), done);
             match ended(&result) {
                 Ok(()) => next += 1,
                 Err(error) => break error,
             }
             assert!(
-                part == Part::Log && next < MANY,
+                part == DiskFile::Log && next < MANY,
                 "{part:?}: no sync, no error"
             );
         };
         assert!(error.to_string().contains("raft-log.redb"), "{error}");
-        let (done, result) = promise();
+        let (done, result) = completion();
         log.save_vote(vote(), done);
         ended(&result).unwrap_err();
         assert!(log.close().is_err());
@@ -269,7 +269,7 @@ fn an_error_of_either_file_is_final_and_what_was_confirmed_is_there_afterwards()
 fn a_journal_without_room_is_left_for_the_file() {
     let (_dir, path) = place();
     let (faults, log) = log_with_journal(&path);
-    *faults.only.lock().unwrap() = Some(Part::Wal);
+    *faults.only.lock().unwrap() = Some(DiskFile::Wal);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
     let next = log.bounds().last.unwrap().index + 1;
     for index in next..next + 20 {

@@ -1,0 +1,132 @@
+//! What reads all of a state machine that is larger than memory, beside reading its file in
+//! sequence. Each node has a control group of its own, and each measurement begins with an empty
+//! page cache. Puts go on meanwhile.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hyper::Method;
+
+use crate::client::{Client, Failure, aspen};
+use crate::cluster::{Cluster, dir_of};
+use crate::common::cgroup::Group;
+use crate::common::{Result, drop_caches, read_through, settle};
+use crate::data::Shape;
+use crate::load::{Load, Request, Windows, fill_by_steps};
+use crate::server::{Peer, Place, Server, Wrapping};
+use crate::{Bench, table};
+
+const MEMORY_BYTES: u64 = 512 << 20;
+/// Few: with many, the puts would keep the disk busy, and be what is measured.
+const CONNECTIONS: u64 = 1;
+const QUIET_TIME: Duration = Duration::from_secs(3);
+/// The order in which keys are loaded, by the step from one to the next. The second is a prime.
+const ORDERS: [(&str, u64); 2] = [("in key order", 1), ("scattered", 2_654_435_761)];
+
+/// Measures and prints the tables.
+pub(crate) async fn run(bench: &Bench) -> Result<()> {
+    let shape = Shape {
+        keys: bench
+            .keys
+            .unwrap_or(if bench.quick { 20_000 } else { 1_000_000 }),
+        value_bytes: bench.value_bytes.unwrap_or(1_010),
+    };
+    for (order, step) in ORDERS {
+        let (keys, mib) = (table::thousands(shape.keys), MEMORY_BYTES >> 20);
+        println!("\n## {keys} keys in {mib} MiB, loaded {order}\n");
+        println!("| | took | the file in sequence | ratio | p99 of puts | failed |");
+        println!("|---|---|---|---|---|---|");
+        measure(bench, shape, step).await?;
+    }
+    Ok(std::fs::remove_dir_all(bench.dir.join("cluster"))?)
+}
+
+async fn measure(bench: &Bench, shape: Shape, step: u64) -> Result<()> {
+    drop(bench.empty_dir("cluster")?);
+    let places = Place::of(3)?;
+    let cluster = Cluster::start(bench, Peer::Sqlite, &places[..2])?;
+    fill_by_steps(&cluster.0[&cluster.leader().await?], shape, step).await?;
+    cluster.stop()?;
+
+    let groups = places.iter().map(|_| Group::with_memory(MEMORY_BYTES));
+    let groups = groups.collect::<Result<Vec<_>>>()?;
+    let start = |n: usize| {
+        let (prefix, dir) = (groups[n].prefix(), dir_of(bench, places[n].id));
+        let wrapping = Wrapping {
+            prefix,
+            notify: None,
+        };
+        std::fs::create_dir_all(&dir)?;
+        Server::start_at(&bench.programs, Peer::Sqlite, &dir, &wrapping, &places[n])
+    };
+    let cluster = Cluster([(1, start(0)?), (2, start(1)?)].into());
+    let leader = &cluster.0[&cluster.leader().await?];
+    let get = async |path| {
+        let mut client = aspen::Client::connect(leader.port).await?;
+        client.drain(Method::GET, path).await
+    };
+    let third = async || {
+        let third = start(2).map_err(|error| error.to_string())?;
+        let ready = Client::connect_when_ready(third.peer, third.port).await;
+        ready.map_err(|error| third.blame(error))?;
+        Ok(third)
+    };
+    let quiet = async {
+        tokio::time::sleep(QUIET_TIME).await;
+        Ok(())
+    };
+    let rows = Rows {
+        bench,
+        leader,
+        shape,
+    };
+    rows.print("3 s of puts alone", quiet).await?;
+    rows.print("digest", get("/admin/digest")).await?;
+    rows.print("backup", get("/admin/backup")).await?;
+    rows.print("snapshot to a new node", third())
+        .await?
+        .kill()?;
+    rows.print("start after a kill", third()).await?.stop()?;
+    cluster.stop()
+}
+
+/// What all rows of a table share.
+struct Rows<'a> {
+    bench: &'a Bench,
+    leader: &'a Server,
+    shape: Shape,
+}
+
+impl Rows<'_> {
+    /// Times `work`, and prints its row.
+    async fn print<T>(
+        &self,
+        what: &str,
+        work: impl Future<Output = std::result::Result<T, Failure>>,
+    ) -> Result<T> {
+        settle();
+        drop_caches()?;
+        let began = Instant::now();
+        read_through(&dir_of(self.bench, 1).join("data/state-machine.db"))?;
+        let in_sequence = began.elapsed().as_secs_f64();
+        drop_caches()?;
+        let (windows, asked) = (Arc::new(Windows::new(1)), [self.leader]);
+        let shared = Arc::clone(&windows);
+        let mut load = Load::start(&asked, self.shape, Request::Put, CONNECTIONS, shared).await?;
+        let began = Instant::now();
+        let done = work.await.map_err(|error| self.leader.blame(error))?;
+        let took = began.elapsed().as_secs_f64();
+        windows.end();
+        let puts = load.join(self.leader).await?.swap_remove(0);
+        println!(
+            "| {what} | {} | {} | {:.1} | {} | {} |",
+            table::time(took),
+            table::time(in_sequence),
+            took / in_sequence,
+            table::time(puts.percentile(99.0)),
+            puts.failures,
+        );
+        puts.complain(what);
+        Ok(done)
+    }
+}

@@ -1,0 +1,30 @@
+//! Where the data is if nobody says so. It is the one default that depends on something else; all
+//! others are in `keys_and_defaults`.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+
+use super::fragments::{Origin, Source};
+
+/// The variable in which systemd names the service's state directories.
+const STATE_DIRECTORY: &str = "STATE_DIRECTORY";
+
+impl Source {
+    /// The first directory that systemd gives the service, else one named after the node.
+    pub(super) fn default_data_dir(variables: &[(OsString, OsString)], id: u64) -> Self {
+        let mut source = Self::default();
+        let path = ["node", "data_dir"];
+        if let Some((_, value)) = variables.iter().find(|(name, _)| name == STATE_DIRECTORY) {
+            let mut dirs = value.as_bytes().split(|byte| *byte == b':');
+            if let Some(first) = dirs.find(|dir| !dir.is_empty()) {
+                let origin = Origin::Environment(STATE_DIRECTORY.into());
+                source.take_text(&path, OsStr::from_bytes(first), origin);
+            }
+        }
+        if source.fragments.is_empty() {
+            let dir = format!("./data/node-{id}");
+            source.take_text(&path, OsStr::new(&dir), Origin::Default);
+        }
+        source
+    }
+}

@@ -1,0 +1,76 @@
+//! Finds invisible characters in paths, names, addresses and tokens.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::path::PathBuf;
+
+use clap::builder::{OsStringValueParser, TypedValueParser};
+
+/// A character in a path, name, address or token that a reader does not see: left there by an
+/// editor, a copy from a page, or a file with Windows line ends. A path with one names another
+/// file than the one that was meant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Unseen {
+    character: char,
+    place: &'static str,
+}
+
+impl Unseen {
+    /// The first invisible character in `text`. A plain space counts only at the start or the end.
+    #[must_use]
+    pub fn find(text: &str) -> Option<Self> {
+        let last = text.chars().count().saturating_sub(1);
+        let mut all = text.chars().enumerate();
+        let (at, character) =
+            all.find(|(at, c)| is_invisible(*c) || (*c == ' ' && (*at == 0 || *at == last)))?;
+        let place = match at {
+            _ if at == last => "ends in",
+            0 => "begins with",
+            _ => "has inside",
+        };
+        Some(Self { character, place })
+    }
+}
+
+/// Describes the character, as a clause that follows "which" in a message.
+impl fmt::Display for Unseen {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = match self.character {
+            ' ' => "a blank",
+            '\t' => "a tab",
+            '\n' => "a line feed",
+            '\r' => "a carriage return",
+            '\u{a0}' => "a no-break space",
+            '\u{200b}' => "a zero width space",
+            '\u{feff}' => "a byte order mark",
+            c if c.is_control() => "a control character",
+            _ => "an invisible character",
+        };
+        let code = u32::from(self.character);
+        write!(f, "{} {name} (U+{code:04X})", self.place)
+    }
+}
+
+/// Control characters, white space other than the plain blank, and what Unicode says is shown as
+/// nothing (`Default_Ignorable_Code_Point` in
+/// <https://www.unicode.org/Public/UCD/latest/ucd/DerivedCoreProperties.txt>).
+pub(super) fn is_invisible(c: char) -> bool {
+    let ignorable = matches!(c,
+        '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}'..='\u{1160}' | '\u{17b4}'..='\u{17b5}'
+        | '\u{180b}'..='\u{180f}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}'
+        | '\u{2060}'..='\u{206f}' | '\u{3164}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}'
+        | '\u{ffa0}' | '\u{fff0}'..='\u{fff8}' | '\u{1bca0}'..='\u{1bca3}'
+        | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}');
+    c.is_control() || (c.is_whitespace() && c != ' ') || ignorable
+}
+
+/// Takes a path on a command line, unless it has such a character.
+#[must_use]
+pub fn seen_path() -> impl TypedValueParser<Value = PathBuf> {
+    OsStringValueParser::new().try_map(|given: OsString| {
+        match Unseen::find(&given.to_string_lossy()) {
+            Some(unseen) => Err(format!("the path {given:?} {unseen}; remove that")),
+            None => Ok(PathBuf::from(given)),
+        }
+    })
+}

@@ -1,0 +1,59 @@
+//! Files that a command makes. A file gets its name only when it is complete.
+//!
+//! Until then it has a reserved suffix after that name, and is locked. So two programs never write
+//! the same file, and what a killed program left can be recognized.
+
+use std::fs::File;
+use std::path::Path;
+
+use super::error::CtlError;
+use crate::fs::{durable, names, obstacles};
+
+/// Begins the file `path`, which must not exist yet; [`complete`] gives it this name. Replaces what a
+/// killed program has begun.
+pub(super) fn create(path: &Path) -> Result<File, CtlError> {
+    if durable::exists(path) {
+        return Err(CtlError::Exists {
+            path: path.to_owned(),
+            reason: "exists already; move it away, or give another name",
+        });
+    }
+    let temporary = names::temporary(path);
+    if let Ok(left) = durable::open_to_write(&temporary)
+        && fs2::FileExt::try_lock_exclusive(&left).is_err()
+    {
+        return Err(CtlError::Stopped(format!(
+            "another aspenctl is writing {} at the moment; wait until it is done, or give another name",
+            path.display()
+        )));
+    }
+    durable::remove(&temporary)?;
+    Ok(durable::create_new(&temporary)?)
+}
+
+/// Has `fill` write a file that was begun, and gives it its name `path` once it is complete and
+/// durable. Nothing is left of it after an error.
+pub(super) fn complete<T>(
+    path: &Path,
+    mut file: File,
+    fill: impl FnOnce(&mut File, &Path) -> Result<T, CtlError>,
+) -> Result<T, CtlError> {
+    // A network file system may have no locks. If two programs write there at once, one of them fails
+    // at the end, because the other has replaced its file.
+    if !obstacles::is_on_network_fs(&file) {
+        let _ = fs2::FileExt::try_lock_shared(&file);
+    }
+    let temporary = &names::temporary(path);
+    let made = (|| {
+        let made = fill(&mut file, temporary)?;
+        durable::fsync(&file, temporary)?;
+        durable::rename_examined(temporary, path, &file)?;
+        durable::fsync_parent(path)?;
+        Ok(made)
+    })();
+    if made.is_err() {
+        // The reason of the failure matters more than that of a failed clean-up.
+        let _ = durable::remove_examined(temporary, &file);
+    }
+    made
+}

@@ -1,0 +1,54 @@
+//! How long a node may be silent in the middle of an answer.
+//!
+//! Before an answer begins, a node may need an hour: for a backup it reads all that it has. After that
+//! it sends all the time. A machine that has lost its power sends nothing more, and nothing else tells
+//! that it is gone.
+
+use std::time::Duration;
+
+use ureq::Timeout;
+use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, NextTimeout, Transport};
+
+/// As long as a node waits for a client that reads nothing.
+const MOST_SILENCE: Duration = Duration::from_secs(60);
+
+/// Has connections fail when a node is silent in the middle of an answer.
+#[derive(Debug)]
+pub(super) struct LimitSilence;
+
+impl<T: Transport> Connector<T> for LimitSilence {
+    type Out = Limited<T>;
+
+    fn connect(
+        &self,
+        _: &ConnectionDetails<'_>,
+        connected: Option<T>,
+    ) -> Result<Option<Self::Out>, ureq::Error> {
+        Ok(connected.map(Limited))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Limited<T>(T);
+
+impl<T: Transport> Transport for Limited<T> {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        self.0.buffers()
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), ureq::Error> {
+        self.0.transmit_output(amount, timeout)
+    }
+
+    fn await_input(&mut self, mut timeout: NextTimeout) -> Result<bool, ureq::Error> {
+        // Until the head of the answer is there, the client's own limit holds.
+        if timeout.reason != Timeout::RecvResponse {
+            timeout.per_read = Some(MOST_SILENCE.into());
+        }
+        self.0.await_input(timeout)
+    }
+
+    fn is_open(&mut self) -> bool {
+        self.0.is_open()
+    }
+}

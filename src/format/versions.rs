@@ -1,0 +1,64 @@
+//! What tells which releases work together; the policy is `docs/compatibility.md`.
+//!
+//! Two nodes agree on a *protocol* at each connection: the highest that both speak.
+//!
+//! Every member must be able to read what is written, also a member that is down now. So a cluster
+//! has a *feature level*. Its leader raises the level, by an entry, once all members run a release
+//! that reads the next one. Whatever is new in the log, in the state machine or in snapshots is
+//! written only at the level that brought it. The level never sinks: an older release refuses the
+//! data from then on.
+
+/// The lowest and the highest version of what nodes say to each other ([`peer`](super::peer)) that
+/// this release speaks. 0.1.0 spoke 1, without TLS, and no other.
+const PROTOCOLS: [u32; 2] = [2, 3];
+
+/// The highest feature level that this release reads. 0 is what a cluster begins with.
+const FEATURE_LEVEL: u32 = 0;
+
+/// The lowest and the highest version of the peer protocol that this process speaks.
+#[must_use]
+pub fn protocols() -> [u32; 2] {
+    [PROTOCOLS[0], PROTOCOLS[1] + ahead()]
+}
+
+/// The highest feature level that this process reads.
+#[must_use]
+pub fn feature_level() -> u32 {
+    FEATURE_LEVEL + ahead()
+}
+
+/// The version that is spoken with somebody who speaks `others`, if there is one.
+#[must_use]
+pub fn common_protocol(others: [u32; 2]) -> Option<u32> {
+    let ours = protocols();
+    let highest = ours[1].min(others[1]);
+    (highest >= ours[0].max(others[0])).then_some(highest)
+}
+
+/// How many releases a test has this process be ahead (`ASPEN_TEST_RELEASES_AHEAD`). It differs from
+/// this release in nothing but these numbers.
+fn ahead() -> u32 {
+    #[cfg(debug_assertions)]
+    if let Some(ahead) = std::env::var("ASPEN_TEST_RELEASES_AHEAD")
+        .ok()
+        .and_then(|ahead| ahead.parse().ok())
+    {
+        return ahead;
+    }
+    0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_releases_speak_the_highest_protocol_that_both_know_or_none() {
+        let [lowest, highest] = protocols();
+        assert_eq!(common_protocol([lowest, highest + 5]), Some(highest));
+        assert_eq!(common_protocol([1, lowest]), Some(lowest));
+        assert_eq!(common_protocol([1, lowest - 1]), None);
+        assert_eq!(common_protocol([highest + 1, highest + 2]), None);
+        assert_eq!(common_protocol([highest, lowest - 1]), None);
+    }
+}

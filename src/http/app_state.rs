@@ -1,0 +1,245 @@
+//! What the routes share with each other, and with the service that runs the node.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime};
+
+use axum::body::Bytes;
+use parking_lot::RwLock;
+use serde::Serialize;
+use tokio::sync::Notify;
+use utoipa::ToSchema;
+
+use super::error::ApiError;
+use super::limits::Limits;
+use super::metrics::Metrics;
+use crate::config::settings::BackupKind;
+use crate::migration::history::Record;
+use crate::raft::{Node, Status};
+
+/// What the node is doing, as the API tells it.
+#[derive(Clone, Default)]
+pub enum Phase {
+    /// Nothing is open yet.
+    #[default]
+    Starting,
+    /// A migration is under way.
+    Migrating(Progress),
+    /// Requests are served.
+    Serving(Node),
+    /// The node is on its way down; requests that still come are served.
+    Leaving(Node),
+    /// The node is on its way down.
+    Stopping,
+}
+
+impl Phase {
+    /// One word.
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Migrating(_) => "migrating",
+            Self::Serving(_) => "serving",
+            Self::Leaving(_) | Self::Stopping => "stopping",
+        }
+    }
+}
+
+/// How far a migration is.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Progress {
+    /// One word.
+    pub phase: &'static str,
+    /// Of the whole migration, 0 to 100.
+    pub percent: u8,
+    /// About how many seconds it still takes, once that can be told.
+    pub seconds_left: Option<u64>,
+    /// Units of this phase that are done.
+    pub done: u64,
+    /// Units of this phase in all.
+    pub total: u64,
+    /// All phases of this migration, in their order.
+    pub steps: Vec<Step>,
+    /// The files that it works on, which are all kept.
+    pub files: Vec<KeptFile>,
+}
+
+/// A phase of a migration.
+#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
+pub struct Step {
+    /// One word, as in the log.
+    pub name: &'static str,
+    /// `done`, `under_way` or `to_come`
+    pub state: &'static str,
+    /// Bytes, keys or entries that are done.
+    pub done: u64,
+    /// The same in all; 0 until it is known.
+    pub total: u64,
+    /// How long it has taken.
+    pub seconds: f64,
+}
+
+/// A file that a migration reads and keeps.
+#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
+pub struct KeptFile {
+    /// Its name in the data directory.
+    pub name: String,
+    /// Its size.
+    pub bytes: u64,
+    /// The name under which it is kept; null until the backup is made.
+    #[schema(required)]
+    pub backup: Option<String>,
+}
+
+/// What is known when the process starts.
+#[derive(Clone, Copy, Debug)]
+pub struct ProcessInfo {
+    /// The program's version.
+    pub version: &'static str,
+    /// When the process started.
+    pub started: Instant,
+}
+
+impl Default for ProcessInfo {
+    fn default() -> Self {
+        Self {
+            version: env!("CARGO_PKG_VERSION"),
+            started: Instant::now(),
+        }
+    }
+}
+
+/// A handle that may be cloned; all clones share the same.
+#[derive(Clone, Default)]
+pub struct AppState(Arc<Inner>);
+
+struct Inner {
+    about: ProcessInfo,
+    phase: RwLock<Phase>,
+    migration: OnceLock<Record>,
+    backup: OnceLock<BackupKind>,
+    addresses: OnceLock<BTreeMap<u64, String>>,
+    description: OnceLock<Bytes>,
+    stop: Notify,
+    limits: Limits,
+    metrics: Metrics,
+}
+
+impl Default for Inner {
+    fn default() -> Self {
+        let about = ProcessInfo::default();
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        let started = now
+            .unwrap_or_default()
+            .saturating_sub(about.started.elapsed());
+        Self {
+            about,
+            phase: RwLock::default(),
+            migration: OnceLock::new(),
+            backup: OnceLock::new(),
+            addresses: OnceLock::new(),
+            description: OnceLock::new(),
+            stop: Notify::new(),
+            limits: Limits::default(),
+            metrics: Metrics::new(about.version, started.as_secs_f64()),
+        }
+    }
+}
+
+impl AppState {
+    /// Changes the phase.
+    pub fn set(&self, phase: Phase) {
+        *self.0.phase.write() = phase;
+    }
+
+    /// The phase now.
+    #[must_use]
+    pub fn phase(&self) -> Phase {
+        self.0.phase.read().clone()
+    }
+
+    /// The migration that made the state machine, for `/status`. The first counts.
+    pub fn set_migration(&self, record: Record) {
+        // Never called twice, and harmless if it is.
+        let _ = self.0.migration.set(record);
+    }
+
+    /// How a migration would back up its source, for `/admin/migration`.
+    pub fn set_backup_kind(&self, kind: BackupKind) {
+        // Never called twice, and harmless if it is.
+        let _ = self.0.backup.set(kind);
+    }
+
+    pub(super) fn backup_kind(&self) -> BackupKind {
+        self.0.backup.get().copied().unwrap_or(BackupKind::Auto)
+    }
+
+    /// Where clients reach the members, by id, for `/status`. The first counts.
+    pub fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
+        let _ = self.0.addresses.set(addresses);
+    }
+
+    /// Resolves when somebody asks the node to stop, or has asked before.
+    pub async fn stop_requested(&self) {
+        self.0.stop.notified().await;
+    }
+
+    pub(super) fn request_stop(&self) {
+        self.0.stop.notify_one();
+    }
+
+    /// The node, once it serves.
+    pub(super) fn node(&self) -> Result<Node, ApiError> {
+        match &*self.0.phase.read() {
+            Phase::Serving(node) | Phase::Leaving(node) => Ok(node.clone()),
+            Phase::Starting => Err(ApiError::unavailable("the node is starting")),
+            Phase::Migrating(progress) => Err(ApiError::unavailable(format!(
+                "the node is migrating its data ({} %)",
+                progress.percent
+            ))),
+            Phase::Stopping => Err(ApiError::unavailable("the node is stopping")),
+        }
+    }
+
+    /// What the serving node tells of itself.
+    pub(super) async fn status(&self) -> Result<Status, ApiError> {
+        let node = self.node()?;
+        node.ask_disk().await;
+        Ok(node.status())
+    }
+
+    pub(super) fn uptime(&self) -> Duration {
+        self.0.about.started.elapsed()
+    }
+
+    pub(super) fn version(&self) -> &'static str {
+        self.0.about.version
+    }
+
+    pub(super) fn migration(&self) -> Option<&Record> {
+        self.0.migration.get()
+    }
+
+    /// Where clients reach a member, if this node was told.
+    pub(super) fn address(&self, id: u64) -> Option<&str> {
+        self.0.addresses.get()?.get(&id).map(String::as_str)
+    }
+
+    /// Sets what `/openapi.json` says.
+    pub(super) fn describe(&self, description: Bytes) {
+        // The same for every router.
+        let _ = self.0.description.set(description);
+    }
+
+    pub(super) fn description(&self) -> Bytes {
+        self.0.description.get().cloned().unwrap_or_default()
+    }
+
+    pub(super) fn limits(&self) -> &Limits {
+        &self.0.limits
+    }
+
+    pub(super) fn metrics(&self) -> &Metrics {
+        &self.0.metrics
+    }
+}

@@ -1,0 +1,167 @@
+//! How requests are counted and timed, by route, method and status.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::http::{Method, StatusCode};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::info::Info;
+use prometheus_client::registry::{Registry, Unit};
+
+use super::histogram::Timed;
+use super::recent::RequestWindow;
+use crate::format::api::answers::RecentRequests;
+use crate::telemetry::counters::Times;
+
+/// The methods that are told apart; anything else is `other`.
+const METHODS: [&str; 6] = ["GET", "HEAD", "POST", "PUT", "DELETE", "other"];
+/// The lowest and highest status that is told apart.
+const STATUSES: std::ops::RangeInclusive<u16> = 200..=511;
+/// What the routes of keys begin with.
+const KEYS: &str = "/api/kv";
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct Answered {
+    method: &'static str,
+    route: Arc<str>,
+    status: u16,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RequestLabels {
+    method: &'static str,
+    route: Arc<str>,
+}
+
+type Seconds = Family<RequestLabels, Timed<Arc<Times>>>;
+
+/// All that is counted.
+pub(in crate::http) struct Metrics {
+    pub(super) registry: Registry,
+    requests: Family<Answered, Counter>,
+    seconds: Seconds,
+    write_seconds: Timed<Arc<Times>>,
+    pub(super) in_flight: Gauge,
+    /// Those to [`KEYS`].
+    recent: Arc<RequestWindow>,
+}
+
+impl Metrics {
+    /// Nothing counted yet. `started` is in seconds since 1970.
+    pub(in crate::http) fn new(version: &'static str, started: f64) -> Self {
+        let requests = Family::<Answered, Counter>::default();
+        let seconds = Seconds::default();
+        let (write_seconds, in_flight) = (Timed::default(), Gauge::default());
+        let mut registry = Registry::default();
+        let help = "When the process started, in seconds since 1970";
+        let name = "process_start_time";
+        registry.register_with_unit(name, help, Unit::Seconds, ConstGauge::new(started));
+        let aspen = registry.sub_registry_with_prefix("aspen");
+        let build = Info::new([("version", version)]);
+        aspen.register("build", "The program that runs", build);
+        let http = aspen.sub_registry_with_prefix("http");
+        let help = "Requests that were answered";
+        http.register("requests", help, requests.clone());
+        let help = "Time from a request's head to the head of its answer";
+        let name = "request_duration";
+        http.register_with_unit(name, help, Unit::Seconds, seconds.clone());
+        let help = "Requests under way";
+        http.register("requests_in_flight", help, in_flight.clone());
+        let help = "Time until a write was durable on a majority and applied, or refused";
+        let name = "write_duration";
+        aspen.register_with_unit(name, help, Unit::Seconds, write_seconds.clone());
+        Self {
+            registry,
+            requests,
+            seconds,
+            write_seconds,
+            in_flight,
+            recent: Arc::default(),
+        }
+    }
+
+    /// The series of a route, by its template.
+    pub(in crate::http) fn route(&self, template: &str) -> Series {
+        let route = Arc::<str>::from(template);
+        let methods = METHODS.map(|method| OfMethod {
+            asked: RequestLabels {
+                method,
+                route: Arc::clone(&route),
+            },
+            requests: self.requests.clone(),
+            all_seconds: self.seconds.clone(),
+            counters: STATUSES.map(|_| OnceLock::new()).collect(),
+            seconds: OnceLock::new(),
+        });
+        let recent = template.starts_with(KEYS).then(|| Arc::clone(&self.recent));
+        Series { methods, recent }
+    }
+
+    /// The reads and writes of the last minutes, and how many of them failed.
+    pub(in crate::http) fn recent(&self) -> RecentRequests {
+        self.recent.all()
+    }
+
+    /// Counts a write.
+    pub(in crate::http) fn wrote(&self, time: Duration) {
+        self.write_seconds.0.observe(time);
+    }
+}
+
+/// The series of one route.
+pub(in crate::http) struct Series {
+    methods: [OfMethod; METHODS.len()],
+    recent: Option<Arc<RequestWindow>>,
+}
+
+struct OfMethod {
+    asked: RequestLabels,
+    requests: Family<Answered, Counter>,
+    all_seconds: Seconds,
+    counters: Box<[OnceLock<Counter>]>,
+    seconds: OnceLock<Timed<Arc<Times>>>,
+}
+
+impl Series {
+    /// Counts an answer. `method` is what [`index`] made of the request's.
+    pub(in crate::http) fn answered(&self, method: usize, status: StatusCode, time: Duration) {
+        let Some(series) = self.methods.get(method) else {
+            return;
+        };
+        if let Some(recent) = &self.recent {
+            recent.count(status.is_server_error());
+        }
+        series
+            .seconds
+            .get_or_init(|| series.all_seconds.get_or_create_owned(&series.asked))
+            .0
+            .observe(time);
+        let status = status.as_u16();
+        let place = status.checked_sub(*STATUSES.start()).map(usize::from);
+        let Some(counter) = place.and_then(|place| series.counters.get(place)) else {
+            return;
+        };
+        let labels = || Answered {
+            method: series.asked.method,
+            route: Arc::clone(&series.asked.route),
+            status,
+        };
+        let counter = counter.get_or_init(|| series.requests.get_or_create_owned(&labels()));
+        counter.inc();
+    }
+}
+
+/// The place of a method's series.
+pub(in crate::http) fn index(method: &Method) -> usize {
+    match *method {
+        Method::GET => 0,
+        Method::HEAD => 1,
+        Method::POST => 2,
+        Method::PUT => 3,
+        Method::DELETE => 4,
+        _ => 5,
+    }
+}

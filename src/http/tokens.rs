@@ -1,0 +1,302 @@
+//! Who may do what: two tokens and one decision, deny by default.
+//!
+//! | path | no token set | `http.token` alone | `http.admin_token` alone | both |
+//! |---|---|---|---|---|
+//! | `/`, `/health`, `/livez`, `/readyz` | open | open | open | open |
+//! | `/admin` and below | open | 403 with the token, else 401 | the admin token | the admin token |
+//! | everything else, known or not | open | the token | open | either |
+//!
+//! Health stays open because load balancers ask without a token; it tells of no key and no value,
+//! and of other nodes only why they cannot be reached. The page at `/` is the same for everybody,
+//! and holds nothing of the node. The admin token opens all that the token does. A path that is not
+//! exactly one of the first row needs a token, so that a new route is closed until somebody opens
+//! it here.
+//!
+//! Each token may have a second one that is as valid, so that it can be replaced without a gap.
+//!
+//! All tokens are padded to one length, so that the time of a comparison depends on none of them.
+
+use axum::http::{HeaderMap, header};
+use parking_lot::RwLock;
+use subtle::{Choice, ConstantTimeEq as _};
+
+use super::error::ApiError;
+use crate::config::settings::{Http, MAX_TOKEN, Secret};
+
+/// A token, padded with zero bytes to one length. Tokens hold no zero byte, so that different ones
+/// stay different.
+#[derive(Clone)]
+struct Padded([u8; MAX_TOKEN]);
+
+impl Padded {
+    /// None for what is longer than any token.
+    fn new(token: &[u8]) -> Option<Self> {
+        let mut bytes = [0; MAX_TOKEN];
+        bytes.get_mut(..token.len())?.copy_from_slice(token);
+        Some(Self(bytes))
+    }
+
+    fn is(&self, other: Option<&Self>) -> Choice {
+        other.map_or(Choice::from(0), |other| self.0.ct_eq(&other.0))
+    }
+}
+
+/// The tokens in effect; of each kind none, one or two.
+#[derive(Clone, Default)]
+struct Tokens {
+    token: Vec<Padded>,
+    admin: Vec<Padded>,
+}
+
+/// Decides who may do what; the tokens can be replaced while it does.
+#[derive(Default)]
+pub(super) struct Auth(RwLock<Tokens>);
+
+/// What a path needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Need {
+    Nothing,
+    Token,
+    Admin,
+}
+
+impl Need {
+    fn of(path: &str) -> Self {
+        match path {
+            "/" | "/health" | "/livez" | "/readyz" => Self::Nothing,
+            "/admin" => Self::Admin,
+            path if path.starts_with("/admin/") => Self::Admin,
+            _ => Self::Token,
+        }
+    }
+}
+
+/// Why a request is not let through.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AuthFailure {
+    /// No token, or a wrong one.
+    Unknown,
+    /// The token, where the admin token is needed.
+    NotAdmin,
+    /// The token, where an admin token is needed and none is set.
+    NoAdmin,
+}
+
+impl Tokens {
+    fn decide(&self, need: Need, presented: Option<&Padded>) -> Result<(), AuthFailure> {
+        // All are compared, even after a match, so that the time tells nothing.
+        let has = |expected: &[Padded]| {
+            let none = Choice::from(0);
+            let same = |found, expected: &Padded| found | expected.is(presented);
+            bool::from(expected.iter().fold(none, same))
+        };
+        let (is_token, is_admin) = (has(&self.token), has(&self.admin));
+        match (need, self.token.is_empty(), self.admin.is_empty()) {
+            (Need::Nothing, _, _) | (_, true, true) | (Need::Token, true, _) => Ok(()),
+            _ if is_admin => Ok(()),
+            (Need::Token, _, _) if is_token => Ok(()),
+            (Need::Admin, _, true) if is_token => Err(AuthFailure::NoAdmin),
+            (Need::Admin, _, false) if is_token => Err(AuthFailure::NotAdmin),
+            _ => Err(AuthFailure::Unknown),
+        }
+    }
+}
+
+impl Auth {
+    /// From now on these tokens count, for connections that exist too.
+    pub(super) fn set(&self, http: &Http) {
+        let padded = |tokens: [&Option<Secret>; 2]| {
+            let tokens = tokens.into_iter().flatten();
+            // A secret of the configuration is never longer than the array.
+            let padded = tokens.filter_map(|token| Padded::new(token.reveal().as_bytes()));
+            padded.collect()
+        };
+        *self.0.write() = Tokens {
+            token: padded([&http.token, &http.second_token]),
+            admin: padded([&http.admin_token, &http.second_admin_token]),
+        };
+    }
+
+    /// Whether a request may pass.
+    pub(super) fn admit(&self, path: &str, headers: &HeaderMap) -> Result<(), ApiError> {
+        let need = Need::of(path);
+        if need == Need::Nothing {
+            return Ok(());
+        }
+        let tokens = self.0.read();
+        let presented = presented(headers).and_then(Padded::new);
+        let decided = tokens.decide(need, presented.as_ref());
+        decided.map_err(|refused| match refused {
+            AuthFailure::Unknown => ApiError::unauthorized(),
+            AuthFailure::NotAdmin => ApiError::forbidden("this needs the admin token"),
+            AuthFailure::NoAdmin => ApiError::forbidden(
+                "this needs an admin token, and none is set; set http.admin_token and reload the node",
+            ),
+        })
+    }
+}
+
+/// The token of `Authorization: Bearer TOKEN`. None if there are two such headers: a proxy in front
+/// of the node may have checked the other one.
+fn presented(headers: &HeaderMap) -> Option<&[u8]> {
+    let mut all = headers.get_all(header::AUTHORIZATION).iter();
+    let (first, None) = (all.next()?, all.next()) else {
+        return None;
+    };
+    let (scheme, token) = first.as_bytes().split_at_checked("Bearer ".len())?;
+    let token = token.trim_ascii();
+    // An empty token could match none. It counts as no token.
+    (scheme.eq_ignore_ascii_case(b"Bearer ") && !token.is_empty()).then_some(token)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::expect_used)]
+    use super::*;
+    use AuthFailure::{NoAdmin, NotAdmin, Unknown};
+    use Need::{Admin, Nothing, Token};
+
+    fn padded(text: &str) -> Padded {
+        Padded::new(text.as_bytes()).unwrap()
+    }
+
+    /// Tokens of which each is set or not.
+    fn tokens(token: bool, admin: bool) -> Tokens {
+        Tokens {
+            token: token
+                .then(|| padded("the-token-of-clients"))
+                .into_iter()
+                .collect(),
+            admin: admin
+                .then(|| padded("the-token-of-admins"))
+                .into_iter()
+                .collect(),
+        }
+    }
+
+    #[test]
+    fn every_case_of_the_table_is_decided_as_it_says() {
+        let shown = [
+            None,
+            Some("wrong-wrong-wrong-wrong"),
+            Some("the-token-of-clients"),
+            Some("the-token-of-admins"),
+        ];
+        let no = Err(Unknown);
+        let table = [
+            // need, token set, admin token set; then nothing, wrong, token, admin token
+            (Nothing, false, false, [Ok(()); 4]),
+            (Nothing, true, true, [Ok(()); 4]),
+            (Token, false, false, [Ok(()); 4]),
+            (Admin, false, false, [Ok(()); 4]),
+            (Token, true, false, [no, no, Ok(()), no]),
+            (Admin, true, false, [no, no, Err(NoAdmin), no]),
+            (Token, false, true, [Ok(()); 4]),
+            (Admin, false, true, [no, no, no, Ok(())]),
+            (Token, true, true, [no, no, Ok(()), Ok(())]),
+            (Admin, true, true, [no, no, Err(NotAdmin), Ok(())]),
+        ];
+        for (need, token, admin, expected) in table {
+            for (shown, expected) in shown.iter().zip(expected) {
+                let decided = tokens(token, admin).decide(need, shown.map(padded).as_ref());
+                assert_eq!(decided, expected, "{need:?} {token} {admin} {shown:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn whatever_is_not_named_as_open_needs_a_token() {
+        for path in ["/", "/health", "/livez", "/readyz"] {
+            assert_eq!(Need::of(path), Nothing);
+        }
+        for path in ["/admin", "/admin/", "/admin/shutdown", "/admin//members"] {
+            assert_eq!(Need::of(path), Admin);
+        }
+        for path in [
+            "",
+            "*",
+            "/metrics",
+            "/status",
+            "/openapi.json",
+            "/api/kv/admin",
+            "/nothing",
+            "/health/",
+            "/healthz",
+            "//health",
+            "/HEALTH",
+            "/livez/../api/kv/x",
+            "/administer",
+        ] {
+            assert_eq!(Need::of(path), Token, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_token_that_is_only_a_part_of_the_right_one_or_more_is_wrong() {
+        let all = tokens(true, true);
+        for wrong in ["the-token-of-client", "the-token-of-clientss", "x", ""] {
+            assert_eq!(all.decide(Token, Some(&padded(wrong))), Err(Unknown));
+        }
+        assert!(Padded::new(&[b'x'; MAX_TOKEN + 1]).is_none());
+    }
+
+    #[test]
+    fn the_header_is_read_as_the_standard_has_it() {
+        let read = |values: &[&str]| {
+            let mut headers = HeaderMap::new();
+            for value in values {
+                headers.append(header::AUTHORIZATION, value.parse().unwrap());
+            }
+            presented(&headers).map(|token| String::from_utf8(token.to_vec()).unwrap())
+        };
+        assert_eq!(read(&["Bearer abc"]).as_deref(), Some("abc"));
+        assert_eq!(read(&["bearer  abc "]).as_deref(), Some("abc"));
+        for none in [
+            &[] as &[&str],
+            &["Bearer"],
+            &["Bearer "],
+            &["Basic abc"],
+            &["abc"],
+            &["Bearerabc"],
+            &["Bearer abc", "Bearer abc"],
+        ] {
+            assert_eq!(read(none), None, "{none:?}");
+        }
+    }
+
+    #[test]
+    fn a_second_token_is_as_good_as_the_first_of_its_kind() {
+        let mut all = tokens(true, true);
+        all.token.push(padded("the-next-of-clients"));
+        all.admin.push(padded("the-next-of-admins"));
+        for token in ["the-token-of-clients", "the-next-of-clients"] {
+            assert_eq!(all.decide(Token, Some(&padded(token))), Ok(()));
+            assert_eq!(all.decide(Admin, Some(&padded(token))), Err(NotAdmin));
+        }
+        for token in ["the-token-of-admins", "the-next-of-admins"] {
+            assert_eq!(all.decide(Admin, Some(&padded(token))), Ok(()));
+        }
+        assert_eq!(all.decide(Token, Some(&padded("wrong"))), Err(Unknown));
+    }
+
+    #[test]
+    fn tokens_can_be_replaced_while_requests_come() {
+        let auth = Auth::default();
+        let set = |token: &str| {
+            let loaded = serde_json::json!({
+                "listen": "127.0.0.1:1", "insecure": false, "max_connections": 1, "token": token
+            });
+            auth.set(&serde_json::from_value(loaded).unwrap());
+        };
+        let mut headers = HeaderMap::new();
+        assert!(auth.admit("/api/kv/x", &headers).is_ok());
+        set("0123456789abcdef");
+        assert!(auth.admit("/api/kv/x", &headers).is_err());
+        let bearer = "Bearer 0123456789abcdef".parse().unwrap();
+        headers.insert(header::AUTHORIZATION, bearer);
+        assert!(auth.admit("/api/kv/x", &headers).is_ok());
+        set("another-0123456789");
+        assert!(auth.admit("/api/kv/x", &headers).is_err());
+        assert!(auth.admit("/livez", &headers).is_ok());
+    }
+}

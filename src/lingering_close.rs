@@ -1,0 +1,188 @@
+//! Closes a connection so that the other end can still read what was said last.
+//!
+//! If a connection is closed while the other end sends, the kernel resets it. The other end may
+//! then give up without reading what came before: the answers to writes that are done. So this end
+//! stops sending first. What the other end sends until it has closed, too, is read and thrown away.
+
+use std::future::Future as _;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep};
+
+/// How long the other end may take to close after this one, or to send the next [`PIECE`].
+pub(crate) const LINGER_TIME: Duration = Duration::from_secs(1);
+/// Most bytes that are read then: many clients send everything before they read.
+const MOST: usize = 64 << 20;
+/// After each so many of them the time begins again: whoever sends more slowly is cut off.
+const PIECE: usize = 256 << 10;
+
+/// Reads what the other end still sends, once this one sends nothing more.
+pub(crate) struct Drain {
+    time: Duration,
+    until: Option<Pin<Box<Sleep>>>,
+    read: usize,
+}
+
+impl Drain {
+    pub(crate) fn new(time: Duration) -> Self {
+        Self {
+            time,
+            until: None,
+            read: 0,
+        }
+    }
+
+    /// Whether this end has begun to wait for the other one.
+    fn has_begun(&self) -> bool {
+        self.until.is_some()
+    }
+
+    /// Ready once the other end has closed, too, takes too long, or has sent too much.
+    pub(crate) fn poll<S>(&mut self, stream: &mut S, cx: &mut Context<'_>) -> Poll<()>
+    where
+        S: AsyncRead + Unpin,
+    {
+        let time = self.time;
+        let until = self.until.get_or_insert_with(|| Box::pin(sleep(time)));
+        let mut bytes = [0; 16 << 10];
+        while self.read < MOST && until.as_mut().poll(cx).is_pending() {
+            let mut into = ReadBuf::new(&mut bytes);
+            let result = ready!(Pin::new(&mut *stream).poll_read(cx, &mut into));
+            let length = into.filled().len();
+            if result.is_err() || length == 0 {
+                // It has closed, or there is nobody any more.
+                break;
+            }
+            let before = self.read;
+            self.read += length;
+            if before / PIECE < self.read / PIECE {
+                until.as_mut().reset(Instant::now() + time);
+            }
+        }
+        Poll::Ready(())
+    }
+}
+
+/// A connection whose shutdown waits until the other end has closed, too.
+pub(crate) struct LingeringClose<S> {
+    inner: S,
+    drain: Drain,
+}
+
+impl<S> LingeringClose<S> {
+    pub(crate) fn new(inner: S) -> Self {
+        let drain = Drain::new(LINGER_TIME);
+        Self { inner, drain }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for LingeringClose<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_read(cx, into)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringClose<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write_vectored(cx, bytes)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if !this.drain.has_begun() {
+            ready!(Pin::new(&mut this.inner).poll_shutdown(cx))?;
+        }
+        this.drain.poll(&mut this.inner, cx).map(Ok)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    /// Both ends of a connection.
+    async fn connection() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let near = TcpStream::connect(listener.local_addr().unwrap()).await;
+        (near.unwrap(), listener.accept().await.unwrap().0)
+    }
+
+    /// What one hears of the other end's last words who still sends.
+    async fn heard_while_sending() -> io::Result<String> {
+        let (mut near, far) = connection().await;
+        let closing = tokio::spawn(async move {
+            let mut far = LingeringClose::new(far);
+            far.write_all(b"the answer").await?;
+            far.shutdown().await
+        });
+        // Without anybody to read it, this is what the kernel answers with a reset.
+        for _ in 0..100 {
+            near.write_all(&[0; 10_000]).await?;
+        }
+        let mut heard = String::new();
+        near.read_to_string(&mut heard).await?;
+        near.write_all(b"more").await?;
+        if closing.is_finished() {
+            return Err(io::Error::other("the other end did not wait"));
+        }
+        drop(near);
+        closing.await.unwrap()?;
+        Ok(heard)
+    }
+
+    /// A node that stopped reset the connection on whoever had just sent it another
+    /// write, and the answers to those before were lost in one hand-over of some fifty.
+    #[tokio::test]
+    async fn what_was_said_last_is_heard_by_one_who_still_sends() {
+        for _ in 0..20 {
+            let began = std::time::Instant::now();
+            match heard_while_sending().await {
+                Ok(heard) => return assert_eq!(heard, "the answer"),
+                // On a busy machine the time may pass before this end has had its turn.
+                Err(error) => assert!(began.elapsed() >= LINGER_TIME, "{error}"),
+            }
+        }
+        panic!("each time took longer than {LINGER_TIME:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_who_never_closes_is_not_waited_for_longer_than_the_time() {
+        let (near, far) = connection().await;
+        let began = tokio::time::Instant::now();
+        LingeringClose::new(far).shutdown().await.unwrap();
+        assert!(began.elapsed() >= LINGER_TIME);
+        drop(near);
+    }
+}

@@ -1,0 +1,91 @@
+//! How long backups of a source are kept, and which ones are removed.
+
+use std::path::{Path, PathBuf};
+
+use time::{Duration, OffsetDateTime};
+
+use super::backup::{identify_redb, list};
+use super::step_error::BackupError;
+use crate::fs::durable;
+
+/// No backup is removed before it is this old by its name: the guide's advice of 7 days, and one
+/// more, since the names of backups made by hand are in local time.
+pub const KEEP_AT_LEAST: Duration = Duration::days(8);
+
+/// Removes all but the `keep` newest backups of `source`, but none that is
+/// younger than [`KEEP_AT_LEAST`] at `now`, none with the content that `current`
+/// stands for, under whatever name, and nothing that is no redb file.
+///
+/// # Errors
+/// When the directory cannot be read or a file cannot be removed.
+pub fn prune(
+    source: &Path,
+    keep: u32,
+    current: &str,
+    now: OffsetDateTime,
+) -> Result<Vec<PathBuf>, BackupError> {
+    let keep = usize::try_from(keep).unwrap_or(usize::MAX);
+    let mut backups = list(source)?;
+    backups.retain(|(_, path)| identify_redb(path).is_some());
+    let mut removed = Vec::new();
+    for (at, path) in backups.into_iter().skip(keep) {
+        let old = now - at >= KEEP_AT_LEAST;
+        if old && identify_redb(&path).is_some_and(|(_, found)| found.fingerprint != current) {
+            durable::remove(&path)?;
+            removed.push(path);
+        }
+    }
+    if !removed.is_empty() {
+        durable::fsync_parent(source)?;
+    }
+    Ok(removed)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::statefile::reader::identify;
+    use time::macros::datetime;
+
+    /// Makes a redb file that holds `value`, and tells what identifies it.
+    fn write(path: &Path, value: &str) -> String {
+        let database = redb::Database::create(path).unwrap();
+        let write = database.begin_write().unwrap();
+        let table = redb::TableDefinition::<&str, &str>::new("table");
+        let mut table = write.open_table(table).unwrap();
+        table.insert("key", value).unwrap();
+        drop(table);
+        write.commit().unwrap();
+        drop(database);
+        identify(path).unwrap().1.fingerprint
+    }
+
+    #[test]
+    fn pruning_keeps_the_newest_the_young_the_current_and_everything_that_is_no_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        let backup = |stamp| path(&format!("state-machine.redb.backup-{stamp}"));
+        for stamp in ["20260101-000000", "20260201-000000", "20260301-000000"] {
+            write(&backup(stamp), stamp);
+        }
+        write(&backup("20260310-120000"), "young");
+        let current = write(&backup("19700101-000005"), "current");
+        for no_backup in ["manual", "20261399-000000", "20250101-000000"] {
+            std::fs::write(backup(no_backup), "SQLite format 3\0").unwrap();
+        }
+        std::os::unix::fs::symlink(backup("manual"), backup("20240101-000000")).unwrap();
+        write(&path("other.redb.backup-20200101-000000"), "another's");
+
+        let source = path("state-machine.redb");
+        let now = datetime!(2026-03-10 12:00 UTC);
+        let removed = prune(&source, 2, &current, now).unwrap();
+        assert_eq!(
+            removed,
+            [backup("20260201-000000"), backup("20260101-000000")]
+        );
+        let earlier = datetime!(2026-03-05 12:00 UTC);
+        assert!(prune(&source, 1, &current, earlier).unwrap().is_empty());
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 8);
+    }
+}

@@ -1,0 +1,133 @@
+//! Copies of sources whose rows were sorted, or that are damaged.
+#![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
+
+use std::sync::atomic::Ordering;
+
+use super::*;
+use crate::migration::progress::Observer;
+use crate::statefile::reader::Unsortable;
+use crate::statefile::reader::tests::{scan, some_leaves, sorted};
+
+/// Notes whether a source was left to redb.
+#[derive(Default)]
+struct Listener(AtomicBool);
+
+impl Observer for Listener {
+    fn event(&self, event: &Event<'_>) {
+        if let Event::ReadInKeyOrder { why, .. } = event {
+            assert!(matches!(why, Unsortable::Different), "{why}");
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn work(&self, _: Phase, _: u64, _: u64) {}
+}
+
+fn to_sqlite<'a>(source: &'a Path, target: &'a Path, begun: &'a Begun) -> Request<'a> {
+    Request {
+        source,
+        target,
+        target_kind: Kind::Sqlite,
+        for_legacy: false,
+        backup: None,
+        verify: Verified::Full,
+        besides: 0,
+        retires: &[],
+        begun,
+    }
+}
+
+#[test]
+fn rows_that_redb_reads_differently_are_found_and_the_copy_is_made_of_those_that_redb_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, target] =
+        ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));
+    some_leaves(&path);
+    let mut source = sorted(&path).unwrap();
+    let expected = scan(&source).unwrap();
+    // What a defect could have sorted: values without their first byte, all or the later ones, or a
+    // row less.
+    let short: Vec<_> = expected
+        .iter()
+        .map(|(key, value)| (key.as_str(), &value[1..]))
+        .collect();
+    let mut later = short.clone();
+    for (row, (key, value)) in later.iter_mut().zip(&expected[..1_000]) {
+        *row = (key, value.as_str());
+    }
+    let fewer: Vec<_> = expected[1..]
+        .iter()
+        .map(|(key, value)| (key.as_str(), value.as_str()))
+        .collect();
+    for rows in [short, later, fewer] {
+        source.take_for_sorted(&rows);
+        let error = scan(&source).unwrap_err();
+        let SourceError::Unsortable { source: why, .. } = error else {
+            panic!("{error}");
+        };
+        assert!(matches!(why, Unsortable::Different), "{why}");
+
+        let begun = Begun::now("a test");
+        let request = to_sqlite(&path, &target, &begun);
+        let listener = Listener::default();
+        let control = Control {
+            observer: &listener,
+            stop: Arc::default(),
+        };
+        let metadata = source.metadata().unwrap();
+        let made = copy(&mut source, 2_000, &metadata, &request, &control);
+        let (copy, _) = made.unwrap();
+        assert!(listener.0.load(Ordering::Relaxed));
+        let copy = rusqlite::Connection::open(copy.path()).unwrap();
+        let select = "SELECT key, value FROM state_machine_kv ORDER BY rowid";
+        let mut select = copy.prepare(select).unwrap();
+        let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)));
+        let rows: Vec<(String, String)> = rows.unwrap().map(Result::unwrap).collect();
+        assert_eq!(rows, expected);
+    }
+}
+
+#[test]
+fn a_damaged_source_is_told_as_such_on_a_disk_without_room_for_its_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, target] =
+        ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));
+    let places = some_leaves(&path);
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[places[10].0 as usize + 200] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    let begun = Begun::now("a test");
+    let request = Request {
+        besides: 1 << 60,
+        ..to_sqlite(&path, &target, &begun)
+    };
+    let control = Control {
+        observer: &Listener::default(),
+        stop: Arc::default(),
+    };
+    let error = convert(&request, &control).err().unwrap();
+    assert!(
+        matches!(error, MigrationError::Source(SourceError::Damaged { .. })),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_copy_holds_its_record_which_counts_no_idempotent_writes_where_there_are_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, target] =
+        ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));
+    some_leaves(&path);
+    let begun = Begun::now("a test");
+    let control = Control {
+        observer: &Listener::default(),
+        stop: Arc::default(),
+    };
+    let done = convert(&to_sqlite(&path, &target, &begun), &control).unwrap();
+    assert_eq!(done.record.idempotency_keys, None);
+    // The file itself is locked until it is published.
+    std::fs::copy(done.unpublished.temporary.path(), &target).unwrap();
+    let copy = Source::open(&target, Arc::default()).unwrap();
+    let record = copy.newest_record().unwrap().unwrap();
+    assert!(record.contains(&done.record.id), "{record}");
+}

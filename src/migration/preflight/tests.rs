@@ -1,0 +1,186 @@
+//! How much space a copy is said to take, compared with what it takes.
+#![allow(clippy::unwrap_used)]
+
+use std::sync::Arc;
+
+use rusqlite::Connection;
+
+use super::*;
+use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
+use crate::format::sqlite::SCHEMA;
+use crate::format::tables;
+use crate::statefile::reader::tests::{some_leaves, sorted};
+
+/// Bytes that SQLite makes of so many rows, written in key order as a copy is.
+fn written(rows: u64, key: usize, value: usize) -> u64 {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("copy.db");
+    let copy = Connection::open(&path).unwrap();
+    copy.pragma_update(None, "page_size", PAGE_BYTES).unwrap();
+    let (table, _) = SCHEMA.split_once(';').unwrap();
+    copy.execute(table, []).unwrap();
+    let (write, value) = (copy.unchecked_transaction().unwrap(), "v".repeat(value));
+    let mut insert = write
+        .prepare("INSERT INTO state_machine_kv VALUES (?1, ?2)")
+        .unwrap();
+    for row in 0..rows {
+        insert.execute((format!("{row:0key$}"), &value)).unwrap();
+    }
+    drop(insert);
+    write.commit().unwrap();
+    copy.close().unwrap();
+    path.metadata().unwrap().len()
+}
+
+#[test]
+fn a_copy_takes_about_as_much_as_was_said_whatever_its_rows_are() {
+    for (rows, key, value) in [
+        (5_000, 8, 60),
+        (500, 21, 4_080),
+        (150, 21, 8_200),
+        (500, 2_000, 10),
+        (2, 10, 5 << 20),
+    ] {
+        let mut size = CopySize::default();
+        let of_row = (key + value) as u64;
+        (0..rows).for_each(|_| size.add(key as u64, of_row));
+        let percent = size.sqlite() * 100 / written(rows, key, value);
+        let shape = format!("{rows} rows of {key} and {value} bytes: {percent} %");
+        assert!((99..130).contains(&percent), "{shape}");
+        assert!(redb_at_most(rows, size.content) >= size.content, "{shape}");
+    }
+}
+
+#[test]
+fn remembered_idempotent_writes_count_for_what_they_take() {
+    let dir = tempfile::tempdir().unwrap();
+    let [source, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
+    let database = redb::Database::create(&source).unwrap();
+    let write = database.begin_write().unwrap();
+    let kv = redb::TableDefinition::<&str, &str>::new(tables::KV);
+    write.open_table(kv).unwrap();
+    let writes = redb::TableDefinition::<u64, (&str, &[u8])>::new(tables::IDEMPOTENCY);
+    let mut table = write.open_table(writes).unwrap();
+    let current = Some("v".repeat(100));
+    let record = IdempotencyRecord::after(None, "k", 7, RecordedOutcome::Conflict { current });
+    let record = record.encode().unwrap();
+    for index in 0..1_000 {
+        let key = format!("key-{index}");
+        table.insert(index, (&*key, &*record)).unwrap();
+    }
+    drop(table);
+    write.commit().unwrap();
+    drop(database);
+    let wanted = PlannedWrites {
+        target: &target,
+        kind: Kind::Sqlite,
+        backup: None,
+        besides: 0,
+        retires: &[],
+    };
+    let source = Source::open(&source, Arc::default()).unwrap();
+    let (needed, problems) = measure(&source, wanted).unwrap();
+    assert!(problems.is_empty(), "{problems:?}");
+    let theirs = needed - RESERVE_BYTES - FIXED_BYTES;
+    let least = 1_000 * record.len() as u64;
+    assert!((least..10 * least).contains(&theirs), "{theirs} of {least}");
+}
+
+/// SQLite would refuse it in the middle of the copy.
+#[test]
+fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
+    let dir = tempfile::tempdir().unwrap();
+    let [redb, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
+    std::fs::write(&redb, vec![1; 1 << 20]).unwrap();
+    let wanted = PlannedWrites {
+        target: &target,
+        kind: Kind::Sqlite,
+        backup: None,
+        besides: 0,
+        retires: &[],
+    };
+    let most = usize::try_from(MAX_ROW_BYTES - ROW_OVERHEAD_BYTES).unwrap();
+    // Nobody writes to it, so that it takes no memory.
+    let huge = String::from_utf8(vec![0; most]).unwrap();
+    let found = rehearse(&redb, wanted, |take| {
+        take("", &huge);
+        take("k", &huge);
+        Ok::<_, DurableError>(())
+    });
+    let mut problems = found.unwrap().problems;
+    // Whether there is room for gigabytes is another matter.
+    problems.retain(|problem| !matches!(problem, Problem::Space { .. }));
+    let (number, bytes) = (2, most as u64 + 1);
+    assert_eq!(problems, [Problem::HugeRow { number, bytes }]);
+
+    for rows in [1, 20_000] {
+        let value = "v".repeat(1_000);
+        let found = rehearse(&redb, wanted, |take| {
+            (0..rows).for_each(|row| take(&row.to_string(), &value));
+            Ok::<_, DurableError>(())
+        });
+        let found = found.unwrap();
+        assert_eq!((found.rows, found.problems), (rows, vec![]));
+    }
+}
+
+#[test]
+fn the_estimate_for_redb_grows_in_proportion_to_the_rows_however_short_they_are() {
+    for bytes in [1, 1_000] {
+        let of = |rows| redb_at_most(rows, rows * bytes);
+        assert!(of(1_000) > redb_at_most(0, 1_000 * bytes));
+        assert_eq!(of(2_000), 2 * of(1_000));
+    }
+}
+
+#[test]
+fn sorted_rows_are_given_up_only_where_there_is_no_room_for_the_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
+    some_leaves(&path);
+    for (besides, has_room) in [(0, true), (1 << 60, false)] {
+        let wanted = PlannedWrites {
+            target: &target,
+            kind: Kind::Sqlite,
+            backup: None,
+            besides,
+            retires: &[],
+        };
+        let mut source = sorted(&path).unwrap();
+        assert_eq!(measured(&mut source, wanted).unwrap().is_empty(), has_room);
+        assert_eq!(source.sorting_bytes() > 0, has_room);
+    }
+}
+
+#[test]
+fn a_dry_run_counts_the_rows_though_the_backup_takes_no_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let [redb, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
+    let wanted = PlannedWrites {
+        target: &target,
+        kind: Kind::Sqlite,
+        backup: None,
+        besides: 0,
+        retires: &[],
+    };
+    let (free, _) = left(dir.path()).unwrap().unwrap();
+    let value = String::from_utf8(vec![0; 64 << 20]).unwrap();
+    // Far too many, whatever others remove meanwhile.
+    let rows = 10_000 + free / value.len() as u64;
+    let found = rehearse(&redb, wanted, |take| {
+        (0..rows).for_each(|_| take("key", &value));
+        Ok::<_, DurableError>(())
+    });
+    let problems = found.unwrap().problems;
+    assert!(
+        matches!(problems[..], [Problem::Space { .. }]),
+        "{problems:?}"
+    );
+}
+
+#[test]
+fn the_upper_bound_has_room_for_every_key_twice() {
+    let source = tempfile::NamedTempFile::new().unwrap();
+    source.as_file().set_len(10 << 20).unwrap();
+    assert!(upper_bound(source.path(), None) >= 20 << 20);
+}

@@ -1,0 +1,175 @@
+//! Why single steps failed: the backup, taking over the Raft log, the way back.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::exit::Exit;
+use crate::format::record::RecordError;
+use crate::fs::durable::DurableError;
+use crate::fs::names;
+
+/// Why there is no backup.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// A file operation failed.
+    #[error(transparent)]
+    Durable(#[from] DurableError),
+    /// The directory or an older backup cannot be read.
+    #[error("cannot read {}", path.display())]
+    Read {
+        /// What was read.
+        path: PathBuf,
+        /// The reason.
+        source: io::Error,
+    },
+    /// Told to stop.
+    #[error("stopped")]
+    Stopped,
+}
+
+impl BackupError {
+    /// The exit code that fits.
+    #[must_use]
+    pub fn exit(&self) -> Exit {
+        match self {
+            Self::Durable(error) => error.exit(),
+            Self::Read { source, .. } => Exit::of_io(source),
+            Self::Stopped => Exit::Ok,
+        }
+    }
+}
+
+/// Why a legacy Raft log is not taken over. It is as it was.
+#[derive(Debug, thiserror::Error)]
+pub enum RaftLogError {
+    /// An entry does not decode.
+    #[error("entry {index} of the Raft log {} is damaged; {WAY_OUT}", path.display())]
+    Entry {
+        /// The log.
+        path: PathBuf,
+        /// The entry.
+        index: u64,
+        /// What is wrong with it.
+        source: RecordError,
+    },
+    /// An entry decodes, but not from the bytes that it would be encoded to.
+    #[error("entry {index} of the Raft log {} is encoded as no node does it; {WAY_OUT}", path.display())]
+    Foreign {
+        /// The log.
+        path: PathBuf,
+        /// The entry.
+        index: u64,
+    },
+    /// An entry says that it stands somewhere else.
+    #[error("entry {index} of the Raft log {} says that it is entry {says}; {WAY_OUT}", path.display())]
+    Misplaced {
+        /// The log.
+        path: PathBuf,
+        /// The entry.
+        index: u64,
+        /// The index that it names.
+        says: u64,
+    },
+    /// Entries are missing between others.
+    #[error("the Raft log {} goes from entry {last} to entry {next}: those between are missing; {WAY_OUT}", path.display())]
+    Gap {
+        /// The log.
+        path: PathBuf,
+        /// The last entry before the gap.
+        last: u64,
+        /// The first entry after it.
+        next: u64,
+    },
+    /// A record of the metadata does not decode.
+    #[error("the metadata of the Raft log {} is damaged; {WAY_OUT}", path.display())]
+    Record {
+        /// The log.
+        path: PathBuf,
+        /// What is wrong.
+        source: RecordError,
+    },
+}
+
+/// What an operator can do about a damaged log. A node that is alone goes on from its state machine.
+const WAY_OUT: &str = "it was left as it is. If this is the only node, move it away (mv, never rm), and \
+                       start again: the last writes may be missing. In a cluster, remove this node, \
+                       and add one with another id and an empty data directory";
+
+impl RaftLogError {
+    /// The log.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        match self {
+            Self::Entry { path, .. }
+            | Self::Foreign { path, .. }
+            | Self::Misplaced { path, .. }
+            | Self::Gap { path, .. }
+            | Self::Record { path, .. } => path,
+        }
+    }
+
+    /// The exit code that fits.
+    #[must_use]
+    pub fn exit(&self) -> Exit {
+        Exit::Data
+    }
+}
+
+/// Why a state machine cannot go back to the legacy release as it is.
+#[derive(Debug, thiserror::Error)]
+pub enum ForLegacyError {
+    /// The node was killed.
+    #[error(
+        "the node was not stopped cleanly: its newest writes may be in no file but the journal of \
+         {}; start it once more, stop it, then try again",
+        .0.display()
+    )]
+    NotStopped(PathBuf),
+    /// The log holds writes that the state machine lacks.
+    #[error(
+        "{writes} writes in {} are not applied to the state machine, and would be lost; start the \
+         node once more (in a cluster: all nodes), wait until nothing writes and all have applied \
+         the same (aspenctl status), stop it, then try again",
+        log.display()
+    )]
+    Unapplied {
+        /// The log.
+        log: PathBuf,
+        /// How many.
+        writes: u64,
+    },
+    /// The log is gone, and its journal is not.
+    #[error(
+        "{} holds the newest writes of a Raft log that is missing; put {} back beside it, start the \
+         node once more, stop it, then try again",
+        names::raft_log_wal(.0).display(),
+        .0.display()
+    )]
+    Missing(PathBuf),
+    /// A Raft log is where the one for the legacy release would be.
+    #[error(
+        "{} is part of a Raft log, which may hold confirmed writes: keep it, make a new directory \
+         (mkdir), and name a target in there",
+        .0.display()
+    )]
+    LogExists(PathBuf),
+    /// A record or an entry of the log is damaged.
+    #[error("the Raft log {} cannot be read", log.display())]
+    Damaged {
+        /// The log.
+        log: PathBuf,
+        /// What is wrong.
+        source: RecordError,
+    },
+}
+
+impl ForLegacyError {
+    /// The exit code that fits.
+    #[must_use]
+    pub fn exit(&self) -> Exit {
+        match self {
+            Self::LogExists(_) => Exit::TargetExists,
+            _ => Exit::Data,
+        }
+    }
+}

@@ -1,0 +1,442 @@
+//! Starts consensus on a log and a state machine, and forms or finds the cluster.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Config, ServerState, SnapshotPolicy};
+
+use super::Raft;
+use super::WriteGate;
+use super::cluster_formation::{Forming, form, warn_of_missing, warn_of_other_cluster};
+use super::election_timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
+use super::log_storage::LogStore;
+use super::network::{self, Local, Peers};
+use super::network_factory::Network;
+use super::new_cluster::{self, Recovery};
+use super::options::Options;
+use super::start::identity_records::{self, Identity};
+use super::start::{self, LogAndState, StartError};
+use super::state_machine::Machine;
+use super::types::to_membership;
+use super::{cluster_id, log_compaction};
+use crate::blocking::blocking;
+use crate::format::entry::{Entry, Payload};
+use crate::format::record::Membership;
+use crate::fs::durable;
+use crate::storage::log::Log;
+use crate::storage::{Applied, Range, StateMachine};
+use crate::telemetry::{events, milliseconds};
+
+/// How often a start checks whether it waits for space.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Bytes of entries that are read at once.
+const READ_BYTES: u64 = 1 << 20;
+
+/// A log that belongs to the state machine and to this node.
+pub(super) struct Opened {
+    pub(super) log: Log,
+    pub(super) recorded: Option<Identity>,
+    /// Whether this node is the only one of its cluster. Then no other node has seen an entry of this
+    /// log.
+    pub(super) alone: bool,
+    /// Whether log and state machine hold nothing but the members.
+    pub(super) is_unwritten: bool,
+    /// The cluster's id, if the state machine has one.
+    pub(super) cluster: Option<String>,
+    /// How the cluster began, if it has the data of another one.
+    pub(super) recovery: Option<Recovery>,
+}
+
+/// Opens the log and checks it against configuration and state machine.
+pub(super) fn open_log(
+    path: &Path,
+    machine: &dyn StateMachine,
+    options: &Options,
+) -> Result<Opened, StartError> {
+    let (id, applied) = (options.id, machine.applied()?);
+    let way_out = || start::restore_command(path, machine.backend(), options);
+    let mut orphan = None;
+    let is_there = options.disk.is_some() || durable::exists(path);
+    if let Some(position) = applied.last_applied.filter(|_| !is_there) {
+        orphan = start::orphan(&applied.membership.membership, options, path, &way_out);
+        // Legacy data may be all that an operator has. The node starts with it, but takes no part.
+        if let Some(why) = orphan.take_if(|_| applied.cluster.is_some()) {
+            return Err(StartError::NoLog(why));
+        }
+        tracing::warn!(
+            MESSAGE_ID = events::RAFT_LOG_MISSING,
+            ASPEN_PATH = %path.display(),
+            ASPEN_LAST_APPLIED = position.index,
+            "There is no Raft log {}: a new one begins after {position}. Votes that this node \
+             gave before are forgotten",
+            path.display()
+        );
+    }
+    let log = match options.disk.clone() {
+        Some(disk) => Log::open_on(disk, path, applied.last_applied)?,
+        None => Log::open(path, applied.last_applied)?,
+    };
+    let recorded = identity_records::recorded(&log, path)?;
+    let is_unused = recorded.is_none() && log.vote().is_none() && log.committed().is_none();
+    let begins_here = log.bounds().last == applied.last_applied;
+    if is_there && is_unused && begins_here && applied.last_applied.is_some() {
+        // An earlier start made this log, and was killed before it recorded that the old one is
+        // missing.
+        orphan = start::orphan(&applied.membership.membership, options, path, &way_out);
+    }
+    if let Some(why) = orphan {
+        identity_records::record_orphaned(&log, &why)?;
+    }
+    start::check_identity(recorded.as_ref(), id, path)?;
+    if recorded.is_none() {
+        start::check_member(&applied.membership.membership, id, path)?;
+    }
+    let at_applied = match applied.last_applied {
+        Some(applied) => log.read(applied.index..applied.index + 1, u64::MAX)?,
+        None => Vec::new(),
+    };
+    let pair = LogAndState {
+        backend: machine.backend(),
+        applied: &applied,
+        bounds: log.bounds(),
+        at_applied: at_applied.first().map(|entry| entry.log_id),
+        installing: identity_records::installing(&log)?,
+        log: path,
+        restore: &way_out,
+    };
+    start::check(&pair)?;
+    if let Some(applied) = applied.last_applied {
+        start::last_write::check(machine, &log, applied, path, &way_out)?;
+    }
+    start::check_cluster(recorded.as_ref(), &applied, path, &way_out)?;
+    // A node that voted for another one is not alone, even if no entry names the other.
+    let has_followed = log.vote().is_some_and(|vote| vote.node_id != id);
+    let alone = !has_followed && is_alone(&log, &applied, id)?;
+    Ok(Opened {
+        recovery: new_cluster::recovery(&log)?,
+        is_unwritten: is_unwritten(&log, &applied, machine)?,
+        log,
+        recorded,
+        alone,
+        cluster: applied.cluster,
+    })
+}
+
+/// Whether neither the applied membership nor one in the log behind it names
+/// another node.
+fn is_alone(log: &Log, applied: &Applied, id: u64) -> Result<bool, StartError> {
+    let others = |members: &Membership| network::has_others(members.nodes.keys(), id);
+    if others(&applied.membership.membership) {
+        return Ok(false);
+    }
+    let mut next = applied.last_applied.map_or(0, |last| last.index + 1);
+    loop {
+        let entries = log.read(next..u64::MAX, READ_BYTES)?;
+        let Some(last) = entries.last() else {
+            return Ok(true);
+        };
+        next = last.log_id.index + 1;
+        let named = |entry: &Entry| match &entry.payload {
+            Payload::Membership(members) => others(members),
+            Payload::Blank | Payload::Normal(_) => false,
+        };
+        if entries.iter().any(named) {
+            return Ok(false);
+        }
+    }
+}
+
+/// Whether no key and no id of the cluster was ever written, neither applied nor in the log.
+fn is_unwritten(
+    log: &Log,
+    applied: &Applied,
+    machine: &dyn StateMachine,
+) -> Result<bool, StartError> {
+    let first = Range {
+        limit: 1,
+        ..Range::default()
+    };
+    let was_purged = log.bounds().last_purged.is_some();
+    if applied.cluster.is_some() || was_purged || !machine.scan(&first)?.pairs.is_empty() {
+        return Ok(false);
+    }
+    // A log that holds only members is short: one read gets all of it.
+    let entries = log.read(0..u64::MAX, READ_BYTES)?;
+    let is_whole = entries.last().map(|last| last.log_id) == log.bounds().last;
+    let is_write = |entry: &Entry| matches!(entry.payload, Payload::Normal(_));
+    Ok(is_whole && !entries.iter().any(is_write))
+}
+
+fn config(options: &Options, alone: bool) -> Result<Config, StartError> {
+    let election = options.election_timeout;
+    Config {
+        cluster_name: "aspen".into(),
+        heartbeat_interval: milliseconds(options.heartbeat.max(SHORTEST_HEARTBEAT.of(election))),
+        election_timeout_min: milliseconds(SHORTEST_WAIT.of(election)),
+        election_timeout_max: milliseconds(VOTERS_LEASE.of(election)),
+        // `log_compaction` decides by bytes, which openraft cannot.
+        snapshot_policy: SnapshotPolicy::Never,
+        // Steps that wait to be applied: as many as come while a lock keeps a follower from
+        // applying for minutes. With more, openraft would stop acknowledging entries.
+        state_machine_channel_size: Some(1 << 17),
+        max_in_snapshot_log_to_keep: u64::MAX,
+        enable_pre_vote: Some(true),
+        // `stall` allows it later.
+        enable_elect: false,
+        // A leader that restarts may lack entries that others have and it never made durable. In
+        // its old term it would write new entries in their places, and serve reads without them. A
+        // node that is alone lacks nothing.
+        enable_leader_restore: Some(alone),
+        ..Config::default()
+    }
+    .validate()
+    .map_err(|error| StartError::Raft(error.to_string()))
+}
+
+/// The other nodes, as this node reaches them.
+pub(super) async fn peers(
+    options: &Options,
+    opened: &Opened,
+    path: PathBuf,
+) -> Result<Peers, StartError> {
+    let (options, log) = (options.clone(), opened.log.clone());
+    let recorded = opened.recorded.clone();
+    // This reads certificates from files.
+    blocking(move || peers_from_files(&options, recorded.as_ref(), &log, path))
+        .await
+        .map_err(refused)?
+}
+
+fn peers_from_files(
+    options: &Options,
+    recorded: Option<&Identity>,
+    log: &Log,
+    path: PathBuf,
+) -> Result<Peers, StartError> {
+    let mut local = Local::new(options.id);
+    local.reach_by(Arc::clone(&options.transport));
+    if let Some(protection) = &options.protection {
+        network::warn_of(protection, &local.configure_tls(protection)?);
+    }
+    local.keep_in(log, path)?;
+    if let Some(identity) = recorded {
+        local.join(&identity.cluster_id, identity.provisional);
+    }
+    if let Some(why) = identity_records::orphaned(log)? {
+        local.bar(&why);
+    }
+    Ok(Peers::new(Arc::new(local), options.members.clone()))
+}
+
+fn refused(error: impl std::fmt::Display) -> StartError {
+    StartError::Raft(error.to_string())
+}
+
+/// What consensus begins with.
+pub(super) struct Beginning {
+    pub(super) network: Network,
+    pub(super) store: LogStore,
+    pub(super) machine: Machine,
+    pub(super) opened: Opened,
+    pub(super) path: PathBuf,
+    pub(super) options: Options,
+}
+
+impl Beginning {
+    /// Starts consensus, and forms or finds the cluster. Fails if a full disk is in the way.
+    pub(super) async fn while_there_is_space(self, gate: &WriteGate) -> Result<Raft, StartError> {
+        // In a task of its own: applying entries again blocks it.
+        let mut starting = tokio::spawn(self.begin());
+        tokio::select! {
+            started = &mut starting => started.map_err(refused)?,
+            // No client is served yet, so nobody needs the node to wait for space.
+            why = out_of_space(gate) => {
+                gate.condition.stop();
+                starting.abort();
+                Err(StartError::Full(why))
+            }
+        }
+    }
+
+    async fn begin(self) -> Result<Raft, StartError> {
+        let Self {
+            opened, options, ..
+        } = self;
+        let config = Arc::new(config(&options, opened.alone)?);
+        let peers = self.network.peers.clone();
+        let is_new = has_no_history(&opened.log) && opened.recorded.is_none();
+        let formed = match is_new && !options.join {
+            true => Some(form(&self.store, &options).await?),
+            false => None,
+        };
+        let mut machine = self.machine;
+        machine.replay().await.map_err(refused)?;
+        let condition = Arc::clone(&machine.condition);
+        let is_durable = machine.state_machine.backend() != "memory";
+        let raft = Raft::new(options.id, config, self.network, self.store, machine)
+            .await
+            .map_err(refused)?;
+        condition.started.store(true, Ordering::Relaxed);
+        let forming = Forming {
+            raft: raft.clone(),
+            peers,
+            condition,
+        };
+        let joined = join(&opened, &self.path, formed, &options, &forming);
+        let leads_alone = joined.await? && lead_if_alone(&raft, options.id).await?;
+        // An earlier start may have been killed before this, or had no space for it.
+        if leads_alone && opened.is_unwritten {
+            cluster_id::name(&raft, forming.peers.local()).await?;
+        }
+        let founded = opened.recorded.as_ref().and_then(|it| it.since);
+        if let Some(founded) = founded.filter(|_| is_durable) {
+            log_compaction::forget_old_cluster(&raft, &opened.log, founded).await?;
+        }
+        Ok(raft)
+    }
+}
+
+/// Whether the log never had an entry or a vote.
+fn has_no_history(log: &Log) -> bool {
+    log.bounds().last.is_none() && log.vote().is_none()
+}
+
+/// Records whose data this is, and has a new cluster elect its leader. Returns whether the data
+/// belongs to a cluster.
+///
+/// No peer may reach this node before this has returned: it does not know its cluster yet. A node
+/// that is to join a cluster forms none: the member that adds it tells it the cluster's id.
+async fn join(
+    opened: &Opened,
+    path: &Path,
+    formed: Option<BTreeMap<u64, String>>,
+    options: &Options,
+    forming: &Forming,
+) -> Result<bool, StartError> {
+    let (raft, peers) = (&forming.raft, &forming.peers);
+    let (log, local) = (&opened.log, peers.local());
+    if opened.recorded.is_some() {
+        // Power may be cut between the vote and the first entry. The others have that entry, and
+        // can send it only when this node listens. If they have agreed on the cluster's id
+        // meanwhile, they compare the members' addresses.
+        let has_begun = log.bounds().last.is_some();
+        if !has_begun {
+            local.set_members(Some(0), options.members.clone());
+        } else if opened.alone {
+            let own = options.id;
+            let since = opened.recorded.as_ref().and_then(|it| it.since);
+            match peers.elsewhere(&options.members).await {
+                // An operator has begun this cluster anew, without the others.
+                Some(other) if since.is_some() => warn_of_other_cluster(own, other),
+                Some(other) => return Err(StartError::TwoClusters { own, other }),
+                None => warn_of_missing(&options.members, own, path),
+            }
+        } else if local.is_provisional() && log.bounds().last.is_some_and(|last| last.index == 0) {
+            // The cluster has not been formed yet. Its members compare these with what they know.
+            let members = addresses(membership(raft).await?);
+            local.set_members(Some(0), members.clone());
+            forming.clone().meet_and_elect(members);
+        }
+        return Ok(has_begun);
+    }
+    let is_formed = formed.is_some();
+    let members = match formed {
+        Some(members) => members,
+        None if has_no_history(log) => {
+            tracing::info!(
+                "Waiting to be added to a cluster: `aspenctl members add {} HOST:PORT` on one of its \
+                 nodes, with the address that leads to cluster.peer_listen here",
+                options.id
+            );
+            local.wait_for_cluster();
+            return Ok(false);
+        }
+        None => {
+            let membership = membership(raft).await?;
+            start::check_member(&membership, options.id, path)?;
+            addresses(membership)
+        }
+    };
+    let identity = Identity {
+        node_id: options.id,
+        cluster_id: match &opened.cluster {
+            Some(cluster) => cluster.clone(),
+            None => start::cluster_id(&members),
+        },
+        // Several members have yet to agree on one (`cluster_id`).
+        provisional: opened.cluster.is_none() && members.len() > 1,
+        since: None,
+    };
+    local.join(&identity.cluster_id, identity.provisional);
+    let (log, path) = (log.clone(), path.to_owned());
+    blocking(move || identity_records::record(&log, &identity, &path))
+        .await
+        .map_err(refused)??;
+    if is_formed && members.len() > 1 {
+        // Its peers compare these members with the addresses that they know.
+        local.set_members(Some(0), members.clone());
+        forming.clone().meet_and_elect(members);
+    }
+    Ok(true)
+}
+
+/// The last membership in the log. The metrics show it a moment later.
+async fn membership(raft: &Raft) -> Result<Membership, StartError> {
+    let stored = raft
+        .with_raft_state(|state| to_membership(state.membership_state.effective().membership()));
+    stored.await.map_err(refused)
+}
+
+fn addresses(membership: Membership) -> BTreeMap<u64, String> {
+    let nodes = membership.nodes.into_iter();
+    nodes.map(|(id, node)| (id, node.addr)).collect()
+}
+
+/// Has the only voter lead and apply all of its log before it serves. So clients see after a
+/// restart what they saw before. Returns whether this node is the only voter.
+async fn lead_if_alone(raft: &Raft, id: u64) -> Result<bool, StartError> {
+    let mut changes = raft.metrics();
+    let voters = loop {
+        let metrics = changes.borrow_watched().clone();
+        let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
+        // The membership of a new cluster shows a moment later.
+        if !voters.is_empty() {
+            break voters;
+        }
+        changes.changed().await.map_err(refused)?;
+    };
+    if voters != [id] {
+        return Ok(false);
+    }
+    if raft.metrics().borrow_watched().current_leader != Some(id) {
+        raft.trigger().elect(false).await.map_err(refused)?;
+    }
+    loop {
+        {
+            let now = changes.borrow_watched();
+            if let Err(fatal) = &now.running_state {
+                return Err(refused(fatal));
+            }
+            let applied = now.last_applied.as_ref().map(|id| id.index());
+            if now.state == ServerState::Leader && applied >= now.last_log_index {
+                return Ok(true);
+            }
+        }
+        changes.changed().await.map_err(refused)?;
+    }
+}
+
+/// Resolves when something waits for space, with the reason.
+async fn out_of_space(gate: &WriteGate) -> String {
+    loop {
+        if let Some(why) = gate.waits_for_space() {
+            return why;
+        }
+        tokio::time::sleep(SPACE_POLL_INTERVAL).await;
+    }
+}

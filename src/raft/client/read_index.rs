@@ -1,0 +1,271 @@
+//! Which entry has to be applied before a read (ReadIndex).
+//!
+//! It is the last one that the leader knows to be committed, provided that no later leader had been
+//! elected when the read began. The leader relies on what a majority of the voters has told since
+//! then, in one of three ways:
+//!
+//! - *Heartbeats.* openraft has one at a time on its way to each voter. So a read that comes while
+//!   one is under way waits for up to two round trips.
+//! - *Votes, without a question.* A follower that wants to read says which vote it gave last. In a
+//!   cluster of three, it and the leader are a majority, and nobody else is asked.
+//! - *Votes, when asked for.* If no heartbeat has done it within [`HEAD_START`], the leader asks the
+//!   other voters which vote they gave last. If the last read took longer than that, it asks at once.
+//!   Any number of such questions may be under way.
+//!
+//! **Why votes are enough.** Assume that a later leader had been elected when the read began. Then a
+//! majority had voted for it. Two majorities have a voter in common, so one of those that tell now
+//! which vote they gave last had voted for it. Votes only grow, and none leaves a node before it is
+//! saved (`log_storage`). So that voter names the later leader, or one after it. If none of a
+//! majority does, there was no later leader. Whatever was committed when the read began was then
+//! committed by this leader or an earlier one, and the index covers that. No clock matters.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use openraft::{LinearizerOption, ReadPolicy};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use super::{Confirmation, LeaderClient};
+use crate::format::entry::Vote;
+use crate::format::peer::{Answer, Call, TELLS_VOTES};
+use crate::format::record::LogId;
+use crate::raft::election_timing::READERS_LEASE;
+use crate::raft::network::{CONNECT_TIME, Link};
+use crate::raft::types::{to_log_id, to_vote};
+use crate::raft::{REQUEST_TIME, RequestError};
+
+/// How long a read on the leader waits for a heartbeat to be answered before the voters are asked:
+/// longer than that takes in one building, and a small part of a long way.
+const HEAD_START: Duration = Duration::from_millis(5);
+
+/// What a leader knows when a read has begun.
+struct Leading {
+    /// The last committed entry, or the leader's first one if that comes later. Its term and node are
+    /// the leader's.
+    upto: LogId,
+    /// The voters; two sets while they change.
+    voters: Vec<BTreeSet<u64>>,
+}
+
+impl Leading {
+    /// Whether these nodes are a majority, of both sets while the voters change.
+    fn is_majority(&self, nodes: &BTreeSet<u64>) -> bool {
+        let mut sets = self.voters.iter();
+        sets.all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+    }
+
+    /// Whether a node that gave this vote last has voted for no later leader.
+    fn is_latest_for(&self, vote: Option<Vote>) -> bool {
+        let leader = (self.upto.term, self.upto.node_id);
+        vote.is_none_or(|vote| (vote.term, vote.node_id) <= leader)
+    }
+}
+
+impl LeaderClient {
+    /// The entry that has to be applied before a read; `None` when this node does not lead.
+    pub(in crate::raft) async fn read_index(
+        &self,
+        confirmation: Confirmation,
+    ) -> Result<Option<LogId>, RequestError> {
+        match confirmation {
+            Confirmation::Majority => {
+                let began = Instant::now();
+                let confirmed = tokio::select! {
+                    biased;
+                    confirmed = self.by_heartbeats(ReadPolicy::ReadIndex.into()) => confirmed,
+                    Some(upto) = self.by_votes() => Ok(Some(upto)),
+                };
+                *self.round_trip.lock() = began.elapsed();
+                confirmed
+            }
+            // Where the answers are too old, the leader asks for new ones.
+            Confirmation::Lease => {
+                let lease = Some(READERS_LEASE.of(self.election));
+                self.by_heartbeats(LinearizerOption::new(lease, true)).await
+            }
+        }
+    }
+
+    /// The same for node `from`, which said after its read had begun that it gave `vote` last.
+    pub(in crate::raft) async fn read_index_for(
+        &self,
+        from: u64,
+        vote: Option<Vote>,
+    ) -> Result<Option<LogId>, RequestError> {
+        if let Some(leading) = self.leading().await
+            && leading.is_latest_for(vote)
+            && leading.is_majority(&BTreeSet::from([self.gate.id, from]))
+        {
+            return Ok(Some(leading.upto));
+        }
+        self.read_index(Confirmation::Majority).await
+    }
+
+    /// The vote that this node gave last.
+    pub(in crate::raft) fn last_vote(&self) -> Option<Vote> {
+        self.gate.log.vote()
+    }
+
+    async fn by_heartbeats(&self, by: LinearizerOption) -> Result<Option<LogId>, RequestError> {
+        match self.raft.get_read_linearizer(by).await {
+            Ok(linearizer) => Ok(Some(to_log_id(linearizer.read_log_id().log_id()))),
+            Err(error) if error.fatal().is_some() => Err(RequestError::Stopping),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// `None` if too few voters can be asked, or tell of no later leader.
+    async fn by_votes(&self) -> Option<LogId> {
+        let is_near = *self.round_trip.lock() < HEAD_START;
+        if is_near {
+            sleep(HEAD_START).await;
+        }
+        let leading = self.leading().await?;
+        let mut voters: BTreeSet<u64> = leading.voters.iter().flatten().copied().collect();
+        voters.remove(&self.gate.id);
+        let links = voters.into_iter().filter_map(|id| self.peers.open(id));
+        let mut answers: FuturesUnordered<_> = links.filter_map(ask_vote).collect();
+        let mut agree = BTreeSet::from([self.gate.id]);
+        while !leading.is_majority(&agree) {
+            if let Ok(Some((id, vote))) = answers.next().await?
+                && leading.is_latest_for(vote)
+            {
+                agree.insert(id);
+            }
+        }
+        Some(leading.upto)
+    }
+
+    /// `None` if this node does not lead, or has not heard of a majority for a while: then heartbeats
+    /// decide.
+    async fn leading(&self) -> Option<Leading> {
+        let upto = self.by_heartbeats(ReadPolicy::LeaseRead.into());
+        let state = self.raft.with_raft_state(|state| {
+            let members = state.membership_state.effective().membership();
+            (
+                to_vote(state.vote_ref()),
+                members.get_joint_config().clone(),
+            )
+        });
+        let (upto, state) = tokio::join!(upto, state);
+        let (upto, (vote, voters)) = (upto.ok()??, state.ok()?);
+        // Between these two answers, a later leader may have brought other voters, who have never
+        // voted. Only this leader's own voters can tell that there was no later one.
+        let is_same = (vote.term, vote.node_id) == (upto.term, upto.node_id);
+        is_same.then_some(Leading { upto, voters })
+    }
+
+    /// Asks node `id`, the leader.
+    pub(super) async fn ask_read_index(
+        &self,
+        id: u64,
+        address: &str,
+        confirmation: Confirmation,
+    ) -> Result<Option<LogId>, RequestError> {
+        // The read has begun.
+        let vote = self.last_vote();
+        let asked = async {
+            let link = self.peers.link(id, address, CONNECT_TIME).await?;
+            let call = match confirmation {
+                Confirmation::Majority if link.protocol() >= TELLS_VOTES => {
+                    Call::ReadIndexWithVote(vote)
+                }
+                Confirmation::Majority => Call::ReadIndex,
+                Confirmation::Lease => Call::LeaseRead,
+            };
+            link.call(&call, REQUEST_TIME).await
+        };
+        let answered = tokio::select! {
+            biased;
+            answered = asked => answered,
+            // The next leader can tell as well.
+            () = self.deposed(id) => return Ok(None),
+        };
+        match answered {
+            Ok(Answer::ReadIndex(upto)) => Ok(upto),
+            Ok(Answer::NoMember(at)) => {
+                self.peers.local().removed(at);
+                Ok(None)
+            }
+            Ok(_) => Ok(None),
+            // Nothing was changed by asking: it may be asked again.
+            Err(error) => {
+                tracing::debug!("No read index: {error}");
+                Ok(None)
+            }
+        }
+    }
+}
+
+/// A voter's id, and the vote that it gave last; `None` if it does not tell.
+type VoteQuery = JoinHandle<Option<(u64, Option<Vote>)>>;
+
+/// Asks a voter which vote it gave last, unless it is of an older release or has many such questions
+/// to answer.
+fn ask_vote(link: Link) -> Option<VoteQuery> {
+    let place = link.question().filter(|_| link.protocol() >= TELLS_VOTES)?;
+    // A task of its own, which goes on when the read needs this answer no more: a peer closes a
+    // connection on which many requests are taken back.
+    Some(tokio::spawn(async move {
+        let answer = link.call(&Call::LastVote, REQUEST_TIME).await;
+        drop(place);
+        match answer {
+            Ok(Answer::LastVote(vote)) => Some((link.id(), vote)),
+            _ => None,
+        }
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn leading(voters: &[&[u64]]) -> Leading {
+        Leading {
+            upto: LogId {
+                term: 5,
+                node_id: 2,
+                index: 7,
+            },
+            voters: voters
+                .iter()
+                .map(|set| set.iter().copied().collect())
+                .collect(),
+        }
+    }
+
+    #[test]
+    fn a_majority_is_one_of_both_sets_while_voters_change() {
+        let is_majority = |voters: &[&[u64]], nodes: &[u64]| {
+            let nodes = nodes.iter().copied().collect();
+            leading(voters).is_majority(&nodes)
+        };
+        assert!(is_majority(&[&[1]], &[1]));
+        assert!(is_majority(&[&[1, 2, 3]], &[1, 3]));
+        assert!(!is_majority(&[&[1, 2, 3]], &[1]));
+        // A learner does not count.
+        assert!(!is_majority(&[&[1, 2, 3]], &[1, 4]));
+        assert!(!is_majority(&[&[1, 2, 3, 4]], &[1, 2]));
+        assert!(!is_majority(&[&[1, 2, 3], &[1, 4, 5]], &[1, 2]));
+        assert!(is_majority(&[&[1, 2, 3], &[1, 4, 5]], &[1, 2, 4]));
+    }
+
+    /// One term can have two leaders, the later of which has the greater id.
+    #[test]
+    fn who_has_voted_for_a_later_leader_does_not_agree() {
+        let agrees = |term, node_id| {
+            let vote = Vote {
+                term,
+                node_id,
+                committed: false,
+            };
+            leading(&[&[1, 2, 3]]).is_latest_for(Some(vote))
+        };
+        assert!(agrees(5, 2) && agrees(5, 1) && agrees(4, 3));
+        assert!(!agrees(5, 3) && !agrees(6, 1));
+        assert!(leading(&[&[1, 2, 3]]).is_latest_for(None));
+    }
+}

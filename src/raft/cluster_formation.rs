@@ -1,0 +1,113 @@
+//! Forms a cluster of the nodes that `cluster.initial_members` names, once.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::Raft;
+use super::apply_condition::ApplyCondition;
+use super::log_storage::LogStore;
+use super::network::Peers;
+use super::options::Options;
+use super::start::{self, StartError};
+use crate::format::entry::{Entry, Payload};
+use crate::format::record::{LogId, Membership, NodeAddress};
+use crate::fs::durable;
+use crate::telemetry::events;
+
+/// Writes the first entry, the members, and returns them. Each founding node writes its own; that
+/// of the first leader replaces the others. openraft's `initialize` is not used: the node would ask
+/// for votes without a pre-vote, and a member that starts late would depose the leader.
+pub(super) async fn form(
+    store: &LogStore,
+    options: &Options,
+) -> Result<BTreeMap<u64, String>, StartError> {
+    let mut members = options.members.clone();
+    if members.is_empty() {
+        members.insert(options.id, options.peer_listen.to_string());
+    }
+    start::check_initial(&members, options.id)?;
+    let nodes = members.clone().into_iter();
+    let membership = Membership {
+        configs: vec![members.keys().copied().collect()],
+        nodes: nodes.map(|(id, addr)| (id, NodeAddress { addr })).collect(),
+    };
+    let first = Entry {
+        log_id: LogId {
+            term: 0,
+            node_id: options.id,
+            index: 0,
+        },
+        payload: Payload::Membership(membership),
+    };
+    store
+        .begin(first)
+        .await
+        .map_err(|error| StartError::Raft(error.to_string()))?;
+    Ok(members)
+}
+
+/// What it takes to form a cluster.
+#[derive(Clone)]
+pub(super) struct Forming {
+    pub(super) raft: Raft,
+    pub(super) peers: Peers,
+    pub(super) condition: Arc<ApplyCondition>,
+}
+
+impl Forming {
+    /// Has the nodes that are to form a cluster elect their first leader, unless one is of another
+    /// cluster. Then this node takes no part.
+    pub(super) fn meet_and_elect(self, members: BTreeMap<u64, String>) {
+        self.condition
+            .forming_cluster
+            .store(true, Ordering::Relaxed);
+        tokio::spawn(async move {
+            let barred = self.peers.meet_founders(&members).await;
+            if let Some(why) = &barred {
+                self.peers.local().bar(why);
+            }
+            self.condition
+                .forming_cluster
+                .store(false, Ordering::Relaxed);
+            if barred.is_none() {
+                // With a pre-vote, which fails if the others have a leader. A node that stops needs
+                // none.
+                let _ = self.raft.trigger().elect(true).await;
+            }
+        });
+    }
+}
+
+/// Warns a node that is alone if its configuration names other members: it was started before they
+/// were named, or they were never added.
+pub(super) fn warn_of_missing(members: &BTreeMap<u64, String>, own: u64, log: &Path) {
+    let others = members.keys().filter(|id| **id != own);
+    let others: Vec<_> = others.map(u64::to_string).collect();
+    if others.is_empty() {
+        return;
+    }
+    tracing::warn!(
+        MESSAGE_ID = events::MEMBERS_MISSING,
+        ASPEN_MEMBER = own,
+        "Node {own} is a cluster of its own, and cluster.initial_members also names {}. If its data is \
+         not needed, stop it, move the files in {} away, and start all of them again. Else start the \
+         others with cluster.join = true, and add them: `aspenctl members add`",
+        others.join(", "),
+        durable::parent(log).display()
+    );
+}
+
+/// Warns a node on which an operator has founded a cluster if a node that its configuration names
+/// is of another one: that may be the old cluster, or a new one that was formed by mistake.
+pub(super) fn warn_of_other_cluster(own: u64, other: u64) {
+    tracing::error!(
+        MESSAGE_ID = events::MEMBERS_MISSING,
+        ASPEN_MEMBER = other,
+        "Node {other} belongs to another cluster than node {own}, which was founded on restored data. \
+         Clients that reach node {other} write elsewhere. Unless its data is needed: stop node \
+         {other}, move the files in its data directory away, start it with cluster.join = true, and \
+         add it here: `aspenctl members add`"
+    );
+}

@@ -1,0 +1,283 @@
+//! Writes to the text log who leads and who is a member, whenever that changes. So every node can
+//! tell who led when.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::task::AbortHandle;
+use tokio::time::sleep;
+
+use super::Raft;
+use super::leadership_transfer;
+use super::network::Local;
+use super::types::Stored;
+use crate::telemetry::{counters, events};
+
+/// A member: where its peers reach it, and whether it votes.
+type Role = (String, bool);
+
+/// What was told last.
+#[derive(Debug, Default)]
+struct LastLogged {
+    term: u64,
+    leader: Option<u64>,
+    members: BTreeMap<u64, Role>,
+}
+
+/// Tells when this node, which was elected, loses its majority, and when it has one again.
+async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
+    let metrics = raft.metrics();
+    let mut was_alone = false;
+    loop {
+        sleep(election).await;
+        let (alone, leads, term) = {
+            let now = metrics.borrow_watched();
+            let leads = now.state == ServerState::Leader;
+            (
+                leadership_transfer::alone(&now, election),
+                leads,
+                now.current_term,
+            )
+        };
+        match alone {
+            Some(silence) if !was_alone => tracing::warn!(
+                target: "aspen::raft",
+                MESSAGE_ID = events::MAJORITY_LOST,
+                ASPEN_TERM = term,
+                "This node, {id}, was elected in term {term} and leads nobody: it has heard of no majority for {:.1} s",
+                silence.as_secs_f64()
+            ),
+            // If another node leads now, `LastLogged::leader` tells that.
+            None if was_alone && leads => tracing::info!(
+                target: "aspen::raft",
+                MESSAGE_ID = events::MAJORITY_REGAINED,
+                ASPEN_TERM = term,
+                "This node, {id}, has a majority again and leads in term {term}"
+            ),
+            _ => {}
+        }
+        was_alone = alone.is_some();
+    }
+}
+
+/// Tells when the leader that this node follows falls silent and nobody takes its place, and when
+/// it is heard again.
+async fn watch_leader(raft: &Raft, local: &Local, election: Duration) {
+    let metrics = raft.metrics();
+    let mut silent = None;
+    loop {
+        sleep(election).await;
+        let (leader, is_known, term) = {
+            let now = metrics.borrow_watched();
+            let leader = now.current_leader.filter(|id| *id != now.id);
+            let known = leadership_transfer::known_leader(&now, local, election);
+            (leader, known.is_some(), now.current_term)
+        };
+        match leader {
+            Some(leader) if !is_known && silent != Some(leader) => tracing::warn!(
+                target: "aspen::raft",
+                MESSAGE_ID = events::LEADER_UNKNOWN,
+                ASPEN_TERM = term,
+                "Node {leader}, which led in term {term}, is silent: no leader is known"
+            ),
+            Some(leader) if is_known && silent == Some(leader) => tracing::info!(
+                target: "aspen::raft",
+                MESSAGE_ID = events::LEADER_CHANGED,
+                ASPEN_LEADER = leader,
+                ASPEN_TERM = term,
+                "Node {leader} is heard again and leads in term {term}"
+            ),
+            _ => {}
+        }
+        silent = leader.filter(|_| !is_known);
+    }
+}
+
+/// Starts watching. Tells of the leader that there is at the start, but not of the members: they
+/// were told when they joined.
+pub(super) fn start(raft: &Raft, local: &Arc<Local>, election: Duration) -> AbortHandle {
+    let (raft, local, id) = (raft.clone(), Arc::clone(local), local.id());
+    let mut metrics = raft.server_metrics();
+    let leaders = async move {
+        let mut logged = LastLogged {
+            members: members(&metrics.borrow_watched().membership_config).unwrap_or_default(),
+            ..LastLogged::default()
+        };
+        loop {
+            let (term, leader, members) = {
+                let now = metrics.borrow_watched();
+                let members = members(&now.membership_config);
+                (now.vote.leader_id.term, now.current_leader, members)
+            };
+            logged.leader(id, term, leader);
+            if let Some(members) = members {
+                logged.members(members);
+            }
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    let watching = tokio::spawn(async move {
+        tokio::select! {
+            () = leaders => {}
+            () = watch_majority(&raft, id, election) => {}
+            () = watch_leader(&raft, &local, election) => {}
+        }
+    });
+    watching.abort_handle()
+}
+
+/// The members; `None` while one membership gives way to another.
+fn members(stored: &Stored) -> Option<BTreeMap<u64, Role>> {
+    let membership = stored.membership();
+    if membership.get_joint_config().len() > 1 {
+        return None;
+    }
+    let voters: Vec<_> = membership.voter_ids().collect();
+    let role = |(id, node): (&u64, &openraft::BasicNode)| {
+        let votes = voters.contains(id);
+        (*id, (node.addr.clone(), votes))
+    };
+    Some(membership.nodes().map(role).collect())
+}
+
+impl LastLogged {
+    /// Tells who leads, where that is news.
+    fn leader(&mut self, id: u64, term: u64, leader: Option<u64>) {
+        let news = leader != self.leader || (leader.is_some() && term != self.term);
+        if !news {
+            return;
+        }
+        if self.leader == Some(id) && leader != Some(id) {
+            tracing::info!(
+                target: "aspen::raft",
+                MESSAGE_ID = events::LEADERSHIP_LOST,
+                ASPEN_LEADER = leader,
+                ASPEN_TERM = term,
+                "This node, {id}, leads no more; it is term {term}"
+            );
+        }
+        match leader {
+            Some(leader) if leader == id => tracing::info!(
+                target: "aspen::raft",
+                MESSAGE_ID = events::LEADERSHIP_GAINED,
+                ASPEN_LEADER = leader,
+                ASPEN_TERM = term,
+                "This node, {id}, leads in term {term}"
+            ),
+            Some(leader) => tracing::info!(
+                target: "aspen::raft",
+                MESSAGE_ID = events::LEADER_CHANGED,
+                ASPEN_LEADER = leader,
+                ASPEN_TERM = term,
+                "Node {leader} leads in term {term}"
+            ),
+            None => tracing::warn!(
+                target: "aspen::raft",
+                MESSAGE_ID = events::LEADER_UNKNOWN,
+                ASPEN_TERM = term,
+                "No leader is known; it is term {term}"
+            ),
+        }
+        if leader.is_some() {
+            counters::LEADER_CHANGES.inc();
+        }
+        (self.term, self.leader) = (term, leader);
+    }
+
+    /// Tells what has become of each member.
+    fn members(&mut self, members: BTreeMap<u64, Role>) {
+        for (id, role) in &members {
+            match self.members.get(id) {
+                Some(before) if before == role => {}
+                Some(_) => tell(events::MEMBER_CHANGED, "is now", *id, role),
+                None => tell(events::MEMBER_ADDED, "has come as", *id, role),
+            }
+        }
+        for id in self.members.keys().filter(|id| !members.contains_key(id)) {
+            tracing::info!(
+                target: "aspen::raft",
+                MESSAGE_ID = events::MEMBER_REMOVED,
+                ASPEN_MEMBER = id,
+                "Node {id} is no member of the cluster any more"
+            );
+        }
+        self.members = members;
+    }
+}
+
+fn tell(message_id: &str, verb: &str, id: u64, (address, votes): &Role) {
+    let role = if *votes { "a voter" } else { "a learner" };
+    tracing::info!(
+        target: "aspen::raft",
+        MESSAGE_ID = message_id,
+        ASPEN_MEMBER = id,
+        ASPEN_PEER_ADDRESS = address,
+        ASPEN_VOTER = u8::from(*votes),
+        "Node {id} at {address} {verb} {role}"
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::tests::text_of;
+
+    #[test]
+    fn leaders_are_told_once_each_term_and_their_loss_too() {
+        let lines = text_of("info", || {
+            let mut logged = LastLogged::default();
+            for (term, leader) in [
+                (1, None),
+                (1, Some(2)),
+                (1, Some(2)),
+                (2, None),
+                (2, Some(1)),
+                (3, Some(1)),
+                (4, Some(3)),
+                (5, None),
+            ] {
+                logged.leader(1, term, leader);
+            }
+        });
+        assert_eq!(
+            lines,
+            [
+                " INFO aspen::raft: Node 2 leads in term 1",
+                " WARN aspen::raft: No leader is known; it is term 2",
+                " INFO aspen::raft: This node, 1, leads in term 2",
+                " INFO aspen::raft: This node, 1, leads in term 3",
+                " INFO aspen::raft: This node, 1, leads no more; it is term 4",
+                " INFO aspen::raft: Node 3 leads in term 4",
+                " WARN aspen::raft: No leader is known; it is term 5",
+            ]
+        );
+    }
+
+    #[test]
+    fn members_are_told_when_they_come_change_and_go() {
+        let role = |address: &str, votes| (address.to_owned(), votes);
+        let lines = text_of("info", || {
+            let mut logged = LastLogged::default();
+            let one = (1, role("a:1", true));
+            logged.members(BTreeMap::from([one.clone()]));
+            logged.members(BTreeMap::from([one.clone()]));
+            logged.members(BTreeMap::from([one.clone(), (2, role("b:1", false))]));
+            logged.members(BTreeMap::from([one.clone(), (2, role("b:1", true))]));
+            logged.members(BTreeMap::from([one]));
+        });
+        assert_eq!(
+            lines,
+            [
+                " INFO aspen::raft: Node 1 at a:1 has come as a voter",
+                " INFO aspen::raft: Node 2 at b:1 has come as a learner",
+                " INFO aspen::raft: Node 2 at b:1 is now a voter",
+                " INFO aspen::raft: Node 2 is no member of the cluster any more",
+            ]
+        );
+    }
+}

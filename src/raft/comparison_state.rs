@@ -1,0 +1,173 @@
+//! This node's part in comparing members: the digests of its data at a log index, and the result of
+//! the last comparison ([`periodic_comparison`](super::periodic_comparison)).
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+use super::digests::Digests;
+use crate::format::peer::{Comparison, HeldData};
+use crate::storage::StateMachine;
+use crate::telemetry::{counters, events};
+
+/// During a comparison, the leader polls at least this often. A later request belongs to a new
+/// comparison, so the data is read again.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(15);
+
+/// This node's digests and the result of the last comparison. Clones share the state.
+#[derive(Clone)]
+pub(super) struct ComparisonState(Arc<Inner>);
+
+struct Inner {
+    digests: Digests,
+    reading: Mutex<Option<DigestTask>>,
+    /// How long it took to compute the digests that were last reported.
+    took: Mutex<Duration>,
+    found: Mutex<Comparison>,
+    last_compared: Mutex<Option<Instant>>,
+}
+
+/// A task that computes the digests of all data at one log index.
+struct DigestTask {
+    at: u64,
+    asked: Instant,
+    /// The digests, and how long it took to compute them.
+    held: Arc<OnceLock<(HeldData, Duration)>>,
+    task: AbortHandle,
+}
+
+impl Drop for DigestTask {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl ComparisonState {
+    pub(super) fn new(machine: &Arc<dyn StateMachine>) -> Self {
+        Self(Arc::new(Inner {
+            digests: Digests::new(machine),
+            reading: Mutex::default(),
+            took: Mutex::default(),
+            found: Mutex::default(),
+            last_compared: Mutex::default(),
+        }))
+    }
+
+    pub(super) fn digests(&self) -> &Digests {
+        &self.0.digests
+    }
+
+    /// When this node last took part in a comparison or heard of one.
+    pub(super) fn last_compared(&self) -> Option<Instant> {
+        *self.0.last_compared.lock()
+    }
+
+    /// Postpones the next comparison by a full interval.
+    pub(super) fn set_compared(&self) {
+        *self.0.last_compared.lock() = Some(Instant::now());
+    }
+
+    /// The digests of this node's data at index `at`. The first call starts to compute them, and
+    /// cancels a task for another index. A result is returned once and not cached: a faulty disk
+    /// can change the data while the index stays the same.
+    pub(super) fn at(&self, at: u64) -> HeldData {
+        self.set_compared();
+        let mut reading = self.0.reading.lock();
+        let is_asked_again = |reading: &&mut DigestTask| {
+            reading.at == at && reading.asked.elapsed() < MAX_POLL_INTERVAL
+        };
+        if let Some(under_way) = reading.as_mut().filter(is_asked_again) {
+            under_way.asked = Instant::now();
+            let Some((held, took)) = under_way.held.get().copied() else {
+                return HeldData::Reading;
+            };
+            *reading = None;
+            *self.0.took.lock() = took;
+            return held;
+        }
+        let held = Arc::new(OnceLock::new());
+        let (digests, slot) = (self.0.digests.clone(), Arc::clone(&held));
+        let task = tokio::spawn(async move {
+            let read = match digests.at(at).await {
+                Ok(Ok(Some((contents, took)))) => {
+                    let both = [contents.pairs, contents.idempotency];
+                    let held = HeldData::Digests(both.map(|digest| (digest.rows, digest.hash)));
+                    counters::COMPARISONS.observe(took);
+                    (held, took)
+                }
+                _ => (HeldData::NotThere, Duration::ZERO),
+            };
+            // Nobody else sets it.
+            let _ = slot.set(read);
+        });
+        let task = task.abort_handle();
+        *reading = Some(DigestTask {
+            at,
+            asked: Instant::now(),
+            held,
+            task,
+        });
+        HeldData::Reading
+    }
+
+    /// How long this node took to read its data the last time.
+    pub(super) fn took(&self) -> Duration {
+        *self.0.took.lock()
+    }
+
+    /// Stores the result of a comparison. Logs when a difference appears, changes or ends.
+    pub(super) fn note(&self, found: Comparison) {
+        self.set_compared();
+        let before = std::mem::replace(&mut *self.0.found.lock(), found.clone());
+        match (before.groups.len() > 1, found.groups.len() > 1) {
+            (_, true) if before.groups != found.groups => tracing::error!(
+                MESSAGE_ID = events::MEMBERS_DIFFER,
+                ASPEN_INDEX = found.at,
+                "The members hold different data: {}",
+                describe(&found)
+            ),
+            (true, false) => tracing::info!(
+                MESSAGE_ID = events::MEMBERS_AGREE,
+                ASPEN_INDEX = found.at,
+                "All members that were compared hold the same again"
+            ),
+            _ => {}
+        }
+    }
+
+    /// Which of these members hold different data, as far as they were compared.
+    pub(super) fn difference(&self, is_member: impl Fn(u64) -> bool) -> Option<String> {
+        let mut found = self.0.found.lock().clone();
+        for group in &mut found.groups {
+            group.retain(|id| is_member(*id));
+        }
+        found.groups.retain(|group| !group.is_empty());
+        (found.groups.len() > 1).then(|| describe(&found))
+    }
+}
+
+/// Names the groups of nodes whose data differs.
+fn describe(found: &Comparison) -> String {
+    let groups = found.groups.iter().map(|group| {
+        let ids: Vec<_> = group.iter().map(u64::to_string).collect();
+        let nodes = if group.len() == 1 { "node" } else { "nodes" };
+        format!("{nodes} {}", ids.join(", "))
+    });
+    let groups: Vec<_> = groups.collect();
+    format!("{} differ at entry {}", groups.join(" and "), found.at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_difference_names_the_groups_of_nodes() {
+        let groups = vec![vec![2], vec![1, 3]];
+        let found = Comparison { at: 9, groups };
+        assert_eq!(describe(&found), "node 2 and nodes 1, 3 differ at entry 9");
+    }
+}

@@ -1,0 +1,49 @@
+//! What a node asks the nodes with which it forms a cluster.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::CONNECT_TIME;
+use super::handshake::HandshakeError;
+use super::link::Peers;
+use crate::format::peer::Purpose;
+
+impl Peers {
+    /// One of these nodes that belongs to another cluster, if one that answers does.
+    pub(in crate::raft) async fn elsewhere(&self, members: &BTreeMap<u64, String>) -> Option<u64> {
+        let others = members.keys().filter(|id| **id != self.local().id());
+        let asked = others.map(|id| async move {
+            let reply = timeout(CONNECT_TIME, self.say(*id, Purpose::Identify)).await;
+            matches!(reply, Ok(Err(HandshakeError::OtherCluster(_)))).then_some(*id)
+        });
+        join_all(asked).await.into_iter().flatten().next()
+    }
+
+    /// Meets the nodes with which this one is to form a cluster, if they answer. Returns why this
+    /// node must not form it, if one of them belongs to another cluster.
+    pub(in crate::raft) async fn meet_founders(
+        &self,
+        members: &BTreeMap<u64, String>,
+    ) -> Option<String> {
+        let others = members.keys().filter(|id| **id != self.local().id());
+        let meetings = others.map(|id| async move {
+            let met = timeout(CONNECT_TIME, self.say(*id, Purpose::Requests)).await;
+            let Ok(Err(HandshakeError::OtherCluster(why))) = met else {
+                return None;
+            };
+            let own = self.local().id();
+            Some(format!(
+                "node {id}, with which it was to form a cluster, is of one already, or was given other \
+                 cluster.initial_members ({why}). To add this node to the cluster of node {id}: move the \
+                 files in the data directory of node {own} away, start it with cluster.join = true, then \
+                 aspenctl members add {own} {}. If none of these nodes serves yet: make \
+                 cluster.initial_members the same everywhere, move the files in the data directories \
+                 away (one may hold the only copy of your data), and start all again",
+                self.address(own, "HOST:PORT")
+            ))
+        });
+        join_all(meetings).await.into_iter().flatten().next()
+    }
+}

@@ -1,0 +1,69 @@
+//! Why a request to another node failed, and what consensus makes of it.
+
+use std::sync::Arc;
+
+use openraft::errors::{NetworkError, RPCError, Unreachable};
+use tonic::Status;
+
+use super::handshake::HandshakeError;
+use crate::format::peer::MigrationProgress;
+use crate::raft::types::Types;
+
+/// Why a peer did not do what was asked.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(in crate::raft) enum PeerError {
+    /// There is no connection: nothing was sent.
+    #[error("node {id} at {address} cannot be reached")]
+    Unreached {
+        id: u64,
+        address: String,
+        source: Arc<HandshakeError>,
+    },
+    /// It closes the connection, and has not looked at the request.
+    #[error("node {id} is stopping")]
+    Closing { id: u64 },
+    /// It may have done it.
+    #[error("node {id} did not answer in time")]
+    Timeout { id: u64 },
+    /// It may have done it.
+    #[error("node {id} broke off")]
+    Lost { id: u64, source: Box<Status> },
+    /// It has lost what it had confirmed, and is talked to no more.
+    #[error("node {id} lacks what it has confirmed")]
+    Forgot { id: u64 },
+    /// It may have done it.
+    #[error("node {id} answered {what}, which makes no sense")]
+    Nonsense { id: u64, what: String },
+}
+
+impl PeerError {
+    /// Whether it is certain that nothing was done.
+    pub(in crate::raft) fn is_undone(&self) -> bool {
+        matches!(self, Self::Unreached { .. } | Self::Closing { .. })
+    }
+
+    /// How far its migration is, if that is why there is no connection.
+    pub(in crate::raft) fn migration(&self) -> Option<MigrationProgress> {
+        match self {
+            Self::Unreached { source, .. } => match **source {
+                HandshakeError::Migrating(progress) => Some(progress),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+}
+
+/// A failed request as consensus takes it: it waits before it tries again, but
+/// for answers that may come the next time.
+pub(in crate::raft) fn rpc_error(error: PeerError) -> RPCError<Types> {
+    match error {
+        PeerError::Unreached { .. }
+        | PeerError::Timeout { .. }
+        | PeerError::Forgot { .. }
+        | PeerError::Nonsense { .. } => RPCError::Unreachable(Unreachable::new(&error)),
+        PeerError::Lost { .. } | PeerError::Closing { .. } => {
+            RPCError::Network(NetworkError::new(&error))
+        }
+    }
+}

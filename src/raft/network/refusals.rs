@@ -1,0 +1,126 @@
+//! Which refusals are logged.
+//!
+//! Whoever is refused can come again as often as it likes, and can choose a part of the reason, such
+//! as a name. So in an hour there are only a few lines about each node, and no reason comes twice.
+//! All further refusals together get one line a minute, which says how many there were.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::telemetry::events;
+use crate::telemetry::log_limit::{Line, RateLimit, ReasonLimit};
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
+/// How often any others are worth a line.
+const SELDOM: Duration = Duration::from_secs(60);
+/// Most characters of a reason; the node's own have fewer.
+const MOST_CHARACTERS: usize = 500;
+
+/// Limits the lines about refusals.
+pub(in crate::raft) struct Refusals(Mutex<RefusalLimits>);
+
+struct RefusalLimits {
+    of_each: ReasonLimit,
+    /// For those that `of_each` has no place for.
+    others: RateLimit,
+}
+
+impl Default for Refusals {
+    fn default() -> Self {
+        Self(Mutex::new(RefusalLimits {
+            of_each: ReasonLimit::new(HOUR),
+            others: RateLimit::new(SELDOM),
+        }))
+    }
+}
+
+impl Refusals {
+    /// What to log when `whom` is refused, if anything.
+    pub(in crate::raft) fn news(&self, whom: &str, why: &str) -> Option<String> {
+        let why: String = why.chars().take(MOST_CHARACTERS).collect();
+        let mut limits = self.0.lock();
+        match limits.of_each.check(whom, &why) {
+            Line::New => Some(why),
+            Line::Known => None,
+            Line::TooMany => limits.one_of_many(why),
+        }
+    }
+
+    /// Logs that node `from` sent what no node sends, if it is news.
+    pub(in crate::raft) fn misunderstood(&self, from: u64, what: &str) {
+        if let Some(what) = self.news(&from.to_string(), what) {
+            tracing::warn!(
+                MESSAGE_ID = events::PEER_MISUNDERSTOOD,
+                ASPEN_MEMBER = from,
+                "Node {from} sent {what}"
+            );
+        }
+    }
+
+    /// What to log when one of many strangers is refused, if anything.
+    pub(in crate::raft) fn line_for_unknown_peer(&self, why: &str) -> Option<String> {
+        let why = why.chars().take(MOST_CHARACTERS).collect();
+        self.0.lock().one_of_many(why)
+    }
+
+    /// Has the reasons be news again that were logged of `whom`.
+    pub(in crate::raft) fn forget(&self, whom: &str) {
+        self.0.lock().of_each.forget(whom);
+    }
+}
+
+impl RefusalLimits {
+    fn one_of_many(&mut self, why: String) -> Option<String> {
+        Some(match self.others.allow()? {
+            0 => why,
+            more => format!("{why}; so were {more} others before it"),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::log_limit::FEW;
+
+    /// A peer with an expired certificate was mentioned once a second for as long
+    /// as it tried: the text of the refusal holds the time.
+    #[test]
+    fn a_reason_that_differs_in_numbers_only_is_said_once() {
+        let refusals = Refusals::default();
+        let news = |whom, time: u64| {
+            let why = format!("certificate expired: verification time {time}");
+            refusals.news(whom, &why).is_some()
+        };
+        assert!(news("10.0.0.3", 1_795_602_143));
+        assert!(!news("10.0.0.3", 1_795_602_144));
+        assert!(news("10.0.0.4", 1_795_602_144));
+        refusals.forget("10.0.0.3");
+        assert!(news("10.0.0.3", 1_795_602_145));
+        assert!(!news("10.0.0.4", 1_795_602_145));
+    }
+
+    /// A line of 4 KiB for each connection filled the log.
+    #[tokio::test(start_paused = true)]
+    async fn whoever_has_a_new_reason_each_time_cannot_fill_the_log() {
+        let refusals = Refusals::default();
+        let mut reported = 0;
+        for n in 0..10_000_usize {
+            let why = "x".repeat(1 + n % 4000);
+            let news = refusals.news("10.0.0.3", &why);
+            refusals.forget("10.0.0.3");
+            reported += news.map_or(0, |text| {
+                assert!(text.len() <= MOST_CHARACTERS);
+                1
+            });
+        }
+        assert_eq!(reported, FEW + 1);
+        tokio::time::advance(SELDOM).await;
+        let news = refusals.news("10.0.0.3", "another").unwrap_or_default();
+        assert!(news.ends_with(" others before it"), "{news}");
+        assert!(refusals.news("10.0.0.4", "another").is_some());
+        tokio::time::advance(HOUR).await;
+        assert!(refusals.news("10.0.0.3", "another").is_some());
+    }
+}

@@ -1,0 +1,209 @@
+//! The members compare their data, by themselves.
+//!
+//! All members apply the same entries. So at one entry they hold the same data, unless a disk, a
+//! program or a person has changed it on one of them. The leader has all members compute their
+//! [digests](super::digests) at one entry, at most once an interval, and sends them the result.
+//!
+//! Every member reads all of its data once for that, on a thread of its own. However short the
+//! interval, it does so for a twentieth of the time at most.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::Raft;
+use super::comparison_state::ComparisonState;
+use super::leadership_transfer::is_leader;
+use super::network::Peers;
+use crate::format::peer::{Answer, Call, Comparison, HeldData};
+
+/// For each second that a node reads its data, so many pass until the next comparison.
+const REST: u32 = 20;
+/// Earlier comparisons are not known after a start. The first one comes after this time at the
+/// latest, so that a cluster whose nodes are restarted every day is compared, too.
+const FIRST: Duration = Duration::from_secs(60 * 60);
+/// How often a node that does not lead checks whether it has become the leader.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// Members are asked about the entry that the cluster reaches after this time: all have been asked
+/// by then.
+const LEAD_TIME: Duration = Duration::from_millis(250);
+/// How often members are asked whether they have read their data: at first, and at most.
+const POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
+/// How long a member may take to answer. Its reading is not waited for.
+const CALL_TIME: Duration = Duration::from_secs(5);
+/// How often another entry is tried, because a member was not at the one before.
+const ATTEMPTS: usize = 5;
+
+/// Has the members compared at most once an `interval`, whenever this node leads.
+pub(super) fn start(
+    raft: &Raft,
+    peers: &Peers,
+    comparison: &ComparisonState,
+    interval: Duration,
+) -> AbortHandle {
+    let comparing = Comparing {
+        raft: raft.clone(),
+        peers: peers.clone(),
+        comparison: comparison.clone(),
+        interval,
+    };
+    tokio::spawn(comparing.run()).abort_handle()
+}
+
+struct Comparing {
+    raft: Raft,
+    peers: Peers,
+    comparison: ComparisonState,
+    interval: Duration,
+}
+
+impl Comparing {
+    async fn run(self) {
+        if self.interval.is_zero() {
+            return;
+        }
+        let first = Instant::now() + FIRST.min(self.interval);
+        let mut pause = self.interval;
+        loop {
+            let last = self.comparison.last_compared();
+            let due = last.map_or(first, |last| last + pause);
+            if due > Instant::now() {
+                sleep_until(due).await;
+                continue;
+            }
+            if !is_leader(&self.raft) {
+                sleep(POLL_INTERVAL.min(self.interval)).await;
+                continue;
+            }
+            if let Some(found) = self.compare().await {
+                self.tell(found).await;
+            }
+            self.comparison.set_compared();
+            pause = self.interval.max(REST * self.comparison.took());
+        }
+    }
+
+    /// The other members and where they are.
+    fn others(&self) -> Vec<(u64, String)> {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let members = metrics.membership_config.membership();
+        let others = members.nodes().filter(|(id, _)| **id != metrics.id);
+        others.map(|(id, node)| (*id, node.addr.clone())).collect()
+    }
+
+    /// Which members hold the same; `None` if that is not known. They all agree only if all have
+    /// answered: a member that does not answer may be the one that differs.
+    async fn compare(&self) -> Option<Comparison> {
+        if self.others().is_empty() {
+            return None;
+        }
+        for attempt in 1..=ATTEMPTS {
+            let before = self.last_applied();
+            sleep(LEAD_TIME).await;
+            let now = self.last_applied();
+            let at = now + (now - before);
+            // The last attempt takes the members that are there: one may always be far behind.
+            if let Some(held) = self.all_at(at, attempt < ATTEMPTS).await {
+                let groups = groups(held);
+                let compared = groups.iter().map(Vec::len).sum::<usize>();
+                let is_known = groups.len() > 1 || compared > self.others().len();
+                return is_known.then_some(Comparison { at, groups });
+            }
+        }
+        tracing::debug!("The members could not be compared: one was never where the others were");
+        None
+    }
+
+    fn last_applied(&self) -> u64 {
+        let applied = self.comparison.digests().last_applied();
+        applied.map_or(0, |id| id.index)
+    }
+
+    /// What each member holds at entry `at`, this node included; with `all`, `None` if one is not
+    /// there.
+    async fn all_at(&self, at: u64, all: bool) -> Option<Vec<(u64, HeldData)>> {
+        let own = self.raft.server_metrics().borrow_watched().id;
+        let mut reading = self.others();
+        reading.push((own, String::new()));
+        let mut held = Vec::new();
+        let mut pause = POLL.0;
+        loop {
+            let asked = reading.iter().map(|(id, address)| async move {
+                if *id == own {
+                    return Some(self.comparison.at(at));
+                }
+                match self.ask(*id, address, &Call::Hold(at)).await? {
+                    Answer::Held(held) => Some(held),
+                    _ => None,
+                }
+            });
+            let answers = join_all(asked).await;
+            // Who does not answer is left out. Who has answered would read all again if asked.
+            for (member, answer) in std::mem::take(&mut reading).into_iter().zip(answers) {
+                match answer {
+                    Some(HeldData::Reading) => reading.push(member),
+                    Some(HeldData::NotThere) if all => return None,
+                    Some(reply) => held.push((member.0, reply)),
+                    None => {}
+                }
+            }
+            if !is_leader(&self.raft) {
+                return None;
+            }
+            if reading.is_empty() {
+                return Some(held);
+            }
+            sleep(pause).await;
+            pause = (2 * pause).min(POLL.1);
+        }
+    }
+
+    async fn ask(&self, id: u64, address: &str, call: &Call) -> Option<Answer> {
+        let link = self.peers.link(id, address, CALL_TIME).await.ok()?;
+        link.call(call, CALL_TIME).await.ok()
+    }
+
+    /// Tells all members, this node included.
+    async fn tell(&self, found: Comparison) {
+        let call = &Call::Compared(found.clone());
+        let others = self.others();
+        let reply = others
+            .iter()
+            .map(|(id, address)| self.ask(*id, address, call));
+        // A member that misses this hears of the next comparison.
+        drop(join_all(reply).await);
+        self.comparison.note(found);
+    }
+}
+
+/// The nodes that hold the same, the largest group last.
+fn groups(held: Vec<(u64, HeldData)>) -> Vec<Vec<u64>> {
+    let mut by_content = BTreeMap::<_, Vec<u64>>::new();
+    for (id, held) in held {
+        if let HeldData::Digests(digests) = held {
+            by_content.entry(digests).or_default().push(id);
+        }
+    }
+    let mut groups: Vec<_> = by_content.into_values().collect();
+    groups.iter_mut().for_each(|group| group.sort_unstable());
+    groups.sort_unstable_by_key(|group| (group.len(), group.first().copied()));
+    groups
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn those_that_hold_the_same_are_one_group_and_the_odd_one_comes_first() {
+        let held = |keys| HeldData::Digests([(keys, 7), (0, 0)]);
+        let found = groups(vec![(3, held(5)), (1, held(5)), (2, held(6))]);
+        assert_eq!(found, [vec![2], vec![1, 3]]);
+        assert_eq!(groups(vec![(1, held(5)), (2, held(5))]).len(), 1);
+    }
+}

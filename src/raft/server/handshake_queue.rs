@@ -1,0 +1,203 @@
+//! Connections whose handshake is under way.
+//!
+//! Anybody who reaches the listener can connect as often as he likes and say nothing. If others had
+//! to wait for a place, he could keep every member out. So nobody waits: each connection is let in
+//! at once. Where there would be more than [`MAX_PENDING_PEERS`], one is closed: the oldest of the
+//! origin that has most. A member needs a few round trips for its handshake. To push it out,
+//! strangers have to connect from as many origins as there are places, or from its own, and faster
+//! than that.
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, timeout_at};
+
+use super::{Service, verdict};
+use crate::format::peer::Process;
+use crate::raft::network::CONNECT_TIME;
+use crate::raft::network::handshake::{Agreed, HandshakeError};
+use crate::raft::network::tls::Shown;
+use crate::raft::transport::Connection;
+use crate::telemetry::{Chain, events};
+
+/// Most handshakes at a time: a handful of members need one or two each, and
+/// each costs a few kilobytes, with TLS a few tens of them.
+const MAX_PENDING_PEERS: usize = 64;
+
+/// A node that has said who it is, and may send requests.
+pub(super) struct IdentifiedPeer {
+    pub(super) id: u64,
+    pub(super) process: Process,
+    pub(super) stream: Box<dyn Connection>,
+    pub(super) shown: Option<Shown>,
+}
+
+/// A handshake that is under way.
+struct PendingPeer {
+    from: IpAddr,
+    task: AbortHandle,
+}
+
+/// The handshakes that are under way, in the order in which they began.
+pub(super) struct HandshakeQueue {
+    service: Arc<Service>,
+    pending_peers: Vec<PendingPeer>,
+    handshakes: JoinSet<Option<IdentifiedPeer>>,
+}
+
+impl HandshakeQueue {
+    pub(super) fn new(service: Arc<Service>) -> Self {
+        Self {
+            service,
+            pending_peers: Vec::new(),
+            handshakes: JoinSet::new(),
+        }
+    }
+
+    /// Begins the handshake with who has connected.
+    pub(super) fn admit(&mut self, stream: Box<dyn Connection>, from: IpAddr) {
+        if self.pending_peers.len() >= MAX_PENDING_PEERS {
+            self.make_room();
+        }
+        let greeting = greet(stream, from, Arc::clone(&self.service));
+        let task = self.handshakes.spawn(greeting);
+        self.pending_peers.push(PendingPeer { from, task });
+    }
+
+    /// The next node that has completed its handshake. Never resolves while there is no handshake;
+    /// may be dropped at any time.
+    pub(super) async fn next(&mut self) -> IdentifiedPeer {
+        loop {
+            let (task, known) = match self.handshakes.join_next_with_id().await {
+                Some(Ok((task, known))) => (task, known),
+                // It was sent away.
+                Some(Err(error)) => (error.id(), None),
+                None => std::future::pending().await,
+            };
+            self.pending_peers.retain(|there| there.task.id() != task);
+            if let Some(known) = known {
+                return known;
+            }
+        }
+    }
+
+    fn make_room(&mut self) {
+        let from: Vec<_> = self.pending_peers.iter().map(|there| there.from).collect();
+        let Some(at) = least_welcome(&from) else {
+            return;
+        };
+        let PendingPeer { from, task } = self.pending_peers.remove(at);
+        task.abort();
+        let why = "it did not show who it is while many others came";
+        log_refusal(
+            from,
+            self.service.local().refusals.line_for_unknown_peer(why),
+        );
+    }
+}
+
+/// Which connection gives its place up: its index in `from`, the origins in the order of their
+/// coming.
+fn least_welcome(from: &[IpAddr]) -> Option<usize> {
+    let of_origin = |origin| from.iter().filter(|a| self::origin(**a) == origin).count();
+    // The first of several that are equal, which has been there longest.
+    let order = |at: &usize| (of_origin(origin(from[*at])), std::cmp::Reverse(*at));
+    (0..from.len()).max_by_key(order)
+}
+
+/// The network in which one machine can choose any address.
+fn origin(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => {
+            let network = address.to_bits() >> 64 << 64;
+            Ipv6Addr::from_bits(network).into()
+        }
+        address @ IpAddr::V4(_) => address,
+    }
+}
+
+/// Finds out who that is, and logs a refusal. The port is left out, since it changes each time.
+async fn greet(
+    stream: Box<dyn Connection>,
+    from: IpAddr,
+    service: Arc<Service>,
+) -> Option<IdentifiedPeer> {
+    let (local, until) = (service.local(), Instant::now() + CONNECT_TIME);
+    let network = origin(from).to_string();
+    let too_slow = || HandshakeError::from(std::io::Error::from(std::io::ErrorKind::TimedOut));
+    let accepted = match timeout_at(until, local.accept(stream)).await {
+        Ok(accepted) => accepted.map_err(HandshakeError::from),
+        Err(_) => Err(too_slow()),
+    };
+    let (mut stream, shown) = match accepted {
+        Ok(accepted) => accepted,
+        Err(error) => {
+            let why = Chain(&error.explained(local)).to_string();
+            log_refusal(from, local.refusals.line_for_unknown_peer(&why));
+            return None;
+        }
+    };
+    let answering = verdict::answer(&mut stream, &service.peers, shown.as_ref());
+    let answered = timeout_at(until, answering).await;
+    match answered.unwrap_or_else(|_| Err(too_slow())) {
+        Ok(Some((id, Agreed { process, protocol }))) => {
+            local.refusals.forget(&network);
+            tracing::debug!("Node {id} connected from {from}, and speaks version {protocol}");
+            Some(IdentifiedPeer {
+                id,
+                process,
+                stream,
+                shown,
+            })
+        }
+        // It wanted to know who is here.
+        Ok(None) => None,
+        Err(error) => {
+            let why = Chain(&error).to_string();
+            log_refusal(from, local.refusals.news(&network, &why));
+            None
+        }
+    }
+}
+
+fn log_refusal(from: IpAddr, why: Option<String>) {
+    if let Some(why) = why {
+        tracing::warn!(
+            target: "aspen::raft::peer::server",
+            MESSAGE_ID = events::PEER_REFUSED,
+            ASPEN_PEER_ADDRESS = %from,
+            "A peer at {from} was refused: {why}"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn goes(from: &[&str]) -> Option<usize> {
+        let from: Vec<_> = from.iter().map(|text| text.parse().unwrap()).collect();
+        least_welcome(&from)
+    }
+
+    #[test]
+    fn the_oldest_of_who_has_most_connections_makes_room() {
+        assert_eq!(goes(&[]), None);
+        assert_eq!(goes(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]), Some(0));
+        assert_eq!(
+            goes(&["10.0.0.1", "10.0.0.9", "10.0.0.2", "10.0.0.9"]),
+            Some(1)
+        );
+        assert_eq!(
+            goes(&["10.0.0.1", "::ffff:10.0.0.9", "10.0.0.2", "10.0.0.9"]),
+            Some(1)
+        );
+        // A machine has as many addresses of its network as it likes.
+        assert_eq!(
+            goes(&["2001:db8::1", "2001:db8:0:1::1", "2001:db8:0:1::2"]),
+            Some(1)
+        );
+    }
+}

@@ -1,0 +1,135 @@
+//! What other nodes hear while this one migrates its data: how far it is, and not just that nobody
+//! listens. Their pages and logs tell it.
+//!
+//! The data is not open yet, so nothing can be said about it: every [`Hello`] gets the same answer,
+//! and no connection stays. Where connections are protected, only nodes of the cluster get one.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::blocking::blocking;
+use crate::format::peer::{Hello, MigrationProgress, Verdict};
+use crate::format::versions;
+use crate::raft::network::handshake::{self, HandshakeError};
+use crate::raft::network::{CONNECT_TIME, Local, has_others};
+use crate::raft::options::Options;
+use crate::raft::start::StartError;
+use crate::raft::transport::{Connection, Listener};
+use crate::telemetry::Chain;
+
+/// How often a start looks whether there is a migration to tell of. Shorter ones are over before
+/// anybody asks.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Most who are answered at a time. Whoever comes beside them comes again.
+const MOST_GUESTS: usize = 64;
+/// How long to wait if the system cannot take another connection.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Tells other nodes how far the migration of this one is, once `progress` says that there is one.
+/// Listens at the node's address for them until it is dropped.
+pub async fn tell_of_migration(
+    options: Options,
+    progress: impl Fn() -> Option<MigrationProgress>,
+) -> Infallible {
+    while progress().is_none() {
+        sleep(POLL_INTERVAL).await;
+    }
+    // As for a node that serves: one that is alone listens to nobody.
+    if !options.join && !has_others(options.members.keys(), options.id) {
+        return pending().await;
+    }
+    let (local, listener) = match listen(&options).await {
+        Ok(listening) => listening,
+        Err(error) => {
+            // The start fails by itself if it comes that far.
+            tracing::debug!(
+                "Other nodes are not told of the migration: {}",
+                Chain(&error)
+            );
+            return pending().await;
+        }
+    };
+    let mut guests = JoinSet::new();
+    loop {
+        // Those that have left are forgotten.
+        while guests.try_join_next().is_some() {}
+        match listener.accept().await {
+            Ok((stream, _)) if guests.len() < MOST_GUESTS => {
+                let (local, now) = (Arc::clone(&local), progress().unwrap_or_default());
+                guests.spawn(async move {
+                    // Whoever does not speak as nodes do gets no answer.
+                    let _ = timeout(CONNECT_TIME, answer(stream, &local, now)).await;
+                });
+            }
+            Ok(_) => {}
+            Err(_) => sleep(PAUSE).await,
+        }
+    }
+}
+
+async fn listen(options: &Options) -> Result<(Arc<Local>, Box<dyn Listener>), StartError> {
+    let mut local = Local::new(options.id);
+    local.reach_by(Arc::clone(&options.transport));
+    let protection = options.protection.clone();
+    // It reads certificates.
+    let protected = blocking(move || {
+        if let Some(protection) = &protection {
+            // What is doubtful about them is told once the node starts.
+            local.configure_tls(protection)?;
+        }
+        Ok::<_, StartError>(local)
+    });
+    let protected = protected.await;
+    let local = protected.map_err(|error| StartError::Raft(error.to_string()))??;
+    let listener = local.listen(options.peer_listen).await?;
+    Ok((Arc::new(local), listener))
+}
+
+async fn answer(
+    stream: Box<dyn Connection>,
+    local: &Local,
+    progress: MigrationProgress,
+) -> Result<(), HandshakeError> {
+    let (mut stream, _) = local.accept(stream).await?;
+    let hello: Hello = handshake::read(&mut stream).await?;
+    let verdict = match versions::common_protocol(hello.protocols) {
+        Some(_) => Verdict::Migrating(progress),
+        // Other releases may not know that answer.
+        None => Verdict::Refused("this node migrates its data".to_owned()),
+    };
+    handshake::write(&mut stream, &verdict).await
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::format::peer::Purpose;
+
+    #[tokio::test]
+    async fn a_node_that_migrates_says_how_far_it_is_and_lets_nobody_in() {
+        let progress = MigrationProgress {
+            percent: 37,
+            seconds_left: Some(240),
+        };
+        let (mut here, there) = tokio::io::duplex(4096);
+        let (asks, answers) = (Local::new(1), Local::new(2));
+        asks.join("c", false);
+        let asking = handshake::ask(&mut here, &asks, 2, Purpose::Requests);
+        let answering = answer(Box::new(there), &answers, progress);
+        let (asked, answered) = tokio::join!(asking, answering);
+        answered.unwrap();
+        let refused = asked.unwrap_err();
+        assert!(
+            matches!(refused, HandshakeError::Migrating(received) if received == progress),
+            "{refused}"
+        );
+        assert_eq!(refused.to_string(), "it migrates its data (37 %)");
+        assert_eq!(asks.session(2), None);
+    }
+}

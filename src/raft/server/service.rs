@@ -1,0 +1,320 @@
+//! What others may ask of this node.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::raft::{TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tonic::body::Body;
+use tonic::server::StreamingService;
+use tonic::{Status, Streaming};
+
+use crate::format::limits;
+use crate::format::peer::{Answer, Call, Candidacy, MemberCondition, Transferred, decode, encode};
+use crate::format::record::LogId;
+use crate::raft::client::{Confirmation, LeaderClient};
+use crate::raft::comparison_state::ComparisonState;
+use crate::raft::disk_usage::DiskUsageReader;
+use crate::raft::log_storage::Votes;
+use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, MAX_MESSAGE_BYTES, SNAPSHOT};
+use crate::raft::network::sanity::impossible;
+use crate::raft::network::snapshot::Receiver;
+use crate::raft::network::{Local, Peers, append, snapshot};
+use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
+use crate::raft::vote_lease::VoteLease;
+use crate::raft::{Raft, RequestError};
+use crate::telemetry::counters;
+
+/// How long others may take to hear that their connections close, and to close them.
+const LEAVE_TIME: Duration = Duration::from_secs(1);
+
+/// Answers to others.
+pub(in crate::raft) struct Service {
+    pub(in crate::raft) raft: Raft,
+    pub(in crate::raft) peers: Peers,
+    pub(in crate::raft) leader: LeaderClient,
+    pub(in crate::raft) receiver: Arc<Receiver>,
+    pub(in crate::raft) vote_lease: VoteLease,
+    pub(in crate::raft) votes: Votes,
+    pub(in crate::raft) comparison: ComparisonState,
+    pub(in crate::raft) disk_usage: Arc<DiskUsageReader>,
+    /// Turns true when the node stops; has a receiver for each connection.
+    pub(in crate::raft) leaving: watch::Sender<bool>,
+}
+
+/// One stream of requests from node `from`.
+struct Rpc {
+    service: Arc<Service>,
+    from: u64,
+    /// Turns true when the connection closes.
+    closing: watch::Receiver<bool>,
+    path: String,
+}
+
+type Messages = BoxStream<'static, Result<Bytes, Status>>;
+type Opened = Result<tonic::Response<Messages>, Status>;
+
+impl StreamingService<Bytes> for Rpc {
+    type Response = Bytes;
+    type ResponseStream = Messages;
+    type Future = Pin<Box<dyn Future<Output = Opened> + Send>>;
+
+    fn call(&mut self, request: tonic::Request<Streaming<Bytes>>) -> Self::Future {
+        let (service, from) = (Arc::clone(&self.service), self.from);
+        let mut closing = self.closing.clone();
+        let path = std::mem::take(&mut self.path);
+        Box::pin(async move {
+            let messages = request.into_inner();
+            if let Some(why) = service.local().barred() {
+                return Err(Status::failed_precondition(why));
+            }
+            let closing = async move { drop(closing.wait_for(|closing| *closing).await) };
+            let answers = match path.as_str() {
+                CALL => service.call(from, messages).await?,
+                APPEND => append::receive(&service.raft, service.local(), from, messages),
+                SNAPSHOT => snapshot::receive(&service.receiver, from, messages),
+                _ => return Err(Status::unimplemented("no such request")),
+            };
+            // Streams end with the connection: else they last for as long as the other node sends.
+            let answers: Messages = match path.as_str() {
+                CALL => answers,
+                _ => {
+                    let votes = service.votes.clone();
+                    let answers = answers.then(move |answer| {
+                        let votes = votes.clone();
+                        async move {
+                            votes.durable().await;
+                            answer
+                        }
+                    });
+                    answers.take_until(Box::pin(closing)).boxed()
+                }
+            };
+            Ok(tonic::Response::new(answers))
+        })
+    }
+}
+
+impl Service {
+    /// Closes all connections, and answers requests that come before the other ends know it.
+    /// Returns when all are closed, or after `LEAVE_TIME`.
+    pub(in crate::raft) async fn leave(&self) {
+        self.leaving.send_replace(true);
+        // Another node that does not hear of it finds out by itself.
+        let _ = timeout(LEAVE_TIME, self.leaving.closed()).await;
+    }
+
+    /// Resolves when the node stops.
+    pub(super) fn left(&self) -> impl Future<Output = ()> + Send + 'static {
+        let mut leaving = self.leaving.subscribe();
+        async move { drop(leaving.wait_for(|leaving| *leaving).await) }
+    }
+
+    pub(super) fn local(&self) -> &Arc<Local> {
+        self.peers.local()
+    }
+
+    pub(super) async fn answer(
+        self: Arc<Self>,
+        from: u64,
+        closing: watch::Receiver<bool>,
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>, Infallible> {
+        let path = request.uri().path().to_owned();
+        let service = self;
+        let rpc = Rpc {
+            service,
+            from,
+            closing,
+            path,
+        };
+        let mut grpc = tonic::server::Grpc::new(BytesCodec)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        Ok(grpc.streaming(rpc, request).await)
+    }
+
+    async fn call(&self, from: u64, mut messages: Streaming<Bytes>) -> Result<Messages, Status> {
+        let message = messages.message().await?;
+        let message = message.ok_or_else(|| Status::invalid_argument("no message"))?;
+        let call = decode::<Call>(&message).map_err(|error| {
+            let what = format!("a request that was refused: {error}");
+            self.local().refusals.misunderstood(from, &what);
+            Status::invalid_argument(error.to_string())
+        })?;
+        // Writes of megabytes would be in memory twice, until they are done.
+        drop(message);
+        let answer = self.carry_out(from, call).await?;
+        let answer = encode(&answer).map_err(|error| Status::internal(error.to_string()))?;
+        let answer = futures_util::future::ready(Ok(answer.into()));
+        Ok(Box::pin(futures_util::stream::once(answer)))
+    }
+
+    /// Refuses node `from` if it is no member, and says by which membership. A candidate that may
+    /// know a later membership than this node is not refused.
+    fn no_member(&self, from: u64, call: &Call) -> Option<Answer> {
+        let at = self.local().members_at()?;
+        let knows = match call {
+            Call::Vote(candidacy) | Call::PreVote(candidacy) => candidacy.last_log_id,
+            Call::Transfer { .. } => return None,
+            Call::Write(_)
+            | Call::ReadIndex
+            | Call::LeaseRead
+            | Call::Command(_)
+            | Call::Disk
+            | Call::Hold(_)
+            | Call::Compared(_)
+            | Call::Condition
+            | Call::ReadIndexWithVote(_)
+            | Call::LastVote => None,
+        };
+        let is_old = knows.is_none_or(|last| last.index < at);
+        (is_old && !self.local().is_member(from)).then_some(Answer::NoMember(at))
+    }
+
+    async fn carry_out(&self, from: u64, call: Call) -> Result<Answer, Status> {
+        if let Some(answer) = self.no_member(from, &call) {
+            return Ok(answer);
+        }
+        match call {
+            Call::Vote(Candidacy {
+                transfer: false, ..
+            })
+            | Call::PreVote(_)
+                if self.vote_lease.holds() =>
+            {
+                Ok(self.no_vote())
+            }
+            Call::Vote(candidacy) => {
+                let asked = self.understand(&candidacy, from)?;
+                let answer = voted(&self.raft.vote(asked).await.map_err(stopped)?);
+                self.votes.durable().await;
+                Ok(answer)
+            }
+            Call::PreVote(candidacy) => {
+                let asked = self.understand(&candidacy, from)?;
+                Ok(voted(&self.raft.pre_vote(asked).await.map_err(stopped)?))
+            }
+            Call::Transfer {
+                from: leader,
+                to,
+                last_log_id,
+            } => {
+                if leader.node_id != from || !leader.committed {
+                    return Err(self.refused(from, "a transfer from a leader that it is not"));
+                }
+                if let Some(what) = impossible(&self.raft, &leader, last_log_id) {
+                    return Err(self.refused(from, what));
+                }
+                let last = last_log_id.map(from_log_id);
+                let request = TransferLeaderRequest::new(from_vote(leader), to, last);
+                let handled = self.raft.handle_transfer_leader(request).await;
+                Ok(Answer::Transferred(match handled.map_err(stopped)? {
+                    Ok(()) => Transferred::Accepted,
+                    Err(TransferLeaderError::VoteChanged { actual, .. }) => {
+                        Transferred::VoteChanged(to_vote(&actual))
+                    }
+                    Err(TransferLeaderError::LogNotFlushed { actual, .. }) => {
+                        Transferred::Behind(actual.as_ref().map(to_log_id))
+                    }
+                }))
+            }
+            Call::Write(requests) => {
+                // A node refuses these itself when a client asks for them.
+                if let Some(why) = requests.iter().find_map(|r| limits::check_request(r).err()) {
+                    return Err(self.refused(from, &format!("a write that is refused: {why}")));
+                }
+                let results = self.leader.propose_for_others(requests).await;
+                Ok(Answer::Written(results))
+            }
+            Call::ReadIndex => read_index(self.leader.read_index(Confirmation::Majority).await),
+            Call::LeaseRead => read_index(self.leader.read_index(Confirmation::Lease).await),
+            Call::ReadIndexWithVote(vote) => {
+                read_index(self.leader.read_index_for(from, vote).await)
+            }
+            Call::LastVote => Ok(Answer::LastVote(self.leader.last_vote())),
+            Call::Disk => Ok(self.leader.disk()),
+            Call::Hold(at) => Ok(Answer::Held(self.comparison.at(at))),
+            Call::Compared(found) => {
+                self.comparison.note(found);
+                Ok(Answer::Noted)
+            }
+            Call::Condition => Ok(Answer::Condition(self.condition().await)),
+            Call::Command(command) => Ok(Answer::Commanded(self.leader.carry_out(command).await)),
+        }
+    }
+
+    /// How this node is.
+    pub(in crate::raft) async fn condition(&self) -> MemberCondition {
+        self.disk_usage.ask().await;
+        let metrics = self.raft.metrics();
+        let applied = metrics
+            .borrow_watched()
+            .last_applied
+            .as_ref()
+            .map(to_log_id);
+        MemberCondition {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            backend: self.disk_usage.backend().to_owned(),
+            applied: applied.map(|id| id.index),
+            free_bytes: self.disk_usage.last().free.map(|free| free.free),
+            last_backup: Some(counters::LAST_BACKUP.get()).filter(|at| *at > 0),
+        }
+    }
+
+    /// The answer of a voter that must not vote yet.
+    fn no_vote(&self) -> Answer {
+        let vote = self.raft.server_metrics().borrow_watched().vote;
+        Answer::Voted {
+            vote: to_vote(&vote),
+            granted: false,
+            last_log_id: None,
+        }
+    }
+
+    /// A candidate may ask for itself only.
+    fn understand(&self, candidacy: &Candidacy, from: u64) -> Result<VoteRequest<Types>, Status> {
+        if candidacy.vote.node_id != from || candidacy.vote.committed {
+            return Err(self.refused(from, "a candidacy that is not its own"));
+        }
+        if let Some(what) = impossible(&self.raft, &candidacy.vote, candidacy.last_log_id) {
+            return Err(self.refused(from, what));
+        }
+        let mut request = VoteRequest::new(
+            from_vote(candidacy.vote),
+            candidacy.last_log_id.map(from_log_id),
+        );
+        request.leadership_transfer = candidacy.transfer;
+        Ok(request)
+    }
+
+    fn refused(&self, from: u64, what: &str) -> Status {
+        self.local().refusals.misunderstood(from, what);
+        Status::invalid_argument(what)
+    }
+}
+
+fn voted(response: &VoteResponse<Types>) -> Answer {
+    Answer::Voted {
+        vote: to_vote(&response.vote),
+        granted: response.vote_granted,
+        last_log_id: response.last_log_id.as_ref().map(to_log_id),
+    }
+}
+
+fn read_index(upto: Result<Option<LogId>, RequestError>) -> Result<Answer, Status> {
+    upto.map(Answer::ReadIndex).map_err(stopped)
+}
+
+fn stopped(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(error.to_string())
+}

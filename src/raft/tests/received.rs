@@ -1,0 +1,84 @@
+//! A snapshot that is not what its sender said.
+
+use std::fs::File;
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::super::network::send_snapshot_as;
+use super::strangers::stranger;
+use super::*;
+use crate::blocking::in_a_test;
+use crate::format::entry::{Entry, Payload, Vote};
+use crate::format::peer::SnapshotHead;
+use crate::format::record::LogId;
+use crate::fs::durable;
+
+/// Stands in the snapshot, and is changed on the way.
+const VALUE: &str = "what the leader holds";
+
+/// A sound snapshot in which one bit of a value has changed, and what a leader with this vote has
+/// said of it before.
+fn changed(vote: Vote) -> (File, SnapshotHead) {
+    let home = tempfile::tempdir().unwrap();
+    let dir = DataDir::new(home.path());
+    let (machine, path) = (fresh(&dir, Backend::Sqlite), dir.copy());
+    let log_id = LogId {
+        term: vote.term,
+        node_id: vote.node_id,
+        // Far beyond what any node here has.
+        index: 1_000_000,
+    };
+    let (key, value) = ("key".to_owned(), VALUE.to_owned());
+    let payload = Payload::Normal(Request::Set { key, value });
+    let held = in_a_test(move || {
+        machine.apply(&[Entry { log_id, payload }]).unwrap();
+        drop(durable::create_new(&dir.copy()).unwrap());
+        let held = machine.write_snapshot(&dir.copy()).unwrap();
+        machine.close().unwrap();
+        held
+    });
+    let mut bytes = std::fs::read(&path).unwrap();
+    let head = SnapshotHead {
+        vote,
+        last_applied: held.last_applied,
+        membership: held.membership,
+        cluster: held.cluster,
+        feature_level: held.feature_level,
+        bytes: bytes.len() as u64,
+        digest: xxh3_128(&bytes),
+    };
+    let mut windows = bytes.windows(VALUE.len());
+    let at = windows.position(|window| window == VALUE.as_bytes());
+    bytes[at.unwrap()] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    (File::open(&path).unwrap(), head)
+}
+
+/// SQLite has no checksums: it would be a value like any other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_was_changed_on_its_way_is_refused_and_the_node_goes_on() {
+    let cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
+    set(cluster.node(1), "key", "value").await.unwrap();
+    let id = cluster.id().await;
+    let (refused, to) = loop {
+        let leader = cluster.leader().await;
+        let to = *cluster.running.keys().find(|id| **id != leader).unwrap();
+        let vote = Vote {
+            term: cluster.node(leader).status().term,
+            node_id: leader,
+            committed: true,
+        };
+        let (file, head) = changed(vote);
+        let poses = stranger(&cluster, leader, &id, SECRET);
+        // Where another one leads by now, it is not even taken.
+        if let Err(refused) = send_snapshot_as(&poses, to, &head, file).await {
+            break (refused, to);
+        }
+    };
+    let told = crate::telemetry::Chain(&refused).to_string();
+    assert!(told.contains("do not give its digest"), "{told}");
+    let dir = cluster.dirs[usize::try_from(to).unwrap() - 1].path();
+    assert!(!DataDir::new(dir).received().exists());
+    set(cluster.node(to), "after", "value").await.unwrap();
+    assert_eq!(get(cluster.node(to), "key").await.as_deref(), Some("value"));
+}

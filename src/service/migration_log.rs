@@ -1,0 +1,164 @@
+//! What the log tells of a migration, beside how far it is.
+
+use std::error::Error;
+use std::path::{Path, PathBuf};
+
+use crate::fs::shell;
+use crate::migration::progress::{Event, LogTakenOver};
+use crate::statefile::reader::Unsortable;
+use crate::telemetry::{Chain, events, milliseconds};
+
+fn companions_left(paths: &[PathBuf], dir: &Path) {
+    tracing::warn!(
+        target: "aspen::migration",
+        MESSAGE_ID = events::COMPANIONS_LEFT,
+        ASPEN_DATA_DIR = %dir.display(),
+        ASPEN_COUNT = paths.len(),
+        "A SQLite database is gone, and what SQLite kept beside it is not: harmless now, in the way \
+         when this node goes back to SQLite; remove it: {}",
+        shell::remove(paths)
+    );
+}
+
+fn data_missing(config: &Path, dir: &Path) {
+    let config = config.display();
+    tracing::warn!(
+        target: "aspen::migration",
+        MESSAGE_ID = events::DATA_MISSING,
+        ASPEN_DATA_DIR = %dir.display(),
+        ASPEN_CONFIG = %config,
+        "The data directory is empty, though {config} records that data was migrated into it: is its \
+         disk mounted?"
+    );
+}
+
+/// Logs what changes no number of the progress. `dir` is the data directory.
+pub(super) fn log(event: &Event<'_>, dir: &Path) {
+    match event {
+        Event::LeftoversRemoved(paths) => tracing::info!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::LEFTOVERS_REMOVED,
+            ASPEN_DATA_DIR = %dir.display(),
+            ASPEN_COUNT = paths.len(),
+            "Removed {} half-made files of an interrupted migration",
+            paths.len()
+        ),
+        Event::CompanionsLeft(paths) => companions_left(paths, dir),
+        Event::BackedUp { source, backup } => tracing::info!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::MIGRATION_BACKUP,
+            ASPEN_SOURCE = %source.display(),
+            ASPEN_BACKUP = %backup.display(),
+            ASPEN_BYTES = crate::fs::durable::metadata(backup).map_or(0, |about| about.len()),
+            "The backup is {}",
+            backup.display()
+        ),
+        Event::StaysShared { database, error } => stays_shared(database, *error),
+        Event::LogTakenOver(done) => taken_over(done),
+        Event::ReadInKeyOrder { source, why } => read_in_key_order(source, why),
+        Event::BookkeepingRebuilt(path) => tracing::warn!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::SOURCE_REBUILT,
+            ASPEN_SOURCE = %path.display(),
+            "{} has a damaged allocator state, which was rebuilt in memory; every row passes its checksum",
+            path.display()
+        ),
+        Event::NotRetired { source, error } => not_retired(source, *error),
+        Event::HistoryFailed(error) => tracing::warn!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::RECORD_NOT_WRITTEN,
+            ASPEN_DATA_DIR = %dir.display(),
+            "The history of migrations was not written: {}",
+            Chain(*error)
+        ),
+        Event::RecordFailed(error) => tracing::warn!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::RECORD_NOT_WRITTEN,
+            ASPEN_DATA_DIR = %dir.display(),
+            "{}",
+            Chain(*error)
+        ),
+        Event::BackupsRemoved(paths) => tracing::info!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::BACKUPS_REMOVED,
+            ASPEN_DATA_DIR = %dir.display(),
+            ASPEN_COUNT = paths.len(),
+            "Removed {} old backups beyond those to keep",
+            paths.len()
+        ),
+        Event::PruneFailed(error) => tracing::warn!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::BACKUPS_NOT_REMOVED,
+            ASPEN_DATA_DIR = %dir.display(),
+            "Old backups were not removed: {}",
+            Chain(*error)
+        ),
+        Event::DataMissing(config) => data_missing(config, dir),
+        Event::ConfigRewritten(path) => tracing::info!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::CONFIG_REWRITTEN,
+            ASPEN_CONFIG = %path.display(),
+            "{} now says storage_backend = \"sqlite\" and what was migrated",
+            path.display()
+        ),
+        Event::ConfigFailed(error) => tracing::warn!(
+            target: "aspen::migration",
+            MESSAGE_ID = events::CONFIG_NOT_REWRITTEN,
+            ASPEN_CONFIG = %error.path.display(),
+            // Last, so that nothing but TOML is copied.
+            "{}. Write this into it by hand:\n\n{}",
+            Chain(*error), error.by_hand
+        ),
+        _ => {}
+    }
+}
+
+fn read_in_key_order(source: &Path, why: &Unsortable) {
+    let (source, why) = (source.display(), Chain(why));
+    tracing::info!(
+        target: "aspen::migration",
+        ASPEN_SOURCE = %source,
+        "{source} is larger than memory and is read in key order, which takes longer: {why}"
+    );
+}
+
+fn not_retired(source: &Path, error: &(dyn Error + 'static)) {
+    tracing::warn!(
+        target: "aspen::migration",
+        MESSAGE_ID = events::SOURCE_NOT_RETIRED,
+        ASPEN_SOURCE = %source.display(),
+        "The data is migrated and in use, and {} cannot be taken out of the way, which each start \
+         tries again; see that this user may rename it: {}",
+        source.display(),
+        Chain(error)
+    );
+}
+
+fn stays_shared(database: &Path, error: &(dyn Error + 'static)) {
+    tracing::warn!(
+        target: "aspen::migration",
+        MESSAGE_ID = events::DATABASE_SHARED,
+        ASPEN_PATH = %database.display(),
+        "{} has a second name, by which the node's writes show, too: a copy by hard links does not stay \
+         as it is. The node would get a file of its own, but there is {}",
+        database.display(),
+        Chain(error)
+    );
+}
+
+fn taken_over(done: &LogTakenOver) {
+    let milliseconds = milliseconds(done.took);
+    tracing::info!(
+        target: "aspen::migration",
+        MESSAGE_ID = events::RAFT_LOG_TAKEN_OVER,
+        ASPEN_SOURCE = %done.path.display(),
+        ASPEN_BACKUP = %done.backup.display(),
+        ASPEN_FORMAT_FROM = 2_u8,
+        ASPEN_FORMAT_TO = 3_u8,
+        ASPEN_ENTRIES = done.entries,
+        ASPEN_DURATION_MS = milliseconds,
+        "Took over {} entries of the Raft log from redb format v2 to v3 in {milliseconds} ms; the backup is {}",
+        done.entries,
+        done.backup.display()
+    );
+}

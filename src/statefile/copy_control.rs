@@ -1,0 +1,68 @@
+//! Who is told how far a copy is, and who may stop it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::format::digest::Digest;
+
+/// A part of a copy that agrees with the source.
+#[derive(Clone, Copy, Debug)]
+pub enum VerifiedPart {
+    /// The number of rows.
+    Count(u64),
+    /// Rows were compared.
+    Rows {
+        /// How many of a sample were compared; `None` when all were.
+        sampled: Option<u64>,
+        /// How many there are.
+        of: u64,
+    },
+    /// The metadata.
+    Metadata,
+    /// The digest of all rows.
+    Digest(Digest),
+}
+
+/// Listens while a copy is made and verified, from several threads.
+pub trait CopyObserver: Sync {
+    /// `done` of `total` rows are copied; called often.
+    fn copying(&self, done: u64, total: u64);
+    /// `done` of `total` rows of the copy are read back; called often.
+    fn verifying(&self, done: u64, total: u64);
+    /// This part of the copy agrees with the source.
+    fn verified(&self, part: VerifiedPart);
+}
+
+/// For copies that nobody watches.
+struct NoObserver;
+
+impl CopyObserver for NoObserver {
+    fn copying(&self, _: u64, _: u64) {}
+    fn verifying(&self, _: u64, _: u64) {}
+    fn verified(&self, _: VerifiedPart) {}
+}
+
+/// The observer and the stop flag.
+pub struct CopyControl<'a> {
+    /// Who listens.
+    pub observer: &'a dyn CopyObserver,
+    /// Set by whoever wants the copy to end early.
+    pub stop: Arc<AtomicBool>,
+}
+
+impl CopyControl<'_> {
+    /// For a copy that nobody watches, such as a snapshot that is made while the node serves.
+    #[must_use]
+    pub fn unwatched(stop: &Arc<AtomicBool>) -> CopyControl<'static> {
+        CopyControl {
+            observer: &NoObserver,
+            stop: Arc::clone(stop),
+        }
+    }
+
+    /// Whether to stop.
+    #[must_use]
+    pub fn stopped(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
+    }
+}

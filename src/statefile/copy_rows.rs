@@ -1,0 +1,346 @@
+//! Streaming rows from a source to whatever takes them: first the pairs, then
+//! the idempotent writes.
+//!
+//! One thread reads, the caller's thread writes; between them goes a bounded
+//! number of batches, so that memory does not grow with the data, and used
+//! batches come back, so that nothing is allocated on the way. The digest is
+//! taken of what was read, before the target sees it.
+
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+
+use super::copy_control::CopyControl;
+use super::reader::{Enough, Source, SourceError};
+use crate::format::digest::{Batch, Digest, Digester};
+use crate::format::idempotency;
+use crate::threads;
+
+/// A batch is sent on when it holds this many bytes: large enough to make the
+/// hand-over free, small enough to stay in the processor's cache.
+const BATCH_BYTES: usize = 256 << 10;
+/// Batches under way at once.
+const BATCHES: usize = 4;
+/// Most keys that a sampled verification compares (the guide's number).
+pub const SAMPLE_KEYS: u64 = 100;
+
+/// What a batch holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Table {
+    /// Keys and values.
+    Pairs,
+    /// Idempotent writes: the client's key, then the index of the entry (u64,
+    /// little-endian) and the record.
+    Idempotency,
+}
+
+/// Bytes of the index before a record.
+const INDEX_BYTES: usize = size_of::<u64>();
+
+/// The receiving end: rows in key order, until the source is exhausted or
+/// fails; then idempotent writes in the order of the log.
+pub struct Feed {
+    full: Receiver<(Table, Batch)>,
+    empty: Sender<Batch>,
+    table: Table,
+    /// The first of the other table.
+    ahead: Option<(Table, Batch)>,
+    batch: Batch,
+    row: usize,
+}
+
+impl Feed {
+    /// Moves to the next row; false when there is none.
+    pub fn advance(&mut self) -> bool {
+        self.row += 1;
+        while self.row >= self.batch.len() {
+            let next = self.ahead.take();
+            let Some((table, next)) = next.or_else(|| self.full.recv().ok()) else {
+                return false;
+            };
+            if table != self.table {
+                self.ahead = Some((table, next));
+                return false;
+            }
+            let mut used = std::mem::replace(&mut self.batch, next);
+            used.clear(2 * BATCH_BYTES);
+            // The reader may have finished, then nobody wants it back.
+            let _ = self.empty.send(used);
+            self.row = 0;
+        }
+        true
+    }
+
+    /// The current row, key and value, in UTF-8.
+    #[must_use]
+    pub fn row(&self) -> Option<(&[u8], &[u8])> {
+        self.batch.get(self.row)
+    }
+
+    /// After the last row, moves to the next idempotent write: the index of its
+    /// entry, the client's key in UTF-8, its record.
+    pub fn next_idempotent(&mut self) -> Option<(u64, &[u8], &[u8])> {
+        self.table = Table::Idempotency;
+        if !self.advance() {
+            return None;
+        }
+        let (key, rest) = self.row()?;
+        let (index, record) = rest.split_first_chunk::<INDEX_BYTES>()?;
+        Some((u64::from_le_bytes(*index), key, record))
+    }
+}
+
+/// What was read while copying.
+#[derive(Debug, Default)]
+pub struct ReadSummary {
+    /// The digest of all rows.
+    pub rows_digest: Digest,
+    /// The digest of all keys, each as a row without a value: what an index holds.
+    pub keys_digest: Digest,
+    /// The digest of all idempotent writes.
+    pub idempotency_digest: Digest,
+    /// Keys spread evenly over the key range, at most [`SAMPLE_KEYS`], each with its number in key
+    /// order, from 1.
+    pub sample: Vec<(u64, String)>,
+}
+
+/// A row that a sampled verification compares.
+pub struct SampledRow {
+    /// Its number in key order, from 1.
+    pub number: u64,
+    /// Its key.
+    pub key: String,
+    /// The value that the source has for the key now.
+    pub value: Option<String>,
+}
+
+/// Streams all rows of `source` into `write`, and tells what was read.
+///
+/// # Errors
+/// The source's error if it failed, else that of `write`.
+pub fn stream<T, E: From<SourceError> + Send>(
+    source: &mut Source,
+    rows: u64,
+    control: &CopyControl<'_>,
+    write: impl FnOnce(Feed) -> Result<T, E>,
+) -> Result<(T, ReadSummary), E> {
+    let scan = move |sender: &mut RowSender<'_>| {
+        source.scan(&mut |key, value| sender.row(key, value))?;
+        if !control.stopped() {
+            source.scan_idempotency(&mut |index, key, record| {
+                sender.idempotent(index, key, record)
+            })?;
+        }
+        if control.stopped() {
+            return Err(SourceError::Stopped.into());
+        }
+        Ok(())
+    };
+    stream_rows(scan, rows, control, write)
+}
+
+/// Streams what `scan` hands over into `write`: all rows in key order, then all
+/// idempotent writes in the order of the log.
+pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
+    scan: impl FnOnce(&mut RowSender<'_>) -> Result<(), E> + Send,
+    rows: u64,
+    control: &CopyControl<'_>,
+    write: impl FnOnce(Feed) -> Result<T, E>,
+) -> Result<(T, ReadSummary), E> {
+    let (full_sender, full) = sync_channel(BATCHES);
+    let (empty, empty_receiver) = channel();
+    let feed = Feed {
+        full,
+        empty,
+        table: Table::Pairs,
+        ahead: None,
+        batch: Batch::default(),
+        row: 0,
+    };
+    std::thread::scope(|scope| {
+        let reader = threads::start_in(scope, "reader", move || -> Result<_, E> {
+            let mut sender = RowSender {
+                rows,
+                control,
+                full: full_sender,
+                empty: empty_receiver,
+                table: Table::Pairs,
+                batch: Batch::default(),
+                key_batch: Batch::default(),
+                done: 0,
+                pairs: Digester::default(),
+                keys: Digester::default(),
+                idempotency: Digester::default(),
+                sample: Vec::new(),
+            };
+            scan(&mut sender)?;
+            Ok(sender.finish())
+        });
+        let reader = reader.map_err(SourceError::from)?;
+        let written = write(feed);
+        let read = reader
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        Ok((written?, read))
+    })
+}
+
+/// The sending end.
+pub(crate) struct RowSender<'a> {
+    rows: u64,
+    control: &'a CopyControl<'a>,
+    full: SyncSender<(Table, Batch)>,
+    empty: Receiver<Batch>,
+    table: Table,
+    batch: Batch,
+    key_batch: Batch,
+    done: u64,
+    pairs: Digester,
+    keys: Digester,
+    idempotency: Digester,
+    sample: Vec<(u64, String)>,
+}
+
+impl RowSender<'_> {
+    /// The next row in key order.
+    pub(crate) fn row(&mut self, key: &str, value: &str) -> Result<(), Enough> {
+        let (sampled, wanted) = (self.sample.len() as u64, SAMPLE_KEYS.min(self.rows));
+        if sampled < wanted && self.done * wanted >= sampled * self.rows {
+            self.sample.push((self.done + 1, key.to_owned()));
+        }
+        self.batch.push(key.as_bytes(), value.as_bytes());
+        self.key_batch.push(key.as_bytes(), b"");
+        self.keys.drain(&mut self.key_batch);
+        self.done += 1;
+        #[cfg(debug_assertions)]
+        test_delay(self.done, self.rows, self.control);
+        self.send_if_full()
+    }
+
+    /// The next idempotent write, after all rows.
+    pub(crate) fn idempotent(
+        &mut self,
+        index: u64,
+        key: &str,
+        record: &[u8],
+    ) -> Result<(), Enough> {
+        if self.table == Table::Pairs {
+            if !self.batch.is_empty() {
+                self.send()?;
+            }
+            self.table = Table::Idempotency;
+        }
+        idempotency::digest(&mut self.idempotency, index, key, record);
+        let value = [&index.to_le_bytes(), record].concat();
+        self.batch.push(key.as_bytes(), &value);
+        self.send_if_full()
+    }
+
+    fn send_if_full(&mut self) -> Result<(), Enough> {
+        if self.batch.bytes() >= BATCH_BYTES {
+            self.send()?;
+        }
+        Ok(())
+    }
+
+    fn send(&mut self) -> Result<(), Enough> {
+        if self.table == Table::Pairs {
+            self.pairs.batch(&self.batch);
+        }
+        let next = self.empty.try_recv().unwrap_or_default();
+        let full = std::mem::replace(&mut self.batch, next);
+        self.full.send((self.table, full)).map_err(|_| Enough)?;
+        let (observer, done) = (self.control.observer, self.done);
+        observer.copying(done, self.rows);
+        if self.control.stopped() {
+            return Err(Enough);
+        }
+        Ok(())
+    }
+
+    fn finish(mut self) -> ReadSummary {
+        if !self.batch.is_empty() {
+            // A writer that has gone reports its own error.
+            let _ = self.send();
+        }
+        self.keys.batch(&self.key_batch);
+        ReadSummary {
+            rows_digest: self.pairs.finish(),
+            keys_digest: self.keys.finish(),
+            idempotency_digest: self.idempotency.finish(),
+            sample: self.sample,
+        }
+    }
+}
+
+/// Takes its time when a test asked for it (`ASPEN_TEST_SLOW_MS_PER_STEP`), so
+/// that the test can act in the middle; compiled into debug builds only.
+#[cfg(debug_assertions)]
+pub(crate) fn test_delay(done: u64, rows: u64, control: &CopyControl<'_>) {
+    const ROWS_PER_STEP: u64 = 20;
+    static PAUSE: std::sync::LazyLock<Option<u64>> = std::sync::LazyLock::new(|| {
+        std::env::var("ASPEN_TEST_SLOW_MS_PER_STEP")
+            .ok()?
+            .parse()
+            .ok()
+    });
+    if let Some(pause) = *PAUSE
+        && done.is_multiple_of(ROWS_PER_STEP)
+        && !control.stopped()
+    {
+        std::thread::sleep(std::time::Duration::from_millis(pause));
+        control.observer.copying(done, rows);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn sampled(rows: u64) -> Vec<u64> {
+        let control = CopyControl::unwatched(&std::sync::Arc::default());
+        let scan = |sender: &mut RowSender<'_>| {
+            let all = (0..rows).try_for_each(|row| sender.row(&format!("{row:05}"), ""));
+            all.unwrap();
+            Ok::<_, SourceError>(())
+        };
+        let take = |mut feed: Feed| {
+            while feed.advance() {}
+            Ok(())
+        };
+        let ((), read) = stream_rows(scan, rows, &control, take).unwrap();
+        read.sample.into_iter().map(|(number, _)| number).collect()
+    }
+
+    #[test]
+    fn however_many_rows_there_are_few_of_them_are_in_memory_at_once() {
+        const ROWS: u64 = 5_000;
+        let control = CopyControl::unwatched(&std::sync::Arc::default());
+        let value = "v".repeat(1_000);
+        let scan = |sender: &mut RowSender<'_>| {
+            let all = (0..ROWS).try_for_each(|row| sender.row(&format!("{row:05}"), &value));
+            all.unwrap();
+            Ok::<_, SourceError>(())
+        };
+        let take = |mut feed: Feed| {
+            while feed.advance() {
+                assert!(feed.batch.bytes() < 2 * BATCH_BYTES);
+            }
+            Ok(())
+        };
+        let ((), read) = stream_rows(scan, ROWS, &control, take).unwrap();
+        assert_eq!(read.rows_digest.rows, ROWS);
+    }
+
+    /// Of 199 rows, only the first hundred were compared.
+    #[test]
+    fn the_sample_is_spread_over_all_rows() {
+        for rows in [1, 99, 100, 101, 199, 299, 1234] {
+            let sample = sampled(rows);
+            assert_eq!(sample.len() as u64, rows.min(SAMPLE_KEYS));
+            let next = sample.iter().copied().skip(1).chain([rows + 1]);
+            let longest = sample.iter().zip(next).map(|(one, next)| next - one).max();
+            assert_eq!(sample[0], 1);
+            assert!(longest <= Some(rows.div_ceil(SAMPLE_KEYS)), "{sample:?}");
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Why a source cannot be read.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::redb::EngineError;
+use super::sqlite::SqliteError;
+use crate::exit::Exit;
+use crate::format::header::HeaderError;
+use crate::format::record::RecordError;
+use crate::format::redb_leaves::LONGEST_LEAF_BYTES;
+use crate::format::redb_tree::TreeError;
+use crate::format::sqlite::OpenError;
+use crate::fs::durable::DurableError;
+use crate::fs::shell;
+use crate::threads::NoThread;
+
+/// Why a source cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    /// It is not there.
+    #[error("Source database does not exist: {}; check the path (ls -l)", .0.display())]
+    Missing(PathBuf),
+    /// It is there and cannot be opened or read.
+    #[error("cannot read {}", path.display())]
+    Read {
+        /// The source.
+        path: PathBuf,
+        /// The operating system's reason.
+        source: io::Error,
+    },
+    /// Another process holds it.
+    #[error("{} is in use by another process; stop the node that has it open, then try again", .0.display())]
+    InUse(PathBuf),
+    /// Another process wrote to it meanwhile.
+    #[error("{} was written to by another process while it was read; stop that process, then try again", .0.display())]
+    Changed(PathBuf),
+    /// A program was killed in the middle of a transaction.
+    #[error(
+        "{} holds half a transaction of a program that was killed, and {} what takes it back, which \
+         SQLite does when the database is next opened for writing; have it do so, then try again: \
+         sqlite3 {} 'SELECT count(*) FROM state_machine_kv'",
+        path.display(),
+        journal.display(),
+        shell::path(path)
+    )]
+    HotJournal {
+        /// The source.
+        path: PathBuf,
+        /// Its rollback journal.
+        journal: PathBuf,
+    },
+    /// It is of no kind that Aspen knows.
+    #[error("{} is neither a redb nor a SQLite database ({found}); restore it from a backup", path.display())]
+    NotADatabase {
+        /// The source.
+        path: PathBuf,
+        /// What it is instead.
+        found: &'static str,
+    },
+    /// Its header is damaged.
+    #[error("{} is damaged; restore it from a backup", path.display())]
+    Header {
+        /// The source.
+        path: PathBuf,
+        /// What is wrong.
+        source: HeaderError,
+    },
+    /// Its header is sound and names a redb file format that no redb linked here reads.
+    #[error(
+        "{} has redb file format {version}, and this release reads 2 and 3; use the release that \
+         wrote it",
+        path.display()
+    )]
+    FileFormat {
+        /// The source.
+        path: PathBuf,
+        /// Its file format.
+        version: u8,
+    },
+    /// Its content is damaged.
+    #[error("{} is damaged and was left as it is; restore it from a backup", path.display())]
+    Damaged {
+        /// The source.
+        path: PathBuf,
+        /// What redb found.
+        source: EngineError,
+    },
+    /// Its newest commit is damaged and redb would fall back to the one before.
+    #[error(
+        "{} is damaged: its last commit (transaction {transaction}) fails its checksum, and going on \
+         would silently lose that commit; the file was left as it is: restore it from a backup, or, \
+         if the node was killed or lost its power while it wrote, start and stop it once with the \
+         release and the storage_backend that it had: it goes back by that commit",
+        path.display()
+    )]
+    LastCommitDamaged {
+        /// The source.
+        path: PathBuf,
+        /// The commit that would be lost.
+        transaction: u64,
+    },
+    /// Its rows cannot be sorted, or not correctly: its engine has to read them in key order.
+    #[error("cannot sort the rows of {}", path.display())]
+    Unsortable {
+        /// The source.
+        path: PathBuf,
+        /// What is wrong.
+        source: Unsortable,
+    },
+    /// SQLite's integrity check complains.
+    #[error("{} is damaged: {complaint}; restore it from a backup", path.display())]
+    SqliteDamaged {
+        /// The source.
+        path: PathBuf,
+        /// The first complaint.
+        complaint: String,
+    },
+    /// A database, but of something else.
+    #[error("{} is no Aspen {wanted}: {why}", path.display())]
+    WrongContent {
+        /// The source.
+        path: PathBuf,
+        /// What it should be.
+        wanted: &'static str,
+        /// What is missing or too much.
+        why: String,
+    },
+    /// A metadata record is damaged, or of a later release.
+    #[error("{} {}", path.display(), match source {
+        RecordError::Damaged { .. } => "is damaged",
+        RecordError::LaterRelease { .. } => "was written by a later release",
+    })]
+    Record {
+        /// The source.
+        path: PathBuf,
+        /// The record.
+        source: RecordError,
+    },
+    /// A SQLite source cannot be opened.
+    #[error(transparent)]
+    SqliteOpen(#[from] OpenError),
+    /// A SQLite source cannot be read.
+    #[error(transparent)]
+    Sqlite(#[from] SqliteError),
+    /// It cannot be read without a further thread.
+    #[error(transparent)]
+    Thread(#[from] NoThread),
+    /// Told to stop.
+    #[error("stopped")]
+    Stopped,
+}
+
+/// Why the rows of a source that is larger than memory are read in key order.
+#[derive(Debug, thiserror::Error)]
+pub enum Unsortable {
+    /// Only redb knows what its recovery leaves.
+    #[error("it was not closed, and redb has to recover it")]
+    NotClosed,
+    /// Sorting holds whole leaves of redb, and whole rows of SQLite, in memory.
+    #[error("it has a row of more than {} MiB", LONGEST_LEAF_BYTES >> 20)]
+    LongRow,
+    /// There is no room to sort.
+    #[error("sorting its rows takes {0} bytes on the disk, for which there is no room")]
+    NoRoom(u64),
+    /// The file that sorting needs cannot be made.
+    #[error("its rows cannot be sorted")]
+    NoFile(#[from] DurableError),
+    /// Its branch pages are damaged, or those of another table.
+    #[error("its pages cannot be followed")]
+    Tree(#[from] TreeError),
+    /// Its leaves are damaged.
+    #[error("its leaves do not match their checksums")]
+    Leaves,
+    /// It does not have the rows in the order of their keys.
+    #[error("its keys are out of order")]
+    OutOfOrder,
+    /// Its engine has another number of rows, or another value for a key.
+    #[error("its rows were sorted wrongly")]
+    Different,
+    /// A file cannot be read or written.
+    #[error("reading and sorting its rows failed")]
+    Io(#[from] io::Error),
+}
+
+impl SourceError {
+    /// The file that it is about.
+    #[must_use]
+    pub fn path(&self) -> Option<&Path> {
+        match self {
+            Self::Missing(path)
+            | Self::InUse(path)
+            | Self::Changed(path)
+            | Self::HotJournal { path, .. }
+            | Self::Read { path, .. }
+            | Self::NotADatabase { path, .. }
+            | Self::Header { path, .. }
+            | Self::FileFormat { path, .. }
+            | Self::Damaged { path, .. }
+            | Self::LastCommitDamaged { path, .. }
+            | Self::Unsortable { path, .. }
+            | Self::SqliteDamaged { path, .. }
+            | Self::WrongContent { path, .. }
+            | Self::Record { path, .. } => Some(path),
+            Self::SqliteOpen(_) | Self::Sqlite(_) | Self::Thread(_) | Self::Stopped => None,
+        }
+    }
+
+    /// The exit code that fits.
+    #[must_use]
+    pub fn exit(&self) -> Exit {
+        match self {
+            Self::Missing(_) => Exit::NoInput,
+            Self::Read { source, .. }
+            | Self::Header {
+                source: HeaderError::Read(source),
+                ..
+            } => Exit::of_io(source),
+            Self::InUse(_) | Self::Changed(_) => Exit::Locked,
+            Self::SqliteOpen(error) => error.exit(),
+            Self::Sqlite(error) => error.exit(),
+            Self::Thread(_) => Exit::Io,
+            Self::Stopped => Exit::Ok,
+            _ => Exit::Data,
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! The lock on a source, so that no legacy node writes to it meanwhile.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use nix::fcntl::{FcntlArg, fcntl};
+
+use super::SourceError;
+use super::sqlite::hot_journal;
+use crate::fs::lock;
+
+/// Where SQLite's locks lie in a database file: one pending, one reserved and 510 shared bytes
+/// (<https://sqlite.org/src/file/src/os.h>). Readers lock all of the shared bytes together, and so
+/// do writers.
+const LOCK_BYTES: (i64, i64) = (0x4000_0000, 512);
+
+/// Takes a shared lock until `file` is closed. A legacy node needs an exclusive one.
+///
+/// # Errors
+/// When another process has the source open.
+pub fn hold(path: &Path, file: &File) -> Result<(), SourceError> {
+    match fs2::FileExt::try_lock_shared(file) {
+        Ok(()) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            Err(SourceError::InUse(path.to_owned()))
+        }
+        Err(source) => Err(SourceError::Read {
+            path: path.to_owned(),
+            source,
+        }),
+    }
+}
+
+/// Locks the database until `file` is closed. Fails if it cannot be read without being changed.
+pub(super) fn hold_sqlite(path: &Path, file: &File) -> Result<(), SourceError> {
+    let read = |source| SourceError::Read {
+        path: path.to_owned(),
+        source,
+    };
+    if !lock_as_reader(file).map_err(read)? {
+        return Err(SourceError::InUse(path.to_owned()));
+    }
+    match hot_journal(path).map_err(read)? {
+        None => Ok(()),
+        Some(journal) => Err(SourceError::HotJournal {
+            path: path.to_owned(),
+            journal,
+        }),
+    }
+}
+
+/// Takes SQLite's shared lock on the database for as long as `file` is open: other programs cannot
+/// write to that file meanwhile. `false` if another process has it open.
+///
+/// The lock belongs to this descriptor. SQLite's own locks belong to the process, which loses them
+/// when it closes any descriptor of the file. Only the last of the shared bytes is locked, and the
+/// others are checked for locks of other programs. So two readers of ours do not exclude each
+/// other.
+fn lock_as_reader(file: &File) -> io::Result<bool> {
+    let (start, length) = LOCK_BYTES;
+    if !lock::lock_range(file, nix::libc::F_RDLCK, (start + length - 1, 1))? {
+        return Ok(false);
+    }
+    let mut others = lock::range(nix::libc::F_WRLCK, (start, length - 1))?;
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut others))?;
+    Ok(i32::from(others.l_type) == nix::libc::F_UNLCK)
+}

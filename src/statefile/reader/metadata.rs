@@ -1,0 +1,134 @@
+//! Raft metadata as a source holds it.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use time::OffsetDateTime;
+
+use super::SourceError;
+use crate::format::digest::{Digest, Digester};
+use crate::format::record::{self, LogId, RecordError, StoredMembership};
+use crate::format::rfc3339;
+use crate::format::sqlite::backup::{self, Contents};
+
+/// Raft metadata: the bytes as they are, and what they say.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Metadata {
+    /// Every record, copied byte for byte.
+    pub records: BTreeMap<String, Vec<u8>>,
+    /// The last applied entry; `None` in a node that never applied one.
+    pub last_applied: Option<LogId>,
+    /// The last membership, where one is recorded.
+    pub membership: Option<StoredMembership>,
+    /// The cluster's id, where one is recorded.
+    pub cluster: Option<String>,
+    /// The cluster's feature level; 0 where none is recorded.
+    pub feature_level: u32,
+    /// What a backup held when it was made. Not in `records`: a copy of a backup is no backup.
+    pub backup: Option<Contents>,
+}
+
+impl Metadata {
+    /// Decodes the known records.
+    ///
+    /// # Errors
+    /// When one is damaged.
+    pub fn new(mut records: BTreeMap<String, Vec<u8>>) -> Result<Self, RecordError> {
+        let backup = backup::take_contents(&mut records);
+        let last_applied = match records.get(record::LAST_APPLIED) {
+            Some(bytes) => record::last_applied(bytes)?,
+            None => None,
+        };
+        let membership = match records.get(record::LAST_MEMBERSHIP) {
+            Some(bytes) => Some(record::membership(bytes)?),
+            None => None,
+        };
+        let cluster = records.get(record::CLUSTER);
+        let cluster = cluster.map(|bytes| record::cluster(bytes)).transpose()?;
+        let level = records.get(record::FEATURE_LEVEL);
+        let feature_level = level.map_or(Ok(0), |bytes| record::feature_level(bytes))?;
+        Ok(Self {
+            records,
+            last_applied,
+            membership,
+            cluster,
+            feature_level,
+            backup,
+        })
+    }
+
+    /// The contents that a backup of these rows has if it is made now.
+    #[must_use]
+    pub fn contents(&self, pairs: Digest, idempotency: Digest) -> Contents {
+        let mut records = Digester::default();
+        for (key, value) in &self.records {
+            records.row(key.as_bytes(), value);
+        }
+        Contents {
+            made_at: rfc3339(OffsetDateTime::now_utc()),
+            keys: pairs.rows,
+            checksum: pairs.to_string(),
+            idempotency_checksum: idempotency.to_string(),
+            metadata_checksum: records.finish().to_string(),
+            cluster_id: None,
+        }
+    }
+
+    /// The id of the cluster that the data is of: the state machine's own, else the one in the record
+    /// of a backup.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<&str> {
+        let recorded = self.backup.as_ref();
+        let recorded = recorded.and_then(|held| held.cluster_id.as_deref());
+        self.cluster.as_deref().or(recorded)
+    }
+
+    /// Fails if a backup no longer holds what it held when it was made.
+    ///
+    /// # Errors
+    /// [`SourceError::SqliteDamaged`].
+    pub fn require_same(&self, path: &Path, found: &Contents) -> Result<(), SourceError> {
+        let Some(held) = &self.backup else {
+            return Ok(());
+        };
+        let now = Contents {
+            made_at: held.made_at.clone(),
+            cluster_id: held.cluster_id.clone(),
+            ..found.clone()
+        };
+        if *held == now {
+            return Ok(());
+        }
+        Err(SourceError::SqliteDamaged {
+            path: path.to_owned(),
+            complaint: format!(
+                "it does not hold what it held when it was made, at {}",
+                held.made_at
+            ),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn the_id_of_its_cluster_makes_no_other_backup_of_it_and_older_records_have_none() {
+        let found = Metadata::default().contents(Digest::default(), Digest::default());
+        let mut record = serde_json::to_value(&found).unwrap();
+        record.as_object_mut().unwrap().remove("cluster_id");
+        for id in [None, Some("of a node that is alone")] {
+            if let Some(id) = id {
+                record["cluster_id"] = id.into();
+            }
+            let text = serde_json::to_vec(&record).unwrap();
+            let records = BTreeMap::from([("backup_contents".to_owned(), text)]);
+            let held = Metadata::new(records).unwrap();
+            assert!(held.backup.is_some());
+            assert_eq!(held.cluster_id(), id);
+            held.require_same(Path::new("backup.db"), &found).unwrap();
+        }
+    }
+}

@@ -1,0 +1,414 @@
+//! Reads the files that data is copied from, and never changes them: redb of
+//! format 2 or 3, or SQLite.
+
+mod error;
+mod idempotency;
+mod identity;
+mod lock;
+mod log;
+mod metadata;
+mod order;
+pub(crate) mod redb;
+mod sorted;
+pub(crate) mod sqlite;
+#[cfg(test)]
+pub(crate) mod tests;
+mod trees;
+mod unknown_tables;
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub use self::error::{SourceError, Unsortable};
+pub use self::identity::{Identity, identify};
+use self::identity::{identity_of, open_file};
+pub use self::lock::hold;
+use self::lock::hold_sqlite;
+pub use self::metadata::Metadata;
+use self::order::Sorting;
+use self::redb::{EngineError, FormatV2, FormatV3, Redb};
+use self::sqlite::SqliteReader;
+pub use self::unknown_tables::FileRole;
+use super::overlay::Overlay;
+use crate::format::header::{HEADER_BYTES, Header};
+use crate::format::redb_tree::Scope;
+use crate::format::{Kind, tables};
+
+/// Receives rows in key order; an error ends the scan.
+pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&str, &str) -> Result<(), Enough>;
+
+/// Receives the entries of a log by their index, in ascending order; an error ends the scan.
+pub(crate) type EntrySink<'a> = &'a mut dyn FnMut(u64, &[u8]) -> Result<(), Enough>;
+
+/// Receives idempotent writes in the order of the log: the index of the entry, the client's key, the
+/// record; an error ends the scan.
+pub(crate) type IdempotentSink<'a> = &'a mut dyn FnMut(u64, &str, &[u8]) -> Result<(), Enough>;
+
+/// What a sink answers when it wants no more.
+#[derive(Debug)]
+pub(crate) struct Enough;
+
+impl Enough {
+    /// The answer of a sink that wants more unless it `is_done`.
+    pub(crate) fn when(is_done: bool) -> Result<(), Self> {
+        if is_done { Err(Self) } else { Ok(()) }
+    }
+}
+
+#[derive(Debug)]
+enum Engine {
+    Redb(Box<dyn Redb>),
+    Sqlite(SqliteReader),
+}
+
+/// A source that is held under a shared lock and not opened yet.
+#[derive(Debug)]
+pub struct LockedSource {
+    path: PathBuf,
+    identity: Identity,
+    file: File,
+    overlay: Option<Overlay>,
+    stop: Arc<AtomicBool>,
+}
+
+impl LockedSource {
+    /// Opens the file for reading only, takes a shared lock and looks at its
+    /// first bytes. Once `stop` is true, reading ends with [`SourceError::Stopped`].
+    ///
+    /// # Errors
+    /// When it is missing, forbidden, in use, or no database by its header.
+    pub fn lock(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
+        let read = |source| SourceError::Read {
+            path: path.to_owned(),
+            source,
+        };
+        let file = open_file(path)?;
+        hold(path, &file)?;
+        // Only now: another process may have written to it until it gave up its lock.
+        let mut identity = identity_of(path, &file)?;
+        if identity.kind == Kind::Sqlite {
+            hold_sqlite(path, &file)?;
+            identity = identity_of(path, &file)?;
+        }
+        let overlay = match identity.kind {
+            Kind::Sqlite => None,
+            _ => {
+                let file = file.try_clone().map_err(read)?;
+                Some(Overlay::new(file, Arc::clone(&stop)).map_err(read)?)
+            }
+        };
+        Ok(Self {
+            path: path.to_owned(),
+            identity,
+            file,
+            overlay,
+            stop,
+        })
+    }
+
+    /// What redb reads through; watching it shows how far opening is.
+    #[must_use]
+    pub fn overlay(&self) -> Option<Overlay> {
+        self.overlay.clone()
+    }
+
+    /// What the source is.
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// The read-only descriptor.
+    #[must_use]
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Opens the engine. A redb file that was not closed is recovered, in
+    /// memory, which reads all of it.
+    ///
+    /// # Errors
+    /// When it is damaged or told to stop.
+    pub fn open(self) -> Result<Source, SourceError> {
+        let engine = match &self.overlay {
+            None => SqliteReader::open(&self.path).map(Engine::Sqlite)?,
+            Some(overlay) => {
+                overlay.read_children_ahead(self.identity.recovers && !overlay.fits_into_memory());
+                let scope = match self.identity.version {
+                    _ if self.identity.recovers => Scope::Everything,
+                    // redb 4.6.0 repairs some files that were closed, too.
+                    Some(3) => Scope::OwnTables,
+                    _ => Scope::Tables,
+                };
+                trees::walk(&self.path, &self.file, overlay, scope)
+                    .map_err(|error| unless_stopped(&self.stop, error))?;
+                let opened = match self.identity.version {
+                    Some(2) => FormatV2::open(overlay.clone()),
+                    _ => FormatV3::open(overlay.clone()),
+                };
+                let engine = opened.map_err(|source| {
+                    let path = self.path.clone();
+                    unless_stopped(&self.stop, SourceError::Damaged { path, source })
+                })?;
+                Engine::Redb(engine)
+            }
+        };
+        let source = Source {
+            path: self.path,
+            identity: self.identity,
+            engine,
+            overlay: self.overlay,
+            stop: self.stop,
+            rebuilt_bookkeeping: false,
+            sorting: Sorting::default(),
+            file: self.file,
+        };
+        source.require_newest_commit()?;
+        Ok(source)
+    }
+}
+
+/// An open source, locked against other processes until dropped.
+#[derive(Debug)]
+pub struct Source {
+    path: PathBuf,
+    identity: Identity,
+    engine: Engine,
+    overlay: Option<Overlay>,
+    stop: Arc<AtomicBool>,
+    rebuilt_bookkeeping: bool,
+    sorting: Sorting,
+    /// Keeps the lock. It is dropped last.
+    file: File,
+}
+
+impl Source {
+    /// Locks and opens `path`. Nothing is trusted before
+    /// [`check_integrity`](Self::check_integrity).
+    ///
+    /// # Errors
+    /// When it is missing, forbidden, in use, damaged or no database.
+    pub fn open(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
+        LockedSource::lock(path, stop)?.open()
+    }
+
+    /// The path it was opened by.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// What it is.
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// The read-only descriptor.
+    #[must_use]
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// What redb reads through, if the source is redb.
+    #[must_use]
+    pub fn overlay(&self) -> Option<Overlay> {
+        self.overlay.clone()
+    }
+
+    /// Whether a value may be larger than SQLite takes: only then is a scan
+    /// for it worth its time. Meaningful after [`check_integrity`](Self::check_integrity).
+    #[must_use]
+    pub fn may_hold_huge_value(&self, limit: u64) -> bool {
+        self.overlay
+            .as_ref()
+            .is_some_and(|overlay| overlay.largest_read() >= limit)
+    }
+
+    /// Whether the integrity check had to rebuild the allocator's bookkeeping,
+    /// in memory: the rows are proven, the file has a defect.
+    #[must_use]
+    pub fn rebuilt_bookkeeping(&self) -> bool {
+        self.rebuilt_bookkeeping
+    }
+
+    fn damaged(&self, source: EngineError) -> SourceError {
+        let path = self.path.clone();
+        unless_stopped(&self.stop, SourceError::Damaged { path, source })
+    }
+
+    /// Verifies every checksum of the file, then that it is what it should be
+    /// and holds nothing that would be left behind.
+    ///
+    /// # Errors
+    /// When anything is damaged, or the file is something else.
+    pub fn check_integrity(&mut self, holds: FileRole) -> Result<(), SourceError> {
+        // A Raft log was written in key order: the kernel's own reading ahead serves it better.
+        if let (Some(overlay), FileRole::StateMachine) = (&self.overlay, holds) {
+            overlay.read_children_ahead(!overlay.fits_into_memory());
+        }
+        // Either way every checksum is verified. SQLite has none, and its own check comes first.
+        let sorted = self.identity.kind == Kind::Redb && self.sort();
+        let overlay = self.overlay.as_ref().filter(|_| !self.identity.recovers);
+        if let Some(overlay) = overlay.filter(|_| !sorted) {
+            trees::walk(&self.path, &self.file, overlay, Scope::Everything)
+                .map_err(|error| unless_stopped(&self.stop, error))?;
+        }
+        let checked = match &mut self.engine {
+            Engine::Sqlite(reader) => {
+                let stopped = || self.stop.load(Ordering::Relaxed);
+                if let Some(complaint) = reader.check_integrity(&stopped)?.filter(|_| !stopped()) {
+                    return Err(SourceError::SqliteDamaged {
+                        path: self.path.clone(),
+                        complaint,
+                    });
+                }
+                self.sort();
+                return match self.stop.load(Ordering::Relaxed) {
+                    true => Err(SourceError::Stopped),
+                    false => Ok(()),
+                };
+            }
+            // The walk verified every checksum; redb's own check would take longer.
+            Engine::Redb(_) if sorted || self.identity.is_legacy() => Ok(true),
+            Engine::Redb(engine) => engine.check_integrity(),
+        };
+        match checked {
+            Ok(sound) => self.rebuilt_bookkeeping = self.identity.closed_cleanly && !sound,
+            Err(error) => return Err(self.damaged(error)),
+        }
+        self.require_newest_commit()?;
+        self.require(holds)
+    }
+
+    /// Fails when redb went back to an earlier commit than the header names.
+    fn require_newest_commit(&self) -> Result<(), SourceError> {
+        let Some(overlay) = &self.overlay else {
+            return Ok(());
+        };
+        let header = |source| SourceError::Header {
+            path: self.path.clone(),
+            source,
+        };
+        let wanted = Header::read(&self.file)
+            .and_then(|h| h.commit())
+            .map_err(header)?;
+        let mut bytes = [0; HEADER_BYTES];
+        overlay
+            .read_at(0, &mut bytes)
+            .map_err(|source| SourceError::Read {
+                path: self.path.clone(),
+                source,
+            })?;
+        let opened = Header::parse(bytes, overlay.length())
+            .and_then(|h| h.commit())
+            .map_err(header)?;
+        if opened.user_root() == wanted.user_root() {
+            Ok(())
+        } else {
+            let transaction = wanted.transaction_id;
+            Err(SourceError::LastCommitDamaged {
+                path: self.path.clone(),
+                transaction,
+            })
+        }
+    }
+
+    /// Fails when another program has written to a SQLite source since it was locked. The lock
+    /// stops programs that write to the file itself, but not those that write to a write-ahead log.
+    ///
+    /// # Errors
+    /// When it has changed, or cannot be looked at.
+    pub fn require_unchanged(&self) -> Result<(), SourceError> {
+        if self.identity.kind != Kind::Sqlite {
+            return Ok(());
+        }
+        let now = identity_of(&self.path, &self.file)?;
+        match now.fingerprint == self.identity.fingerprint {
+            true => Ok(()),
+            false => Err(SourceError::Changed(self.path.clone())),
+        }
+    }
+
+    /// How many rows it holds.
+    ///
+    /// # Errors
+    /// When they cannot be counted.
+    pub fn rows(&self) -> Result<u64, SourceError> {
+        match &self.engine {
+            Engine::Sqlite(reader) => Ok(reader.rows()?),
+            Engine::Redb(_) => self.rows_of(tables::KV),
+        }
+    }
+
+    /// The metadata, byte for byte; the known records must decode.
+    ///
+    /// # Errors
+    /// When it cannot be read or a record is damaged.
+    pub fn metadata(&self) -> Result<Metadata, SourceError> {
+        let records = match &self.engine {
+            Engine::Sqlite(reader) => reader.meta()?,
+            Engine::Redb(engine) => engine
+                .read_meta(tables::META)
+                .map_err(|error| self.damaged(error))?,
+        };
+        Metadata::new(records).map_err(|source| SourceError::Record {
+            path: self.path.clone(),
+            source,
+        })
+    }
+
+    /// Hands every row to `sink`, in key order, until it has [`Enough`].
+    pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SourceError> {
+        match (&self.sorting, &self.engine) {
+            (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),
+            (_, Engine::Sqlite(reader)) => Ok(reader.scan(sink)?),
+            (_, Engine::Redb(engine)) => match engine.scan(tables::KV, sink) {
+                Ok(()) | Err(EngineError::Stopped) => Ok(()),
+                Err(error) => Err(self.damaged(error)),
+            },
+        }
+    }
+
+    /// The value of one key.
+    ///
+    /// # Errors
+    /// When it cannot be read.
+    pub fn get(&self, key: &str) -> Result<Option<String>, SourceError> {
+        match &self.engine {
+            Engine::Sqlite(reader) => Ok(reader.get(key)?),
+            Engine::Redb(engine) => engine
+                .get(tables::KV, key)
+                .map_err(|error| self.damaged(error)),
+        }
+    }
+
+    /// The newest migration record in a SQLite source.
+    ///
+    /// # Errors
+    /// When it cannot be read.
+    pub fn newest_record(&self) -> Result<Option<String>, SourceError> {
+        match &self.engine {
+            Engine::Sqlite(reader) => Ok(reader.newest_record()?),
+            _ => Ok(None),
+        }
+    }
+
+    /// Ends a long SQLite statement from another thread.
+    pub(crate) fn interrupter(&self) -> Option<rusqlite::InterruptHandle> {
+        match &self.engine {
+            Engine::Sqlite(reader) => Some(reader.interrupter()),
+            _ => None,
+        }
+    }
+}
+
+/// An error after `stop` comes from stopping, and is no fault of the source.
+fn unless_stopped(stop: &AtomicBool, error: SourceError) -> SourceError {
+    match stop.load(Ordering::Relaxed) {
+        true => SourceError::Stopped,
+        false => error,
+    }
+}

@@ -1,0 +1,193 @@
+//! Reading a source that is larger than memory in the order of the file.
+//!
+//! In key order, redb and SQLite jump about in the file. That is quick while the kernel has the
+//! file in memory, and otherwise many times slower than the disk. So the rows of a larger file are
+//! read in its own order and sorted by means of a file without a name. Those of redb are verified
+//! as they pass. Those of SQLite come in the order of the table, after SQLite's own check, and must
+//! have the order of the index once they are sorted.
+//!
+//! The engine has the last word. If anything is wrong here (damage, no room, or rows that the
+//! engine reads differently), it reads the source in key order. That takes longer, but the engine
+//! can say what is wrong.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+
+use super::sorted::{Sorted, Sorter, require_room};
+use super::{Engine, Enough, RowSink, Source, SourceError, Unsortable};
+use crate::format::header::Header;
+use crate::format::redb_leaves::Leaf;
+use crate::format::redb_tree;
+use crate::format::tables;
+use crate::fs::durable;
+use crate::statefile::overlay::Overlay;
+
+/// How many rows are compared with what the engine reads.
+const COMPARED_ROWS: u64 = 100;
+/// Bytes that the kernel reads while those before them are sorted.
+const AHEAD_BYTES: u64 = 8 << 20;
+
+/// Whether the rows of a source are sorted, so that its file is read in its own order.
+#[derive(Debug, Default)]
+pub(super) enum Sorting {
+    /// There is no need to: the source fits into memory, or has its rows in key order.
+    #[default]
+    Needless,
+    /// They will be when the source is checked, in this directory.
+    Wanted(PathBuf),
+    /// They are.
+    Done(Sorted),
+    /// The engine reads them nevertheless, in key order.
+    LeftToEngine(Unsortable),
+}
+
+impl Source {
+    /// Has the check sort the rows in `dir`, where that makes reading faster.
+    pub(crate) fn sort_in(&mut self, dir: &Path) {
+        let is_needless = match (&self.engine, &self.overlay) {
+            (Engine::Sqlite(reader), _) => !reader.is_worth_sorting(),
+            (_, overlay) => overlay.as_ref().is_none_or(Overlay::fits_into_memory),
+        };
+        if is_needless {
+            return;
+        }
+        self.sorting = match self.identity.recovers {
+            true => Sorting::LeftToEngine(Unsortable::NotClosed),
+            false => Sorting::Wanted(dir.to_owned()),
+        };
+    }
+
+    /// Bytes that the sorted rows take on the disk, or will take at most.
+    pub(crate) fn sorting_bytes(&self) -> u64 {
+        match &self.sorting {
+            Sorting::Wanted(_) => match &self.engine {
+                Engine::Sqlite(reader) => reader.sorted_at_most().unwrap_or(self.identity.length),
+                Engine::Redb(_) => self.identity.length,
+            },
+            Sorting::Done(sorted) => sorted.bytes(),
+            Sorting::Needless | Sorting::LeftToEngine(_) => 0,
+        }
+    }
+
+    /// Has the engine read the rows from here on, and frees the space that sorting took.
+    pub(crate) fn leave_to_engine(&mut self, why: Unsortable) {
+        self.set_sorting(Sorting::LeftToEngine(why));
+    }
+
+    fn set_sorting(&mut self, sorting: Sorting) {
+        if let Some(overlay) = &self.overlay {
+            // Beside sorted rows, redb is only asked for single keys.
+            overlay.read_children_ahead(!matches!(sorting, Sorting::Done(_)));
+        }
+        self.sorting = sorting;
+    }
+
+    /// Calls `leave_to_engine` if `error` is about the sorting.
+    ///
+    /// # Errors
+    /// Any other error.
+    pub(crate) fn engine_may_know_better(&mut self, error: SourceError) -> Result<(), SourceError> {
+        match error {
+            SourceError::Unsortable { source, .. } => {
+                self.leave_to_engine(source);
+                Ok(())
+            }
+            error => Err(error),
+        }
+    }
+
+    /// Why the engine reads the rows although the source is larger than memory, if so.
+    pub(crate) fn left_to_engine(&self) -> Option<&Unsortable> {
+        match &self.sorting {
+            Sorting::LeftToEngine(why) => Some(why),
+            _ => None,
+        }
+    }
+
+    /// Sorts the rows, if that is wanted, and verifies every page of redb in use. Returns whether
+    /// they are sorted.
+    pub(super) fn sort(&mut self) -> bool {
+        if let Sorting::Wanted(dir) = &self.sorting {
+            let sorted = match (&self.engine, &self.overlay) {
+                (Engine::Sqlite(reader), _) => {
+                    reader.sort(dir, &|| self.stop.load(Ordering::Relaxed))
+                }
+                (_, Some(overlay)) => self.sorted_leaves(dir, overlay),
+                (_, None) => return false,
+            };
+            self.set_sorting(match sorted {
+                Ok(sorted) => Sorting::Done(sorted),
+                Err(why) => Sorting::LeftToEngine(why),
+            });
+        }
+        matches!(self.sorting, Sorting::Done(_))
+    }
+
+    fn sorted_leaves(&self, dir: &Path, overlay: &Overlay) -> Result<Sorted, Unsortable> {
+        let header = Header::read(&self.file).map_err(io::Error::other)?;
+        let commit = header.commit().map_err(io::Error::other)?;
+        let mut read = |at, page: &mut [u8]| overlay.read_at(at, page);
+        let leaves = redb_tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read)?;
+        if leaves.has_longer() {
+            return Err(Unsortable::LongRow);
+        }
+        require_room(dir, leaves.bytes())?;
+        let (mut sorter, mut asked) = (Sorter::new(durable::create_unnamed(dir)?), 0);
+        let mut read_once = |at: u64, chunk: &mut [u8]| {
+            let end = at + chunk.len() as u64;
+            let start = end.max(asked);
+            asked = end + AHEAD_BYTES;
+            durable::read_ahead(&self.file, start, asked - start);
+            overlay.read_at(at, chunk)?;
+            durable::forget(&self.file, at, end - at);
+            Ok(())
+        };
+        match leaves.read(&mut read_once, &mut |leaf| take(leaf, &mut sorter))? {
+            true => Ok(sorter.finish(leaves.order())?),
+            false => Err(Unsortable::Leaves),
+        }
+    }
+
+    /// Hands every row to `sink`, in key order. Their number and a sample of them are compared with
+    /// what the engine reads, which shares no code with the sorting.
+    pub(super) fn scan_sorted(
+        &self,
+        sorted: &Sorted,
+        sink: RowSink<'_>,
+    ) -> Result<(), SourceError> {
+        let rows = self.rows()?;
+        let stride = (rows / COMPARED_ROWS).max(1);
+        let (mut number, mut differs, mut enough) = (0, false, false);
+        let scanned = sorted.scan(&mut |key, value| {
+            number += 1;
+            differs =
+                number % stride == 0 && !matches!(self.get(key), Ok(Some(found)) if found == value);
+            enough = differs || self.stop.load(Ordering::Relaxed) || sink(key, value).is_err();
+            Enough::when(enough)
+        });
+        let source = match scanned {
+            _ if self.stop.load(Ordering::Relaxed) => return Err(SourceError::Stopped),
+            Err(why) => why,
+            Ok(()) if differs || (!enough && number != rows) => Unsortable::Different,
+            Ok(()) => return Ok(()),
+        };
+        let path = self.path.clone();
+        Err(SourceError::Unsortable { path, source })
+    }
+}
+
+/// Gives the rows of a leaf to `sorter`, if they are what they should be.
+fn take(leaf: &Leaf<'_>, sorter: &mut Sorter) -> io::Result<()> {
+    let mut before = None;
+    for n in 0..leaf.rows() {
+        let (key, value) = leaf.row(n).ok_or(io::ErrorKind::InvalidData)?;
+        let text = [key, value].map(std::str::from_utf8);
+        if text.iter().any(Result::is_err) || before.is_some_and(|before| before >= key) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        sorter.row(key, value)?;
+        before = Some(key);
+    }
+    sorter.end_group(leaf.at())
+}

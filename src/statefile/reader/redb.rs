@@ -1,0 +1,243 @@
+//! Reading a redb file of either format through the overlay.
+//!
+//! Two releases of redb, one code: a macro, because their types are unrelated
+//! although their methods agree. Panics inside redb on damaged files become
+//! errors; the database in which one happened is leaked, since its state can
+//! no longer be trusted to be dropped.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::mem::ManuallyDrop;
+
+use super::{EntrySink, IdempotentSink, RowSink};
+use crate::format::record::{MetadataSize, TooMuchMetadata};
+use crate::format::redb_tree::TreeError;
+use crate::panics;
+use crate::statefile::overlay::Overlay;
+
+/// redb's page cache; the inner pages of one path fit. A scan visits each page once, so a larger
+/// cache would not help. It would even cost time: pages that stay in the processor's own cache are
+/// read nearly twice as fast (`docs/benchmarks.md`).
+const CACHE_BYTES: usize = 512 << 10;
+
+/// What redb said, whichever release.
+#[derive(Debug, thiserror::Error)]
+pub enum EngineError {
+    /// An error that redb returned.
+    #[error("redb: {0}")]
+    Redb(Box<dyn std::error::Error + Send + Sync>),
+    /// Damage in its trees, found before redb opened it.
+    #[error(transparent)]
+    Tree(TreeError),
+    /// A table that should be small is not.
+    #[error(transparent)]
+    Metadata(#[from] TooMuchMetadata),
+    /// A key does not come after the one before it: it could not be found by name.
+    #[error("its keys are out of order")]
+    OutOfOrder,
+    /// A panic inside redb, which damaged files can cause.
+    #[error("redb gave up on it: {0}")]
+    Panic(String),
+    /// The receiver of the rows had enough.
+    #[error("the rows were no longer wanted")]
+    Stopped,
+}
+
+/// One table of a redb file.
+#[derive(Debug)]
+pub(super) struct Table {
+    pub(super) name: String,
+    pub(super) rows: u64,
+}
+
+/// An open database of either format.
+pub(super) trait Redb: fmt::Debug + Send {
+    /// Verifies every checksum; false when only bookkeeping had to be rebuilt.
+    fn check_integrity(&mut self) -> Result<bool, EngineError>;
+
+    /// Every table of the file, by name.
+    fn tables(&self) -> Result<Vec<Table>, EngineError>;
+
+    /// All of a `&str` to `&[u8]` table, which must be small.
+    fn read_meta(&self, table: &str) -> Result<BTreeMap<String, Vec<u8>>, EngineError>;
+
+    /// Hands every row of a `&str` to `&str` table to `sink`, in key order.
+    fn scan(&self, table: &str, sink: RowSink<'_>) -> Result<(), EngineError>;
+
+    /// Hands every row of a `u64` to `&[u8]` table to `sink`, in key order.
+    fn scan_entries(&self, table: &str, sink: EntrySink<'_>) -> Result<(), EngineError>;
+
+    /// Hands every row of a `u64` to `(&str, &[u8])` table to `sink`, in key order.
+    fn scan_idempotency(&self, table: &str, sink: IdempotentSink<'_>) -> Result<(), EngineError>;
+
+    /// The value of one key.
+    fn get(&self, table: &str, key: &str) -> Result<Option<String>, EngineError>;
+}
+
+macro_rules! engine {
+    ($name:ident, $redb:ident, $($traits:ident),*) => {
+        #[derive(Debug)]
+        pub(super) struct $name {
+            database: ManuallyDrop<$redb::Database>,
+            panicked: Cell<bool>,
+        }
+
+        impl $name {
+            /// Opens over `overlay`, recovering in memory when the file was not closed.
+            pub(super) fn open(overlay: Overlay) -> Result<Box<dyn Redb>, EngineError> {
+                let database = contained(|| {
+                    $redb::Builder::new()
+                        .set_cache_size(CACHE_BYTES)
+                        .create_with_backend(overlay)
+                        .map_err(redb_error)
+                })?;
+                Ok(Box::new(Self {
+                    database: ManuallyDrop::new(database),
+                    panicked: Cell::new(false),
+                }))
+            }
+
+            fn contained<T>(
+                &self,
+                work: impl FnOnce(&$redb::Database) -> Result<T, EngineError>,
+            ) -> Result<T, EngineError> {
+                let result = contained(|| work(&self.database));
+                let panicked = matches!(result, Err(EngineError::Panic(_)));
+                self.panicked.set(self.panicked.get() || panicked);
+                result
+            }
+
+            /// Hands every row of `table` to `take`, in key order, until that fails.
+            fn each_row<K: $redb::Key + 'static, V: $redb::Value + 'static>(
+                &self,
+                table: &str,
+                mut take: impl FnMut(K::SelfType<'_>, V::SelfType<'_>) -> Result<(), EngineError>,
+            ) -> Result<(), EngineError> {
+                #[allow(unused_imports)]
+                use $redb::{$($traits,)* ReadableTable as _};
+                self.contained(|db| {
+                    let read = db.begin_read().map_err(redb_error)?;
+                    let definition = $redb::TableDefinition::<K, V>::new(table);
+                    let table = read.open_table(definition).map_err(redb_error)?;
+                    for row in table.iter().map_err(redb_error)? {
+                        let (key, value) = row.map_err(redb_error)?;
+                        take(key.value(), value.value())?;
+                    }
+                    Ok(())
+                })
+            }
+        }
+
+        impl Redb for $name {
+            fn check_integrity(&mut self) -> Result<bool, EngineError> {
+                let database = &mut self.database;
+                let result = contained(|| database.check_integrity().map_err(redb_error));
+                self.panicked.set(matches!(result, Err(EngineError::Panic(_))));
+                result
+            }
+
+            fn tables(&self) -> Result<Vec<Table>, EngineError> {
+                #[allow(unused_imports)]
+                use $redb::{$($traits,)* ReadableTableMetadata as _, TableHandle as _, MultimapTableHandle as _};
+                self.contained(|db| {
+                    let read = db.begin_read().map_err(redb_error)?;
+                    let mut tables = Vec::new();
+                    for handle in read.list_tables().map_err(redb_error)? {
+                        let name = handle.name().to_owned();
+                        let table = read.open_untyped_table(handle).map_err(redb_error)?;
+                        tables.push(Table { name, rows: table.len().map_err(redb_error)? });
+                    }
+                    for handle in read.list_multimap_tables().map_err(redb_error)? {
+                        let name = handle.name().to_owned();
+                        let table = read.open_untyped_multimap_table(handle).map_err(redb_error)?;
+                        tables.push(Table { name, rows: table.len().map_err(redb_error)? });
+                    }
+                    Ok(tables)
+                })
+            }
+
+            fn read_meta(&self, table: &str) -> Result<BTreeMap<String, Vec<u8>>, EngineError> {
+                let (mut rows, mut size) = (BTreeMap::new(), MetadataSize::default());
+                self.each_row::<&str, &[u8]>(table, |key, value| {
+                    size.add(key.len() + value.len())?;
+                    rows.insert(key.to_owned(), value.to_vec());
+                    Ok(())
+                })?;
+                Ok(rows)
+            }
+
+            fn scan(&self, table: &str, sink: RowSink<'_>) -> Result<(), EngineError> {
+                #[allow(unused_imports)]
+                use $redb::{$($traits,)* ReadableTable as _};
+                self.contained(|db| {
+                    let read = db.begin_read().map_err(redb_error)?;
+                    let definition = $redb::TableDefinition::<&str, &str>::new(table);
+                    let table = read.open_table(definition).map_err(redb_error)?;
+                    let mut before = None;
+                    for row in table.iter().map_err(redb_error)? {
+                        let (key, value) = row.map_err(redb_error)?;
+                        if before.is_some_and(|before: $redb::AccessGuard<'_, &str>| before.value() >= key.value()) {
+                            return Err(EngineError::OutOfOrder);
+                        }
+                        sink(key.value(), value.value()).map_err(|_| EngineError::Stopped)?;
+                        before = Some(key);
+                    }
+                    Ok(())
+                })
+            }
+
+            fn scan_entries(&self, table: &str, sink: EntrySink<'_>) -> Result<(), EngineError> {
+                self.each_row::<u64, &[u8]>(table, |index, entry| {
+                    sink(index, entry).map_err(|_| EngineError::Stopped)
+                })
+            }
+
+            fn scan_idempotency(&self, table: &str, sink: IdempotentSink<'_>) -> Result<(), EngineError> {
+                self.each_row::<u64, (&str, &[u8])>(table, |index, (key, record)| {
+                    sink(index, key, record).map_err(|_| EngineError::Stopped)
+                })
+            }
+
+            fn get(&self, table: &str, key: &str) -> Result<Option<String>, EngineError> {
+                #[allow(unused_imports)]
+                use $redb::{$($traits,)* ReadableTable as _};
+                self.contained(|db| {
+                    let read = db.begin_read().map_err(redb_error)?;
+                    let definition = $redb::TableDefinition::<&str, &str>::new(table);
+                    let table = read.open_table(definition).map_err(redb_error)?;
+                    let value = table.get(key).map_err(redb_error)?;
+                    Ok(value.map(|value| value.value().to_owned()))
+                })
+            }
+        }
+
+        impl Drop for $name {
+            fn drop(&mut self) {
+                if self.panicked.get() {
+                    return;
+                }
+                // SAFETY: taken once, here, and never used afterwards.
+                let database = unsafe { ManuallyDrop::take(&mut self.database) };
+                // Closing writes to the overlay only; whether that works changes nothing.
+                let _ = contained(move || {
+                    drop(database);
+                    Ok(())
+                });
+            }
+        }
+    };
+}
+
+engine!(FormatV2, redb2,);
+engine!(FormatV3, redb, ReadableDatabase);
+
+fn redb_error(error: impl std::error::Error + Send + Sync + 'static) -> EngineError {
+    EngineError::Redb(Box::new(error))
+}
+
+/// Runs `work`; a panic in it becomes an error and prints nothing.
+fn contained<T>(work: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
+    // What `work` leaves half-done is either overlay memory or leaked by the caller.
+    panics::contained(work).unwrap_or_else(|reason| Err(EngineError::Panic(reason)))
+}

@@ -1,0 +1,494 @@
+//! An external merge sort: rows that arrive in the order of the file come out in key order.
+//!
+//! Rows arrive in groups. A group is the rows of one leaf of redb, in key order, or one row of
+//! SQLite. No key of another group lies between those of a group. As many groups as fit into memory
+//! are sorted by their first keys and written to a file without a name, as a *run*. Meanwhile the
+//! next groups are gathered. Then all runs are merged.
+//!
+//! Invariants: for up to 32 GB of rows, memory is 64 MiB and a group or two; beyond that it grows
+//! by a thousandth of the rows. The file has no name and is gone with the process. The result
+//! is verified: each group has a checksum from before it was written, keys must ascend, and the
+//! groups must come in the order of the source's own tree or index, each exactly once ([`OrderHash`]).
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Enough, RowSink, Unsortable};
+use crate::format::redb_leaves::OrderHash;
+use crate::fs::{durable, obstacles};
+use crate::threads;
+
+/// Memory for the groups that become a run. While one run is written, the next is gathered.
+const RUN_BYTES: usize = 16 << 20;
+/// Memory for the parts of all runs that are merged.
+const MERGE_BYTES: usize = 32 << 20;
+/// Most bytes of a run that are read at once.
+const READ_BYTES: usize = 1 << 20;
+/// Fewest: 32 MiB are enough for 2,000 runs, 32 GB of rows.
+const FEWEST_READ_BYTES: usize = 16 << 10;
+/// Before each group: its length, its checksum, its place in the source.
+const HEAD: usize = 8 + 8 + 8;
+/// Where in it the place begins. The checksum covers all from there on.
+const PLACE: usize = 16;
+/// Before each key and each value: its length.
+const LENGTH: usize = 4;
+
+/// What a row that is a group takes beside its key and its value.
+pub(super) const BESIDE_ROW: u64 = (HEAD + 2 * LENGTH) as u64;
+
+/// Bytes that sorting leaves free for everybody else.
+const SPARED_BYTES: u64 = 64 << 20;
+
+/// Fails unless `dir` has room for so many bytes of rows. Those of redb's leaves take at most 1 %
+/// more there: lengths take as much as in redb, and the header of a group is small against its leaf.
+pub(super) fn require_room(dir: &Path, bytes: u64) -> Result<(), Unsortable> {
+    let wanted = (bytes + bytes / 100).saturating_add(SPARED_BYTES);
+    let limits = [durable::free_space(dir)?, obstacles::quota_left(dir)];
+    match limits.into_iter().flatten().min() {
+        Some(free) if free < wanted => Err(Unsortable::NoRoom(wanted)),
+        _ => Ok(()),
+    }
+}
+
+/// Takes groups in any order.
+pub(super) struct Sorter {
+    file: Arc<File>,
+    run_bytes: usize,
+    gathered: Groups,
+    /// Where in the file each run begins and ends.
+    runs: Vec<(u64, u64)>,
+    /// Writes the last of them, and returns the memory that it took.
+    writer: Option<JoinHandle<io::Result<Groups>>>,
+}
+
+impl Sorter {
+    /// Sorts by means of `file`, which is empty.
+    pub(super) fn new(file: File) -> Self {
+        Self::with_memory(file, RUN_BYTES)
+    }
+
+    fn with_memory(file: File, run_bytes: usize) -> Self {
+        Self {
+            file: Arc::new(file),
+            run_bytes,
+            gathered: Groups::default(),
+            runs: Vec::new(),
+            writer: None,
+        }
+    }
+
+    /// The next row of the group that [`end_group`](Self::end_group) will end.
+    pub(super) fn row(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        self.gathered.row(key, value)
+    }
+
+    /// Ends the group that was read at `place` of the source.
+    pub(super) fn end_group(&mut self, place: u64) -> io::Result<()> {
+        self.gathered.end_group(place);
+        match self.gathered.bytes.len() < self.run_bytes {
+            true => Ok(()),
+            false => self.end_run(),
+        }
+    }
+
+    /// Has the groups written that were gathered.
+    fn end_run(&mut self) -> io::Result<()> {
+        let memory = self.written()?;
+        let groups = std::mem::replace(&mut self.gathered, memory);
+        let start = self.runs.last().map_or(0, |run| run.1);
+        self.runs.push((start, start + groups.bytes.len() as u64));
+        let (file, keep) = (Arc::clone(&self.file), 2 * self.run_bytes);
+        let write = move || groups.write(&file, start, keep);
+        self.writer = Some(threads::start("sort", write)?);
+        Ok(())
+    }
+
+    /// Waits until the last run is written.
+    fn written(&mut self) -> io::Result<Groups> {
+        let Some(writer) = self.writer.take() else {
+            return Ok(Groups::default());
+        };
+        let written = writer.join();
+        written.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
+    /// Ends the sorting. `order` is the hash of the groups in the order of the source. A scan that
+    /// meets them in another order fails.
+    pub(super) fn finish(mut self, order: u64) -> io::Result<Sorted> {
+        if !self.gathered.places.is_empty() {
+            self.end_run()?;
+        }
+        self.written()?;
+        Ok(Sorted {
+            file: self.file,
+            runs: self.runs,
+            order,
+        })
+    }
+}
+
+/// Groups in memory, one after the other.
+#[derive(Default)]
+struct Groups {
+    bytes: Vec<u8>,
+    /// Where each begins and ends.
+    places: Vec<(usize, usize)>,
+}
+
+impl Groups {
+    fn row(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        if self.bytes.len() == self.end() {
+            self.bytes.extend_from_slice(&[0; HEAD]);
+        }
+        for part in [key, value] {
+            let length = u32::try_from(part.len()).map_err(io::Error::other)?;
+            self.bytes.extend_from_slice(&length.to_le_bytes());
+            self.bytes.extend_from_slice(part);
+        }
+        Ok(())
+    }
+
+    /// Where the last group ends.
+    fn end(&self) -> usize {
+        self.places.last().map_or(0, |group| group.1)
+    }
+
+    fn end_group(&mut self, place: u64) {
+        let (start, end) = (self.end(), self.bytes.len());
+        if start == end {
+            return;
+        }
+        let (head, rows) = self.bytes[start..].split_at_mut(HEAD);
+        head[..8].copy_from_slice(&(rows.len() as u64).to_le_bytes());
+        head[PLACE..].copy_from_slice(&place.to_le_bytes());
+        let checksum = xxh3_64(&self.bytes[start + PLACE..]);
+        self.bytes[start + 8..start + PLACE].copy_from_slice(&checksum.to_le_bytes());
+        self.places.push((start, end));
+    }
+
+    /// Writes the groups to `file` from byte `start` on, by their first keys, and returns the
+    /// memory, empty. More than `keep` bytes of it, which a huge group took, are given back.
+    fn write(mut self, file: &File, start: u64, keep: usize) -> io::Result<Self> {
+        let bytes = &self.bytes;
+        let first_key = |&(start, end): &(usize, usize)| part(&bytes[start + HEAD..end]);
+        self.places
+            .sort_unstable_by(|a, b| first_key(a).cmp(&first_key(b)));
+        let (mut out, mut at) = (Vec::with_capacity(READ_BYTES), start);
+        for (n, &(from, to)) in self.places.iter().enumerate() {
+            out.extend_from_slice(&bytes[from..to]);
+            if out.len() >= READ_BYTES || n + 1 == self.places.len() {
+                file.write_all_at(&out, at)?;
+                durable::start_writeback(file, at, out.len() as u64);
+                at += out.len() as u64;
+                out.clear();
+            }
+        }
+        // It is read again only when all runs are merged. Until then memory is of more use to
+        // others.
+        durable::write_back(file, start, at - start)?;
+        durable::forget(file, start, at - start);
+        self.places.clear();
+        self.bytes.clear();
+        self.bytes.shrink_to(keep);
+        Ok(self)
+    }
+}
+
+/// The key or value that `rows` begin with, and what follows it.
+fn part(rows: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = rows.split_first_chunk::<LENGTH>()?;
+    rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)
+}
+
+/// Rows that can be read in key order, as often as wanted.
+#[derive(Debug)]
+pub(super) struct Sorted {
+    file: Arc<File>,
+    /// Where in it each run begins and ends.
+    runs: Vec<(u64, u64)>,
+    order: u64,
+}
+
+impl Sorted {
+    /// What they take on the disk.
+    pub(super) fn bytes(&self) -> u64 {
+        self.runs.last().map_or(0, |run| run.1)
+    }
+
+    /// Hands every row to `sink`, in key order, until it has [`Enough`].
+    ///
+    /// # Errors
+    /// When they cannot be read back as they were written, or the source has them in another order.
+    /// That may show only after the last row.
+    pub(super) fn scan(&self, sink: RowSink<'_>) -> Result<(), Unsortable> {
+        durable::read_no_more_than_asked(&self.file);
+        let room = MERGE_BYTES / self.runs.len().max(1);
+        let room = room.clamp(FEWEST_READ_BYTES, READ_BYTES);
+        let mut runs = Vec::new();
+        let mut first = BinaryHeap::new();
+        for (n, &(at, end)) in self.runs.iter().enumerate() {
+            let mut run = Run {
+                file: &self.file,
+                at,
+                end,
+                room,
+                bytes: Vec::new(),
+                used: 0,
+            };
+            if let Some(key) = run.first_key()? {
+                first.push(Reverse((key.to_vec(), n)));
+            }
+            runs.push(run);
+        }
+        let (mut last, mut order) = (None, OrderHash::default());
+        while let Some(Reverse((_, n))) = first.pop() {
+            let (place, group) = runs[n].group()?;
+            order.push(place);
+            match hand_over(group, &mut last, sink)? {
+                Ok(()) => {}
+                Err(Enough) => return Ok(()),
+            }
+            if let Some(key) = runs[n].first_key()? {
+                first.push(Reverse((key.to_vec(), n)));
+            }
+        }
+        match order.finish() == self.order {
+            true => Ok(()),
+            false => Err(Unsortable::OutOfOrder),
+        }
+    }
+}
+
+/// Hands over the rows of a group, whose keys must come after the `last` one.
+fn hand_over(
+    mut rows: &[u8],
+    last: &mut Option<Vec<u8>>,
+    sink: RowSink<'_>,
+) -> Result<Result<(), Enough>, Unsortable> {
+    let mut before = last.as_deref();
+    while !rows.is_empty() {
+        let (key, rest) = part(rows).ok_or_else(damaged)?;
+        let (value, rest) = part(rest).ok_or_else(damaged)?;
+        if before.is_some_and(|before| before >= key) {
+            return Err(Unsortable::OutOfOrder);
+        }
+        let text = |bytes| std::str::from_utf8(bytes).map_err(io::Error::other);
+        if let Err(enough) = sink(text(key)?, text(value)?) {
+            return Ok(Err(enough));
+        }
+        (before, rows) = (Some(key), rest);
+    }
+    let before = before.map(<[u8]>::to_vec);
+    *last = before;
+    Ok(Ok(()))
+}
+
+fn damaged() -> io::Error {
+    io::Error::other(
+        "what was written to sort its rows does not come back the same; check memory and disk",
+    )
+}
+
+/// A run that is read from its first group to its last.
+struct Run<'a> {
+    file: &'a File,
+    /// What is still to be read.
+    at: u64,
+    end: u64,
+    /// Bytes read at once, unless a group is longer.
+    room: usize,
+    bytes: Vec<u8>,
+    /// How many of `bytes` are used up.
+    used: usize,
+}
+
+impl Run<'_> {
+    /// The first key of the next group, if there is one.
+    fn first_key(&mut self) -> io::Result<Option<&[u8]>> {
+        if self.used == self.bytes.len() && self.at == self.end {
+            (self.bytes, self.used) = (Vec::new(), 0);
+            return Ok(None);
+        }
+        // Not the whole group: hundreds of runs may wait with a huge one.
+        self.need(HEAD + LENGTH)?;
+        let length = self.bytes[self.used + HEAD..].first_chunk::<LENGTH>();
+        let length = length.map(|length| u32::from_le_bytes(*length));
+        let length = length.and_then(|length| usize::try_from(length).ok());
+        self.need(HEAD + LENGTH + length.ok_or_else(damaged)?)?;
+        let (key, _) = part(&self.bytes[self.used + HEAD..]).ok_or_else(damaged)?;
+        Ok(Some(key))
+    }
+
+    /// Takes the next group: its place and its rows.
+    fn group(&mut self) -> io::Result<(u64, &[u8])> {
+        let length = self.rows()?.len();
+        let start = self.used;
+        self.used += HEAD + length;
+        let (head, proven) = self.bytes[start..self.used].split_at(PLACE);
+        let (place, rows) = proven.split_first_chunk::<8>().ok_or_else(damaged)?;
+        match head[8..] == xxh3_64(proven).to_le_bytes() {
+            true => Ok((u64::from_le_bytes(*place), rows)),
+            false => Err(damaged()),
+        }
+    }
+
+    /// The rows of the next group.
+    fn rows(&mut self) -> io::Result<&[u8]> {
+        self.need(HEAD)?;
+        let length = self.bytes[self.used..].first_chunk::<8>();
+        let length = length.map(|length| u64::from_le_bytes(*length));
+        let length = length.and_then(|length| usize::try_from(length).ok());
+        let end = length.and_then(|length| length.checked_add(HEAD));
+        let end = end.ok_or_else(damaged)?;
+        self.need(end)?;
+        Ok(&self.bytes[self.used + HEAD..self.used + end])
+    }
+
+    /// Reads on until there are so many unused bytes.
+    fn need(&mut self, wanted: usize) -> io::Result<()> {
+        let have = self.bytes.len() - self.used;
+        if have >= wanted {
+            return Ok(());
+        }
+        let more = (wanted.max(self.room) - have) as u64;
+        let more = more.min(self.end - self.at);
+        let length = usize::try_from(more).map_err(io::Error::other)?;
+        if have + length < wanted {
+            return Err(damaged());
+        }
+        self.bytes.drain(..self.used);
+        self.used = 0;
+        self.bytes.shrink_to(self.room);
+        self.bytes.resize(have + length, 0);
+        self.file.read_exact_at(&mut self.bytes[have..], self.at)?;
+        durable::forget(self.file, self.at, more);
+        self.at += more;
+        let next = (self.room as u64).min(self.end - self.at);
+        durable::read_ahead(self.file, self.at, next);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
+    use super::*;
+
+    /// Groups of ten rows, in a mixed order, in several runs. The source has them in the order of
+    /// `places`, each of which is the number of a group.
+    fn sorted(places: impl Iterator<Item = u64>) -> Sorted {
+        let mut sorter = Sorter::with_memory(tempfile::tempfile().unwrap(), 10_000);
+        for group in (0..500).map(|n| n * 7 % 500) {
+            for row in 0..10 {
+                let key = format!("{:05}", group * 10 + row);
+                let value = key.repeat(row as usize);
+                sorter.row(key.as_bytes(), value.as_bytes()).unwrap();
+            }
+            sorter.end_group(group).unwrap();
+        }
+        let mut order = OrderHash::default();
+        places.for_each(|place| order.push(place));
+        sorter.finish(order.finish()).unwrap()
+    }
+
+    fn read(sorted: &Sorted) -> Result<Vec<String>, Unsortable> {
+        let mut rows = Vec::new();
+        sorted.scan(&mut |key, value| {
+            assert_eq!(value, key.repeat(rows.len() % 10));
+            rows.push(key.to_owned());
+            Ok(())
+        })?;
+        Ok(rows)
+    }
+
+    #[test]
+    fn rows_come_back_in_key_order_from_many_runs_and_as_often_as_wanted() {
+        let sorted = sorted(0..500);
+        assert!(sorted.runs.len() > 10);
+        let expected: Vec<_> = (0..5_000).map(|n| format!("{n:05}")).collect();
+        assert_eq!(read(&sorted).unwrap(), expected);
+        assert_eq!(read(&sorted).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_run_that_waits_to_be_merged_holds_no_huge_row_in_memory() {
+        let mut sorter = Sorter::with_memory(tempfile::tempfile().unwrap(), 10_000);
+        sorter.row(b"key", &vec![b'x'; 1 << 20]).unwrap();
+        sorter.end_group(0).unwrap();
+        let sorted = sorter.finish(0).unwrap();
+        let (at, end) = sorted.runs[0];
+        let mut run = Run {
+            file: &sorted.file,
+            at,
+            end,
+            room: FEWEST_READ_BYTES,
+            bytes: Vec::new(),
+            used: 0,
+        };
+        assert_eq!(run.first_key().unwrap(), Some(&b"key"[..]));
+        assert_eq!(run.bytes.len(), FEWEST_READ_BYTES);
+        assert!(run.group().unwrap().1.len() > 1 << 20);
+        assert_eq!(run.first_key().unwrap(), None);
+        assert_eq!(run.bytes.capacity(), 0);
+    }
+
+    #[test]
+    fn what_the_disk_changed_in_a_run_is_found() {
+        let sorted = sorted(0..500);
+        let mut byte = [0];
+        sorted.file.read_exact_at(&mut byte, 60_000).unwrap();
+        sorted.file.write_all_at(&[byte[0] ^ 1], 60_000).unwrap();
+        assert!(matches!(read(&sorted), Err(Unsortable::Io(_))));
+    }
+
+    #[test]
+    fn a_group_that_comes_twice_or_not_at_all_is_found() {
+        let mut twice = sorted(0..500);
+        twice.runs.push(twice.runs[0]);
+        assert!(matches!(read(&twice), Err(Unsortable::OutOfOrder)));
+        let mut lost = sorted(0..500);
+        lost.runs.pop();
+        assert!(matches!(read(&lost), Err(Unsortable::OutOfOrder)));
+    }
+
+    #[test]
+    fn groups_that_the_source_has_in_another_order_are_found() {
+        let exchanged = (0..500).map(|place| match place {
+            100 => 101,
+            101 => 100,
+            place => place,
+        });
+        let sorted = sorted(exchanged);
+        assert!(matches!(read(&sorted), Err(Unsortable::OutOfOrder)));
+    }
+
+    #[test]
+    fn a_run_holds_many_groups_and_a_read_may_end_anywhere_in_them() {
+        let sorted = sorted(0..500);
+        let (at, end) = sorted.runs[0];
+        for room in 1..2 * HEAD {
+            let mut run = Run {
+                file: &sorted.file,
+                at,
+                end,
+                room,
+                bytes: Vec::new(),
+                used: 0,
+            };
+            let mut groups = 0;
+            while run.first_key().unwrap().is_some() {
+                run.group().unwrap();
+                groups += 1;
+            }
+            assert!(groups > 10, "{groups}");
+        }
+    }
+}

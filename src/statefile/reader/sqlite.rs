@@ -1,0 +1,400 @@
+//! Reading a SQLite state machine without changing it or the files beside it.
+//!
+//! A write-ahead log that a killed node left is part of the data, so `immutable=1`, which ignores
+//! it, would lose writes. Where there is one, SQLite opens the database read-only, keeps the log's
+//! index in memory (exclusive locking mode through the VFS that does not lock) and is told not to
+//! checkpoint on close. Where there is none, SQLite would make one, and `immutable=1` keeps it from
+//! that.
+//!
+//! SQLite takes no lock either way; [`hold_sqlite`](super::lock::hold_sqlite) takes the one that its
+//! readers take. A rollback journal that a killed program left cannot be replayed without writing to
+//! the database, so such a source is refused ([`hot_journal`]).
+
+mod check;
+mod sort;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use rusqlite::config::DbConfig;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, OpenFlags};
+
+use super::{Enough, IdempotentSink, RowSink};
+use crate::exit::Exit;
+use crate::format::sqlite::{self, OpenError, commit_count, schema};
+use crate::fs::{durable, names, shell};
+
+/// How every source is opened.
+const READ_ONLY: OpenFlags =
+    OpenFlags::SQLITE_OPEN_READ_ONLY.union(OpenFlags::SQLITE_OPEN_NO_MUTEX);
+
+/// Receives rows with their row ids; an error ends the scan.
+type TableSink<'a> = &'a mut dyn FnMut(i64, &str, &str) -> Result<(), Enough>;
+
+/// Why a SQLite source cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum SqliteError {
+    /// SQLite fails.
+    #[error("cannot read {}", path.display())]
+    Read {
+        /// The database.
+        path: PathBuf,
+        /// SQLite's reason.
+        source: rusqlite::Error,
+    },
+    /// A row that no release wrote. Its key is not named, since logs must not hold keys.
+    #[error(
+        "{} is damaged: the {column} in row {row} of state_machine_kv is {found}, not text; look at it \
+         (sqlite3 {} {}) and correct or delete it, or restore the file from a backup",
+        path.display(),
+        shell::path(path),
+        shell::word(&format!(
+            "SELECT quote(key), quote(value) FROM state_machine_kv WHERE rowid = {row}"
+        ))
+    )]
+    Row {
+        /// The database.
+        path: PathBuf,
+        /// Its row id.
+        row: i64,
+        /// `key` or `value`.
+        column: &'static str,
+        /// What is there instead of text.
+        found: &'static str,
+    },
+}
+
+impl SqliteError {
+    /// The exit code that fits.
+    #[must_use]
+    pub fn exit(&self) -> Exit {
+        use rusqlite::ErrorCode::{CannotOpen, DiskFull, OutOfMemory, SystemIoFailure};
+        match self {
+            Self::Read { source, .. } => match source.sqlite_error_code() {
+                Some(CannotOpen | DiskFull | OutOfMemory | SystemIoFailure) => Exit::Io,
+                _ => Exit::Data,
+            },
+            Self::Row { .. } => Exit::Data,
+        }
+    }
+}
+
+/// A state machine opened for reading only.
+#[derive(Debug)]
+pub(crate) struct SqliteReader {
+    path: PathBuf,
+    connection: Connection,
+    /// How many rows there are, once they were counted: that reads all of the index.
+    rows: Cell<Option<u64>>,
+}
+
+impl SqliteReader {
+    /// Opens `path`, which must be a state machine.
+    pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
+        let sqlite = |source| OpenError::Sqlite {
+            path: path.to_owned(),
+            source,
+        };
+        let opened = (|| {
+            let connection = if durable::exists(&log_of(path)) {
+                Connection::open_with_flags_and_vfs(resolved(path), READ_ONLY, c"unix-none")
+            } else {
+                without_log(path)
+            }?;
+            sqlite::harden(&connection)?;
+            connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+            connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
+            // A damaged page is found when it is read, not by what it does later.
+            connection.pragma_update(None, "cell_size_check", true)?;
+            // Whatever is read from here on is of one commit.
+            connection.execute_batch("BEGIN")?;
+            Ok(connection)
+        })();
+        let connection = opened.map_err(sqlite)?;
+        require_own_log(&connection, path)?;
+        schema::check(&connection, path)?;
+        Ok(Self::within(connection, path))
+    }
+
+    /// Reads through a `connection` to `path` that has begun a transaction.
+    pub(crate) fn within(connection: Connection, path: &Path) -> Self {
+        Self {
+            path: path.to_owned(),
+            connection,
+            rows: Cell::default(),
+        }
+    }
+
+    fn context<T>(&self, result: rusqlite::Result<T>) -> Result<T, SqliteError> {
+        result.map_err(|source| SqliteError::Read {
+            path: self.path.clone(),
+            source,
+        })
+    }
+
+    /// Bytes of all pages in use, with those in the write-ahead log.
+    fn bytes(&self) -> Result<u64, SqliteError> {
+        const BYTES: &str = "SELECT (page_count - freelist_count) * page_size \
+             FROM pragma_page_count, pragma_freelist_count, pragma_page_size";
+        let bytes = self
+            .connection
+            .query_row(BYTES, [], |row| row.get::<_, i64>(0));
+        self.context(bytes).map(i64::unsigned_abs)
+    }
+
+    pub(crate) fn rows(&self) -> Result<u64, SqliteError> {
+        if let Some(rows) = self.rows.get() {
+            return Ok(rows);
+        }
+        let count = self
+            .connection
+            .query_row("SELECT count(*) FROM state_machine_kv", [], |row| {
+                row.get::<_, i64>(0)
+            });
+        let rows = self.context(count)?.unsigned_abs();
+        self.rows.set(Some(rows));
+        Ok(rows)
+    }
+
+    pub(crate) fn meta(&self) -> Result<BTreeMap<String, Vec<u8>>, SqliteError> {
+        self.context(sqlite::metadata(&self.connection))
+    }
+
+    /// The newest migration record, if this file has one.
+    pub(crate) fn newest_record(&self) -> Result<Option<String>, SqliteError> {
+        self.context(newest_record(&self.connection))
+    }
+
+    /// Hands every row to `sink`, in key order, which may jump about in the file.
+    pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SqliteError> {
+        const BY_KEY: &str = "SELECT key, value, rowid FROM state_machine_kv ORDER BY key";
+        self.select(BY_KEY, &mut |_, key, value| sink(key, value))
+    }
+
+    /// Hands every row to `sink` with its row id, in the order of the table, which is about that of
+    /// the file.
+    fn scan_table(&self, sink: TableSink<'_>) -> Result<(), SqliteError> {
+        const TABLE: &str = "SELECT key, value, rowid FROM state_machine_kv NOT INDEXED";
+        self.select(TABLE, sink)
+    }
+
+    /// Hands every key to `sink` with its row id and no value, in key order. SQLite looks only at
+    /// the index.
+    fn scan_index(&self, sink: TableSink<'_>) -> Result<(), SqliteError> {
+        const INDEX: &str = "SELECT key, '', rowid FROM state_machine_kv \
+             INDEXED BY sqlite_autoindex_state_machine_kv_1 ORDER BY key";
+        self.select(INDEX, sink)
+    }
+
+    fn select(&self, select: &str, sink: TableSink<'_>) -> Result<(), SqliteError> {
+        let mut wrong = None;
+        let scanned = (|| {
+            let mut select = self.connection.prepare(select)?;
+            let mut rows = select.query([])?;
+            while let Some(row) = rows.next()? {
+                let (key, value) = (text(row.get_ref(0)?), text(row.get_ref(1)?));
+                let (key, value) = match (key, value) {
+                    (Ok(key), Ok(value)) => (key, value),
+                    (Err(found), _) => {
+                        wrong = Some((row.get(2)?, "key", found));
+                        break;
+                    }
+                    (_, Err(found)) => {
+                        wrong = Some((row.get(2)?, "value", found));
+                        break;
+                    }
+                };
+                if sink(row.get(2)?, key, value).is_err() {
+                    break;
+                }
+            }
+            Ok(())
+        })();
+        self.context(scanned)?;
+        wrong.map_or(Ok(()), |(row, column, found)| {
+            Err(SqliteError::Row {
+                path: self.path.clone(),
+                row,
+                column,
+                found,
+            })
+        })
+    }
+
+    pub(crate) fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SqliteError> {
+        self.context(sqlite::scan_idempotency(&self.connection, sink))
+    }
+
+    pub(crate) fn get(&self, key: &str) -> Result<Option<String>, SqliteError> {
+        use rusqlite::OptionalExtension as _;
+        let value = self
+            .connection
+            .query_row(
+                "SELECT value FROM state_machine_kv WHERE key = ?1",
+                [key],
+                |row| row.get(0),
+            )
+            .optional();
+        self.context(value)
+    }
+
+    pub(crate) fn interrupter(&self) -> rusqlite::InterruptHandle {
+        self.connection.get_interrupt_handle()
+    }
+}
+
+/// Fails if the log that lies beside the database belongs to another state of it.
+fn require_own_log(connection: &Connection, path: &Path) -> Result<(), OpenError> {
+    let [log, index, _] = names::sqlite_companions(&resolved(path));
+    let at_beginning = match durable::open(&log) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened.and_then(|log| commit_count::at_beginning(&log)),
+    };
+    let at_beginning = at_beginning.map_err(|source| OpenError::File {
+        path: log.clone(),
+        source,
+    })?;
+    let alone = without_log(path).map_err(|source| OpenError::Sqlite {
+        path: path.to_owned(),
+        source,
+    })?;
+    let counts = (
+        commit_count::seen_by(&alone),
+        commit_count::seen_by(connection),
+    );
+    // Without its log, a database may be cut short. What is wrong with both together is found later.
+    if let (Ok(in_database), Ok(with_log)) = counts
+        && !commit_count::belong_together(at_beginning, in_database, with_log)
+    {
+        return Err(OpenError::OtherLog {
+            path: path.to_owned(),
+            log,
+            index,
+        });
+    }
+    Ok(())
+}
+
+/// Opens the database as if it had no write-ahead log.
+fn without_log(path: &Path) -> rusqlite::Result<Connection> {
+    let flags = READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
+    let connection = Connection::open_with_flags(immutable(path), flags)?;
+    sqlite::harden(&connection)?;
+    Ok(connection)
+}
+
+/// SQLite has no checksum of its content; length and time of the last change,
+/// of the database and its log, tell one state from another.
+pub(crate) fn fingerprint(path: &Path, about: &std::fs::Metadata) -> String {
+    use std::os::unix::fs::MetadataExt as _;
+    let log = durable::metadata(&log_of(path)).ok();
+    // A program that only reads may make an empty one.
+    let log = log.filter(|log| log.len() > 0);
+    let mut identity = Vec::new();
+    for about in [Some(about.clone()), log].into_iter().flatten() {
+        identity.extend_from_slice(&about.len().to_le_bytes());
+        identity.extend_from_slice(&about.mtime().to_le_bytes());
+        identity.extend_from_slice(&about.mtime_nsec().to_le_bytes());
+    }
+    format!("sqlite-{:032x}", xxhash_rust::xxh3::xxh3_128(&identity))
+}
+
+/// Where the write-ahead log of `path` is, if there is one.
+pub(crate) fn log_of(path: &Path) -> PathBuf {
+    let [log, ..] = names::sqlite_companions(&resolved(path));
+    log
+}
+
+/// The rollback journal of `path`, if a program that was killed in a transaction
+/// left it there. One that is empty, or begins with a zero, was done with
+/// (<https://sqlite.org/lockingv3.html#hot_journals>).
+pub(crate) fn hot_journal(path: &Path) -> io::Result<Option<PathBuf>> {
+    let [_, _, journal] = names::sqlite_companions(&resolved(path));
+    let mut first = [0];
+    match durable::open(&journal).and_then(|mut file| file.read(&mut first)) {
+        Ok(read) => Ok((read == 1 && first != [0]).then_some(journal)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The path, with the links in that of its directory resolved. The last part is not followed: it
+/// was checked before.
+fn resolved(path: &Path) -> PathBuf {
+    let (dir, name) = (
+        durable::resolved_dir(durable::parent(path)),
+        path.file_name(),
+    );
+    match (dir, name) {
+        (Ok(dir), Some(name)) => dir.join(name),
+        _ => path.to_owned(),
+    }
+}
+
+/// The text in a column, or what is there instead.
+fn text(column: ValueRef<'_>) -> Result<&str, &'static str> {
+    match column {
+        ValueRef::Text(bytes) => std::str::from_utf8(bytes).map_err(|_| "not valid UTF-8"),
+        ValueRef::Null => Err("NULL"),
+        ValueRef::Blob(_) => Err("a BLOB"),
+        ValueRef::Integer(_) | ValueRef::Real(_) => Err("a number"),
+    }
+}
+
+/// `path` as a URI (<https://sqlite.org/uri.html>) that promises that nobody writes.
+fn immutable(path: &Path) -> String {
+    use std::os::unix::ffi::OsStrExt as _;
+    let mut uri = "file:".to_owned();
+    for &byte in resolved(path).as_os_str().as_bytes() {
+        match byte {
+            b'/' | b'.' | b'-' | b'_' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => {
+                uri.push(char::from(byte));
+            }
+            _ => uri.push_str(&format!("%{byte:02X}")),
+        }
+    }
+    uri + "?immutable=1"
+}
+
+/// The newest migration record of a database, if it has the table and a row in it.
+pub(crate) fn newest_record(connection: &Connection) -> rusqlite::Result<Option<String>> {
+    use rusqlite::OptionalExtension as _;
+    if !sqlite::has_table(connection, sqlite::MIGRATIONS)? {
+        return Ok(None);
+    }
+    connection
+        .query_row(
+            "SELECT record FROM aspen_migrations ORDER BY completed_at DESC, id DESC LIMIT 1",
+            [],
+            |row| row.get(0),
+        )
+        .optional()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whoever restores a backup for that reason loses writes for nothing.
+    #[test]
+    fn a_lack_of_memory_is_not_told_as_damage() {
+        let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_NOMEM);
+        let failure = || {
+            (
+                "state-machine.db".into(),
+                rusqlite::Error::SqliteFailure(code, None),
+            )
+        };
+        let (path, source) = failure();
+        let told = OpenError::Sqlite { path, source }.to_string();
+        assert!(
+            told.contains("memory") && !told.contains("backup"),
+            "{told}"
+        );
+        let (path, source) = failure();
+        assert_eq!(SqliteError::Read { path, source }.exit(), Exit::Io);
+    }
+}

@@ -1,0 +1,93 @@
+//! Verifies a SQLite file that comes in.
+//!
+//! `PRAGMA integrity_check` searches the index for each row of the table. Where the file does not fit
+//! into memory, each search may wait for the disk. So there table and index of the pairs are each
+//! read once, in their own order:
+//!
+//! - `PRAGMA quick_check` verifies the pages of all trees.
+//! - The keys of the index must ascend. So each is there once.
+//! - A search must find each: it decodes an entry in another way than a scan. In key order, it needs
+//!   only pages that were just read.
+//! - Table and index must have the same keys with the same row ids. Each adds a hash to a sum, which
+//!   does not depend on their order. The hash has a random key: no file can be made to fit it.
+//!
+//! The other tables are small, and get SQLite's complete check.
+
+use std::hash::{BuildHasher as _, RandomState};
+
+use rusqlite::OptionalExtension as _;
+
+use super::{SqliteError, SqliteReader};
+use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, SNAPSHOTS};
+use crate::fs::sqlite_vfs::in_large_pieces;
+use crate::resources::memory;
+use crate::statefile::reader::Enough;
+
+const SEARCH: &str = "SELECT rowid FROM state_machine_kv \
+     INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
+
+impl SqliteReader {
+    /// What is wrong with the file, if anything. A row that is no text is an error. Once `stopped`
+    /// is true, the answer means nothing.
+    pub(crate) fn check_integrity(
+        &self,
+        stopped: &dyn Fn() -> bool,
+    ) -> Result<Option<String>, SqliteError> {
+        if !memory::can_hold(self.bytes()?) {
+            return self.check_in_sequence(stopped);
+        }
+        let complaint = self.complaint("integrity_check(1)")?;
+        if complaint.is_none() {
+            self.scan_table(&mut |_, _, _| Enough::when(stopped()))?;
+        }
+        Ok(complaint)
+    }
+
+    /// The same for a file that is larger than memory.
+    pub(in crate::statefile::reader) fn check_in_sequence(
+        &self,
+        stopped: &dyn Fn() -> bool,
+    ) -> Result<Option<String>, SqliteError> {
+        if let Some(complaint) = in_large_pieces(|| self.complaint("quick_check(1)"))? {
+            return Ok(Some(complaint));
+        }
+        for table in [META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY] {
+            if self.context(sqlite::has_table(&self.connection, table))?
+                && let Some(complaint) = self.complaint(&format!("integrity_check({table})"))?
+            {
+                return Ok(Some(complaint));
+            }
+        }
+        let agree = in_large_pieces(|| self.index_agrees(stopped))?;
+        Ok((!agree).then(|| format!("table {KV} and its index disagree")))
+    }
+
+    /// The first complaint of one of SQLite's own checks.
+    fn complaint(&self, check: &str) -> Result<Option<String>, SqliteError> {
+        let check = format!("PRAGMA {check}");
+        let verdict = self.connection.query_row(&check, [], |row| row.get(0));
+        Ok(Some(self.context(verdict)?).filter(|verdict: &String| verdict != "ok"))
+    }
+
+    fn index_agrees(&self, stopped: &dyn Fn() -> bool) -> Result<bool, SqliteError> {
+        let hasher = RandomState::new();
+        let (mut rows, mut difference) = (0, 0_u64);
+        self.scan_table(&mut |row, key, _| {
+            rows += 1;
+            difference = difference.wrapping_add(hasher.hash_one((row, key)));
+            Enough::when(stopped())
+        })?;
+        let mut search = self.context(self.connection.prepare(SEARCH))?;
+        let (mut is_found, mut last) = (Ok(true), None::<String>);
+        self.scan_index(&mut |row, key, _| {
+            let ascends = last.as_deref().is_none_or(|last| last < key);
+            let found = search.query_row([key], |found| found.get::<_, i64>(0));
+            is_found = found.optional().map(|found| ascends && found == Some(row));
+            key.clone_into(last.get_or_insert_default());
+            difference = difference.wrapping_sub(hasher.hash_one((row, key)));
+            Enough::when(!matches!(is_found, Ok(true)) || stopped())
+        })?;
+        self.rows.set(Some(rows));
+        Ok(self.context(is_found)? && difference == 0)
+    }
+}

@@ -1,0 +1,107 @@
+//! The rows of a SQLite database that is larger than memory, in key order.
+//!
+//! A table has its rows in the order in which they were added. A migration adds them in key order,
+//! so that SQLite reads them in sequence. Clients add them in any order, so that SQLite waits for
+//! the disk once for each row. Such a table is read in its own order and sorted.
+
+use std::io;
+use std::path::Path;
+
+use super::{SqliteError, SqliteReader};
+use crate::format::redb_leaves::{LONGEST_LEAF_BYTES, OrderHash};
+use crate::fs::durable;
+use crate::fs::sqlite_vfs::in_large_pieces;
+use crate::resources::memory;
+use crate::statefile::reader::sorted::{BESIDE_ROW, Sorted, Sorter, require_room};
+use crate::statefile::reader::{Enough, RowSink, Unsortable};
+
+/// How many rows tell whether a table is in key order.
+const SAMPLED_ROWS: u32 = 200;
+/// Bytes that a solid-state disk reads in sequence in the time that it needs for one page elsewhere.
+const JUMP_BYTES: f64 = 65_536.0;
+
+/// About how many rows are not followed in the table by the row with the next key, by `?1` rows
+/// that are spread over the table. The golden ratio spreads them without a regular step, which
+/// could be that of a client's batches.
+const JUMPS: &str = "
+    WITH RECURSIVE
+      ends(low, high) AS (SELECT (SELECT min(rowid) FROM state_machine_kv),
+                                 (SELECT max(rowid) FROM state_machine_kv)),
+      sample(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM sample WHERE n < ?1)
+    SELECT coalesce((high - low) * avg((
+      SELECT (SELECT rowid FROM state_machine_kv WHERE key > this.key ORDER BY key LIMIT 1)
+        IS NOT (SELECT rowid FROM state_machine_kv WHERE rowid > this.rowid ORDER BY rowid LIMIT 1)
+      FROM state_machine_kv AS this
+      WHERE this.rowid >= low + (high - low) * (n * 618034 % 1000003 / 1000003.0)
+      ORDER BY this.rowid LIMIT 1
+    )), 0) FROM ends, sample";
+
+impl SqliteReader {
+    /// Whether to sort the rows takes less time than to have SQLite read them in key order.
+    pub(crate) fn is_worth_sorting(&self) -> bool {
+        self.bytes().is_ok_and(|bytes| !memory::can_hold(bytes))
+            && self.is_scattered().unwrap_or(false)
+    }
+
+    /// Whether the jumps cost more than sorting, which writes all rows and reads them again.
+    pub(in crate::statefile::reader) fn is_scattered(&self) -> Result<bool, SqliteError> {
+        let jumps = self
+            .connection
+            .query_row(JUMPS, [SAMPLED_ROWS], |row| row.get::<_, f64>(0));
+        Ok(self.context(jumps)? * JUMP_BYTES > 2.0 * self.bytes()? as f64)
+    }
+
+    /// Most bytes that the sorted rows take. A row has its key and its value in a page, too.
+    pub(in crate::statefile::reader) fn sorted_at_most(&self) -> Result<u64, SqliteError> {
+        let beside = self.rows()?.saturating_mul(BESIDE_ROW);
+        Ok(self.bytes()?.saturating_add(beside))
+    }
+
+    /// Sorts the rows by means of a file in `dir`, until `stopped`. Each row is a group, and its row
+    /// id the place.
+    pub(in crate::statefile::reader) fn sort(
+        &self,
+        dir: &Path,
+        stopped: &dyn Fn() -> bool,
+    ) -> Result<Sorted, Unsortable> {
+        let (mut order, mut rows) = (OrderHash::default(), 0);
+        let indexed = self.scan_index(&mut |row, _, _| {
+            order.push(row.cast_unsigned());
+            rows += 1;
+            Enough::when(stopped())
+        });
+        indexed.map_err(io::Error::other)?;
+        // As much again stays free: for the copy, or for the writes of a node that serves.
+        let bytes = self.bytes().map_err(io::Error::other)?;
+        require_room(dir, 2 * bytes + rows * BESIDE_ROW)?;
+        let (mut sorter, mut taken) = (Sorter::new(durable::create_unnamed(dir)?), Ok(()));
+        let mut take = |row: i64, key: &str, value: &str| {
+            taken = match (key.len() + value.len()) as u64 > LONGEST_LEAF_BYTES {
+                true => Err(Unsortable::LongRow),
+                false => sorter
+                    .row(key.as_bytes(), value.as_bytes())
+                    .and_then(|()| sorter.end_group(row.cast_unsigned()))
+                    .map_err(Unsortable::from),
+            };
+            Enough::when(taken.is_err() || stopped())
+        };
+        in_large_pieces(|| self.scan_table(&mut take)).map_err(io::Error::other)?;
+        taken?;
+        if stopped() {
+            return Err(Unsortable::Io(io::ErrorKind::Interrupted.into()));
+        }
+        Ok(sorter.finish(order.finish())?)
+    }
+
+    /// Sorts the rows beside the database, and hands them to `sink` in key order.
+    ///
+    /// # Errors
+    /// When they cannot be sorted, or `stopped` is true. What `sink` has got is then of no use.
+    pub(crate) fn scan_sorted(
+        &self,
+        stopped: &dyn Fn() -> bool,
+        sink: RowSink<'_>,
+    ) -> Result<(), Unsortable> {
+        self.sort(durable::parent(&self.path), stopped)?.scan(sink)
+    }
+}

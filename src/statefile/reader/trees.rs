@@ -1,0 +1,46 @@
+//! Checks the trees of a redb file before redb follows them.
+
+use std::fs::File;
+use std::path::Path;
+
+use super::SourceError;
+use super::redb::EngineError;
+use crate::format::header::Header;
+use crate::format::redb_tree::{self, Scope, TreeError};
+use crate::statefile::overlay::Overlay;
+
+/// Walks `scope` of the commit that a reader must see, through `overlay`, which lies over `file` and
+/// counts what is read, and of the others that redb may follow.
+///
+/// # Errors
+/// When redb could not follow a tree, or what was durable fails its checksum.
+pub(super) fn walk(
+    path: &Path,
+    file: &File,
+    overlay: &Overlay,
+    scope: Scope,
+) -> Result<(), SourceError> {
+    let damaged = |source: TreeError| match source {
+        TreeError::Read(source) => SourceError::Read {
+            path: path.to_owned(),
+            source,
+        },
+        TreeError::Foreign => SourceError::WrongContent {
+            path: path.to_owned(),
+            wanted: "database",
+            why: source.to_string(),
+        },
+        source => SourceError::Damaged {
+            path: path.to_owned(),
+            source: EngineError::Tree(source),
+        },
+    };
+    let header_error = |source| SourceError::Header {
+        path: path.to_owned(),
+        source,
+    };
+    let header = Header::read(file).map_err(header_error)?;
+    let commit = header.commit().map_err(header_error)?;
+    let mut read = |at, page: &mut [u8]| overlay.read_page(at, page);
+    redb_tree::walk_all(&header, &commit, scope, &mut read).map_err(damaged)
+}

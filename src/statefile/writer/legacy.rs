@@ -1,0 +1,96 @@
+//! Making files that the legacy release opens, and reading them back: redb's
+//! format v2, by the line of redb releases that legacy nodes were built with.
+//! Newer ones cannot write it, and the legacy release panics on theirs.
+//!
+//! Only what a legacy node knows goes into them: pairs, the last applied entry
+//! and the last membership, and of the Raft log its metadata.
+
+// Errors of redb 2 are large, and come once.
+#![allow(clippy::result_large_err)]
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+
+use redb2::ReadableTable as _;
+
+use super::{Expected, Records, TargetError, compare_records};
+use crate::format::record;
+use crate::statefile::copy_control::{CopyControl, VerifiedPart};
+use crate::statefile::copy_rows::Feed;
+use crate::statefile::reader::Metadata;
+
+super::redb_file::functions!(redb2, of_newest);
+
+/// The disk's errors are told as such, whichever release met them.
+fn of_newest(error: redb2::Error) -> redb::Error {
+    match error {
+        redb2::Error::Io(error) => redb::Error::Io(error),
+        other => redb::Error::Corrupted(other.to_string()),
+    }
+}
+
+/// What a legacy node knows of the metadata.
+fn known(metadata: &Metadata) -> Records {
+    let mut records = metadata.records.clone();
+    records.retain(|name, _| [record::LAST_APPLIED, record::LAST_MEMBERSHIP].contains(&&**name));
+    records
+}
+
+/// Makes a state machine in the empty `file`, which `path` names for messages.
+/// Idempotent writes are left out: no legacy node remembers any.
+pub(crate) fn build(
+    path: &Path,
+    file: &File,
+    mut feed: Feed,
+    metadata: &Metadata,
+    stop: &AtomicBool,
+) -> Result<(), TargetError> {
+    let database = fill(path, file, &mut feed, &known(metadata), stop)?;
+    // The reader ends when everything was taken.
+    while feed.next_idempotent().is_some() {}
+    finish(path, &database)
+}
+
+/// Opens the finished file as a legacy node does, and compares all of it.
+pub(crate) fn verify(
+    path: &Path,
+    file: &File,
+    expected: Expected<'_>,
+    control: &CopyControl<'_>,
+) -> Result<(), TargetError> {
+    let database = checked(path, file)?;
+    let wanted = expected.read.rows_digest;
+    let found = read_back(path, &database, wanted.rows, control)?;
+    expected.compare_count(found.rows, control)?;
+    expected.compare_rows(found)?;
+    control.observer.verified(VerifiedPart::Rows {
+        sampled: None,
+        of: found.rows,
+    });
+    let records = on("read the metadata of", path, || {
+        all(&database.begin_read()?, META)
+    })?;
+    compare_records(&known(expected.metadata), &records)?;
+    control.observer.verified(VerifiedPart::Metadata);
+    control.observer.verified(VerifiedPart::Digest(wanted));
+    Ok(())
+}
+
+/// Makes a Raft log in the empty `file` that has the metadata `records` and no
+/// entry, and reads it back.
+pub(crate) fn build_log(path: &Path, file: &File, records: &Records) -> Result<(), TargetError> {
+    on("create", path, || {
+        let database = open(file)?;
+        let write = database.begin_write()?;
+        write.open_table(RAFT_LOG)?;
+        write.open_table(SNAPSHOTS)?;
+        put_all(&write, RAFT_META, records)?;
+        Ok(write.commit()?)
+    })?;
+    let database = checked(path, file)?;
+    let found = on("read back", path, || {
+        all(&database.begin_read()?, RAFT_META)
+    })?;
+    compare_records(records, &found)
+}

@@ -1,0 +1,82 @@
+//! Making the copy, in a temporary file, and verifying it.
+
+mod error;
+pub(crate) mod legacy;
+pub(crate) mod raft_log;
+pub(crate) mod redb;
+mod redb_file;
+pub(crate) mod sqlite;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+pub use self::error::TargetError;
+use super::copy_control::{CopyControl, VerifiedPart};
+use super::copy_rows::{ReadSummary, SampledRow};
+use super::reader::Metadata;
+use crate::format::digest::Digest;
+
+type Records = BTreeMap<String, Vec<u8>>;
+
+/// What a copy must hold.
+#[derive(Clone, Copy)]
+pub(crate) struct Expected<'a> {
+    /// What was read from the source.
+    pub(crate) read: &'a ReadSummary,
+    /// The source's metadata.
+    pub(crate) metadata: &'a Metadata,
+}
+
+impl Expected<'_> {
+    /// Compares the number of rows, and reports it where it is right.
+    fn compare_count(&self, found: u64, control: &CopyControl<'_>) -> Result<(), TargetError> {
+        let wanted = self.read.rows_digest.rows;
+        if found != wanted {
+            return Err(TargetError::Count { wanted, found });
+        }
+        control.observer.verified(VerifiedPart::Count(found));
+        Ok(())
+    }
+
+    fn compare_rows(&self, found: Digest) -> Result<(), TargetError> {
+        if found != self.read.rows_digest {
+            let (wanted, found) = (self.read.rows_digest.to_string(), found.to_string());
+            return Err(TargetError::Digest { wanted, found });
+        }
+        Ok(())
+    }
+
+    fn compare_idempotency(&self, found: Digest) -> Result<(), TargetError> {
+        if found != self.read.idempotency_digest {
+            let (wanted, found) = (self.read.idempotency_digest.to_string(), found.to_string());
+            return Err(TargetError::Idempotency { wanted, found });
+        }
+        Ok(())
+    }
+}
+
+/// Compares the sampled rows with the values that `get` finds in the copy.
+fn compare_sample(
+    sample: &[SampledRow],
+    get: impl Fn(&str) -> Result<Option<String>, TargetError>,
+) -> Result<(), TargetError> {
+    for SampledRow { number, key, value } in sample {
+        if get(key)? != *value {
+            let (number, key) = (*number, key.clone());
+            return Err(TargetError::Value { number, key });
+        }
+    }
+    Ok(())
+}
+
+/// Compares metadata; the error names the first record that differs, or that only one has.
+fn compare_records(wanted: &Records, found: &Records) -> Result<(), TargetError> {
+    let mut names = wanted.keys().chain(found.keys());
+    let differs = names.find(|&name| wanted.get(name) != found.get(name));
+    differs.map_or(Ok(()), |record| {
+        let record = record.clone();
+        Err(TargetError::Metadata { record })
+    })
+}

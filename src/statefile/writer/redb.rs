@@ -1,0 +1,152 @@
+//! Making a redb copy in the current file format (v3), and verifying it: the
+//! way back from SQLite, and the way forward from format v2.
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+
+use redb::{
+    Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _,
+    TableDefinition,
+};
+
+use super::{Expected, Records, TargetError, compare_records, compare_sample};
+use crate::format::digest::Digester;
+use crate::format::{idempotency, tables};
+use crate::statefile::copy_control::{CopyControl, VerifiedPart};
+use crate::statefile::copy_rows::{Feed, SampledRow};
+use crate::statefile::reader::Metadata;
+
+super::redb_file::functions!(redb, std::convert::identity, ?);
+
+pub(super) const IDEMPOTENCY: TableDefinition<'_, u64, (&str, &[u8])> =
+    TableDefinition::new(tables::IDEMPOTENCY);
+pub(super) const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
+    TableDefinition::new(tables::IDEMPOTENCY_KEYS);
+
+/// Makes the tables in the empty `file` and fills them.
+pub(crate) fn build(
+    path: &Path,
+    file: &File,
+    mut feed: Feed,
+    metadata: &Metadata,
+    stop: &AtomicBool,
+) -> Result<(), TargetError> {
+    let database = fill(path, file, &mut feed, &metadata.records, stop)?;
+    on("write idempotent writes to", path, || {
+        write_idempotency(&database, &mut feed)
+    })?;
+    finish(path, &database)
+}
+
+/// Makes an empty state machine in the empty `file`.
+pub(crate) fn create_empty(path: &Path, file: &File) -> Result<(), TargetError> {
+    on("create", path, || {
+        let database = open(file)?;
+        create_tables(&database, &Records::new())?;
+        Ok(database.begin_write()?.commit()?)
+    })
+}
+
+/// Writes all idempotent writes, which are bounded, in one transaction. Where
+/// there is none, there are no tables of them.
+fn write_idempotency(database: &Database, feed: &mut Feed) -> Result<(), redb::Error> {
+    let Some(mut next) = feed.next_idempotent() else {
+        return Ok(());
+    };
+    let write = begin(database)?;
+    let mut records = write.open_table(IDEMPOTENCY)?;
+    let mut keys = write.open_table(IDEMPOTENCY_KEYS)?;
+    loop {
+        let (index, key, record) = next;
+        let key = text(key)?;
+        records.insert(index, (key, record))?;
+        keys.insert(key, index)?;
+        next = match feed.next_idempotent() {
+            Some(next) => next,
+            None => break,
+        };
+    }
+    drop((records, keys));
+    Ok(write.commit()?)
+}
+
+/// Verifies redb's own checksums, every row's checksum, or a sample, and the metadata.
+pub(crate) fn verify(
+    path: &Path,
+    file: &File,
+    expected: Expected<'_>,
+    sample: Option<&[SampledRow]>,
+    control: &CopyControl<'_>,
+) -> Result<(), TargetError> {
+    let database = checked(path, file)?;
+    let rows = on("count", path, || {
+        Ok(database.begin_read()?.open_table(KV)?.len()?)
+    })?;
+    expected.compare_count(rows, control)?;
+    match sample {
+        Some(sample) => {
+            compare_sample(sample, |key| {
+                on("read", path, || {
+                    let table = database.begin_read()?.open_table(KV)?;
+                    Ok(table.get(key)?.map(|value| value.value().to_owned()))
+                })
+            })?;
+            let sampled = Some(sample.len() as u64);
+            control
+                .observer
+                .verified(VerifiedPart::Rows { sampled, of: rows });
+        }
+        None => {
+            let of = expected.read.rows_digest.rows;
+            expected.compare_rows(read_back(path, &database, of, control)?)?;
+            control.observer.verified(VerifiedPart::Rows {
+                sampled: None,
+                of: rows,
+            });
+        }
+    }
+    let found = on("read the metadata of", path, || {
+        all(&database.begin_read()?, META)
+    })?;
+    compare_records(&expected.metadata.records, &found)?;
+    verify_idempotency(&database, path, expected)?;
+    control.observer.verified(VerifiedPart::Metadata);
+    if sample.is_none() {
+        control
+            .observer
+            .verified(VerifiedPart::Digest(expected.read.rows_digest));
+    }
+    Ok(())
+}
+
+/// All of them, however many rows are sampled: they are bounded.
+fn verify_idempotency(
+    database: &Database,
+    path: &Path,
+    expected: Expected<'_>,
+) -> Result<(), TargetError> {
+    let (found, indexed) = on("read the idempotent writes of", path, || {
+        let (read, mut digester) = (database.begin_read()?, Digester::default());
+        let records = match read.open_table(IDEMPOTENCY) {
+            Err(redb::TableError::TableDoesNotExist(_)) => return Ok((digester.finish(), true)),
+            records => records?,
+        };
+        let keys = read.open_table(IDEMPOTENCY_KEYS)?;
+        let mut indexed = records.len()? == keys.len()?;
+        for row in records.iter()? {
+            let (index, value) = row?;
+            let (key, record) = value.value();
+            idempotency::digest(&mut digester, index.value(), key, record);
+            let found = keys.get(key)?.map(|found| found.value());
+            indexed &= found == Some(index.value());
+        }
+        Ok((digester.finish(), indexed))
+    })?;
+    expected.compare_idempotency(found)?;
+    if !indexed {
+        let complaint = "idempotent writes and their index disagree";
+        return Err(TargetError::damaged(path, complaint));
+    }
+    Ok(())
+}

@@ -1,0 +1,183 @@
+//! Writing redb files and reading them back, in both formats. One code for two releases of redb, by
+//! a macro: their types are unrelated, although their methods agree.
+
+/// redb's page cache; also bounds what it keeps of an uncommitted transaction. Rows come in key order,
+/// so that only the last pages are needed again.
+pub(super) const CACHE_BYTES: usize = 8 << 20;
+/// Bytes of rows in one transaction.
+pub(super) const TRANSACTION_BYTES: u64 = 8 << 20;
+/// Rows between two looks at a request to stop, and two progress reports.
+pub(super) const ROWS_PER_REPORT: u64 = 10_000;
+
+/// Tables and functions for the release `$redb`. `$newest` makes an error of the newest release of
+/// its errors. `$try` is `?` where it can refuse a durability.
+macro_rules! functions {
+    ($redb:ident, $newest:path $(, $try:tt)?) => {
+        pub(super) const KV: $redb::TableDefinition<'_, &str, &str> =
+            $redb::TableDefinition::new($crate::format::tables::KV);
+        pub(super) const META: $redb::TableDefinition<'_, &str, &[u8]> =
+            $redb::TableDefinition::new($crate::format::tables::META);
+        const SNAPSHOTS: $redb::TableDefinition<'_, &str, &[u8]> =
+            $redb::TableDefinition::new($crate::format::tables::SNAPSHOTS);
+        pub(super) const RAFT_LOG: $redb::TableDefinition<'_, u64, &[u8]> =
+            $redb::TableDefinition::new($crate::format::tables::RAFT_LOG);
+        pub(super) const RAFT_META: $redb::TableDefinition<'_, &str, &[u8]> =
+            $redb::TableDefinition::new($crate::format::tables::RAFT_META);
+
+        /// Runs `work`, which fails as redb does, with `operation` and `path` in its error.
+        pub(super) fn on<T>(
+            operation: &'static str,
+            path: &Path,
+            work: impl FnOnce() -> Result<T, $redb::Error>,
+        ) -> Result<T, TargetError> {
+            work().map_err(|error| TargetError::Redb {
+                operation,
+                path: path.to_owned(),
+                source: Box::new($newest(error)),
+            })
+        }
+
+        /// Opens `file`, which `path` names for messages. By its descriptor, since
+        /// redb's lock is then that of the descriptor's other users, and since nobody
+        /// can have put another file in its place. Closing gives the lock back.
+        pub(super) fn open(file: &File) -> Result<$redb::Database, $redb::Error> {
+            let file = $redb::backends::FileBackend::new(file.try_clone()?)?;
+            Ok($redb::Builder::new()
+                .set_cache_size(super::redb_file::CACHE_BYTES)
+                .create_with_backend(file)?)
+        }
+
+        /// Begins a transaction whose commit is made durable only by that of [`finish`].
+        pub(super) fn begin(
+            database: &$redb::Database,
+        ) -> Result<$redb::WriteTransaction, $redb::Error> {
+            let mut write = database.begin_write()?;
+            write.set_durability($redb::Durability::None)$($try)?;
+            Ok(write)
+        }
+
+        /// Makes all commits so far durable.
+        pub(super) fn finish(path: &Path, database: &$redb::Database) -> Result<(), TargetError> {
+            on("finish", path, || Ok(database.begin_write()?.commit()?))
+        }
+
+        pub(super) fn put_all(
+            write: &$redb::WriteTransaction,
+            table: $redb::TableDefinition<'_, &str, &[u8]>,
+            records: &Records,
+        ) -> Result<(), $redb::Error> {
+            let mut table = write.open_table(table)?;
+            for (name, record) in records {
+                table.insert(name.as_str(), record.as_slice())?;
+            }
+            Ok(())
+        }
+
+        /// Makes the tables of a state machine, with its metadata.
+        fn create_tables(database: &$redb::Database, meta: &Records) -> Result<(), $redb::Error> {
+            let write = begin(database)?;
+            write.open_table(KV)?;
+            write.open_table(SNAPSHOTS)?;
+            write.open_table(RAFT_LOG)?;
+            write.open_table(RAFT_META)?;
+            put_all(&write, META, meta)?;
+            Ok(write.commit()?)
+        }
+
+        /// Makes a state machine in the empty `file`, with all rows of `feed`. What `feed` has
+        /// besides, and to [`finish`], is left to the caller.
+        fn fill(
+            path: &Path,
+            file: &File,
+            feed: &mut Feed,
+            meta: &Records,
+            stop: &AtomicBool,
+        ) -> Result<$redb::Database, TargetError> {
+            let database = on("create", path, || open(file))?;
+            on("create the tables of", path, || create_tables(&database, meta))?;
+            while on("write rows to", path, || write_some(&database, feed))? {
+                if stop.load(std::sync::atomic::Ordering::Relaxed) {
+                    return Err(TargetError::Stopped);
+                }
+            }
+            Ok(database)
+        }
+
+        /// Writes one transaction's worth of rows; false when the feed is exhausted.
+        fn write_some(database: &$redb::Database, feed: &mut Feed) -> Result<bool, $redb::Error> {
+            let write = begin(database)?;
+            let mut table = write.open_table(KV)?;
+            let mut bytes = 0;
+            let mut more = true;
+            while bytes < super::redb_file::TRANSACTION_BYTES {
+                more = feed.advance();
+                let Some((key, value)) = feed.row().filter(|_| more) else {
+                    break;
+                };
+                table.insert(text(key)?, text(value)?)?;
+                bytes += (key.len() + value.len()) as u64;
+            }
+            drop(table);
+            write.commit()?;
+            Ok(more)
+        }
+
+        fn text(bytes: &[u8]) -> Result<&str, $redb::Error> {
+            std::str::from_utf8(bytes)
+                .map_err(|error| $redb::Error::Corrupted(format!("a row is not UTF-8: {error}")))
+        }
+
+        /// Opens a finished file, whose checksums redb verifies.
+        pub(super) fn checked(path: &Path, file: &File) -> Result<$redb::Database, TargetError> {
+            let mut database = on("open", path, || open(file))?;
+            if !on("check", path, || Ok(database.check_integrity()?))? {
+                return Err(TargetError::damaged(path, "redb had to repair it"));
+            }
+            Ok(database)
+        }
+
+        /// All records of a table.
+        pub(super) fn all(
+            read: &$redb::ReadTransaction,
+            table: $redb::TableDefinition<'_, &str, &[u8]>,
+        ) -> Result<Records, $redb::Error> {
+            let mut records = Records::new();
+            for row in read.open_table(table)?.iter()? {
+                let (name, record) = row?;
+                records.insert(name.value().to_owned(), record.value().to_vec());
+            }
+            Ok(records)
+        }
+
+        /// Reads all rows, which should be as many as `of`.
+        fn read_back(
+            path: &Path,
+            database: &$redb::Database,
+            of: u64,
+            control: &CopyControl<'_>,
+        ) -> Result<$crate::format::digest::Digest, TargetError> {
+            let found = on("read back", path, || {
+                let read = database.begin_read()?;
+                let mut digester = $crate::format::digest::Digester::default();
+                let mut done = 0_u64;
+                for row in read.open_table(KV)?.iter()? {
+                    let (key, value) = row?;
+                    digester.row(key.value().as_bytes(), value.value().as_bytes());
+                    done += 1;
+                    if done.is_multiple_of(super::redb_file::ROWS_PER_REPORT) {
+                        if control.stopped() {
+                            break;
+                        }
+                        control.observer.verifying(done, of);
+                    }
+                }
+                Ok(digester.finish())
+            })?;
+            match control.stopped() {
+                true => Err(TargetError::Stopped),
+                false => Ok(found),
+            }
+        }
+    };
+}
+pub(super) use functions;

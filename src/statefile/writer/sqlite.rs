@@ -1,0 +1,139 @@
+//! Making a SQLite copy as fast as it can be made.
+//!
+//! SQLite pulls the rows itself, by `INSERT ... SELECT` from a virtual table
+//! over the [`Feed`] (`feed_table`): a third faster than a statement for each row, and eight
+//! times faster than that with a journal. The file is temporary until it is
+//! complete, verified and durable, so that it needs no journal.
+
+mod feed_table;
+mod verify;
+
+use std::ffi::c_int;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::{Connection, OpenFlags};
+
+pub(crate) use self::verify::{verify, verify_sample};
+use super::TargetError;
+use crate::format::sqlite;
+use crate::fs::durable;
+use crate::statefile::copy_rows::Feed;
+use crate::statefile::reader::Metadata;
+
+/// Page cache while the copy is made. Rows arrive in key order, so that only
+/// the last path of each tree is needed again; what is larger than the
+/// processor's own cache makes writing slower.
+const BUILD_CACHE_KIB: i64 = 2 * 1024;
+/// Bytes at the end of the file in which SQLite has pages still to write.
+const UNSETTLED_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
+/// SQLite instructions between two looks at the stop flag: about a millisecond.
+const INSTRUCTIONS_PER_STOP_CHECK: c_int = 100_000;
+
+/// Makes the tables in the empty file `path` and fills them.
+pub(crate) fn build(
+    path: &Path,
+    feed: Feed,
+    metadata: &Metadata,
+    stop: &Arc<AtomicBool>,
+) -> Result<(), TargetError> {
+    let failed = |operation| unless_stopped(operation, path, stop);
+    let mut connection = sqlite::connect(path, flags()).map_err(failed("open"))?;
+    prepare(&connection).map_err(failed("create the tables of"))?;
+    interrupt_on_stop(&mut connection, stop).map_err(failed("watch"))?;
+    fill(&connection, feed, metadata, path).map_err(failed("write rows to"))?;
+    // From here on the file says that it wants a write-ahead log, and has none.
+    connection
+        .pragma_update(None, "journal_mode", "WAL")
+        .map_err(failed("finish"))?;
+    connection
+        .close()
+        .map_err(|(_, source)| failed("close")(source))
+}
+
+/// Makes an empty state machine in the empty file `path`.
+pub(crate) fn create_empty(path: &Path) -> Result<(), TargetError> {
+    let failed = TargetError::sqlite("create", path);
+    let connection = sqlite::connect(path, flags()).map_err(failed)?;
+    prepare(&connection).map_err(failed)?;
+    connection
+        .pragma_update(None, "journal_mode", "WAL")
+        .map_err(failed)?;
+    close(connection, path)
+}
+
+fn flags() -> OpenFlags {
+    OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE
+}
+
+fn prepare(connection: &Connection) -> rusqlite::Result<()> {
+    connection.pragma_update(None, "page_size", sqlite::PAGE_BYTES)?;
+    connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
+    sqlite::without_journal(connection)?;
+    connection.pragma_update(None, "synchronous", "OFF")?;
+    connection.pragma_update(None, "cache_size", -BUILD_CACHE_KIB)?;
+    connection.execute_batch(sqlite::SCHEMA)?;
+    connection.execute_batch(sqlite::MIGRATIONS_SCHEMA)?;
+    connection.execute_batch(sqlite::IDEMPOTENCY_SCHEMA)
+}
+
+fn close(connection: Connection, path: &Path) -> Result<(), TargetError> {
+    let failed = TargetError::sqlite("close", path);
+    connection.close().map_err(|(_, source)| failed(source))
+}
+
+/// As [`TargetError::sqlite`], but what fails because SQLite was told to stop is
+/// [`TargetError::Stopped`].
+fn unless_stopped(
+    operation: &'static str,
+    path: &Path,
+    stop: &AtomicBool,
+) -> impl Fn(rusqlite::Error) -> TargetError + Copy {
+    move |source| {
+        if stop.load(Ordering::Relaxed) {
+            return TargetError::Stopped;
+        }
+        TargetError::sqlite(operation, path)(source)
+    }
+}
+
+fn interrupt_on_stop(connection: &mut Connection, stop: &Arc<AtomicBool>) -> rusqlite::Result<()> {
+    let stop = Arc::clone(stop);
+    let should_stop = move || stop.load(Ordering::Relaxed);
+    connection.progress_handler(INSTRUCTIONS_PER_STOP_CHECK, Some(should_stop))
+}
+
+fn fill(
+    connection: &Connection,
+    feed: Feed,
+    metadata: &Metadata,
+    path: &Path,
+) -> rusqlite::Result<()> {
+    let feed_back = feed_table::create(connection, feed, durable::open(path).ok())?;
+    connection.execute_batch("BEGIN")?;
+    connection.execute_batch(
+        "INSERT INTO state_machine_kv(key, value) SELECT key, value FROM aspen_feed",
+    )?;
+    let mut insert = connection.prepare("INSERT INTO state_machine_meta VALUES (?1, ?2)")?;
+    for (key, value) in &metadata.records {
+        insert.execute((key, value))?;
+    }
+    if let Some(mut feed) = feed_back() {
+        let mut insert = connection.prepare("INSERT INTO aspen_idempotency VALUES (?1, ?2, ?3)")?;
+        while let Some((index, key, record)) = feed.next_idempotent() {
+            insert.execute((sqlite::log_index(index), Text(key), record))?;
+        }
+    }
+    connection.execute_batch("COMMIT")
+}
+
+/// Text as SQLite takes it, known to be UTF-8.
+struct Text<'a>(&'a [u8]);
+
+impl rusqlite::ToSql for Text<'_> {
+    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
+        Ok(ToSqlOutput::Borrowed(ValueRef::Text(self.0)))
+    }
+}

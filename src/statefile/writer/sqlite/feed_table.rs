@@ -1,0 +1,150 @@
+//! The table `aspen_feed` that SQLite selects the rows of a copy from. It is virtual: its rows are
+//! those of a [`Feed`], as they come.
+
+use std::borrow::Cow;
+use std::ffi::{CStr, c_int};
+use std::fs::File;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rusqlite::vtab::{
+    Context, Filters, IndexInfo, Module, VTab, VTabConfig, VTabConnection, VTabCursor,
+};
+use rusqlite::{Connection, ffi};
+
+use super::{Text, UNSETTLED_BYTES};
+use crate::fs::durable::{self, WriteBehind};
+use crate::resources::memory;
+use crate::statefile::copy_rows::Feed;
+
+/// Makes the table. `written` is the file that its rows are written to. Behind them there is more
+/// in the feed: what is returned gives it back.
+pub(super) fn create(
+    connection: &Connection,
+    feed: Feed,
+    written: Option<File>,
+) -> rusqlite::Result<impl FnOnce() -> Option<Feed>> {
+    const TABLE: Module<'_, FeedTable> = Module::eponymous_only_module();
+    let shared = Arc::new(Mutex::new(Some(Rows {
+        feed,
+        written: written.map(|file| (file, WriteBehind::new(memory::total() / 4))),
+        since_writeback: 0,
+        at: 0,
+    })));
+    connection.create_module(c"aspen_feed", &TABLE, Some(Arc::clone(&shared)))?;
+    Ok(move || shared.lock().take().map(|rows| rows.feed))
+}
+
+/// The rows on their way in.
+struct Rows {
+    feed: Feed,
+    /// The file being written, to have the kernel write it out along the way.
+    written: Option<(File, WriteBehind)>,
+    since_writeback: u64,
+    at: i64,
+}
+
+impl Rows {
+    fn advance(&mut self) -> bool {
+        let more = self.feed.advance();
+        self.at += 1;
+        if let (Some((key, value)), Some((file, behind))) = (self.feed.row(), &mut self.written) {
+            self.since_writeback += (key.len() + value.len()) as u64;
+            if self.since_writeback > durable::COPY_CHUNK {
+                self.since_writeback = 0;
+                let end = file.metadata().map_or(0, |about| about.len());
+                behind.reach(file, end.saturating_sub(UNSETTLED_BYTES));
+            }
+        }
+        more
+    }
+}
+
+/// The virtual table `aspen_feed(key, value)`; it can be read once.
+#[repr(C)]
+struct FeedTable {
+    base: ffi::sqlite3_vtab,
+    rows: Arc<Mutex<Option<Rows>>>,
+}
+
+#[repr(C)]
+struct FeedCursor {
+    base: ffi::sqlite3_vtab_cursor,
+    rows: Option<Rows>,
+    shared: Arc<Mutex<Option<Rows>>>,
+    more: bool,
+}
+
+impl Drop for FeedCursor {
+    /// Gives the feed back: behind the rows there is more.
+    fn drop(&mut self) {
+        let mut shared = self.shared.lock();
+        *shared = self.rows.take();
+    }
+}
+
+// SAFETY: the struct is `repr(C)` and begins with `sqlite3_vtab`, as the trait demands.
+unsafe impl VTab<'_> for FeedTable {
+    type Aux = Arc<Mutex<Option<Rows>>>;
+    type Cursor = FeedCursor;
+
+    fn connect(
+        db: &mut VTabConnection,
+        aux: Option<&Self::Aux>,
+        _module: &[u8],
+        _database: &[u8],
+        _table: &[u8],
+        _arguments: &[&[u8]],
+    ) -> rusqlite::Result<(Cow<'static, CStr>, Self)> {
+        db.config(VTabConfig::DirectOnly)?;
+        let rows = aux.map(Arc::clone).unwrap_or_default();
+        let base = ffi::sqlite3_vtab::default();
+        Ok((
+            Cow::Borrowed(c"CREATE TABLE x(key TEXT, value TEXT)"),
+            Self { base, rows },
+        ))
+    }
+
+    fn best_index(&self, info: &mut IndexInfo) -> rusqlite::Result<bool> {
+        info.set_estimated_rows(i64::MAX);
+        Ok(true)
+    }
+
+    fn open(&mut self) -> rusqlite::Result<FeedCursor> {
+        let rows = self.rows.lock().take();
+        Ok(FeedCursor {
+            base: ffi::sqlite3_vtab_cursor::default(),
+            rows,
+            shared: Arc::clone(&self.rows),
+            more: false,
+        })
+    }
+}
+
+// SAFETY: the struct is `repr(C)` and begins with `sqlite3_vtab_cursor`, as the trait demands.
+unsafe impl VTabCursor for FeedCursor {
+    fn filter(&mut self, _: c_int, _: Option<&str>, _: &Filters<'_>) -> rusqlite::Result<()> {
+        VTabCursor::next(self)
+    }
+
+    fn next(&mut self) -> rusqlite::Result<()> {
+        self.more = self.rows.as_mut().is_some_and(Rows::advance);
+        Ok(())
+    }
+
+    fn eof(&self) -> bool {
+        !self.more
+    }
+
+    fn column(&self, context: &mut Context, column: c_int) -> rusqlite::Result<()> {
+        match self.rows.as_ref().and_then(|rows| rows.feed.row()) {
+            Some((key, _)) if column == 0 => context.set_result(Text(key)),
+            Some((_, value)) => context.set_result(Text(value)),
+            None => Ok(()),
+        }
+    }
+
+    fn rowid(&self) -> rusqlite::Result<i64> {
+        Ok(self.rows.as_ref().map_or(0, |rows| rows.at))
+    }
+}

@@ -1,0 +1,224 @@
+//! Verifying a SQLite copy, all of it or a sample.
+
+use std::path::Path;
+use std::sync::mpsc::channel;
+
+use rusqlite::Connection;
+use rusqlite::types::ValueRef;
+
+use super::{close, interrupt_on_stop, unless_stopped};
+use crate::format::digest::{Batch, Digest, Digester};
+use crate::format::idempotency;
+use crate::format::sqlite::{self, Access};
+use crate::fs::sqlite_vfs::in_large_pieces;
+use crate::statefile::copy_control::{CopyControl, VerifiedPart};
+use crate::statefile::copy_rows::SampledRow;
+use crate::statefile::reader::SourceError;
+use crate::statefile::writer::{Expected, TargetError, compare_records, compare_sample};
+use crate::threads;
+
+/// Page cache of each pass that reads the copy back, from end to end and once.
+const VERIFY_CACHE_KIB: i64 = 512;
+/// Rows between two reports of a walk. The index's walk waits for each report of the table's walk,
+/// so that it finds its pages in memory.
+const ROWS_PER_REPORT: i64 = 1_000;
+
+/// Verifies everything: structure, table and index against the source and so
+/// against each other, and the metadata, through the node's own open path.
+///
+/// `PRAGMA integrity_check` looks up the index entry of every row, which takes
+/// longer than the copy did. The same is proven here by three passes side by
+/// side: `quick_check` verifies the structure of all b-trees; a walk of the
+/// table shows that row n is the source's n-th row; a walk of the index shows
+/// that its n-th entry is the source's n-th key and points at row n.
+///
+/// Where the copy does not fit into memory, each pass reads it from the disk, from end to
+/// end. But the index's pages lie between those of the rows: its walk follows that of the
+/// table and finds them in memory.
+pub(crate) fn verify(
+    path: &Path,
+    expected: Expected<'_>,
+    control: &CopyControl<'_>,
+) -> Result<(), TargetError> {
+    // Opened as the node will open it, so that a copy that the node would refuse fails here.
+    let connection = sqlite::open(path, Access::Write)?;
+    let digests = std::thread::scope(|scope| -> Result<_, TargetError> {
+        let (table_is_at, follow) = channel();
+        let structure = threads::start_in(scope, "structure", || {
+            in_large_pieces(|| quick_check(path, control))
+        });
+        let structure = structure.map_err(SourceError::from)?;
+        let index = threads::start_in(scope, "index", move || {
+            // Once the table's walk has ended there is nothing to wait for.
+            walk(path, INDEX, control, |_| {
+                let _ = follow.recv();
+            })
+        });
+        let index = index.map_err(SourceError::from)?;
+        let report = move |done| {
+            // Where the index's walk has ended early, its error is told below.
+            let _ = table_is_at.send(());
+            let (observer, total) = (control.observer, expected.read.rows_digest.rows);
+            observer.verifying(done, total);
+        };
+        let table = in_large_pieces(|| walk(path, TABLE, control, report));
+        let index = index
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let structure = structure
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let digests = (table?, index?);
+        structure?;
+        Ok(digests)
+    });
+    let (found, index) = digests?;
+    expected.compare_count(found.rows, control)?;
+    expected.compare_rows(found)?;
+    if index != expected.read.keys_digest {
+        return Err(TargetError::damaged(path, "table and index disagree"));
+    }
+    control.observer.verified(VerifiedPart::Rows {
+        sampled: None,
+        of: found.rows,
+    });
+    verify_records(&connection, path, expected)?;
+    control.observer.verified(VerifiedPart::Metadata);
+    control.observer.verified(VerifiedPart::Digest(found));
+    close(connection, path)
+}
+
+/// Compares counts, a sample of rows and the metadata.
+pub(crate) fn verify_sample(
+    path: &Path,
+    expected: Expected<'_>,
+    sample: &[SampledRow],
+    control: &CopyControl<'_>,
+) -> Result<(), TargetError> {
+    let connection = sqlite::open(path, Access::Write)?;
+    let failed = TargetError::sqlite("read", path);
+    let rows = connection
+        .query_row("SELECT count(*) FROM state_machine_kv", [], |row| {
+            row.get::<_, i64>(0)
+        })
+        .map_err(failed)?
+        .unsigned_abs();
+    expected.compare_count(rows, control)?;
+    compare_sample(sample, |key| value_of(&connection, key).map_err(failed))?;
+    let sampled = Some(sample.len() as u64);
+    control
+        .observer
+        .verified(VerifiedPart::Rows { sampled, of: rows });
+    verify_records(&connection, path, expected)?;
+    control.observer.verified(VerifiedPart::Metadata);
+    close(connection, path)
+}
+
+fn value_of(connection: &Connection, key: &str) -> rusqlite::Result<Option<String>> {
+    use rusqlite::OptionalExtension as _;
+    connection
+        .prepare_cached("SELECT value FROM state_machine_kv WHERE key = ?1")?
+        .query_row([key], |row| row.get(0))
+        .optional()
+}
+
+/// A connection of the node's kind that reads the copy once, until told to stop.
+fn open_to_verify(path: &Path, control: &CopyControl<'_>) -> Result<Connection, TargetError> {
+    let mut connection = sqlite::open(path, Access::Read)?;
+    connection
+        .pragma_update(None, "cache_size", -VERIFY_CACHE_KIB)
+        .and_then(|()| interrupt_on_stop(&mut connection, &control.stop))
+        .map_err(TargetError::sqlite("prepare to check", path))?;
+    Ok(connection)
+}
+
+fn quick_check(path: &Path, control: &CopyControl<'_>) -> Result<(), TargetError> {
+    let connection = open_to_verify(path, control)?;
+    let failed = unless_stopped("check", path, &control.stop);
+    require_ok(&connection, path, "PRAGMA quick_check(1)", failed)
+}
+
+/// Runs one of SQLite's own checks, which answers `ok` or its first complaint.
+fn require_ok(
+    connection: &Connection,
+    path: &Path,
+    check: &str,
+    failed: impl Fn(rusqlite::Error) -> TargetError,
+) -> Result<(), TargetError> {
+    let verdict = connection.query_row(check, [], |row| row.get::<_, String>(0));
+    match verdict.map_err(failed)? {
+        verdict if verdict == "ok" => Ok(()),
+        complaint => Err(TargetError::damaged(path, complaint)),
+    }
+}
+
+/// The table's rows in the order in which they were written.
+const TABLE: &str = "SELECT rowid, key, value FROM state_machine_kv NOT INDEXED ORDER BY rowid";
+/// The index's entries in key order; SQLite need not look at the table for them.
+const INDEX: &str = "SELECT rowid, key, '' FROM state_machine_kv \
+     INDEXED BY sqlite_autoindex_state_machine_kv_1 ORDER BY key";
+
+/// Computes the digest of what `select` yields. The copy was written in key
+/// order into an empty table, so that the n-th of either walk has row id n.
+/// Now and then, and in the end, `report` hears how many rows are done.
+fn walk(
+    path: &Path,
+    select: &str,
+    control: &CopyControl<'_>,
+    mut report: impl FnMut(u64),
+) -> Result<Digest, TargetError> {
+    let failed = unless_stopped("read back", path, &control.stop);
+    let connection = open_to_verify(path, control)?;
+    let mut select = connection.prepare(select).map_err(failed)?;
+    let mut rows = select.query([]).map_err(failed)?;
+    let (mut digester, mut batch) = (Digester::default(), Batch::default());
+    let mut done = 0_i64;
+    while let Some(row) = rows.next().map_err(failed)? {
+        done += 1;
+        if row.get_ref(0).map_err(failed)? != ValueRef::Integer(done) {
+            let complaint = format!("row id {done} is missing");
+            return Err(TargetError::damaged(path, complaint));
+        }
+        batch.push(text(row, 1).map_err(failed)?, text(row, 2).map_err(failed)?);
+        digester.drain(&mut batch);
+        if done % ROWS_PER_REPORT == 0 {
+            report(done.unsigned_abs());
+        }
+    }
+    report(done.unsigned_abs());
+    digester.batch(&batch);
+    Ok(digester.finish())
+}
+
+fn text<'a>(row: &'a rusqlite::Row<'_>, column: usize) -> rusqlite::Result<&'a [u8]> {
+    match row.get_ref(column)? {
+        ValueRef::Text(bytes) => Ok(bytes),
+        other => Err(rusqlite::Error::InvalidColumnType(
+            column,
+            "text".to_owned(),
+            other.data_type(),
+        )),
+    }
+}
+
+/// Verifies the metadata, and all idempotent writes however many rows are sampled: they are
+/// bounded. SQLite's own check shows that their table and index agree, as [`verify`] does for the
+/// pairs.
+fn verify_records(
+    connection: &Connection,
+    path: &Path,
+    expected: Expected<'_>,
+) -> Result<(), TargetError> {
+    let found = sqlite::metadata(connection).map_err(TargetError::sqlite("read", path))?;
+    compare_records(&expected.metadata.records, &found)?;
+    let failed = TargetError::sqlite("read the idempotent writes of", path);
+    let mut digester = Digester::default();
+    sqlite::scan_idempotency(connection, |index, key, record| {
+        idempotency::digest(&mut digester, index, key, record);
+        Ok::<_, std::convert::Infallible>(())
+    })
+    .map_err(failed)?;
+    expected.compare_idempotency(digester.finish())?;
+    let check = "PRAGMA integrity_check(aspen_idempotency)";
+    require_ok(connection, path, check, failed)
+}

@@ -1,0 +1,167 @@
+//! Treats a full disk as a slow one: what fails for lack of space is repeated until it succeeds.
+//!
+//! The Raft log does so below redb, which refuses every operation after one failed write. It would
+//! have to be closed and repaired, on a disk that has no room for that. So redb never sees the error,
+//! and reads go on. There is one exception: while a quota keeps the file from growing, redb blocks
+//! reads of it. Only the threads that write wait, and only when they write to a file or extend it.
+//!
+//! Applying does so too: an error would end the node, and nothing is lost by waiting.
+//!
+//! Every other error is final, above all that of an fsync: afterwards nobody knows what is on the
+//! disk, and a second fsync may succeed without having written it.
+
+use std::error::Error;
+use std::thread::ThreadId;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::resources::Exhausted;
+use crate::telemetry::{Chain, events};
+
+/// Pause between two tries on a full disk: too short to be noticed by whoever frees space.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// What the threads that wait and those who ask about it share.
+#[derive(Debug)]
+pub(crate) struct EnospcRetry {
+    /// What does not happen while there is no space.
+    stops: &'static str,
+    /// What happens again then.
+    goes_on: &'static str,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The threads that wait for space, and all others get the error; `None` if all wait.
+    threads: Option<Vec<ThreadId>>,
+    /// Nobody waits any more.
+    over: bool,
+    /// Why somebody waits at the moment.
+    reason: Option<String>,
+}
+
+impl EnospcRetry {
+    /// For the Raft log. A thread waits only once it has called [`begin`](Self::begin).
+    pub(super) fn of_log() -> Self {
+        let (stops, goes_on) = ("No write is confirmed", "the Raft log goes on writing");
+        let threads = Some(Vec::new());
+        Self::new(stops, goes_on, threads)
+    }
+
+    /// For whoever applies entries.
+    pub(crate) fn of_applying() -> Self {
+        Self::new("No entry is applied", "entries are applied", None)
+    }
+
+    fn new(stops: &'static str, goes_on: &'static str, threads: Option<Vec<ThreadId>>) -> Self {
+        Self {
+            stops,
+            goes_on,
+            state: Mutex::new(State {
+                threads,
+                ..State::default()
+            }),
+            changed: Condvar::new(),
+        }
+    }
+
+    /// Lets the thread that calls this wait from now on.
+    pub(super) fn begin(&self) {
+        let mut state = self.state.lock();
+        let threads = state.threads.get_or_insert_default();
+        threads.push(std::thread::current().id());
+    }
+
+    /// Ends all waiting: what cannot be written then fails.
+    pub(crate) fn end(&self) {
+        self.state.lock().over = true;
+        self.changed.notify_all();
+    }
+
+    /// Why somebody waits, if so.
+    pub(crate) fn reason(&self) -> Option<String> {
+        self.state.lock().reason.clone()
+    }
+
+    /// Does `work` until it succeeds, or fails for another reason than space. `lacks` tells what an
+    /// error says there is no room in.
+    pub(crate) fn retry<T, E: Error + 'static>(
+        &self,
+        mut work: impl FnMut() -> Result<T, E>,
+        lacks: impl Fn(&E) -> Option<Exhausted>,
+    ) -> Result<T, E> {
+        let mut waited = false;
+        let result = loop {
+            match work() {
+                Err(error) => match lacks(&error) {
+                    Some(why) if self.pause(why, &error, waited) => waited = true,
+                    _ => break Err(error),
+                },
+                done => break done,
+            }
+        };
+        if waited {
+            self.state.lock().reason = None;
+            if result.is_ok() {
+                tracing::info!(
+                    MESSAGE_ID = events::DISK_RECOVERED,
+                    "There is space again: {}",
+                    self.goes_on
+                );
+            }
+        }
+        result
+    }
+
+    /// Waits a moment; false if this thread is not to wait.
+    fn pause(&self, why: Exhausted, error: &(dyn Error + 'static), again: bool) -> bool {
+        let mut state = self.state.lock();
+        let waits = |threads: &Vec<ThreadId>| threads.contains(&std::thread::current().id());
+        if state.over || !state.threads.as_ref().is_none_or(waits) {
+            return false;
+        }
+        // Another thread that waited, and has what it needs, may have taken the reason away.
+        if !again || state.reason.is_none() {
+            let reason = format!("{why}; {}: {}", why.cure(), Chain(error));
+            if !again {
+                tracing::error!(MESSAGE_ID = events::DISK_FULL, "{}: {reason}", self.stops);
+            }
+            state.reason = Some(reason);
+        }
+        self.changed.wait_for(&mut state, PAUSE);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::io;
+
+    use super::*;
+
+    /// The node said that all was well, and kept the lead, while it could apply nothing.
+    #[test]
+    fn the_reason_stays_for_as_long_as_anybody_waits() {
+        let space = EnospcRetry::of_applying();
+        let full = || Err::<(), _>(io::Error::from(io::ErrorKind::StorageFull));
+        let (mut tries, mut waits) = (0, Vec::new());
+        let work = || {
+            tries += 1;
+            waits.push(space.reason().is_some());
+            if tries == 2 {
+                // Meanwhile somebody else waits, and needs less.
+                let mut others = vec![Ok(()), full()];
+                space.retry(|| others.pop().unwrap(), Exhausted::of)?;
+                assert_eq!(space.reason(), None);
+            }
+            if tries < 4 { full() } else { Ok(()) }
+        };
+        space.retry(work, Exhausted::of).unwrap();
+        assert_eq!(waits, [false, true, true, true]);
+        assert_eq!(space.reason(), None);
+    }
+}

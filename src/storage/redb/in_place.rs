@@ -1,0 +1,231 @@
+//! Opening a redb file where it is, which may be damaged, or made by somebody else.
+//!
+//! A migration verifies all of its source before redb may read it. A node opens its own files at each
+//! start, which must not take longer the more they hold. redb 4.6.0 bounds a part itself: no tree has
+//! more than 128 levels, and a repair reads no more pages of a tree than the file has. The rest is
+//! bounded here, for the state machine and for the Raft log:
+//!
+//! | what a file could do | what prevents it |
+//! |---|---|
+//! | ask for gigabytes by its header; have redb read all of it for each of thousands of tables | before redb reads anything, the header, the list of tables, the first page of each and redb's own trees are checked |
+//! | refer to a page of gigabytes, for which redb takes the memory before it reads | every branch page is looked at when redb reads it |
+//! | have redb panic | the panic becomes an error |
+//!
+//! So a file that makes no sense ends in an error, in little memory and stack. To open a file that
+//! was closed takes as long as to read some pages. One that was not closed is repaired by redb, which
+//! also verifies the checksums of the rows. Otherwise nothing verifies these before a row is read.
+
+use std::io;
+use std::mem::ManuallyDrop;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use redb::{Builder, Database, StorageBackend};
+
+use crate::exit::Exit;
+use crate::format::header::{HEADER_BYTES, Header, HeaderError};
+use crate::format::redb_tree::{self, LONGEST_PAGE_BYTES, Scope, TreeError};
+use crate::panics;
+
+/// Pages of so many bytes are taken without a look at the length of the file.
+const SHORT_PAGE_BYTES: u64 = 1 << 20;
+
+/// What is wrong with a file, apart from redb's own errors.
+#[derive(Debug, thiserror::Error)]
+enum Damage {
+    #[error(transparent)]
+    Header(#[from] HeaderError),
+    #[error(transparent)]
+    Tree(#[from] TreeError),
+    #[error("one of its pages refers to a page of {0} bytes")]
+    HugePage(u64),
+}
+
+impl From<Damage> for io::Error {
+    fn from(damage: Damage) -> Self {
+        match damage {
+            Damage::Tree(TreeError::Read(error)) => error,
+            damage => Self::new(io::ErrorKind::InvalidData, damage),
+        }
+    }
+}
+
+/// An open database. To close it changes the file, and what redb does then with a damaged one must not
+/// end the process.
+pub(in crate::storage) struct Opened(ManuallyDrop<Database>);
+
+impl Deref for Opened {
+    type Target = Database;
+
+    fn deref(&self) -> &Database {
+        &self.0
+    }
+}
+
+impl Opened {
+    /// Closes it so that the next open has nothing to repair.
+    pub(in crate::storage) fn close(self) -> Result<(), redb::Error> {
+        let mut database = ManuallyDrop::new(self);
+        // SAFETY: it is taken once, since `drop` is not called.
+        let database = unsafe { ManuallyDrop::take(&mut database.0) };
+        contained(|| Ok(database.close()?))
+    }
+}
+
+impl Drop for Opened {
+    fn drop(&mut self) {
+        // SAFETY: nothing uses it after this.
+        let database = unsafe { ManuallyDrop::take(&mut self.0) };
+        let _ = contained(|| Ok(database.close()?));
+    }
+}
+
+/// Opens the database in `file`, which must not be empty. One that was not closed is repaired.
+pub(in crate::storage) fn open(
+    file: impl StorageBackend,
+    cache_bytes: usize,
+) -> Result<Opened, redb::Error> {
+    let opened = contained(|| {
+        let file = Guarded {
+            file,
+            is_checked: AtomicBool::new(false),
+        };
+        let mut builder = Builder::new();
+        let database = builder
+            .set_cache_size(cache_bytes)
+            .create_with_backend(file)?;
+        Ok(Opened(ManuallyDrop::new(database)))
+    });
+    opened.map_err(|error| match error {
+        // Nothing is wrong with the disk.
+        redb::Error::Io(error) if error.get_ref().is_some_and(|why| why.is::<Damage>()) => {
+            redb::Error::Corrupted(error.to_string())
+        }
+        error => error,
+    })
+}
+
+/// Makes an empty commit in one phase. Closing or repairing the file was a commit in two phases.
+/// After one of those, the header cannot tell a crash in the next commit from a flipped bit
+/// ([`Header::commit`]), unless that commit changes no data.
+pub(in crate::storage) fn commit_empty(database: &Database) -> Result<(), redb::Error> {
+    Ok(database.begin_write()?.commit()?)
+}
+
+/// Runs `work`; a panic in redb, which trusts a file that was closed cleanly, becomes an error.
+pub(in crate::storage) fn contained<T>(
+    work: impl FnOnce() -> Result<T, redb::Error>,
+) -> Result<T, redb::Error> {
+    // redb makes nothing durable of what `work` leaves half done.
+    panics::contained(work)
+        .unwrap_or_else(|reason| Err(redb::Error::Corrupted(format!("redb panicked: {reason}"))))
+}
+
+/// The exit code that fits an error of redb.
+pub(in crate::storage) fn exit(error: &redb::Error) -> Exit {
+    match error {
+        // Of a foreign, damaged or truncated file.
+        redb::Error::Io(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
+            ) =>
+        {
+            Exit::Data
+        }
+        redb::Error::Io(error) => Exit::of_io(error),
+        redb::Error::DatabaseAlreadyOpen => Exit::Locked,
+        redb::Error::PreviousIo => Exit::Io,
+        _ => Exit::Data,
+    }
+}
+
+/// Checks all that is to be checked before redb reads `file`.
+fn check(file: &dyn StorageBackend) -> io::Result<()> {
+    let length = file.len()?;
+    let mut bytes = [0; HEADER_BYTES];
+    if length < HEADER_BYTES as u64 {
+        // redb says what it is.
+        return Ok(());
+    }
+    file.read(0, &mut bytes)?;
+    let Ok(header) = Header::parse(bytes, length) else {
+        return Ok(());
+    };
+    let check = || -> Result<(), Damage> {
+        let commit = header.commit()?;
+        if commit.version != 3 {
+            // redb says that it is to be upgraded.
+            return Ok(());
+        }
+        header.check_length()?;
+        let mut read = |at, page: &mut [u8]| file.read(at, page);
+        redb_tree::walk_all(&header, &commit, Scope::OwnTables, &mut read)?;
+        Ok(())
+    };
+    Ok(check()?)
+}
+
+/// The methods of a [`StorageBackend`] that close and lock, for one that has another in `file`.
+macro_rules! forward_close_and_locks {
+    () => {
+        fn close(&self) -> std::io::Result<()> {
+            self.file.close()
+        }
+
+        forward_close_and_locks! {
+            try_lock_range -> bool, try_lock_shared_range -> bool, query_lock_range -> bool,
+            lock_range -> (), lock_shared_range -> (), unlock_range -> (),
+        }
+    };
+    ($($method:ident -> $answer:ty,)+) => {$(
+        fn $method(
+            &self,
+            start: std::ops::Bound<u64>,
+            end: std::ops::Bound<u64>,
+        ) -> Result<$answer, ::redb::BackendError> {
+            self.file.$method(start, end)
+        }
+    )+};
+}
+pub(in crate::storage) use forward_close_and_locks;
+
+/// A file as redb sees it.
+#[derive(Debug)]
+struct Guarded<F> {
+    file: F,
+    is_checked: AtomicBool,
+}
+
+impl<F: StorageBackend> StorageBackend for Guarded<F> {
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        // redb locks a file before it reads from it, so nobody else writes to it now.
+        if !self.is_checked.swap(true, Ordering::Relaxed) {
+            check(&self.file)?;
+        }
+        self.file.read(offset, out)?;
+        let next = redb_tree::longest_child(out);
+        if next > SHORT_PAGE_BYTES && next > self.file.len()?.min(LONGEST_PAGE_BYTES) {
+            return Err(Damage::HugePage(next).into());
+        }
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        StorageBackend::sync_data(&self.file)
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.file.write(offset, data)
+    }
+
+    forward_close_and_locks!();
+}

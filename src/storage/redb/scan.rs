@@ -1,0 +1,76 @@
+//! Reading all that a state machine holds, in one transaction.
+
+use std::collections::BTreeMap;
+
+use redb::{AccessGuard, ReadTransaction, ReadableTable as _};
+
+use super::in_place::contained;
+use super::{IDEMPOTENCY, KV, META, Remembered};
+
+/// All metadata records.
+pub(super) fn records(read: &ReadTransaction) -> Result<BTreeMap<String, Vec<u8>>, redb::Error> {
+    let mut records = BTreeMap::new();
+    for row in read.open_table(META)?.iter()? {
+        let (key, value) = row?;
+        let last = records.last_key_value().map(|(last, _)| last);
+        require_order(last.map(String::as_str), key.value())?;
+        records.insert(key.value().to_owned(), value.value().to_vec());
+    }
+    Ok(records)
+}
+
+/// Fails unless `key` comes after the one `before` it. Pages that share others could be read without
+/// an end, but not in order.
+fn require_order<K: Ord + Copy>(before: Option<K>, key: K) -> Result<(), redb::Error> {
+    match before.is_none_or(|before| before < key) {
+        true => Ok(()),
+        false => Err(redb::Error::Corrupted("its keys are out of order".into())),
+    }
+}
+
+/// The idempotent writes in the order of the log, if there is a table of them.
+fn idempotency(
+    read: &ReadTransaction,
+) -> Result<Option<redb::Range<'static, u64, Remembered>>, redb::Error> {
+    match read.open_table(IDEMPOTENCY) {
+        Ok(table) => Ok(Some(table.range::<u64>(..)?)),
+        Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// A row of a whole state machine.
+pub(super) enum Row<'r> {
+    Pair(&'r str, &'r str),
+    /// The index of the entry, the client's key and the record.
+    Idempotent(u64, &'r str, &'r [u8]),
+}
+
+/// Hands all pairs to `take`, then all idempotent writes, until it wants no more.
+pub(super) fn each_row(
+    read: &ReadTransaction,
+    mut take: impl FnMut(Row<'_>) -> bool,
+) -> Result<(), redb::Error> {
+    contained(|| {
+        let pairs = read.open_table(KV)?;
+        let mut before: Option<AccessGuard<'_, &str>> = None;
+        for row in pairs.iter()? {
+            let (key, value) = row?;
+            require_order(before.as_ref().map(AccessGuard::value), key.value())?;
+            if !take(Row::Pair(key.value(), value.value())) {
+                return Ok(());
+            }
+            before = Some(key);
+        }
+        let mut before = None;
+        for row in idempotency(read)?.into_iter().flatten() {
+            let (index, value) = row?;
+            require_order(before.replace(index.value()), index.value())?;
+            let (key, record) = value.value();
+            if !take(Row::Idempotent(index.value(), key, record)) {
+                break;
+            }
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,42 @@
+//! Somebody who speaks to the nodes of a cluster as if he were one of them.
+
+use std::io::{self, Read, Write};
+
+use aspen::format::peer::{Hello, Process, Purpose, Verdict};
+use aspen::format::versions;
+
+/// What node `from` of `cluster` says first to node `to`, on data that nobody has met.
+pub(crate) fn hello(cluster: &str, from: u64, to: u64) -> Hello {
+    Hello {
+        protocols: versions::protocols(),
+        cluster: cluster.to_owned(),
+        from,
+        to,
+        process: Process {
+            incarnation: rand::random(),
+            session: rand::random(),
+            feature_level: versions::feature_level(),
+            starts: 1,
+        },
+        purpose: Purpose::Requests,
+        provisional: false,
+        members_at: None,
+        addresses: Default::default(),
+        feature_level: 0,
+        admitted: false,
+        history: Vec::new(),
+    }
+}
+
+/// Says hello, and hears what comes of it. An error is a connection that was closed before.
+pub(crate) fn greet(stream: &mut (impl Read + Write), hello: &Hello) -> io::Result<Verdict> {
+    let hello = serde_json::to_vec(hello)?;
+    let length = u16::try_from(hello.len()).unwrap();
+    stream.write_all(&[&length.to_le_bytes(), &hello[..]].concat())?;
+    stream.flush()?;
+    let mut length = [0; 2];
+    stream.read_exact(&mut length)?;
+    let mut verdict = vec![0; usize::from(u16::from_le_bytes(length))];
+    stream.read_exact(&mut verdict)?;
+    Ok(serde_json::from_slice(&verdict)?)
+}

@@ -1,0 +1,80 @@
+//! The node of the release before this one, built from the commit that `fixtures/previous-release`
+//! names.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::skip;
+
+const NAMED: &str = include_str!("../fixtures/previous-release");
+/// Lines of what was said that a failure shows.
+const LAST_LINES: usize = 20;
+
+/// Builds it in this tree's target directory, so that dependencies are compiled already. To leave
+/// this release's own programs alone, it has another version and is an example. A clone without
+/// history asks where it came from for the commit, in a repository apart: it stays as it is.
+const BUILD: &str = r#"
+    # Root may work in the clone of another user.
+    git() { command git -c 'safe.directory=*' "$@"; }
+    rm -rf "$DIR"
+    mkdir "$DIR"
+    if git cat-file -e "$COMMIT^{commit}" 2>/dev/null; then
+      git archive --output "$DIR/source.tar" "$COMMIT"
+    else
+      git init --quiet --bare "$DIR/git"
+      git --git-dir "$DIR/git" fetch --quiet --depth 1 "$(git remote get-url origin)" "$COMMIT"
+      git --git-dir "$DIR/git" archive --output "$DIR/source.tar" "$COMMIT"
+    fi
+    cd "$DIR"
+    tar -xf source.tar
+    sed -i '0,/^version = "\(.*\)"/s//version = "\1-before"/' Cargo.toml
+    cp src/bin/aspen-node.rs "examples/$NAME.rs"
+    cargo build --profile "$PROFILE" --example "$NAME"
+    cd ..
+    rm -rf "$DIR""#;
+
+/// Where `aspen-node` of the release before is; [`skip`]s if it cannot be built. That is done once for
+/// each commit, and takes minutes.
+pub(crate) fn previous_release() -> Option<PathBuf> {
+    let commit = NAMED.lines().find(|line| !line.starts_with('#')).unwrap();
+    let name = format!("aspen-node-{}", &commit[..12]);
+    let (profile, built) = match cfg!(debug_assertions) {
+        true => ("dev", "debug"),
+        false => ("release", "release"),
+    };
+    let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let target = scratch.parent().unwrap();
+    let program = target.join(built).join("examples").join(&name);
+    let lock = File::create(scratch.join("previous-release.lock")).unwrap();
+    lock.lock().unwrap();
+    if program.exists() {
+        return Some(program);
+    }
+    let _ = writeln!(std::io::stderr(), "building the release before, {commit}");
+    let mut shell = Command::new("sh");
+    shell.args(["-euc", BUILD]);
+    shell.current_dir(env!("CARGO_MANIFEST_DIR"));
+    shell.env("DIR", scratch.join("previous-release"));
+    shell
+        .env("CARGO_TARGET_DIR", target)
+        .env("PROFILE", profile);
+    shell.env("COMMIT", commit).env("NAME", &name);
+    // What cargo tells a test of its package would have it compile dependencies anew.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy().into_owned();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            shell.env_remove(name);
+        }
+    }
+    let ended = shell.output().unwrap();
+    if ended.status.success() && program.exists() {
+        return Some(program);
+    }
+    let said = String::from_utf8_lossy(&ended.stderr);
+    let said: Vec<_> = said.lines().collect();
+    let last = said[said.len().saturating_sub(LAST_LINES)..].join("\n");
+    skip(&format!("the release before, {commit}: {last}"));
+    None
+}

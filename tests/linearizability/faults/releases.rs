@@ -1,0 +1,93 @@
+//! Upgrades and downgrades: nodes of two releases in one cluster. Node 1 is always of the older one:
+//! once all nodes are of the later one, there may be no way back.
+
+use std::path::{Path, PathBuf};
+
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+
+use crate::common::node::NODE;
+use crate::common::previous_release::previous_release;
+use crate::faults::Fault;
+use crate::site::{Site, eventually};
+
+/// A node comes back as the release after this one, or as this one.
+pub(crate) const RELEASE_AFTER: Fault = Fault {
+    name: "release after",
+    strike: |site, dice| {
+        let victim = ended(site, dice);
+        let (name, ahead) = ("ASPEN_TEST_RELEASES_AHEAD", u8::from(dice.random::<bool>()));
+        *site.environment(victim) = vec![(name.to_owned(), ahead.to_string())];
+        site.start(victim);
+    },
+};
+
+/// A node comes back as the release before this one, or as this one.
+pub(crate) const RELEASE_BEFORE: Fault = Fault {
+    name: "release before",
+    strike: |site, dice| {
+        let victim = ended(site, dice);
+        site.places.get_mut(&victim).unwrap().program = match dice.random() {
+            true => before(),
+            false => NODE.into(),
+        };
+        site.start(victim);
+    },
+};
+
+/// A new node of this release gets all data from one of the release before.
+pub(crate) const SNAPSHOT_ON: Fault = Fault {
+    name: "snapshot to the later release",
+    strike: |site, dice| replace(site, dice, &before(), NODE.into()),
+};
+
+/// A new node of the release before gets all data from one of this release.
+pub(crate) const SNAPSHOT_BACK: Fault = Fault {
+    name: "snapshot to the earlier release",
+    strike: |site, dice| replace(site, dice, Path::new(NODE), before()),
+};
+
+/// It was built before the first of these faults struck.
+fn before() -> PathBuf {
+    previous_release().unwrap()
+}
+
+/// Some node but the first, which was killed or stopped.
+fn ended(site: &mut Site, dice: &mut StdRng) -> u64 {
+    let ids: Vec<_> = site.ids().into_iter().filter(|id| *id != 1).collect();
+    let victim = ids[dice.random_range(0..ids.len())];
+    match dice.random() {
+        true => site.kill(victim),
+        false => site.stop(victim),
+    }
+    victim
+}
+
+/// Has a new node with the program `newcomer` take the place of one that has lost its disk, while
+/// one with the program `leader` leads.
+fn replace(site: &mut Site, dice: &mut StdRng, leader: &Path, newcomer: PathBuf) {
+    let victim = ended(site, dice);
+    std::fs::remove_dir_all(site.data(victim)).unwrap();
+    site.remove_member(victim);
+    site.forget(victim);
+    let ids = site.ids();
+    let has_program = |id: &&u64| site.places[*id].program == leader;
+    let leads = ids.iter().find(has_program).copied();
+    let leads = leads.unwrap_or_else(|| {
+        let last = ids[ids.len() - 1];
+        site.stop(last);
+        site.places.get_mut(&last).unwrap().program = leader.to_owned();
+        site.start(last);
+        last
+    });
+    // A log that reaches back to the first entry would do without a snapshot.
+    site.purge_beyond(0);
+    eventually(&format!("node {leads} never leads"), || {
+        if site.leader() != Some(leads) {
+            site.lead(leads, leads);
+            return None;
+        }
+        Some(())
+    });
+    site.add_voter_with(newcomer);
+}

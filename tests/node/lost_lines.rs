@@ -1,0 +1,51 @@
+//! Log lines that were lost, since nobody took them, are counted, and told once somebody does.
+
+use std::net::SocketAddr;
+
+use serde_json::json;
+
+use crate::common::client::{Client, until};
+use crate::common::fixture::scratch;
+use crate::common::node::{get, node_on};
+
+/// How many lines the metrics say were lost.
+fn lost(address: SocketAddr) -> u64 {
+    let metrics = get(address, "/metrics").body;
+    let mut lines = metrics.lines();
+    let lost = lines.find_map(|line| line.strip_prefix("aspen_logging_lost_lines_total "));
+    lost.unwrap().parse().unwrap()
+}
+
+#[test]
+fn lines_that_nobody_read_are_counted_and_told_when_somebody_reads_again() {
+    // The consensus library says many lines about each write, to those who ask for them.
+    const CHATTY: &str = "info,openraft=trace";
+    const REASON: &str = " log lines were lost because standard error did not accept them in time; \
+                          it accepts lines again";
+    let dir = scratch();
+    let mut node = node_on(&dir).env("RUST_LOG", CHATTY).unread().start();
+    let address = node.ready();
+    let (mut client, body) = (Client::new(address), json!({ "value": "v" }));
+    let write = || {
+        for _ in 0..100 {
+            client.ask("PUT", "/api/kv/key", Some(&body)).unwrap();
+        }
+        get(address, "/livez")
+    };
+    until(write, |_| lost(address) > 0);
+    node.read();
+    let told = |status: &serde_json::Value| {
+        let events = status["events"].as_array().unwrap().iter();
+        let messages = events.filter_map(|event| event["message"].as_str());
+        let mut counts = messages.filter_map(|message| message.strip_suffix(REASON));
+        counts.next().map(str::to_owned)
+    };
+    let status = until(
+        || get(address, "/status"),
+        |answer| told(&answer.json()).is_some(),
+    );
+    let count = told(&status.json()).unwrap();
+    assert_eq!(count, lost(address).to_string());
+    let log = node.stop().with(0).log;
+    assert!(log.contains(&format!("{count}{REASON}")));
+}

@@ -1,0 +1,38 @@
+//! Signals that come too early, or are meant for another server.
+
+use std::io::Write as _;
+use std::process::Command;
+
+use nix::sys::signal::Signal;
+
+use crate::common::client::put;
+use crate::common::fixture::scratch;
+use crate::common::node::node_on;
+
+/// Each of them ends a process that does not expect it. Log rotation sends SIGHUP at any time, and
+/// what was written for nginx or for a Go program sends the others.
+const SENT: [Signal; 3] = [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];
+
+#[test]
+fn a_signal_does_no_harm_before_the_configuration_is_read_nor_later() {
+    let dir = scratch();
+    let (pipe, file) = (dir.join("config.toml"), dir.join("later.toml"));
+    let made = Command::new("mkfifo").arg(&pipe).status();
+    assert!(made.unwrap().success());
+    let mut node = node_on(&dir.join("data")).config(&pipe).start();
+    // Opens when the node does, which then waits for what is in it.
+    let mut config = std::fs::File::options().write(true).open(&pipe).unwrap();
+    for signal in SENT {
+        node.signal(signal);
+    }
+    std::fs::write(&file, "").unwrap();
+    std::fs::rename(&file, &pipe).unwrap();
+    config.write_all(b"# nothing\n").unwrap();
+    drop(config);
+    let address = node.ready();
+    for signal in SENT {
+        node.signal(signal);
+    }
+    put(address, "key", "value");
+    node.stop().with(0);
+}

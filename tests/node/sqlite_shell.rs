@@ -1,0 +1,89 @@
+//! An operator holds a lock on the database in the `sqlite3` shell. In `foreign_locks` it is a library
+//! in the process of the test.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::Path;
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+
+use serde_json::json;
+
+use crate::common::client::{ask, put, until, value};
+use crate::common::fixture::scratch;
+use crate::common::has;
+use crate::common::node::{get, node_on};
+
+/// A shell that somebody types into.
+struct Shell {
+    process: Child,
+    input: ChildStdin,
+    output: BufReader<ChildStdout>,
+}
+
+impl Shell {
+    fn open(database: &Path) -> Self {
+        let mut shell = Command::new("sqlite3");
+        // The node may have the lock itself just then.
+        shell.args(["-cmd", ".timeout 60000"]);
+        shell.arg(database).stdin(Stdio::piped());
+        let mut process = shell.stdout(Stdio::piped()).spawn().unwrap();
+        Self {
+            input: process.stdin.take().unwrap(),
+            output: BufReader::new(process.stdout.take().unwrap()),
+            process,
+        }
+    }
+
+    /// Runs a statement that prints nothing, and returns once it is done.
+    fn run(&mut self, statement: &str) {
+        writeln!(self.input, "{statement};\nSELECT 'done';").unwrap();
+        let mut line = String::new();
+        self.output.read_line(&mut line).unwrap();
+        assert_eq!(line, "done\n", "{statement}");
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn a_lock_that_somebody_holds_in_the_shell_keeps_writes_waiting_and_nothing_else() {
+    if !has(&["sqlite3"]) {
+        return;
+    }
+    for begin in ["BEGIN IMMEDIATE", "BEGIN EXCLUSIVE"] {
+        let dir = scratch();
+        let mut node = node_on(&dir).start();
+        let address = node.ready();
+        node.probe(address);
+        put(address, "before", "v");
+        let mut shell = Shell::open(&dir.join("state-machine.db"));
+        shell.run(begin);
+        let waiting = std::thread::spawn(move || {
+            let body = json!({ "value": "v" });
+            ask(address, "PUT", "/api/kv/during", Some(&body))
+        });
+        let health = until(
+            || get(address, "/health"),
+            |answer| answer.json()["checks"]["lock"]["message"].is_string(),
+        );
+        let told = health.json()["checks"]["lock"]["message"].to_string();
+        let holder = format!("process {} (sqlite3)", shell.process.id());
+        assert!(
+            told.contains(&holder) && told.contains("write lock"),
+            "{begin}: {told}"
+        );
+        let stale = get(address, "/api/kv/before?consistency=stale");
+        assert_eq!(stale.status, 200, "{begin}: {stale:?}");
+        shell.run("COMMIT");
+        // On a machine that pauses, it may have waited for too long.
+        let waited = waiting.join().unwrap();
+        assert!([200, 504].contains(&waited.status), "{begin}: {waited:?}");
+        until(|| get(address, "/health"), |answer| answer.status == 200);
+        assert_eq!(value(address, "during").as_deref(), Some("v"), "{begin}");
+        node.stop().with(0);
+    }
+}

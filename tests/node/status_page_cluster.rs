@@ -1,0 +1,203 @@
+//! What the status page tells in trouble, in a real browser: which members are up, what a node that
+//! takes no part needs, how many requests fail, and how old the last backup is.
+
+use std::net::SocketAddr;
+
+use serde_json::json;
+
+use crate::common::browser::Browser;
+use crate::common::client::{ask, put, until, value};
+use crate::common::cluster::Cluster;
+use crate::common::fixture::scratch;
+use crate::common::node::{free_address, get, node_on};
+use crate::status_page::pictures;
+
+/// Three nodes that all take part.
+fn start_ready(cluster: Cluster) -> Cluster {
+    let cluster = cluster.started();
+    for id in 1..=3 {
+        let address = cluster.address(id);
+        until(
+            || ask(address, "GET", "/readyz?restart", None),
+            |answer| answer.status == 200,
+        );
+    }
+    cluster
+}
+
+fn open(browser: &mut Browser, address: SocketAddr) {
+    browser.set_viewport("light", 1280);
+    browser.go(&format!("http://{address}/"));
+}
+
+/// Waits until the page says this of a member in the column `Up`.
+fn stands(browser: &mut Browser, id: u64, word: &str) {
+    let rows = "[...document.querySelectorAll('#members tbody tr')]";
+    let is_it = format!("row.cells[0].innerText.startsWith('node {id}')");
+    let says = format!("row.cells[1].innerText.includes('{word}')");
+    browser.until(&format!("{rows}.some(row => {is_it} && {says})"));
+}
+
+#[test]
+fn each_member_is_up_or_unreachable_since_a_time_or_was_never_heard() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let mut cluster = start_ready(Cluster::slow_to_elect(&["sqlite"; 3]));
+    let leader = cluster.leader();
+    let [gone, heir] = cluster.others(leader)[..] else {
+        panic!("{:?}", cluster.ids());
+    };
+    open(&mut browser, cluster.address(leader));
+    for id in 1..=3 {
+        stands(&mut browser, id, "up");
+    }
+    cluster.kill(gone);
+    stands(&mut browser, gone, "unreachable for ");
+    stands(&mut browser, heir, "up");
+    pictures(&mut browser, "unreachable");
+    // The next leader has never heard of the one that is gone.
+    let body = json!({ "id": heir });
+    until(
+        || {
+            ask(
+                cluster.address(leader),
+                "POST",
+                "/admin/leader",
+                Some(&body),
+            )
+        },
+        |answer| answer.status == 200,
+    );
+    open(&mut browser, cluster.address(heir));
+    stands(&mut browser, gone, "not heard by this leader");
+    browser.assert_content();
+}
+
+/// It was said to be unreachable, with the advice to look after it.
+#[test]
+#[cfg(debug_assertions)] // release builds have no slow copies
+fn a_member_that_migrates_is_told_by_the_others_with_the_time_that_is_left() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let mut cluster = start_ready(Cluster::legacy("redb"));
+    let one = cluster.followers()[0];
+    cluster.stop(one);
+    cluster.set_backend(one, "sqlite");
+    let launch = cluster.launch(one, &cluster.members());
+    // It is stopped before it is done.
+    let mut node = launch.env("ASPEN_TEST_SLOW_MS_PER_STEP", "5000").start();
+    assert!(node.says(": copy"));
+    for id in cluster.ids() {
+        open(&mut browser, cluster.address(id));
+        stands(&mut browser, one, "migrating");
+        stands(&mut browser, one, " left");
+        browser.shows(&["migrates its data, and comes back by itself"]);
+    }
+    pictures(&mut browser, "member-migrates");
+    browser.assert_content();
+    node.stop().with(0);
+}
+
+#[test]
+fn a_member_that_was_removed_is_told_how_to_stop_it_and_how_to_bring_it_back() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let cluster = start_ready(Cluster::slow_to_elect(&["sqlite"; 3]));
+    let one = cluster.followers()[0];
+    let other = cluster.address(cluster.others(one)[0]);
+    until(
+        || ask(other, "DELETE", &format!("/admin/members/{one}"), None),
+        // If the answer to the first try was lost, there is no such member any more.
+        |answer| [200, 404].contains(&answer.status),
+    );
+    open(&mut browser, cluster.address(one));
+    let add = format!("aspenctl members add {one} HOST:PORT");
+    browser.shows(&["was removed from its cluster", "systemctl disable", &add]);
+    pictures(&mut browser, "removed");
+    browser.assert_content();
+}
+
+#[test]
+fn a_member_that_comes_back_without_its_data_is_told_why_it_takes_no_part() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let mut cluster = start_ready(Cluster::slow_to_elect(&["sqlite"; 3]));
+    put(cluster.address(1), "key", "value");
+    let one = cluster.followers()[0];
+    assert_eq!(value(cluster.address(one), "key").as_deref(), Some("value"));
+    cluster.kill(one);
+    std::fs::remove_dir_all(cluster.data(one)).unwrap();
+    let address = cluster.start(one);
+    open(&mut browser, address);
+    browser.shows(&["This node takes no part: ", "aspenctl members "]);
+    pictures(&mut browser, "barred");
+    browser.assert_content();
+}
+
+#[test]
+fn requests_that_fail_are_told_as_a_share_of_all() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let dir = scratch();
+    // It waits to be added, and takes no write before.
+    let node = node_on(&dir).env("ASPEN_CLUSTER__JOIN", "true");
+    let node = node.env("ASPEN_CLUSTER__PEER_LISTEN", free_address().to_string());
+    let mut node = node.start();
+    let address = node.ready();
+    open(&mut browser, address);
+    browser.shows(&["Error rate, last 5 min", "no reads or writes"]);
+    let body = json!({ "value": "v" });
+    for _ in 0..6 {
+        let refused = ask(address, "PUT", "/api/kv/key", Some(&body));
+        assert_eq!(refused.status, 503, "{refused:?}");
+    }
+    let requests = ask(address, "GET", "/status", None).json()["requests"].take();
+    let expected = json!({ "seconds": 300, "total": 6, "failed": 6 });
+    assert_eq!(requests, expected);
+    browser.shows(&["100 % of 6", "Many reads and writes fail"]);
+    browser.assert_content();
+    node.stop().with(0);
+}
+
+/// When a backup of the node was last kept, in seconds since 1970.
+fn last_backup(address: SocketAddr) -> Option<String> {
+    let metrics = get(address, "/metrics").body;
+    let mut lines = metrics.lines();
+    let value = lines.find_map(|line| line.strip_prefix("aspen_last_backup_timestamp_seconds "));
+    value.map(str::to_owned)
+}
+
+/// The metric was gone until the next backup, and the page said nothing.
+#[test]
+fn the_age_of_the_last_backup_is_known_after_a_restart() {
+    let Some(mut browser) = Browser::open() else {
+        return;
+    };
+    let dir = scratch();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    open(&mut browser, address);
+    browser.shows(&["Last backup", "none known"]);
+    assert_eq!(last_backup(address), None);
+    assert_eq!(ask(address, "POST", "/admin/backup", None).status, 200);
+    let kept = last_backup(address);
+    assert!(kept.is_some());
+    let is_told = r"/Last backup\s+\S+ \S+ ago/.test(document.getElementById('node').innerText)";
+    browser.until(is_told);
+    node.stop().with(0);
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    assert_eq!(last_backup(address), kept);
+    open(&mut browser, address);
+    // The page went by the browser's clock.
+    browser.value("Date.now = () => new Date().getTime() + 3 * 86400e3; look()");
+    assert!(!browser.text().contains("3 d 0 h"));
+    browser.until(is_told);
+    browser.assert_content();
+    node.stop().with(0);
+}

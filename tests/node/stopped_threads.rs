@@ -1,0 +1,89 @@
+//! A thread of a node that serves stands still, as where a disk, a lock or a reader never comes back.
+//! Only its own work waits for it.
+//!
+//! At a start, the node ends instead: `hung_starts.rs`.
+
+use std::thread::spawn;
+use std::time::{Duration, Instant};
+
+use crate::common::client::{ask, eventually, healthy, put, value};
+use crate::common::fixture::scratch;
+use crate::common::node::{Node, get, node_on};
+use nix::sys::ptrace;
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+use serde_json::json;
+
+/// All that have work of one kind. The one for signals is left out: the test sends one.
+const THREADS: [&str; 6] = [
+    "apply",
+    "checkpoint",
+    "log",
+    "raft-log",
+    "raft-log-file",
+    "space",
+];
+/// For how long each of them stands still: twice the time after which a node says so.
+const STOPPED: Duration = Duration::from_secs(2);
+/// What counts as frozen: a machine may pause. The probe is stricter, and knows such pauses.
+const FROZEN: Duration = Duration::from_secs(20);
+
+/// The number of a thread.
+fn thread(node: &Node, name: &str) -> Pid {
+    let mut found = None;
+    eventually(&format!("there is a thread {name}"), || {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
+        let mut threads = threads.flatten().filter(|thread| {
+            let comm = std::fs::read_to_string(thread.path().join("comm"));
+            comm.is_ok_and(|comm| comm.trim_end() == name)
+        });
+        let id = threads.next().map(|thread| thread.file_name());
+        found = id.and_then(|id| id.to_str()?.parse().ok());
+        found.is_some()
+    });
+    Pid::from_raw(found.unwrap())
+}
+
+#[test]
+fn whichever_thread_stands_still_the_node_tells_how_it_is_and_goes_on_afterwards() {
+    let dir = scratch();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    node.probe(address);
+    put(address, "before", "value");
+    for name in THREADS {
+        healthy(address);
+        // As SIGSTOP would, if it stopped one thread.
+        let thread = thread(&node, name);
+        ptrace::seize(thread, ptrace::Options::empty()).unwrap();
+        ptrace::interrupt(thread).unwrap();
+        waitpid(thread, Some(WaitPidFlag::__WALL)).unwrap();
+        let write = spawn(move || {
+            let body = json!({ "value": name });
+            ask(address, "PUT", &format!("/api/kv/{name}"), Some(&body)).status
+        });
+        let since = Instant::now();
+        while since.elapsed() < STOPPED {
+            for path in [
+                "/livez",
+                "/health",
+                "/status",
+                "/metrics",
+                "/api/kv/before?consistency=stale",
+            ] {
+                let asked = Instant::now();
+                let status = get(address, path).status;
+                let took = asked.elapsed();
+                assert!([200, 503].contains(&status), "{name}, {path}: {status}");
+                assert!(took < FROZEN, "{name}, {path}: {took:?}");
+            }
+        }
+        ptrace::detach(thread, None).unwrap();
+        // A machine that pauses may have had it wait for too long.
+        let status = write.join().unwrap();
+        assert!([200, 503, 504].contains(&status), "{name}: {status}");
+        put(address, name, "afterwards");
+        assert_eq!(value(address, name).as_deref(), Some("afterwards"));
+    }
+    node.stop().with(0);
+}

@@ -1,0 +1,151 @@
+//! README's quick starts, typed as they stand there by root, in a clone in which the packages were built.
+
+use crate::common::client::{ask, until};
+use crate::host::{HEALTH, Host, MIGRATED};
+use crate::made::{self, Kind};
+use crate::rig::cluster::{IDS, api};
+use crate::rig::{Machine, Network};
+use crate::upgrade;
+use std::net::Ipv4Addr;
+
+const README: &str = include_str!("../../README.md");
+
+/// The block that has `what` in it.
+fn block(what: &str) -> &'static str {
+    let mut blocks = README.split("```").skip(1).step_by(2);
+    let block = blocks.find(|block| block.contains(what));
+    // The first line names the language.
+    block.expect(what).split_once('\n').unwrap().1
+}
+
+/// Puts the Debian package where it lies in the clone.
+fn put_package(machine: &Machine) {
+    let package = made::package(Kind::Deb).unwrap();
+    let name = package.file_name().unwrap().to_str().unwrap();
+    let content = std::fs::read(&package).unwrap();
+    machine.write(&format!("/root/aspen/target/packages/{name}"), content);
+}
+
+/// Types commands in the clone; what they print. The last one must succeed.
+fn typed(machine: &Machine, commands: &str) -> String {
+    machine.write("/root/typed", commands);
+    machine.ok("cd /root/aspen; bash /root/typed")
+}
+
+/// Types the lines of a block that begin with a dollar; each must print what stands below it.
+fn assert_prints(machine: &Machine, block: &str) {
+    for part in block.split("$ ").skip(1) {
+        let (command, printed) = part.split_once('\n').unwrap();
+        if command.contains("/health") {
+            // A disk that was slow for a moment is told, too.
+            machine.ok(HEALTH);
+        }
+        assert_eq!(typed(machine, command), printed.trim_end(), "{command}");
+    }
+}
+
+/// The package of the legacy node has left its configuration, which asks for redb: the first commands on
+/// the page change that.
+#[test]
+fn a_legacy_node_is_replaced_and_then_migrated() {
+    let Some(host) = upgrade::legacy() else {
+        return;
+    };
+    put_package(&host);
+    host.ok("mkdir /srv/old; mv /var/lib/aspen/*.redb /srv/old");
+    typed(&host, block("cp /srv/old/"));
+    assert_eq!(host.ok(HEALTH), MIGRATED.replace("sqlite", "redb"));
+    assert_prints(&host, block("systemctl restart aspen-node "));
+    host.ok("grep -q '^\\[cluster.migrated\\]$' /etc/aspen/config.toml");
+}
+
+/// No package has brought the legacy node: its unit was written by hand, and would hide the new one.
+#[test]
+fn a_legacy_node_that_was_installed_by_hand_is_replaced_and_migrated_at_once() {
+    let Some(host) = Host::boot(Kind::Deb) else {
+        return;
+    };
+    put_package(&host);
+    host.ok("mkdir /srv/old");
+    host.put_legacy_data();
+    host.ok("mv /var/lib/aspen/*.redb /srv/old");
+    let unit = "/etc/systemd/system/aspen-node.service";
+    host.write(
+        unit,
+        "[Service]\nExecStart=/usr/bin/sleep infinity\n[Install]\nWantedBy=multi-user.target\n",
+    );
+    host.ok("systemctl enable -q --now aspen-node");
+    let commands = block("cp /srv/old/");
+    let said = host.printed(&format!("bash -c '{}' || echo stopped", commands.trim()));
+    assert_eq!(said, format!("{unit}\nstopped\n"));
+    host.ok(&format!("rm {unit}"));
+    typed(&host, commands);
+    assert_eq!(host.ok(HEALTH), MIGRATED);
+    // Who starts it in a shell gets no empty node in place of this one.
+    host.ok("cd /tmp; if aspen-node; then false; else test $? = 78; fi; test ! -e data");
+    host.ok("grep -q '^\\[cluster.migrated\\]$' /etc/aspen/config.toml");
+}
+
+#[test]
+fn a_new_node_is_installed_and_takes_keys() {
+    let Some(host) = Host::boot(Kind::Deb) else {
+        return;
+    };
+    put_package(&host);
+    let said = typed(&host, block("aspenctl put greeting"));
+    assert!(said.ends_with("\nhello"), "{said}");
+}
+
+/// Lets root on the first of these machines log in on all, as README demands.
+fn let_root_log_in(machines: &[Machine]) {
+    let key = machines[0].ok("mkdir -p -m 700 /root/.ssh
+         ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519; cat /root/.ssh/id_ed25519.pub");
+    for (machine, id) in machines.iter().zip(IDS) {
+        machine.write("/root/.ssh/authorized_keys", &key);
+        let host =
+            machine.ok("chmod 700 /root/.ssh; cut -d' ' -f1,2 /etc/ssh/ssh_host_ed25519_key.pub");
+        machines[0].ok(&format!(
+            "echo '{} {host}' >>/root/.ssh/known_hosts",
+            api(id).ip()
+        ));
+    }
+}
+
+#[test]
+fn three_machines_become_a_cluster_and_are_restarted_one_by_one() {
+    if made::package(Kind::Deb).is_none() {
+        return;
+    }
+    Network::run(|network| {
+        let machines = [1, 2, 3].map(|id| {
+            let machine = network.boot(&format!("node-{id}"), Ipv4Addr::new(10, 0, 0, id), &[]);
+            put_package(&machine);
+            machine
+        });
+        let_root_log_in(&machines);
+        let (install, _) = block("aspenctl put greeting").split_once('\n').unwrap();
+        for machine in &machines {
+            typed(machine, install);
+        }
+        typed(&machines[0], block("openssl rand"));
+        typed(&machines[0], block("scp -p"));
+        for (machine, id) in machines.iter().zip(IDS) {
+            // What has a comment is different on each.
+            let config = block("[cluster.initial_members]")
+                .replace("id = 1 ", &format!("id = {id} "))
+                .replace("listen = \"10.0.0.1:", &format!("listen = \"10.0.0.{id}:"));
+            machine.write("/etc/aspen/config.toml", config);
+        }
+        let start = "systemctl enable --now aspen-node";
+        assert!(README.contains(&format!("Then run `{start}` on each, in any order.")));
+        for at in [2, 0, 1] {
+            typed(&machines[at], start);
+        }
+        for id in IDS {
+            let may_restart = || ask(api(id), "GET", "/readyz?restart", None);
+            until(may_restart, |answer| answer.status == 200);
+        }
+        let said = typed(&machines[0], block("aspenctl rolling-restart"));
+        assert!(said.ends_with("All are restarted"), "{said}");
+    });
+}

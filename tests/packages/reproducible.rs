@@ -1,0 +1,93 @@
+//! Packages that are made of the same programs are the same, byte for byte, whoever makes them, where and
+//! when. They had the names of hosts and the time in them.
+//!
+//! Whether the programs are the same, too, only a second compilation shows: docs/installing.md says how to
+//! compare whole builds.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::common::has;
+use crate::made::{self, Kind};
+use crate::rig::text;
+
+/// Makes the packages in a copy of the tree. Rust's programs hang where the clock is a false one: they have
+/// the true one.
+const MAKE: &str = r#"
+    mkdir -p "$DIR/tools"
+    cp -a "$TREE"/{CHANGELOG.md,Cargo.toml,LICENSE,README.md,docs,packaging,systemd} "$DIR"
+    for tool in cargo rustc; do
+      printf '#!/bin/sh\nunset LD_PRELOAD\nexec "%s/%s" "$@"\n' "${CARGO%/*}" $tool >"$DIR/tools/$tool"
+    done
+    chmod +x "$DIR"/tools/*
+    export PATH="$DIR/tools:$PATH" CARGO="$DIR/tools/cargo" CARGO_TARGET_DIR="$DIR/target"
+    build() { "$@" "$DIR/packaging/build" --profile dev --compiled "$COMPILED"; }
+"#;
+/// Of two packages, the files, modes and times in which they differ.
+const DIFFERENCES: &str = r#"
+    for side in one two; do
+      mkdir $side; cd $side
+      case ${!side} in
+        *.deb) dpkg-deb --raw-extract "${!side}" tree ;;
+        *.rpm) rpm -qp --xml "${!side}" >header; rpm2cpio "${!side}" | cpio --quiet -idm ;;
+      esac
+      find . -printf '%P %m %t\n' | sort >../$side.list
+      cd ..
+    done
+    diff -r one two || diff one.list two.list || true"#;
+
+fn bash(script: &str, variables: &[(&str, &Path)]) -> String {
+    let mut command = Command::new("bash");
+    command.args(["-euc", script]);
+    command.envs(variables.iter().copied());
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{script}{}", text(&output.stderr));
+    text(&output.stdout)
+}
+
+/// Makes the packages in `dir`; all that was made, by name.
+fn make(dir: &Path, how: &str) -> BTreeMap<String, PathBuf> {
+    bash(
+        &format!("{MAKE}{how}"),
+        &[
+            ("DIR", dir),
+            ("TREE", Path::new(env!("CARGO_MANIFEST_DIR"))),
+            ("COMPILED", &made::target().join("debug")),
+        ],
+    );
+    let made = std::fs::read_dir(dir.join("target/packages/dev")).unwrap();
+    let made = made.map(|entry| entry.unwrap());
+    made.map(|entry| (entry.file_name().into_string().unwrap(), entry.path()))
+        .collect()
+}
+
+#[test]
+fn the_same_programs_make_the_same_packages_byte_for_byte_anywhere_and_at_any_time() {
+    // They were made of the programs that are taken here.
+    let [Some(_), Some(_)] = [Kind::Deb, Kind::Rpm].map(made::package) else {
+        return;
+    };
+    if !has(&["faketime"]) {
+        return;
+    }
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (here, elsewhere) = (dir.path().join("here"), dir.path().join("some/where/else"));
+    let one = make(&here, "build env");
+    let two = make(
+        &elsewhere,
+        "umask 077; export TZ=Asia/Tokyo NO_FAKE_STAT=1; build faketime '2031-02-03 04:05:06'",
+    );
+    assert!(
+        one.len() > 2 && one.keys().eq(two.keys()),
+        "{one:?} {two:?}"
+    );
+    for (name, one) in one {
+        let two = &two[&name];
+        if std::fs::read(&one).unwrap() != std::fs::read(two).unwrap() {
+            let work = tempfile::tempdir_in(dir.path()).unwrap();
+            let script = format!("cd '{}'{DIFFERENCES}", work.path().display());
+            panic!("{name}: {}", bash(&script, &[("one", &one), ("two", two)]));
+        }
+    }
+}

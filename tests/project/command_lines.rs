@@ -1,0 +1,24 @@
+//! What the programs take on their command lines.
+
+use clap::{Command, CommandFactory as _};
+
+/// The paths that a command, or one below it, takes whatever they are.
+fn unchecked(command: &Command) -> Vec<String> {
+    let own = command.get_arguments().filter(|argument| {
+        let parser = format!("{:?}", argument.get_value_parser());
+        parser == "ValueParser::path_buf"
+    });
+    let own = own.map(|argument| format!("{} {}", command.get_name(), argument.get_id()));
+    let below = command.get_subcommands().flat_map(unchecked);
+    own.chain(below).collect()
+}
+
+/// A path with a carriage return at its end leads to another file than the one that was meant.
+#[test]
+fn every_path_is_checked_for_characters_that_nobody_sees() {
+    assert_eq!(unchecked(&aspen::offline::Arguments::command()), [""; 0]);
+    assert_eq!(unchecked(&aspen::ctl::Arguments::command()), [""; 0]);
+    // That of the configuration is checked with all that is in it (src/config/tests/unseen.rs).
+    let node = aspen::service::Arguments::command();
+    assert_eq!(unchecked(&node), ["aspen-node config"]);
+}
