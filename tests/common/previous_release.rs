@@ -12,9 +12,10 @@ const NAMED: &str = include_str!("../fixtures/previous-release");
 /// Lines of what was said that a failure shows.
 const LAST_LINES: usize = 20;
 
-/// Builds it in this tree's target directory, so that dependencies are compiled already. To leave
-/// this release's own programs alone, it has another version and is an example. A clone without
-/// history asks where it came from for the commit, in a repository apart: it stays as it is.
+/// Builds it in this tree's target directory and with this tree's profiles, so that dependencies are
+/// compiled already. To leave this release's own programs alone, it has another version and is an
+/// example. A clone without history asks where it came from for the commit, in a repository apart: it
+/// stays as it is.
 const BUILD: &str = r#"
     # Root may work in the clone of another user.
     git() { command git -c 'safe.directory=*' "$@"; }
@@ -27,8 +28,12 @@ const BUILD: &str = r#"
       git --git-dir "$DIR/git" fetch --quiet --depth 1 "$(git remote get-url origin)" "$COMMIT"
       git --git-dir "$DIR/git" archive --output "$DIR/source.tar" "$COMMIT"
     fi
+    profiles='/^\[profile\./,/^$/'
+    sed -n "${profiles}p" Cargo.toml >"$DIR/profiles.toml"
     cd "$DIR"
     tar -xf source.tar
+    sed -i "${profiles}d" Cargo.toml
+    cat profiles.toml >>Cargo.toml
     sed -i '0,/^version = "\(.*\)"/s//version = "\1-before"/' Cargo.toml
     cp src/bin/aspen-node.rs "examples/$NAME.rs"
     cargo build --profile "$PROFILE" --example "$NAME"
