@@ -347,12 +347,8 @@ fn the_cluster_in_the_readme_works_as_printed() {
         store.join("cluster.secret"),
     )
     .unwrap();
-    // 127/8 is large: whatever else runs has other addresses.
-    let net = format!(
-        "127.{}.{}.",
-        rand::random::<u8>().max(1),
-        rand::random::<u8>()
-    );
+    let (second, third) = crate::common::node::own_network();
+    let net = format!("127.{second}.{third}.");
     let mut nodes = Vec::new();
     for id in 1..=3 {
         let (listeners, members) = printed.split_once("[cluster.initial_members]").unwrap();

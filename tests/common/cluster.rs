@@ -13,7 +13,7 @@ use super::client::ask;
 use super::disk::Disk;
 use super::fixture::{self, Scratch};
 use super::memory::quick_dir;
-use super::node::{Ended, Launch, Node, bare_node};
+use super::node::{Ended, Launch, Node, bare_node, own_network};
 
 /// After this long without a leader there never is one.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,8 +52,7 @@ impl Cluster {
         Self {
             dir: Scratch::new(quick_dir()),
             count: backends.len() as u64,
-            // 127/8 is large: whatever else runs has other addresses.
-            net: (rand::random::<u8>().max(1), rand::random()),
+            net: own_network(),
             backends: backends.to_vec(),
             environment: Vec::new(),
             settings: Default::default(),

@@ -6,7 +6,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -336,6 +337,19 @@ pub(crate) fn free_address() -> SocketAddr {
         let address = SocketAddr::from(([127, 0, 0, 1], port));
         if std::net::TcpListener::bind(address).is_ok() {
             return address;
+        }
+    }
+}
+
+/// The second and third byte of loopback addresses that are the caller's alone. They are counted, not
+/// drawn: among the thousands of starts of one program, two that run at once would get the same.
+pub(crate) fn own_network() -> (u8, u8) {
+    // Other processes begin elsewhere.
+    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| rand::random::<u16>().into());
+    loop {
+        // 127.0.0.1 is everybody's.
+        if let [second @ 1..=255, third] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes() {
+            return (second, third);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::fixture::{self, Scratch, State, scratch};
-use super::node::{Launch, Node, bare_node};
+use super::node::{Launch, Node, bare_node, own_network};
 use super::outcome::{Outcome, outcome};
 use super::read;
 use nix::sys::signal::Signal;
@@ -201,9 +201,8 @@ impl Copy<'_> {
 
     /// The same, and the node answers all the time.
     fn launch_probed(&self, backend: &str) -> Launch {
-        // 127/8 is large: whatever else runs has other addresses.
-        let net = [127, rand::random::<u8>().max(1), rand::random(), 1];
-        let address = (net, 8080).into();
+        let (second, third) = own_network();
+        let address = ([127, second, third, 1], 8080).into();
         self.launch_at(address, backend).probed(address)
     }
 

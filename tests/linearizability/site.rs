@@ -15,7 +15,7 @@ use crate::common::client::Client;
 use crate::common::convert;
 use crate::common::disk::Disk;
 use crate::common::fixture::{Fixture, Scratch, scratch};
-use crate::common::node::{Launch, NODE, Node, bare_node_of};
+use crate::common::node::{Launch, NODE, Node, bare_node_of, own_network};
 use crate::links::Links;
 use crate::spaces::{self, Spaces};
 
@@ -65,15 +65,12 @@ impl Site {
     /// Nodes with these backends, none of them running, that reach each other
     /// through relays.
     pub(crate) fn new(backends: &[&'static str]) -> Self {
-        // 127/8 is large: whatever else runs has other addresses.
-        let net = (rand::random::<u8>().max(1), rand::random());
-        Self::on(Net::Relays(Links::new(), net), backends)
+        Self::on(Net::Relays(Links::new(), own_network()), backends)
     }
 
     /// The same, encrypted: nobody on the way knows who speaks.
     pub(crate) fn encrypted(backends: &[&'static str]) -> Self {
-        let net = (rand::random::<u8>().max(1), rand::random());
-        Self::on(Net::Relays(Links::blind(), net), backends)
+        Self::on(Net::Relays(Links::blind(), own_network()), backends)
     }
 
     /// The same, each with an address and a cable of its own.
