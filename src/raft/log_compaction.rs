@@ -113,6 +113,9 @@ pub(super) async fn forget_old_cluster(
     let refused = |error: &dyn std::fmt::Display| StartError::Raft(error.to_string());
     let covered = snapshot_up_to(raft, Some(founded)).await;
     covered.map_err(|error| refused(&error))?;
-    let purged = raft.trigger().purge_log(founded).await;
-    purged.map_err(|error| refused(&error))
+    let asked = raft.trigger().purge_log(founded).await;
+    asked.map_err(|error| refused(&error))?;
+    let is_purged = |metrics: &RaftMetrics<Types>| metrics.purged.index() >= Some(founded);
+    let purged = raft.wait(None).metrics(is_purged, "a purge").await;
+    purged.map(drop).map_err(|error| refused(&error))
 }
