@@ -51,7 +51,7 @@ const PIECES: u64 = 256;
 const NOTHING: Duration = Duration::from_micros(50);
 /// How long the last step waits for readers, and the writer with it.
 const READER_WAIT: Duration = Duration::from_millis(20);
-/// How long a checkpoint by hand goes on trying.
+/// How long a checkpoint by hand goes on trying. The time in which it waits for others counts.
 const MANUAL_WAIT: Duration = Duration::from_secs(5);
 /// Between two such tries.
 const MANUAL_PAUSE: Duration = Duration::from_millis(50);
@@ -206,9 +206,9 @@ impl Database {
 
     /// A checkpoint by hand.
     pub(super) fn checkpoint(&self) -> Result<Checkpoint, StorageError> {
-        let files = self.checkpointer.lock();
+        let (began, files) = (Instant::now(), self.checkpointer.lock());
         let files = files.as_ref().ok_or(StorageError::Closed)?;
-        let (began, before) = (Instant::now(), self.sizes());
+        let before = self.sizes();
         let mut done = self.complete(files, RESTART, true, began)?;
         // Giving the log's blocks back takes tens of milliseconds: writers wait for that alone.
         let emptied = self.complete(files, TRUNCATE, false, began)?;

@@ -5,6 +5,7 @@
 //! byte. This module opens only `/proc`: closing a file of the database would drop
 //! this process's own locks on it.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
@@ -30,20 +31,27 @@ fn other_holders(path: &Path, holds: impl Fn(u64, u64) -> bool) -> String {
     let inode = durable::metadata(&index).map_or(0, |about| about.ino());
     // A service in a sandbox may not see this file.
     let locks = kernel_text("/proc/locks").unwrap_or_default();
-    let mut found: Vec<u32> = locks
-        .lines()
-        .filter_map(parse)
-        .filter(|lock| lock.inode == inode && holds(lock.first, lock.last))
-        .map(|lock| lock.process)
-        .filter(|process| *process != std::process::id())
-        .collect();
-    found.sort_unstable();
-    found.dedup();
+    let found = holders(&locks, std::process::id(), inode, holds);
     let named: Vec<_> = found.into_iter().map(named).collect();
     match named.is_empty() {
         true => format!("another process (fuser -v {} names it)", shell::path(path)),
         false => named.join(" and "),
     }
+}
+
+/// The processes other than `own` that hold such a lock on the file with this inode.
+///
+/// Other file systems have the same inode numbers, and on some `stat` names another device than the
+/// list does. So the lock that each connection of `own` holds tells the device.
+fn holders(locks: &str, own: u32, inode: u64, holds: impl Fn(u64, u64) -> bool) -> BTreeSet<u32> {
+    let locks = locks.lines().filter_map(parse);
+    let (ours, others): (Vec<_>, Vec<_>) = locks
+        .filter(|lock| lock.inode == inode)
+        .partition(|lock| lock.process == own);
+    let is_same_file = |lock: &PosixLock<'_>| ours.iter().any(|our| our.device == lock.device);
+    let others = others.iter();
+    let found = others.filter(|lock| is_same_file(lock) && holds(lock.first, lock.last));
+    found.map(|lock| lock.process).collect()
 }
 
 fn named(process: u32) -> String {
@@ -60,8 +68,9 @@ fn kernel_text(path: &str) -> std::io::Result<String> {
 
 /// A POSIX lock on some bytes of a file.
 #[derive(Debug, PartialEq, Eq)]
-struct PosixLock {
+struct PosixLock<'a> {
     process: u32,
+    device: &'a str,
     inode: u64,
     first: u64,
     last: u64,
@@ -69,17 +78,19 @@ struct PosixLock {
 
 /// Reads a line such as `1: POSIX  ADVISORY  WRITE 4711 08:01:131 120 120`. Skips the line of a
 /// process that waits for a lock: it has an arrow after the number.
-fn parse(line: &str) -> Option<PosixLock> {
+fn parse(line: &str) -> Option<PosixLock<'_>> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     if fields.next()? != "POSIX" {
         return None;
     }
     let process = fields.nth(2)?.parse().ok()?;
-    let inode = fields.next()?.rsplit(':').next()?.parse().ok()?;
+    let (device, inode) = fields.next()?.rsplit_once(':')?;
+    let inode = inode.parse().ok()?;
     let first = fields.next()?.parse().ok()?;
     let last = fields.next()?.parse().unwrap_or(u64::MAX);
     Some(PosixLock {
         process,
+        device,
         inode,
         first,
         last,
@@ -91,9 +102,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_lock_on_the_same_inode_of_another_file_system_is_not_blamed() {
+        let locks = "1: POSIX  ADVISORY  READ 1 08:01:131 128 128\n\
+                     2: POSIX  ADVISORY  WRITE 2 08:01:131 120 120\n\
+                     3: POSIX  ADVISORY  WRITE 3 fe:00:131 120 120\n\
+                     4: POSIX  ADVISORY  WRITE 4 08:01:132 120 120\n";
+        assert_eq!(holders(locks, 1, 131, |_, _| true), [2].into());
+    }
+
+    #[test]
     fn a_lock_is_read_as_the_kernel_lists_it() {
         let lock = PosixLock {
             process: 4711,
+            device: "08:01",
             inode: 131,
             first: 120,
             last: 120,
