@@ -8,6 +8,7 @@
 
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -41,15 +42,45 @@ impl fmt::Display for Lock {
     }
 }
 
+/// Counts the work that a thread is given, and the work that it has done, for `stall`.
+#[derive(Default)]
+pub(super) struct WorkCounter {
+    asked: AtomicU64,
+    done: Arc<AtomicU64>,
+}
+
+/// Work that counts as done when this is dropped.
+pub(super) struct UnderWay(Arc<AtomicU64>);
+
+impl WorkCounter {
+    pub(super) fn begin(&self) -> UnderWay {
+        self.asked.fetch_add(1, Ordering::Relaxed);
+        UnderWay(Arc::clone(&self.done))
+    }
+
+    pub(super) fn work(&self) -> Work {
+        let done = self.done.load(Ordering::Relaxed);
+        let asked = self.asked.load(Ordering::Relaxed);
+        Work { asked, done }
+    }
+}
+
+impl Drop for UnderWay {
+    fn drop(&mut self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
 /// What the state machine tells the node without openraft.
 pub(super) struct ApplyCondition {
     /// Waits for space.
     space: EnospcRetry,
     lock: watch::Sender<Option<Lock>>,
     disk_progress: watch::Sender<DiskProgress>,
-    /// Batches of entries that were to be applied, and those that were.
-    begun: AtomicU64,
-    applied: AtomicU64,
+    /// Batches of entries.
+    pub(super) applying: WorkCounter,
+    /// Rounds of reads.
+    pub(super) reading: WorkCounter,
     /// Set once openraft runs.
     pub(super) started: AtomicBool,
     /// Set while the nodes that are to form a cluster look for each other: none leads yet.
@@ -66,8 +97,8 @@ impl Default for ApplyCondition {
             space: EnospcRetry::of_applying(),
             lock: watch::channel(None).0,
             disk_progress: watch::channel(DiskProgress::default()).0,
-            begun: AtomicU64::default(),
-            applied: AtomicU64::default(),
+            applying: WorkCounter::default(),
+            reading: WorkCounter::default(),
             started: AtomicBool::default(),
             forming_cluster: AtomicBool::default(),
             leaving: AtomicBool::default(),
@@ -123,25 +154,6 @@ impl ApplyCondition {
             // `self` has the sender, so that this does not fail.
             let _ = changes.changed().await;
         }
-    }
-
-    /// A batch of entries is handed to the thread that applies it.
-    pub(super) fn begin(&self) {
-        self.begun.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Applies that batch: `work` until it succeeds, as [`Self::retry_while_blocked`].
-    pub(super) fn apply<T>(&self, work: impl FnMut() -> Result<T, StorageError>) -> io::Result<T> {
-        let done = self.retry_while_blocked(work);
-        self.applied.fetch_add(1, Ordering::Relaxed);
-        done
-    }
-
-    /// How many batches of entries were to be applied, and how many were.
-    pub(super) fn applying(&self) -> Work {
-        let done = self.applied.load(Ordering::Relaxed);
-        let asked = self.begun.load(Ordering::Relaxed);
-        Work { asked, done }
     }
 
     /// The lock that keeps entries from being applied at the moment.

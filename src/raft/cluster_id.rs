@@ -14,15 +14,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::sleep;
 
 use super::Raft;
 use super::client::LeaderClient;
+use super::leadership_transfer::leads_and_knows_all;
 use super::network::{Local, Peers};
 use super::start::{self, StartError};
-use super::types::to_log_id;
 use crate::format::entry::Request;
 use crate::storage::StateMachine;
 
@@ -69,7 +68,7 @@ pub(super) async fn agree(
             }
             return;
         }
-        if leads_and_knows_all(&raft) {
+        if leads_and_knows_all(&raft.metrics().borrow_watched()) {
             let name = Request::Name {
                 cluster: local.agreed_cluster().unwrap_or_else(start::random_id),
                 anew: false,
@@ -78,14 +77,4 @@ pub(super) async fn agree(
         }
         sleep(PAUSE).await;
     }
-}
-
-/// Whether this node leads, and has applied an entry of its own term.
-pub(super) fn leads_and_knows_all(raft: &Raft) -> bool {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let applied = metrics.last_applied.as_ref().map(to_log_id);
-    let own = (metrics.current_term, metrics.id);
-    let knows_all = applied.is_some_and(|last| (last.term, last.node_id) == own);
-    metrics.state == ServerState::Leader && knows_all
 }

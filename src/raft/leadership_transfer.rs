@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Leadership;
 use super::Raft;
 use super::network::{Local, Peers};
-use super::types::Types;
+use super::types::{Types, to_log_id};
 use crate::format::peer::{Answer, Call, Refusal};
 
 /// Entries that a voter may lack and still count as caught up: under load some
@@ -46,6 +46,14 @@ const ALONE_ELECTIONS: u32 = 2;
 /// Whether this node is in the leader state. It may have lost its majority: see [`alone`].
 pub(super) fn is_leader(raft: &Raft) -> bool {
     raft.server_metrics().borrow_watched().state == ServerState::Leader
+}
+
+/// Whether this node leads, and has applied an entry of its own term.
+pub(super) fn leads_and_knows_all(metrics: &RaftMetrics<Types>) -> bool {
+    let applied = metrics.last_applied.as_ref().map(to_log_id);
+    let own = (metrics.current_term, metrics.id);
+    let knows_all = applied.is_some_and(|last| (last.term, last.node_id) == own);
+    metrics.state == ServerState::Leader && knows_all
 }
 
 /// How long this node, which was elected, has heard of no majority; `None` while it leads.

@@ -11,16 +11,17 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
 
 use openraft::alias::{LogIdOf, VoteOf};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
 use super::types::{
     RaftEntry, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
 };
+use super::votes::Votes;
 use crate::blocking::blocking;
 use crate::format::entry::Entry;
 use crate::storage::log::{Done, Log, LogError};
@@ -44,21 +45,6 @@ pub(super) struct LogStore {
     votes: Votes,
 }
 
-/// Votes for other nodes that were saved and are not durable yet; a cheap handle.
-#[derive(Clone)]
-pub(super) struct Votes(Arc<watch::Sender<usize>>);
-
-impl Votes {
-    /// Returns once there are none, and never if the log has failed. Answers to other nodes wait
-    /// for this.
-    pub(super) async fn durable(&self) {
-        if *self.0.borrow() > 0 {
-            // `self` has the sender, so that this does not fail.
-            let _ = self.0.subscribe().wait_for(|count| *count == 0).await;
-        }
-    }
-}
-
 /// The index after the last durable entry; `None` when the log has failed.
 pub(super) type Durable = Option<u64>;
 
@@ -66,12 +52,11 @@ impl LogStore {
     pub(super) fn new(log: Log, id: u64) -> Self {
         let next = log.bounds().last.map_or(0, |last| last.index + 1);
         let (durable, _) = watch::channel(Some(next));
-        let votes = Votes(Arc::new(watch::channel(0).0));
         Self {
             id,
             log,
             durable,
-            votes,
+            votes: Votes::default(),
         }
     }
 
@@ -188,14 +173,16 @@ impl RaftLogStorage<Types> for LogStore {
     async fn save_vote(&mut self, vote: &VoteOf<Types>) -> io::Result<()> {
         let vote = to_vote(vote);
         if vote.node_id == self.id {
-            return self.durably(|log, done| log.save_vote(vote, done)).await;
+            let began = Instant::now();
+            self.durably(|log, done| log.save_vote(vote, done)).await?;
+            self.votes.saved_for_itself(began.elapsed());
+            return Ok(());
         }
-        let votes = self.votes.clone();
-        votes.0.send_modify(|count| *count += 1);
+        let is_durable = self.votes.saving_for_other(vote.committed);
         let done = move |saved: io::Result<()>| {
             // A log that has failed saves nothing any more, and ends the node with the next entry.
             if saved.is_ok() {
-                votes.0.send_modify(|count| *count -= 1);
+                is_durable();
             }
         };
         self.log.save_vote(vote, Box::new(done));
@@ -259,7 +246,7 @@ impl RaftLogStorage<Types> for LogStore {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use std::fmt;
-    use std::sync::Mutex;
+    use std::sync::{Arc, Mutex};
 
     use futures_util::FutureExt as _;
     use redb::StorageBackend;

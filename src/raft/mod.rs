@@ -14,8 +14,8 @@
 //!   forms (`cluster_formation`) or finds. `new_cluster`: a cluster that begins with old data.
 //!   `cluster_id`, `raise_feature_level`: what a cluster agrees on by itself.
 //! - `election_timing`: how long nodes wait before they elect another leader. `vote_lease`: keeps a
-//!   leader's lease valid while a voter restarts. `leadership_transfer`: how leadership is handed
-//!   over.
+//!   leader's lease valid while a voter restarts. `votes`: votes on a slow disk.
+//!   `leadership_transfer`: how leadership is handed over.
 //! - `members`: how members come and go. `member_limits`: how many there may be.
 //!   `membership_watcher`: what each node does when that changes. `cluster_text_log`: logs changes
 //!   of members and leader.
@@ -69,6 +69,7 @@ mod tests;
 mod transport;
 mod types;
 mod vote_lease;
+mod votes;
 
 use std::fmt;
 use std::fs::File;

@@ -90,7 +90,8 @@ impl Node {
         let mut opened = open(dir, &state_machine, &options).await?;
         let recovery = opened.recovery.take();
         let log = opened.log.clone();
-        let vote_lease = VoteLease::of(&log, opened.alone, options.election_timeout);
+        let election = options.election_timeout;
+        let vote_lease = VoteLease::of(&log, opened.alone, election);
         let gate = gate(dir, &opened, options.id).await?;
         let store = LogStore::new(log.clone(), options.id);
         let votes = store.votes();
@@ -115,12 +116,7 @@ impl Node {
             options: options.clone(),
         };
         let raft = beginning.while_there_is_space(&gate).await?;
-        let leader = LeaderClient::new(
-            raft.clone(),
-            peers.clone(),
-            Arc::clone(&gate),
-            options.election_timeout,
-        );
+        let leader = LeaderClient::new(raft.clone(), peers.clone(), Arc::clone(&gate), election);
         let receiver = Receiver::new(raft.clone(), Arc::clone(peers.local()), dir.received());
         let service = Arc::new(Service {
             disk_usage: Arc::new(DiskUsageReader::of(&state_machine, &gate)),
@@ -130,17 +126,18 @@ impl Node {
             leader: leader.clone(),
             receiver: Arc::new(receiver),
             vote_lease,
-            votes,
+            votes: votes.clone(),
+            election_timeout: election,
             leaving: watch::channel(false).0,
         });
-        let disk = stall::watch(&raft, &peers, &gate, vote_lease, options.election_timeout);
+        let disk = stall::watch(&raft, &peers, &gate, vote_lease, votes, election);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let keeping = membership_watcher::start(&raft, &peers, &leader, &state_machine);
         let (backend, keep) = (state_machine.backend(), options.log_keep);
         let compaction = log_compaction::start(&raft, &log, backend, keep, &snapshot_files, &gate);
-        let watching = cluster_text_log::start(&raft, peers.local(), options.election_timeout);
+        let watching = cluster_text_log::start(&raft, peers.local(), election);
         let comparing = periodic_comparison::start(&raft, &peers, &comparison, options.compare);
-        let reads = Reads::start(&leader, &state_machine, options.readers);
+        let reads = Reads::start(&leader, &state_machine, &gate.condition, options.readers);
         Ok(Self(Arc::new(Inner {
             on_disk: Arc::clone(&service.disk_usage),
             options,

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Raft;
 use super::client::LeaderClient;
-use super::cluster_id::leads_and_knows_all;
+use super::leadership_transfer::leads_and_knows_all;
 use super::network::{Local, Peers};
 use super::types::Members;
 use crate::format::entry::Request;
@@ -69,7 +69,7 @@ pub(super) async fn raise(
         }
         let stored = raft.metrics().borrow_watched().membership_config.clone();
         let members = stored.membership();
-        if leads_and_knows_all(&raft) {
+        if leads_and_knows_all(&raft.metrics().borrow_watched()) {
             let levels = local.feature_levels(members.nodes().map(|(id, _)| *id));
             if let Some(common) = levels.into_values().min().flatten()
                 && common > level

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
+use super::apply_condition::ApplyCondition;
 use super::client::{Confirmation, LeaderClient};
 use super::{Consistency, LEADER_TIME, RequestError};
 use crate::blocking::READS;
@@ -24,6 +25,13 @@ type Answer = Result<Option<String>, RequestError>;
 struct PendingRead {
     key: String,
     answer: oneshot::Sender<Answer>,
+}
+
+/// What is read, and who notices if that hangs.
+#[derive(Clone)]
+struct Store {
+    state_machine: Arc<dyn StateMachine>,
+    condition: Arc<ApplyCondition>,
 }
 
 /// Where reads queue, one queue for each way to confirm them.
@@ -41,13 +49,17 @@ impl Reads {
     pub(super) fn start(
         leader: &LeaderClient,
         state_machine: &Arc<dyn StateMachine>,
+        condition: &Arc<ApplyCondition>,
         rounds: usize,
     ) -> Self {
         let queue = |confirmation| {
             let (sender, receiver) = mpsc::unbounded_channel();
             let rounds = Arc::new(Semaphore::new(rounds));
-            let (leader, state_machine) = (leader.clone(), Arc::clone(state_machine));
-            tokio::spawn(serve(receiver, rounds, leader, state_machine, confirmation));
+            let store = Store {
+                state_machine: Arc::clone(state_machine),
+                condition: Arc::clone(condition),
+            };
+            tokio::spawn(serve(receiver, rounds, leader.clone(), store, confirmation));
             sender
         };
         Self {
@@ -76,7 +88,7 @@ async fn serve(
     mut queue: mpsc::UnboundedReceiver<PendingRead>,
     rounds: Arc<Semaphore>,
     leader: LeaderClient,
-    state_machine: Arc<dyn StateMachine>,
+    store: Store,
     confirmation: Option<Confirmation>,
 ) {
     let mut round = Vec::new();
@@ -96,7 +108,7 @@ async fn serve(
             round.push(next);
         }
         let waiting = std::mem::take(&mut round);
-        let (leader, state_machine) = (leader.clone(), Arc::clone(&state_machine));
+        let (leader, store) = (leader.clone(), store.clone());
         tokio::spawn(async move {
             if let Some(confirmation) = confirmation
                 && let Err(error) = leader.confirm(confirmation, LEADER_TIME).await
@@ -106,7 +118,7 @@ async fn serve(
                 }
                 return;
             }
-            answer(state_machine, waiting).await;
+            answer(&store, waiting).await;
             drop(permit);
         });
     }
@@ -114,14 +126,15 @@ async fn serve(
 
 /// Reads on a thread that may wait for the disk, and answers from here: to wake
 /// many tasks from another thread costs more than to read for them.
-async fn answer(state_machine: Arc<dyn StateMachine>, waiting: Vec<PendingRead>) {
+async fn answer(store: &Store, waiting: Vec<PendingRead>) {
     let (mut keys, mut answers): (Vec<_>, Vec<_>) = waiting
         .into_iter()
         .map(|read| (read.key, read.answer))
         .unzip();
     // Long values are read one after the other: each is on its way before the next is in memory.
     while !answers.is_empty() {
-        let state_machine = Arc::clone(&state_machine);
+        let state_machine = Arc::clone(&store.state_machine);
+        let _under_way = store.condition.reading.begin();
         let reading = READS.run(move || {
             let read = state_machine.get(&keys);
             (keys, read)

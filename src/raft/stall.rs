@@ -1,8 +1,9 @@
 //! A disk that hangs, or takes seconds for a sync: it is noticed, and another node leads.
 //!
-//! Log and state machine count what they are asked for and what is done. If nothing is done for an
-//! election timeout though something is asked for, this node has *stalled*. To find that out costs
-//! nothing, and it covers every reason: a disk that hangs, a full one, a lock of another process.
+//! Log, state machine and reads count what they are asked for and what is done. If one of them does
+//! nothing for an election timeout though something is asked for, this node has *stalled*. To find
+//! that out costs nothing, and it covers every reason: a disk that hangs, a full one, a lock of
+//! another process.
 //!
 //! - A leader that has stalled, or whose disk is nearly full, hands leadership over if another
 //!   voter could lead, and those whose disks take writes are a majority without it. It asks them
@@ -13,6 +14,7 @@
 //!   election timeouts: a disk that takes seconds for each sync is one stall. Full disks and locks
 //!   are logged where they are met (`apply_condition`).
 
+use std::cmp::max_by_key;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,6 +28,7 @@ use super::apply_condition::Stall;
 use super::leadership_transfer::{self, is_leader};
 use super::network::Peers;
 use super::vote_lease::VoteLease;
+use super::votes::Votes;
 use crate::storage::Work;
 use crate::telemetry::events;
 
@@ -53,8 +56,8 @@ impl ProgressTracker {
         }
     }
 
-    /// How long pending work has made no progress. `passed` is the time since the last poll.
-    fn idle_time(&mut self, work: Work, passed: Duration) -> Duration {
+    /// Notes a poll. `passed` is the time since the one before.
+    fn advance(&mut self, work: Work, passed: Duration) {
         let waits = work.asked > work.done && work.done == self.done;
         self.idle = if waits {
             self.idle + passed
@@ -62,7 +65,6 @@ impl ProgressTracker {
             Duration::ZERO
         };
         self.done = work.done;
-        self.idle
     }
 }
 
@@ -72,6 +74,7 @@ struct Watch {
     peers: Peers,
     gate: Arc<WriteGate>,
     vote_lease: VoteLease,
+    votes: Votes,
     election: Duration,
 }
 
@@ -94,6 +97,7 @@ pub(super) fn watch(
     peers: &Peers,
     gate: &Arc<WriteGate>,
     vote_lease: VoteLease,
+    votes: Votes,
     election: Duration,
 ) -> StallMonitor {
     let watch = Watch {
@@ -101,6 +105,7 @@ pub(super) fn watch(
         peers: peers.clone(),
         gate: Arc::clone(gate),
         vote_lease,
+        votes,
         election,
     };
     StallMonitor(tokio::spawn(watch.run()).abort_handle())
@@ -113,6 +118,7 @@ impl Watch {
         let stands_from = self.vote_lease.stands_from(self.election);
         let mut log = ProgressTracker::new("the Raft log");
         let mut machine = ProgressTracker::new("the state machine");
+        let mut reads = ProgressTracker::new("a read");
         let (mut last_poll, mut hung) = (Instant::now(), None);
         let mut next_transfer = last_poll;
         loop {
@@ -121,27 +127,27 @@ impl Watch {
             // The time in which this process stood still does not count.
             let passed = (now - last_poll).min(2 * interval);
             last_poll = now;
-            let (log_idle, machine_idle) = (
-                log.idle_time(self.gate.log.work(), passed),
-                machine.idle_time(self.gate.condition.applying(), passed),
-            );
-            let (part, idle) = match log_idle >= machine_idle {
-                true => (log.name, log_idle),
-                false => (machine.name, machine_idle),
-            };
+            let condition = &self.gate.condition;
+            log.advance(self.gate.log.work(), passed);
+            machine.advance(condition.applying.work(), passed);
+            reads.advance(condition.reading.work(), passed);
+            let longest_idle = max_by_key(&reads, &machine, |part| part.idle);
+            let longest_idle = max_by_key(longest_idle, &log, |part| part.idle);
+            let (part, idle) = (longest_idle.name, longest_idle.idle);
             let hangs = idle >= longest;
             if hangs {
                 hung = Some(now);
             }
             let is_over = hung.is_none_or(|last| now - last > CALM * longest);
             self.tell(part, idle, hangs, is_over);
-            self.gate.condition.note(|disk_progress| {
+            condition.note(|disk_progress| {
                 disk_progress.falters = idle >= longest / 2;
-                disk_progress.log_falters = log_idle >= longest / 2;
+                disk_progress.log_falters = log.idle >= longest / 2;
                 disk_progress.hangs = hangs;
             });
             let is_bound = stands_from.is_some_and(|end| now < end)
-                || self.gate.condition.forming_cluster.load(Ordering::Relaxed);
+                || self.votes.wait_for_candidate(self.election)
+                || condition.forming_cluster.load(Ordering::Relaxed);
             self.raft.runtime_config().elect(!hangs && !is_bound);
             if now >= next_transfer
                 && is_leader(&self.raft)
@@ -227,8 +233,8 @@ mod tests {
             (12, 12, 0),
             (12, 12, 0),
         ] {
-            let idle = worker.idle_time(Work { asked, done }, step);
-            assert_eq!(idle, waits * step, "{asked} asked, {done} done");
+            worker.advance(Work { asked, done }, step);
+            assert_eq!(worker.idle, waits * step, "{asked} asked, {done} done");
         }
     }
 

@@ -161,11 +161,11 @@ impl Machine {
         let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
         let applied_to = Arc::clone(&machine);
         // From here on, only the disk, a lock or the thread can keep them waiting.
-        condition.begin();
+        let _under_way = condition.applying.begin();
         let applied = self
             .worker
             .run(
-                move || condition.apply(|| machine.apply(&entries)),
+                move || condition.retry_while_blocked(|| machine.apply(&entries)),
                 move || applied_to.finish_apply(),
             )
             .await;

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::thread::{JoinHandle, sleep, spawn};
 use std::time::{Duration, Instant};
 
+use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
 use crate::common::node::{Answer, get, node_on, send};
 use nix::sys::signal::Signal;
@@ -44,6 +45,9 @@ fn probe<T>(address: SocketAddr, done: &JoinHandle<T>) -> Duration {
         for (path, status) in [
             ("/livez", 200),
             ("/api/kv/before?consistency=stale", 200),
+            // A node that is alone need not wait for the write before a linearizable read.
+            ("/api/kv/before", 200),
+            ("/api/kv/during", 404),
             ("/status", 200),
             ("/metrics", 200),
         ] {
@@ -102,6 +106,8 @@ fn a_lock_of_another_program_keeps_writes_waiting_and_nothing_else() {
     let code = refused.error_code();
     assert_eq!((refused.status, &*code), (503, "storage_locked"));
     assert!(refused.body.contains(&holder), "{refused:?}");
+    let snapshot = send(address, "POST", "/admin/snapshot", "");
+    assert_eq!(snapshot.error_code(), "storage_locked", "{snapshot:?}");
     let metrics = get(address, "/metrics").body;
     assert!(metrics.lines().any(|line| line == "aspen_storage_locked 1"));
 
@@ -119,13 +125,14 @@ fn a_lock_of_another_program_keeps_writes_waiting_and_nothing_else() {
 /// They had ten places between them, which those that waited held.
 #[test]
 fn reads_that_wait_for_a_lock_are_told_of_it_and_keep_no_stale_read_waiting() {
-    let dir = scratch();
-    let mut node = node_on(&dir).start();
-    let address = node.ready();
+    let mut cluster = Cluster::slow_to_elect(&["sqlite"; 2]).started();
+    let follower = cluster.followers()[0];
+    let address = cluster.address(follower);
     assert_eq!(put(address, "before").status, 200);
-    let lock = hold(&dir, "BEGIN IMMEDIATE");
+    assert_eq!(get(address, "/api/kv/before").status, 200);
+    let lock = hold(&cluster.data(follower), "BEGIN IMMEDIATE");
     let since = Instant::now();
-    let write = spawn(move || put(address, "during"));
+    assert_eq!(put(address, "during").status, 200);
     until_locked(address);
     let waiting: Vec<_> = (0..30)
         .map(|_| {
@@ -143,13 +150,10 @@ fn reads_that_wait_for_a_lock_are_told_of_it_and_keep_no_stale_read_waiting() {
         let code = told.error_code();
         assert_eq!((told.status, &*code), (503, "storage_locked"), "{told:?}");
     }
-    let snapshot = send(address, "POST", "/admin/snapshot", "");
-    assert_eq!(snapshot.error_code(), "storage_locked", "{snapshot:?}");
     drop(lock);
-    write.join().unwrap();
     wait_for("healthy", || get(address, "/health").status == 200);
     assert_eq!(get(address, "/api/kv/during").status, 200);
-    node.stop().with(0);
+    cluster.stop(follower);
 }
 
 #[test]

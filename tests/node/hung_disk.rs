@@ -9,7 +9,9 @@ use std::thread::spawn;
 use std::time::{Duration, Instant};
 
 use crate::common::client::{Client, eventually, put};
-use crate::common::disk::{Disk, is_root};
+use crate::common::disk::{Disk, is_root, slow};
+use crate::common::fixture::scratch;
+use crate::common::has;
 use crate::common::node::{Node, get, node_on};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -101,6 +103,29 @@ fn while_hundreds_of_requests_wait_for_the_disk_the_node_tells_how_it_is_and_sto
     assert!(node.says("STOPPING=1"));
     drop(frozen);
     node.end().with(0);
+}
+
+/// Only writes were watched: a node that was only read from stayed healthy while no read ended.
+#[test]
+fn a_disk_that_hangs_in_reads_is_told_though_nothing_is_written() {
+    if !has(&["strace"]) {
+        return;
+    }
+    let dir = scratch();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    put(address, "key", "value");
+    let hung = slow(node.pid(), &[], "pread64", Duration::from_secs(600));
+    let read = spawn(move || get(address, "/api/kv/key"));
+    eventually("health tells of the read", || {
+        let health = get(address, "/health").json();
+        let disk = health["checks"]["disk"]["message"].as_str();
+        disk.is_some_and(|disk| disk.contains("a read has waited"))
+    });
+    drop(hung);
+    assert_eq!(read.join().unwrap().json()["value"], "value");
+    eventually("healthy", || get(address, "/health").status == 200);
+    node.stop().with(0);
 }
 
 /// How a thread waits, by its name: `D` if for a disk, and the system call, `-1` if it only uses memory.

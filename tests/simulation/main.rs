@@ -35,7 +35,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use machine::ELECTION;
-use run::{Gone, Run, gaps, read_times, run};
+use run::{Gone, Run, gap_on_slow_disks, gaps, read_times, run};
 
 /// Tells a test that it is a process of its own for one seed.
 const CHILD: &str = "ASPEN_TEST_SIMULATED_SEED";
@@ -146,6 +146,18 @@ fn a_leader_that_is_gone_is_replaced_and_nobody_waits_for_it() {
         // broken. Once in a while that is every client which another node serves.
         let long = all.iter().filter(|gap| **gap >= ELECTION * 3);
         assert!(long.count() <= 1, "{gone:?}: {all:?}");
+    }
+}
+
+/// With syncs of more than 0.3 election timeouts, every vote came too late, and nobody ever led again.
+#[test]
+fn nodes_whose_syncs_are_all_slow_elect_a_leader() {
+    let seeds = number("ASPEN_TEST_SEEDS").unwrap_or(1);
+    for (nodes, sync) in [(3, 350..500), (5, 600..900), (3, 1500..2500)] {
+        for seed in 1..=seeds {
+            let gap = gap_on_slow_disks(seed, nodes, sync.clone());
+            println!("{nodes} nodes, syncs of {sync:?} ms: {gap:?}");
+        }
     }
 }
 

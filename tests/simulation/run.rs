@@ -1,6 +1,7 @@
 //! A run: a cluster, clients, one fault after the other, and then the judgement.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
@@ -15,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::chance;
 use crate::clients::Clients;
 use crate::clock;
-use crate::disk::SimulatedDisk;
+use crate::disk::{QUICK, SimulatedDisk};
 use crate::faults::{FAULTS, Fault, each_pair, off};
 use crate::log;
 use crate::machine::{Machine, Order, address, peer};
@@ -136,6 +137,37 @@ pub(crate) fn gaps(seed: u64, times: usize, gone: Gone) -> Vec<Duration> {
         }
     });
     told.iter().collect()
+}
+
+/// How long it takes until writes are answered again when the leader's power is cut, and every sync of
+/// every node takes `sync` milliseconds.
+pub(crate) fn gap_on_slow_disks(seed: u64, nodes: u64, sync: Range<u64>) -> Duration {
+    let (tell, told) = mpsc::channel();
+    let run = Run {
+        nodes: Some(nodes),
+        ..Run::default()
+    };
+    simulate(seed, run, move |world| {
+        world.pass(Duration::from_secs(2));
+        let leader = world.leader().unwrap();
+        for machine in world.machines.values() {
+            machine.disk.takes(sync.clone());
+        }
+        let began = world.sim.elapsed();
+        off(world, leader, true);
+        world.pass(4 * LATENCY);
+        let before = world.clients.history.acknowledged();
+        world.until("no write is acknowledged", |world| {
+            world.clients.history.acknowledged() > before
+        });
+        tell.send(world.sim.elapsed() - began).unwrap();
+        for machine in world.machines.values() {
+            machine.disk.takes(QUICK);
+        }
+        world.sim.bounce(address(leader));
+        world.judge();
+    });
+    told.recv().unwrap()
 }
 
 /// How long linearizable reads take in the median, if it is `one_way` from each of three nodes to each

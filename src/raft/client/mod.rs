@@ -10,6 +10,9 @@
 //! monotonic clocks never differ by a factor of two, and no machine is suspended and goes on with its
 //! clock behind. A leader that hands over serves no read by its lease.
 //!
+//! The only member of a cluster confirms nothing: it answers a write after it has applied it, and
+//! nobody else answers. So its reads do not wait for a write that a lock or a full disk holds up.
+//!
 //! A stale read with a bound needs no leader if the data here is recent enough. The node remembers
 //! when the last round *began* that a majority confirmed and whose index is applied here: all that
 //! was committed before that is applied, too. Only this node's own monotonic clock matters.
@@ -30,6 +33,7 @@ use tokio::time::{Instant, timeout};
 
 use self::write_batcher::PendingWrite;
 use super::Raft;
+use super::leadership_transfer::leads_and_knows_all;
 use super::network::{CONNECT_TIME, Link, PeerError, Peers};
 use super::types::from_log_id;
 use super::{Consistency, REQUEST_TIME, RequestError, WriteGate, Written};
@@ -168,12 +172,23 @@ impl LeaderClient {
     pub(super) fn confirmation(&self, consistency: Consistency) -> Option<Confirmation> {
         let age = || self.recent().map(|began| began.elapsed());
         match consistency {
+            Consistency::Stale => None,
+            _ if self.has_all_alone() => None,
             Consistency::Linearizable => Some(Confirmation::Majority),
             Consistency::Lease => Some(Confirmation::Lease),
             Consistency::Bounded(most) if age().is_some_and(|age| age <= most) => None,
             Consistency::Bounded(_) => Some(Confirmation::Majority),
-            Consistency::Stale => None,
         }
+    }
+
+    /// Whether this node is the only member, and has applied all that any other node has seen.
+    fn has_all_alone(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let members = &metrics.membership_config;
+        members.nodes().all(|(id, _)| *id == metrics.id)
+            && metrics.last_applied >= *members.log_id()
+            && leads_and_knows_all(&metrics)
     }
 
     fn recent(&self) -> Option<Instant> {

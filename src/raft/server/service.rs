@@ -24,13 +24,13 @@ use crate::format::record::LogId;
 use crate::raft::client::{Confirmation, LeaderClient};
 use crate::raft::comparison_state::ComparisonState;
 use crate::raft::disk_usage::DiskUsageReader;
-use crate::raft::log_storage::Votes;
 use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, MAX_MESSAGE_BYTES, SNAPSHOT};
 use crate::raft::network::sanity::impossible;
 use crate::raft::network::snapshot::Receiver;
 use crate::raft::network::{Local, Peers, append, snapshot};
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::raft::vote_lease::VoteLease;
+use crate::raft::votes::Votes;
 use crate::raft::{Raft, RequestError};
 use crate::telemetry::counters;
 
@@ -45,6 +45,7 @@ pub(in crate::raft) struct Service {
     pub(in crate::raft) receiver: Arc<Receiver>,
     pub(in crate::raft) vote_lease: VoteLease,
     pub(in crate::raft) votes: Votes,
+    pub(in crate::raft) election_timeout: Duration,
     pub(in crate::raft) comparison: ComparisonState,
     pub(in crate::raft) disk_usage: Arc<DiskUsageReader>,
     /// Turns true when the node stops; has a receiver for each connection.
@@ -194,16 +195,8 @@ impl Service {
             {
                 Ok(self.no_vote())
             }
-            Call::Vote(candidacy) => {
-                let asked = self.understand(&candidacy, from)?;
-                let answer = voted(&self.raft.vote(asked).await.map_err(stopped)?);
-                self.votes.durable().await;
-                Ok(answer)
-            }
-            Call::PreVote(candidacy) => {
-                let asked = self.understand(&candidacy, from)?;
-                Ok(voted(&self.raft.pre_vote(asked).await.map_err(stopped)?))
-            }
+            Call::Vote(candidacy) => self.vote(self.understand(&candidacy, from)?).await,
+            Call::PreVote(candidacy) => self.pre_vote(self.understand(&candidacy, from)?).await,
             Call::Transfer {
                 from: leader,
                 to,
@@ -268,6 +261,21 @@ impl Service {
             applied: applied.map(|id| id.index),
             free_bytes: self.disk_usage.last().free.map(|free| free.free),
             last_backup: Some(counters::LAST_BACKUP.get()).filter(|at| *at > 0),
+        }
+    }
+
+    async fn vote(&self, asked: VoteRequest<Types>) -> Result<Answer, Status> {
+        let answer = voted(&self.raft.vote(asked).await.map_err(stopped)?);
+        self.votes.durable().await;
+        Ok(answer)
+    }
+
+    /// On a slow disk, a node that would vote does so at once: see `votes`.
+    async fn pre_vote(&self, asked: VoteRequest<Types>) -> Result<Answer, Status> {
+        let answer = self.raft.pre_vote(asked.clone()).await.map_err(stopped)?;
+        match answer.vote_granted && self.votes.are_slow(self.election_timeout) {
+            true => self.vote(asked).await,
+            false => Ok(voted(&answer)),
         }
     }
 
