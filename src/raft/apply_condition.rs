@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use crate::config::settings::ELECTION_MS;
 use crate::storage::enospc_retry::EnospcRetry;
 use crate::storage::{StorageError, Work};
 use crate::telemetry::{events, milliseconds};
@@ -288,6 +289,24 @@ pub(super) struct DiskProgress {
     pub(super) hangs: bool,
     /// What the log and `/health` tell of it, unless the reason is a full disk or a lock.
     pub(super) stall: Option<Stall>,
+    /// Set while no leader is known and this node's votes come too late to elect one.
+    pub(super) slow_votes: Option<SlowVotes>,
+}
+
+/// How long a vote takes to become durable.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct SlowVotes(pub(super) Duration);
+
+impl fmt::Display for SlowVotes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let took = milliseconds(self.0);
+        write!(
+            f,
+            "the disk is too slow for an election: a vote takes {took} ms to sync. Repair the disk, \
+             or set raft.election_timeout_ms = {} on all nodes and restart them",
+            (5 * took).next_multiple_of(1000).min(ELECTION_MS.1)
+        )
+    }
 }
 
 /// A disk that keeps this node waiting.

@@ -40,9 +40,8 @@ pub(super) const READERS_LEASE: Share = Share(33);
 /// timeout.
 pub(super) const SHORTEST_HEARTBEAT: Share = Share(15);
 
-/// A vote that takes longer to be durable is slow (`votes`). A candidate waits for three quarters of
-/// [`SHORTEST_WAIT`], and a round trip may take a tenth of the election timeout.
-pub(super) const SLOW_VOTE: Share = Share(20);
+/// How long a candidate waits for a vote: openraft takes three quarters of [`SHORTEST_WAIT`].
+pub(super) const VOTE_TIME: Share = Share(30);
 
 #[cfg(test)]
 mod tests {

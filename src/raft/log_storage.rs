@@ -16,7 +16,6 @@ use openraft::alias::{LogIdOf, VoteOf};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::{oneshot, watch};
-use tokio::time::Instant;
 
 use super::types::{
     RaftEntry, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
@@ -172,13 +171,12 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &VoteOf<Types>) -> io::Result<()> {
         let vote = to_vote(vote);
+        let is_durable = self.votes.saving(vote.node_id != self.id);
         if vote.node_id == self.id {
-            let began = Instant::now();
             self.durably(|log, done| log.save_vote(vote, done)).await?;
-            self.votes.saved_for_itself(began.elapsed());
+            is_durable();
             return Ok(());
         }
-        let is_durable = self.votes.saving_for_other(vote.committed);
         let done = move |saved: io::Result<()>| {
             // A log that has failed saves nothing any more, and ends the node with the next entry.
             if saved.is_ok() {

@@ -14,7 +14,7 @@
 //!   forms (`cluster_formation`) or finds. `new_cluster`: a cluster that begins with old data.
 //!   `cluster_id`, `raise_feature_level`: what a cluster agrees on by itself.
 //! - `election_timing`: how long nodes wait before they elect another leader. `vote_lease`: keeps a
-//!   leader's lease valid while a voter restarts. `votes`: votes on a slow disk.
+//!   leader's lease valid while a voter restarts. `votes`: votes that are being saved.
 //!   `leadership_transfer`: how leadership is handed over.
 //! - `members`: how members come and go. `member_limits`: how many there may be.
 //!   `membership_watcher`: what each node does when that changes. `cluster_text_log`: logs changes
@@ -205,10 +205,9 @@ impl WriteGate {
 
     /// How the disk keeps this node waiting, if it does or did a moment ago.
     fn stalled(&self) -> Option<String> {
-        self.condition
-            .disk_progress()
-            .stall
-            .map(|stall| self.with_node_id(stall))
+        let disk_progress = self.condition.disk_progress();
+        let slow_votes = disk_progress.slow_votes.map(|slow| self.with_node_id(slow));
+        slow_votes.or_else(|| disk_progress.stall.map(|stall| self.with_node_id(stall)))
     }
 
     /// Resolves with the reason when applying has been blocked for so long that requests give up.

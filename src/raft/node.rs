@@ -127,7 +127,6 @@ impl Node {
             receiver: Arc::new(receiver),
             vote_lease,
             votes: votes.clone(),
-            election_timeout: election,
             leaving: watch::channel(false).0,
         });
         let disk = stall::watch(&raft, &peers, &gate, vote_lease, votes, election);

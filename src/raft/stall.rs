@@ -13,18 +13,20 @@
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for [`CALM`]
 //!   election timeouts: a disk that takes seconds for each sync is one stall. Full disks and locks
 //!   are logged where they are met (`apply_condition`).
+//! - Shorter syncs can still be too slow for an election (`votes`). That is reported, too.
 
 use std::cmp::max_by_key;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver as _;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
 use super::Raft;
 use super::WriteGate;
-use super::apply_condition::Stall;
+use super::apply_condition::{SlowVotes, Stall};
 use super::leadership_transfer::{self, is_leader};
 use super::network::Peers;
 use super::vote_lease::VoteLease;
@@ -140,13 +142,13 @@ impl Watch {
             }
             let is_over = hung.is_none_or(|last| now - last > CALM * longest);
             self.tell(part, idle, hangs, is_over);
+            self.report_slow_votes();
             condition.note(|disk_progress| {
                 disk_progress.falters = idle >= longest / 2;
                 disk_progress.log_falters = log.idle >= longest / 2;
                 disk_progress.hangs = hangs;
             });
             let is_bound = stands_from.is_some_and(|end| now < end)
-                || self.votes.wait_for_candidate(self.election)
                 || condition.forming_cluster.load(Ordering::Relaxed);
             self.raft.runtime_config().elect(!hangs && !is_bound);
             if now >= next_transfer
@@ -163,6 +165,23 @@ impl Watch {
                 next_transfer = now + pause;
             }
         }
+    }
+
+    /// Notes whether slow votes keep the cluster without a leader, and logs when that begins.
+    fn report_slow_votes(&self) {
+        let leader = self.raft.server_metrics().borrow_watched().current_leader;
+        let took = self.votes.too_slow(self.election);
+        let slow = took.filter(|_| leader.is_none()).map(SlowVotes);
+        let condition = &self.gate.condition;
+        if let (Some(slow), None) = (slow, condition.disk_progress().slow_votes) {
+            tracing::warn!(
+                target: "aspen::storage",
+                MESSAGE_ID = events::DISK_STALLED,
+                ASPEN_DATA_DIR = %self.gate.space.dir().display(),
+                "No leader is elected, and {slow}"
+            );
+        }
+        condition.note(|disk_progress| disk_progress.slow_votes = slow);
     }
 
     /// Notes a stall, and tells when it begins and ends.

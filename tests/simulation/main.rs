@@ -35,7 +35,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use machine::ELECTION;
-use run::{Gone, Run, gap_on_slow_disks, gaps, read_times, run};
+use run::{Gone, Run, complaint_of_slow_disks, gaps, read_times, run};
 
 /// Tells a test that it is a process of its own for one seed.
 const CHILD: &str = "ASPEN_TEST_SIMULATED_SEED";
@@ -149,16 +149,12 @@ fn a_leader_that_is_gone_is_replaced_and_nobody_waits_for_it() {
     }
 }
 
-/// With syncs of more than 0.3 election timeouts, every vote came too late, and nobody ever led again.
+/// Every vote came too late, and all nodes called themselves healthy.
 #[test]
-fn nodes_whose_syncs_are_all_slow_elect_a_leader() {
-    let seeds = number("ASPEN_TEST_SEEDS").unwrap_or(1);
-    for (nodes, sync) in [(3, 350..500), (5, 600..900), (3, 1500..2500)] {
-        for seed in 1..=seeds {
-            let gap = gap_on_slow_disks(seed, nodes, sync.clone());
-            println!("{nodes} nodes, syncs of {sync:?} ms: {gap:?}");
-        }
-    }
+fn nodes_whose_syncs_are_too_slow_for_an_election_say_so_and_name_the_cure() {
+    let said = complaint_of_slow_disks(1, 700..800);
+    assert!(said.contains("too slow for an election"), "{said}");
+    assert!(said.contains("raft.election_timeout_ms = "), "{said}");
 }
 
 /// A read that came while a heartbeat was on its way waited for that one and for the next. On a

@@ -139,33 +139,29 @@ pub(crate) fn gaps(seed: u64, times: usize, gone: Gone) -> Vec<Duration> {
     told.iter().collect()
 }
 
-/// How long it takes until writes are answered again when the leader's power is cut, and every sync of
-/// every node takes `sync` milliseconds.
-pub(crate) fn gap_on_slow_disks(seed: u64, nodes: u64, sync: Range<u64>) -> Duration {
+/// What a node says of its disk when the leader's power is cut, and every sync of every node takes
+/// `sync` milliseconds. Fails unless the cluster recovers with the disks.
+pub(crate) fn complaint_of_slow_disks(seed: u64, sync: Range<u64>) -> String {
     let (tell, told) = mpsc::channel();
-    let run = Run {
-        nodes: Some(nodes),
-        ..Run::default()
-    };
-    simulate(seed, run, move |world| {
+    simulate(seed, Run::default(), move |world| {
+        let complaint = |world: &World| {
+            let nodes = world.machines.values().filter_map(|machine| machine.node());
+            nodes.filter_map(|node| node.status().stalled).next()
+        };
         world.pass(Duration::from_secs(2));
         let leader = world.leader().unwrap();
         for machine in world.machines.values() {
             machine.disk.takes(sync.clone());
         }
-        let began = world.sim.elapsed();
         off(world, leader, true);
-        world.pass(4 * LATENCY);
-        let before = world.clients.history.acknowledged();
-        world.until("no write is acknowledged", |world| {
-            world.clients.history.acknowledged() > before
-        });
-        tell.send(world.sim.elapsed() - began).unwrap();
+        world.until("nobody complains", |world| complaint(world).is_some());
+        tell.send(complaint(world).unwrap()).unwrap();
         for machine in world.machines.values() {
             machine.disk.takes(QUICK);
         }
         world.sim.bounce(address(leader));
         world.judge();
+        world.until("a complaint stays", |world| complaint(world).is_none());
     });
     told.recv().unwrap()
 }

@@ -45,7 +45,6 @@ pub(in crate::raft) struct Service {
     pub(in crate::raft) receiver: Arc<Receiver>,
     pub(in crate::raft) vote_lease: VoteLease,
     pub(in crate::raft) votes: Votes,
-    pub(in crate::raft) election_timeout: Duration,
     pub(in crate::raft) comparison: ComparisonState,
     pub(in crate::raft) disk_usage: Arc<DiskUsageReader>,
     /// Turns true when the node stops; has a receiver for each connection.
@@ -195,8 +194,16 @@ impl Service {
             {
                 Ok(self.no_vote())
             }
-            Call::Vote(candidacy) => self.vote(self.understand(&candidacy, from)?).await,
-            Call::PreVote(candidacy) => self.pre_vote(self.understand(&candidacy, from)?).await,
+            Call::Vote(candidacy) => {
+                let asked = self.understand(&candidacy, from)?;
+                let answer = voted(&self.raft.vote(asked).await.map_err(stopped)?);
+                self.votes.durable().await;
+                Ok(answer)
+            }
+            Call::PreVote(candidacy) => {
+                let asked = self.understand(&candidacy, from)?;
+                Ok(voted(&self.raft.pre_vote(asked).await.map_err(stopped)?))
+            }
             Call::Transfer {
                 from: leader,
                 to,
@@ -261,21 +268,6 @@ impl Service {
             applied: applied.map(|id| id.index),
             free_bytes: self.disk_usage.last().free.map(|free| free.free),
             last_backup: Some(counters::LAST_BACKUP.get()).filter(|at| *at > 0),
-        }
-    }
-
-    async fn vote(&self, asked: VoteRequest<Types>) -> Result<Answer, Status> {
-        let answer = voted(&self.raft.vote(asked).await.map_err(stopped)?);
-        self.votes.durable().await;
-        Ok(answer)
-    }
-
-    /// On a slow disk, a node that would vote does so at once: see `votes`.
-    async fn pre_vote(&self, asked: VoteRequest<Types>) -> Result<Answer, Status> {
-        let answer = self.raft.pre_vote(asked.clone()).await.map_err(stopped)?;
-        match answer.vote_granted && self.votes.are_slow(self.election_timeout) {
-            true => self.vote(asked).await,
-            false => Ok(voted(&answer)),
         }
     }
 
