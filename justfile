@@ -20,6 +20,10 @@ lint:
     cargo fmt
     cargo clippy --fix --allow-dirty --all-targets -- -D warnings
 
+# Advisories, licences and sources of all dependencies; needs cargo-deny and the network
+deny:
+    cargo deny check
+
 # The figures of docs/benchmarks.md: the migration
 bench *arguments:
     cargo bench --bench migration -- {{arguments}}

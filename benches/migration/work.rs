@@ -11,7 +11,7 @@ use aspen::config::settings::{Backend, BackupKind, Verify};
 use aspen::format::Kind;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
-use aspen::migration::convert::{Request, convert, survey};
+use aspen::migration::convert::{Conversion, convert, survey};
 use aspen::migration::history::{Begun, Record, Verified};
 use aspen::migration::progress::{Control, Event, Observer, Phase};
 use aspen::migration::{Options, prepare};
@@ -272,8 +272,8 @@ fn plain(source: &Path, target: &Path, parts: &mut BTreeMap<String, f64>) -> Res
     Ok(seconds)
 }
 
-fn request<'a>(source: &'a Path, target: &'a Path, begun: &'a Begun) -> Request<'a> {
-    Request {
+fn request<'a>(source: &'a Path, target: &'a Path, begun: &'a Begun) -> Conversion<'a> {
+    Conversion {
         source,
         target,
         target_kind: Kind::Sqlite,
@@ -312,7 +312,7 @@ fn copy(
     aspen::fs::sqlite_vfs::install();
     let (target, begun) = (&dir.join(COPY), Begun::now(PROGRAM));
     let clock = Clock::default();
-    let request = Request {
+    let request = Conversion {
         target_kind,
         verify,
         ..request(source, target, &begun)

@@ -2,8 +2,8 @@
 
 use std::ffi::OsStr;
 
+use super::invisible_characters::is_invisible;
 use super::keys_and_defaults::{ENV_PREFIX, KEYS};
-use super::unseen::is_invisible;
 
 /// The variables of this crate's tests begin with this. Only debug builds read them.
 const TEST_PREFIX: &str = "ASPEN_TEST_";

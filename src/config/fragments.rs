@@ -14,9 +14,9 @@ use figment::{Metadata, Profile, Provider};
 use toml_edit::TableLike;
 
 use super::foreign_variables::{is_ours, is_service_link};
+use super::invisible_characters::is_invisible;
 use super::keys_and_defaults::{self as keys, KEYS, Key, KeyLookup};
 use super::kind::{Kind, Raw};
-use super::unseen::is_invisible;
 use crate::fs::names::with_suffix;
 
 /// The largest configuration file that is read, in bytes: thousands of members
@@ -395,13 +395,13 @@ impl Source {
 
     fn refuse_value(&mut self, key: &Key, path: String, raw: Raw<'_>, origin: &Origin) {
         let expected = key.kind.expected();
-        let message = if let Some(unseen) = key.kind.unseen(raw) {
+        let message = if let Some(invisible) = key.kind.invisible(raw) {
             let found = if key.secret {
                 "a value that is not shown".into()
             } else {
                 raw.to_string()
             };
-            format!("found {found}, which {unseen}; remove that, expected {expected}")
+            format!("found {found}, which {invisible}; remove that, expected {expected}")
         } else if key.secret {
             format!("found a value that is not shown, expected {expected}")
         } else {

@@ -3,13 +3,13 @@
 //! This one table drives validation of every source, `--check-config`, the
 //! names in the environment, and the test of the packaged template.
 
+use super::invisible_characters::Invisible;
 pub use super::kind::Kind;
 use super::kind::closest;
 use super::settings::{
     Backend, BackupKind, COMPARE_SECONDS, ELECTION_MS, HEARTBEAT_MS, LOG_KEEP, LogFormat,
     MAX_CONNECTIONS, MAX_POOL_SIZE, MIN_KEEP_BACKUPS, MIN_NODE_ID, Verify,
 };
-use super::unseen::Unseen;
 
 /// The segment of a [`Key::path`] that stands for any member's id.
 pub const ANY_ID: &str = "ID";
@@ -387,8 +387,8 @@ const USUAL_NAMES: [(&str, &str); 3] = [
 
 /// What to say about a name in the environment that stands for nothing.
 pub(super) fn about_unknown_env(name: &str) -> String {
-    if let Some(unseen) = Unseen::find(name) {
-        return format!("unknown name, which {unseen}; remove that");
+    if let Some(invisible) = Invisible::find(name) {
+        return format!("unknown name, which {invisible}; remove that");
     }
     let settable = || KEYS.iter().filter(|key| !matches!(key.kind, Kind::Record));
     let short = settable().filter_map(|key| key.short.map(str::to_owned));

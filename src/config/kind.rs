@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 
 use figment::value::Value;
 
+use super::invisible_characters::Invisible;
 use super::settings::{MAX_TOKEN, MIN_DIFFERENT, MIN_SECRET, MIN_TOKEN};
-use super::unseen::Unseen;
 
 /// Characters of a wrong value that a message shows; enough to recognise it.
 const SHOWN: usize = 80;
@@ -115,7 +115,7 @@ impl fmt::Display for Raw<'_> {
 impl Kind {
     /// The value, if this kind takes it.
     pub(super) fn accept(&self, raw: Raw<'_>) -> Option<Value> {
-        if self.unseen(raw).is_some() {
+        if self.invisible(raw).is_some() {
             return None;
         }
         let text = raw.text();
@@ -155,10 +155,10 @@ impl Kind {
 
     /// The character that a reader of the value does not see, if it has one. A filter may have
     /// blanks and line breaks between its parts.
-    pub(super) fn unseen(&self, raw: Raw<'_>) -> Option<Unseen> {
+    pub(super) fn invisible(&self, raw: Raw<'_>) -> Option<Invisible> {
         match self {
             Self::Filter => None,
-            _ => Unseen::find(raw.text()?),
+            _ => Invisible::find(raw.text()?),
         }
     }
 

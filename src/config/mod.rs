@@ -18,6 +18,7 @@ mod conflicts;
 mod default_data_dir;
 mod foreign_variables;
 mod fragments;
+mod invisible_characters;
 pub mod keys_and_defaults;
 mod kind;
 pub mod log_filter;
@@ -26,12 +27,11 @@ pub mod rewrite;
 pub mod settings;
 #[cfg(test)]
 mod tests;
-mod unseen;
 
 pub use fragments::{Origin, Overrides, Problem};
+pub use invisible_characters::{Invisible, visible_path};
 pub use kind::is_address;
 pub use settings::Settings;
-pub use unseen::{Unseen, seen_path};
 
 use crate::exit::Exit;
 use crate::fs::durable;
@@ -332,8 +332,8 @@ fn read_file(
         (None, Some((_, value))) => (Path::new(value), Some(fragments::CONFIG_VARIABLE)),
         (None, None) => (default_file, None),
     };
-    if let Some((place, unseen)) = named_by.zip(Unseen::find(&path.to_string_lossy())) {
-        let message = format!("found {path:?}, which {unseen}; remove that, expected a path");
+    if let Some((place, invisible)) = named_by.zip(Invisible::find(&path.to_string_lossy())) {
+        let message = format!("found {path:?}, which {invisible}; remove that, expected a path");
         return Err(ConfigError::Invalid(vec![Problem {
             place: place.into(),
             key: None,

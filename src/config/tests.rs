@@ -5,9 +5,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use super::settings::{Backend, BackupKind, LogFormat, Member, Secret, Verify};
 use super::*;
 
+mod invisible_characters;
 mod problems;
 mod protection;
-mod unseen;
 
 /// Runs `work` as a user without privileges, in a thread of its own; `None`
 /// where this process may not change users. Root passes every check of permissions.

@@ -18,7 +18,7 @@ use super::error::CtlError;
 use super::output_file::{complete, create};
 use super::survey::status_of;
 use super::{output, progress, verify_backup};
-use crate::config::seen_path;
+use crate::config::visible_path;
 use crate::format::record::LogId;
 use crate::format::sqlite;
 use crate::fs::{durable, names, shell};
@@ -39,7 +39,7 @@ const LEFT_AFTER: Duration = Duration::from_secs(60 * 60);
 #[derive(Args, Debug)]
 pub(super) struct Options {
     /// The file to make, or a directory, where it gets a name with the time
-    #[arg(value_parser = seen_path())]
+    #[arg(value_parser = visible_path())]
     path: PathBuf,
     /// Keep this many backups of this cluster in the directory, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]

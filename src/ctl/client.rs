@@ -18,11 +18,11 @@ use ureq::{Agent, Body};
 
 use super::Connection;
 use super::error::CtlError;
+use super::idle_timeout::LimitSilence;
 use super::output;
-use super::silence::LimitSilence;
 use super::tls::{self, Local, Tls};
 use crate::certificate::TlsError;
-use crate::config::{self, Unseen};
+use crate::config::{self, Invisible};
 use crate::format::api::answers::Failure;
 use crate::threads;
 
@@ -123,8 +123,8 @@ impl Client {
             token = token.or(local.token);
         }
         for endpoint in &mut endpoints {
-            if let Some(unseen) = Unseen::find(endpoint) {
-                let why = format!("the address {endpoint:?} {unseen}; remove that");
+            if let Some(invisible) = Invisible::find(endpoint) {
+                let why = format!("the address {endpoint:?} {invisible}; remove that");
                 return Err(CtlError::Usage(why));
             }
             *endpoint = endpoint.trim_end_matches('/').to_owned();
@@ -392,11 +392,12 @@ fn read_token(path: &Path) -> Result<String, CtlError> {
     // As in a credential.
     let token = text.trim_ascii_end();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let unseen = Unseen::find(token).map(|unseen| format!(", and this text {unseen}"));
+        let invisible =
+            Invisible::find(token).map(|invisible| format!(", and this text {invisible}"));
         let why = format!(
             "{} holds no token: one line of letters, digits and signs is wanted{}",
             path.display(),
-            unseen.unwrap_or_default()
+            invisible.unwrap_or_default()
         );
         return Err(CtlError::Usage(why));
     }

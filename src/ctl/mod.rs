@@ -1,7 +1,7 @@
 //! `aspenctl`: the operator's client, and the tool for the directory of a stopped node.
 //!
 //! - `client`: one request to whichever node answers, repeated where that is safe; `tls`: whom it
-//!   trusts; `silence`: how long it waits in the middle of an answer.
+//!   trusts; `idle_timeout`: how long it waits in the middle of an answer.
 //! - `survey`: who the members are, as the nodes report it.
 //! - `keys`, `cluster`, `compare_members`, `backup`, `rolling`: what is asked of a cluster that serves.
 //! - `verify_backup`, `restore`: what is done to files while no node uses them.
@@ -15,13 +15,13 @@ mod client;
 mod cluster;
 mod compare_members;
 mod error;
+mod idle_timeout;
 mod keys;
 mod output;
 mod output_file;
 mod progress;
 mod restore;
 mod rolling;
-mod silence;
 mod survey;
 mod tls;
 mod verify_backup;
@@ -34,7 +34,7 @@ use serde_json::json;
 
 use self::client::Client;
 use self::error::CtlError;
-use crate::config::{Unseen, is_address, seen_path};
+use crate::config::{Invisible, is_address, visible_path};
 use crate::format::limits::InvalidWrite;
 use crate::{resources, telemetry};
 
@@ -63,10 +63,10 @@ struct Connection {
     #[arg(long = "endpoint", value_name = "URL", global = true)]
     endpoints: Vec<String>,
     /// File that holds the token which the API needs
-    #[arg(long, value_name = "FILE", global = true, value_parser = seen_path())]
+    #[arg(long, value_name = "FILE", global = true, value_parser = visible_path())]
     token_file: Option<PathBuf>,
     /// PEM file of the authorities to trust for https, in place of this machine's
-    #[arg(long, value_name = "FILE", global = true, value_parser = seen_path())]
+    #[arg(long, value_name = "FILE", global = true, value_parser = visible_path())]
     cacert: Option<PathBuf>,
 }
 
@@ -143,7 +143,7 @@ enum Command {
     /// Write all keys as JSON lines, {"key":..,"value":..}
     Export {
         /// The file to make; - is standard output
-        #[arg(value_parser = seen_path())]
+        #[arg(value_parser = visible_path())]
         file: PathBuf,
         /// Take what one node has, which may be old: it needs no majority
         #[arg(long)]
@@ -152,7 +152,7 @@ enum Command {
     /// Set the keys of a file that export has made; exit 65 if some cannot be written
     Import {
         /// The file; - is standard input
-        #[arg(value_parser = seen_path())]
+        #[arg(value_parser = visible_path())]
         file: PathBuf,
     },
     /// List the members, add one, or remove one
@@ -185,7 +185,7 @@ enum Command {
     /// Check a state machine or a backup, offline; exit 65 if it is not whole
     Verify {
         /// The file
-        #[arg(value_parser = seen_path())]
+        #[arg(value_parser = visible_path())]
         path: PathBuf,
     },
     /// Begin a new cluster with a backup, offline, on one node only
@@ -228,8 +228,8 @@ fn a_key(text: &str) -> Result<String, InvalidWrite> {
 
 /// Checks the address of a node before it is sent or written anywhere.
 fn an_address(text: &str) -> Result<String, String> {
-    match (Unseen::find(text), is_address(text)) {
-        (Some(unseen), _) => Err(format!("it {unseen}; remove that")),
+    match (Invisible::find(text), is_address(text)) {
+        (Some(invisible), _) => Err(format!("it {invisible}; remove that")),
         (None, true) => Ok(text.to_owned()),
         (None, false) => {
             Err("other nodes need a host and a port, such as 10.0.0.1:7000".to_owned())

@@ -20,12 +20,12 @@ use serde_json::json;
 use super::error::CtlError;
 use super::progress::Steps;
 use super::{output, verify_backup};
-use crate::config::seen_path;
+use crate::config::visible_path;
 use crate::format::{Kind, rfc3339};
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
-use crate::migration::convert::{Request, convert};
+use crate::migration::convert::{Conversion, convert};
 use crate::migration::history::{Begun, Verified};
 use crate::migration::progress::Control;
 use crate::raft::{self, NewCluster, Recovery};
@@ -39,10 +39,10 @@ const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
 #[derive(Args, Debug)]
 pub(super) struct FromBackup {
     /// The backup: a state machine in SQLite or redb
-    #[arg(long, value_name = "FILE", value_parser = seen_path())]
+    #[arg(long, value_name = "FILE", value_parser = visible_path())]
     from: PathBuf,
     /// The data directory, empty or not there yet
-    #[arg(long, value_name = "DIR", value_parser = seen_path())]
+    #[arg(long, value_name = "DIR", value_parser = visible_path())]
     data_dir: PathBuf,
     /// The id of the node that begins the cluster
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
@@ -56,7 +56,7 @@ pub(super) struct FromBackup {
 #[derive(Args, Debug)]
 pub(super) struct Survivor {
     /// The data directory of the surviving node
-    #[arg(long, value_name = "DIR", value_parser = seen_path())]
+    #[arg(long, value_name = "DIR", value_parser = visible_path())]
     data_dir: PathBuf,
     /// Where its peers will reach it
     #[arg(long, value_name = "HOST:PORT", value_parser = super::an_address, default_value = DEFAULT_PEER_LISTEN)]
@@ -85,7 +85,7 @@ pub(super) fn restore(options: &FromBackup, json: bool) -> Result<bool, CtlError
     // The record outlives the directory in which this was typed.
     let from = std::path::absolute(&options.from).unwrap_or_else(|_| options.from.clone());
     let from = verify_backup::named(&from)?;
-    let request = Request {
+    let request = Conversion {
         source: &from,
         target: &target,
         target_kind: Kind::Sqlite,

@@ -80,7 +80,7 @@ pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     source.check_integrity(FileRole::StateMachine)?;
     let metadata = source.metadata()?;
     let pairs = digest_of_pairs(&source).or_else(|error| {
-        source.engine_may_know_better(error)?;
+        source.fall_back_to_engine(error)?;
         digest_of_pairs(&source)
     })?;
     let mut remembered = Digester::default();

@@ -17,10 +17,10 @@ pub const COMMITTED: &str = "committed";
 pub const LAST_PURGED: &str = "last_purged_log_id";
 /// Key of what says which write-ahead log belongs to the log, and that it has not been
 /// flushed: in the metadata table of a log that was not closed.
-pub const JOURNAL: &str = "aspen_journal";
+pub const WAL_MARK: &str = "aspen_journal";
 /// Key of the id of the last write-ahead log that was flushed whole: it may be left over beside a log
 /// that was closed.
-pub const JOURNAL_FLUSHED: &str = "aspen_journal_flushed";
+pub const WAL_FLUSHED: &str = "aspen_journal_flushed";
 
 /// Whom this node voted for, or which leader it follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

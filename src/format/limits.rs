@@ -1,29 +1,29 @@
 //! What a write may hold, whichever way it comes: from a client or through another node.
 //!
-//! An entry of the log is applied by all members and kept by all engines, so it is refused before
-//! it gets there. A key to be deleted may have any length, so that the long keys of legacy data can
-//! be removed. Keys to be deleted count in the two limits of a batch.
+//! All members apply a log entry and all engines store it, so an invalid write is refused before it
+//! enters the log. A key to be deleted may have any length, so that the long keys of legacy data can be
+//! removed. Keys to be deleted count toward the two limits of a batch.
 
 use std::collections::HashSet;
 
 use super::entry::{Change, Plain, Request};
 
-/// Bytes of a key to be written: escaped, it still fits the head of a request
-/// (3 bytes for each). Keys of legacy data may be longer and can be read.
+/// Maximum bytes of a key to be written. The escaped key (3 bytes for each byte) still fits in the head
+/// of a request. Keys of legacy data may be longer and can be read.
 pub const MAX_KEY_BYTES: usize = 4 << 10;
 /// Bytes of a value to be written. Values of megabytes are in use; each is in
 /// memory several times on its way through log, state machine and answer.
 pub const MAX_VALUE_BYTES: usize = 8 << 20;
-/// Keys in a batch: what one transaction applies without holding others up.
+/// Maximum keys in a batch: one transaction applies this many without delaying other transactions.
 pub const MAX_BATCH_KEYS: usize = 1024;
-/// Bytes of all keys and values of a batch: those of the largest pair, since it is one entry of the
-/// log just the same.
+/// Maximum bytes of all keys and values of a batch. This equals the size of the largest pair, because a
+/// batch is also one log entry.
 pub const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
 /// Bytes of an idempotency key: several UUIDs fit.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 
-/// A node with a longer write-ahead log of SQLite is degraded: checkpoints begin at a third of
-/// this, so something prevents them. As for disks, a megabyte is a million bytes.
+/// A node is degraded if SQLite's write-ahead log is larger than this. Checkpoints begin at a third of
+/// this size, so something prevents them. A megabyte is a million bytes here, as in disk sizes.
 pub const LARGE_WAL_BYTES: u64 = 100_000_000;
 
 /// Why a write may not enter the log.
@@ -35,16 +35,16 @@ pub enum InvalidWrite {
     /// A key holds U+0000.
     #[error("a key must not hold U+0000, where many programs end it")]
     NulInKey,
-    /// A key has so many bytes.
+    /// A key is too long. The field is its length in bytes.
     #[error("the key has {0} bytes; at most {MAX_KEY_BYTES} are taken")]
     LongKey(usize),
-    /// A value has so many bytes.
+    /// A value is too large. The field is its size in bytes.
     #[error("a value has {0} bytes; at most {MAX_VALUE_BYTES} are taken")]
     LargeValue(usize),
-    /// A batch names so many keys.
+    /// A batch names too many keys. The field is their number.
     #[error("the batch names {0} keys; at most {MAX_BATCH_KEYS} are taken")]
     ManyKeys(usize),
-    /// A batch holds so many bytes.
+    /// A batch is too large. The field is its size in bytes.
     #[error("the batch holds {0} bytes; at most {MAX_BATCH_BYTES} are taken")]
     LargeBatch(usize),
     /// A batch names a key twice.
@@ -53,7 +53,7 @@ pub enum InvalidWrite {
     /// The client's name for a request is empty or too long.
     #[error("the idempotency key must have 1 to {MAX_IDEMPOTENCY_KEY_BYTES} bytes")]
     IdempotencyKey,
-    /// It is about the cluster, not about its data.
+    /// The write changes the cluster itself, not the cluster's data.
     #[error("only a leader gives the cluster its id and its feature level, by itself")]
     Cluster,
 }

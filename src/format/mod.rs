@@ -21,6 +21,7 @@ pub mod redb_tree;
 pub mod sqlite;
 pub mod tables;
 pub mod versions;
+pub mod write_result;
 
 pub use self::file_kind::Kind;
 

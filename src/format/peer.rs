@@ -8,8 +8,9 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::entry::{Entry, Outcome, Request, Vote};
+use super::entry::{Entry, Request, Vote};
 use super::record::{self, LogId, RecordError, StoredMembership};
+use super::write_result::WriteResult;
 
 /// From this version on, a node tells which vote it gave last: [`Call::ReadIndexWithVote`] and
 /// [`Call::LastVote`].
@@ -337,28 +338,6 @@ pub enum Transferred {
     VoteChanged(Vote),
     /// Entries that the new leader needs are not durable here yet; the last durable one.
     Behind(Option<LogId>),
-}
-
-/// What became of a forwarded write.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WriteResult {
-    /// It is durable on a majority and applied on the leader.
-    Written {
-        /// Its index in the log.
-        index: u64,
-        /// What it did.
-        outcome: Outcome,
-    },
-    /// Nothing was done: this is not the leader.
-    NotLeader,
-    /// Nothing was done: the leader's disk is full.
-    DiskFull(String),
-    /// It may or may not happen.
-    Unconfirmed,
-    /// Nothing was done: another process keeps the leader from applying anything.
-    Locked(String),
-    /// Nothing was done: the leader's disk does not answer.
-    Stalled(String),
 }
 
 /// A message from the leader in a stream of them; each is answered by an [`Appended`].

@@ -18,13 +18,13 @@ const FEATURE_LEVEL: u32 = 0;
 /// The lowest and the highest version of the peer protocol that this process speaks.
 #[must_use]
 pub fn protocols() -> [u32; 2] {
-    [PROTOCOLS[0], PROTOCOLS[1] + ahead()]
+    [PROTOCOLS[0], PROTOCOLS[1] + releases_ahead()]
 }
 
 /// The highest feature level that this process reads.
 #[must_use]
 pub fn feature_level() -> u32 {
-    FEATURE_LEVEL + ahead()
+    FEATURE_LEVEL + releases_ahead()
 }
 
 /// The version that is spoken with somebody who speaks `others`, if there is one.
@@ -37,7 +37,7 @@ pub fn common_protocol(others: [u32; 2]) -> Option<u32> {
 
 /// How many releases a test has this process be ahead (`ASPEN_TEST_RELEASES_AHEAD`). It differs from
 /// this release in nothing but these numbers.
-fn ahead() -> u32 {
+fn releases_ahead() -> u32 {
     #[cfg(debug_assertions)]
     if let Some(ahead) = std::env::var("ASPEN_TEST_RELEASES_AHEAD")
         .ok()

@@ -1,11 +1,12 @@
-//! The one way to a file: the directory that holds it, opened, and the file's name in it.
+//! All file access goes through an open handle of the directory and the file's name in that directory.
 //!
 //! Whoever owns a data directory can put a symbolic link, a pipe or another user's file under
 //! any name in it, at any moment, while root works there. So:
 //!
 //! - Every operation is relative to an open directory. A locked directory stays open until it is
-//!   unlocked ([`HeldDirectory`]), and every path in it is resolved through that handle, even if something
-//!   else has taken its path. Any other directory is opened for one operation.
+//!   unlocked ([`HeldDirectory`]). Every path in that directory is resolved through the open handle,
+//!   even if something else now has the directory's path. Any other directory is opened for one
+//!   operation.
 //! - The last part of a path is never followed, and only regular files are opened. The path of
 //!   the directory may contain links: an operator's `/var/lib/aspen` on another disk.
 //! - A file that root makes belongs to the owner of the directory.
@@ -41,17 +42,17 @@ const LEASE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// Device and inode: what a name leads to.
-type Identity = (u64, u64);
+type FileId = (u64, u64);
 
-fn identity(about: &Metadata) -> Identity {
+fn identity(about: &Metadata) -> FileId {
     (about.dev(), about.ino())
 }
 
 /// The names that are [watched](watch), each with its directory, and the file that it must lead to.
 /// An operation that changes such a name holds the lock until it is done.
-static WATCHED: Mutex<BTreeMap<(Identity, OsString), Identity>> = Mutex::new(BTreeMap::new());
+static WATCHED: Mutex<BTreeMap<(FileId, OsString), FileId>> = Mutex::new(BTreeMap::new());
 
-fn watched() -> MutexGuard<'static, BTreeMap<(Identity, OsString), Identity>> {
+fn watched() -> MutexGuard<'static, BTreeMap<(FileId, OsString), FileId>> {
     WATCHED.lock()
 }
 
@@ -59,12 +60,12 @@ fn watched() -> MutexGuard<'static, BTreeMap<(Identity, OsString), Identity>> {
 #[derive(Debug)]
 pub(super) struct HeldDirectory {
     handle: File,
-    /// The path as it was given, and without links; both absolute.
+    /// Two absolute paths: the path as it was given, and the path with symbolic links resolved.
     paths: [PathBuf; 2],
 }
 
 impl HeldDirectory {
-    /// Opens `dir`. Until the value is dropped, all paths in `dir` are resolved through it.
+    /// Opens `dir`. Until the result is dropped, all paths in `dir` are resolved through this handle.
     #[allow(clippy::disallowed_methods)] // the path of a directory may contain links
     pub(super) fn open(dir: &Path) -> io::Result<Arc<Self>> {
         let held = Arc::new(Self {
@@ -77,7 +78,7 @@ impl HeldDirectory {
         Ok(held)
     }
 
-    /// Whether its path, as it was given, still leads to this directory.
+    /// Whether the path that was given to `open` still leads to this directory.
     #[allow(clippy::disallowed_methods)] // as above
     pub(super) fn has_its_path(&self) -> io::Result<bool> {
         assert_may_wait();
@@ -89,7 +90,7 @@ impl HeldDirectory {
         }
     }
 
-    /// A watched name in this directory that leads elsewhere than it did, if there is one.
+    /// Returns a watched name in this directory that no longer leads to the same file, if there is one.
     pub(super) fn lost(&self) -> io::Result<Option<OsString>> {
         let dir = identity(&self.handle.metadata()?);
         // An operation is changing a watched name: the next check sees the result.
@@ -128,9 +129,9 @@ fn metadata_at(dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<Metadata> {
     File::from(openat(dir, name, flags, Mode::empty())?).metadata()
 }
 
-/// Watches a name: [`HeldDirectory::lost`] reports it once it leads to another file than now, unless an
-/// operation of this module changed it. Does nothing if the directory is not held or the name does
-/// not exist.
+/// Watches a name: [`HeldDirectory::lost`] reports the name when it no longer leads to the current
+/// file, unless an operation of this module made the change. Does nothing if the directory is not held
+/// or the name does not exist.
 pub(super) fn watch(path: &Path) -> io::Result<()> {
     let entry = Entry::of(path)?;
     if let Directory::Held(_) = entry.directory {
@@ -213,7 +214,7 @@ pub(super) fn open_to_read(dir: &Path) -> io::Result<File> {
     Ok(opened.into())
 }
 
-/// Makes a file in `dir` that has no name and can get none.
+/// Makes an unnamed file in `dir`. The file can never get a name.
 pub(super) fn create_unnamed(dir: &Path, mode: u32) -> io::Result<File> {
     let flags = OFlag::O_TMPFILE | OFlag::O_RDWR | OFlag::O_EXCL | OFlag::O_CLOEXEC;
     let mode = Mode::from_bits_truncate(mode);
@@ -333,7 +334,7 @@ impl<'p> Entry<'p> {
         }
     }
 
-    /// Opens the directory of this name. Follows no link: one may have replaced the new directory.
+    /// Opens the directory of this name. Follows no link: a link may have replaced the new directory.
     fn open_dir(&self) -> io::Result<File> {
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         Ok(openat(self.dir(), self.name, flags, Mode::empty())?.into())
@@ -355,7 +356,7 @@ impl<'p> Entry<'p> {
         }
     }
 
-    /// Gives what root has made to the owner of the directory.
+    /// Makes the directory's owner the owner of a file or directory that root has made.
     fn give_to_owner(&self, made: &File) -> io::Result<()> {
         if nix::unistd::geteuid().is_root() {
             let (dir, made_as) = (self.directory.file().metadata()?, made.metadata()?);
@@ -374,7 +375,7 @@ impl<'p> Entry<'p> {
         Ok(())
     }
 
-    /// Opens the regular file that has the name, made where there is none.
+    /// Opens the regular file of this name. Creates the file if it does not exist.
     pub(super) fn open_or_create(&self, access: OFlag, mode: u32) -> io::Result<File> {
         loop {
             match self.open(access) {
@@ -388,13 +389,13 @@ impl<'p> Entry<'p> {
         }
     }
 
-    /// Metadata of what has the name. A symbolic link is not followed.
+    /// Metadata of this directory entry. A symbolic link is not followed.
     pub(super) fn metadata(&self) -> io::Result<Metadata> {
         metadata_at(self.dir(), self.name)
     }
 
     /// Its key in [`WATCHED`].
-    fn key(&self) -> io::Result<(Identity, OsString)> {
+    fn key(&self) -> io::Result<(FileId, OsString)> {
         let dir = identity(&self.directory.file().metadata()?);
         Ok((dir, self.name.to_owned()))
     }
@@ -412,7 +413,7 @@ impl<'p> Entry<'p> {
         Ok(())
     }
 
-    /// Makes it a hard link to an open file. Fails if the name exists.
+    /// Creates this name as a hard link to an open file. Fails if the name exists.
     pub(super) fn link_to(&self, file: &File) -> io::Result<()> {
         let open = format!("/proc/self/fd/{}", file.as_raw_fd());
         let follow = AtFlags::AT_SYMLINK_FOLLOW;
@@ -452,7 +453,7 @@ impl<'p> Entry<'p> {
         Ok(readlinkat(self.dir(), self.name)?)
     }
 
-    /// The error that root does not follow another user's link.
+    /// Returns the error that says: root does not follow another user's link.
     pub(super) fn others_link_refused(&self, user: u32) -> io::Error {
         let target = self.target().unwrap_or_default();
         refused(format!(
@@ -462,7 +463,7 @@ impl<'p> Entry<'p> {
         ))
     }
 
-    /// The error that a link is not followed.
+    /// Returns the error that says: a link is not followed.
     pub(super) fn link_refused(&self) -> io::Error {
         let target = self.target().unwrap_or_default();
         refused(format!(

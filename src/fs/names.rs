@@ -9,7 +9,7 @@ pub const STATE_MACHINE_SQLITE: &str = "state-machine.db";
 /// The Raft log, in redb.
 pub const RAFT_LOG: &str = "raft-log.redb";
 /// The write-ahead log of the Raft log. After the log was closed, there is none.
-pub const RAFT_LOG_JOURNAL: &str = "raft-log.journal";
+pub const RAFT_LOG_WAL: &str = "raft-log.journal";
 /// The data-directory lock; never unlinked.
 pub const LOCK: &str = "aspen.lock";
 /// One JSON line for each migration that was completed.
@@ -111,7 +111,7 @@ pub fn unused(path: PathBuf) -> PathBuf {
 /// The write-ahead log of the Raft log `log`, beside it.
 #[must_use]
 pub fn raft_log_wal(log: &Path) -> PathBuf {
-    log.with_file_name(RAFT_LOG_JOURNAL)
+    log.with_file_name(RAFT_LOG_WAL)
 }
 
 /// The files that SQLite keeps beside a database: the write-ahead log, its index and the rollback

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use super::authorization::Auth;
 use super::tls::{Tls, TlsError};
-use super::tokens::Auth;
 use crate::config::settings::Http;
 
 /// TLS, tokens and limits of one listener. Clones share them.

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use super::error::{ApiError, Code};
 use super::limits::{MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES, USUAL_PAGE};
 use crate::config::settings::MIN_NODE_ID;
-use crate::config::{Unseen, is_address};
+use crate::config::{Invisible, is_address};
 use crate::format::api::requests::{self, Object, Role};
 use crate::format::entry::Plain;
 use crate::format::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
@@ -194,8 +194,8 @@ pub fn member(bytes: &[u8]) -> Result<NewMember, ApiError> {
             "an id is at least {MIN_NODE_ID}"
         )));
     }
-    if let Some(unseen) = Unseen::find(&peer) {
-        let message = format!("peer is {peer:?}, which {unseen}; remove that");
+    if let Some(invisible) = Invisible::find(&peer) {
+        let message = format!("peer is {peer:?}, which {invisible}; remove that");
         return Err(ApiError::bad_request(message));
     }
     if !is_address(&peer) {

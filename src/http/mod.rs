@@ -8,7 +8,7 @@
 //!   file per resource. Each function carries its own description, from which `openapi` makes
 //!   `/openapi.json`. A route without a description does not compile.
 //! - `server`, `connection`, `tls`: the listener, its connections and their deadlines.
-//! - `request_guard`, `tokens`, `access`: which requests are admitted. `version`: the prefix `/v1`.
+//! - `request_guard`, `authorization`, `access`: which requests are admitted. `version`: the prefix `/v1`.
 //!   `admission`: the layer before every route.
 //! - `app_state`: what all routes share, and what the service tells them.
 //!
@@ -19,6 +19,7 @@ mod admin;
 mod admission;
 mod answer;
 mod app_state;
+mod authorization;
 mod backup;
 mod connection;
 mod error;
@@ -35,7 +36,6 @@ mod request_guard;
 mod server;
 mod status;
 mod tls;
-mod tokens;
 mod version;
 
 use std::future::Future;

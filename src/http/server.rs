@@ -71,7 +71,7 @@ pub(super) async fn serve(
             accepted = accept(|| listener.accept(), &mut shortage) => accepted?,
         };
         let most = access.max_connections().min(room);
-        counters::CONNECTIONS_MOST.set(most as u64);
+        counters::CONNECTION_LIMIT.set(most as u64);
         if connections.receiver_count() >= most {
             full.answer_once(stream, most);
             continue;

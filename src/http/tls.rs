@@ -67,7 +67,7 @@ fn read(
         .with_single_cert(own.chain, own.key)
         .map_err(unusable)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    counters::CERTIFICATE_ENDS.set(own.ends);
+    counters::CERTIFICATE_EXPIRY.set(own.ends);
     Ok((Arc::new(config), own.doubts))
 }
 

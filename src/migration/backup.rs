@@ -11,7 +11,7 @@ use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{Duration, OffsetDateTime, PrimitiveDateTime};
 
-use super::original::Original;
+use super::examined_source::Original;
 use super::progress::{Control, Event, Phase};
 use super::step_error::BackupError;
 use crate::config::settings::BackupKind;
@@ -47,7 +47,7 @@ impl Backup {
         self.is_there().then_some(&self.path)
     }
 
-    /// Whether `original` has its name, and all that is in the backup. Otherwise
+    /// Whether `examined_source` has its name, and all that is in the backup. Otherwise
     /// the backup is what is left of it.
     pub(super) fn is_redundant(&self, original: &Original) -> bool {
         let is_link = self.held.is_same(original.held());
@@ -175,7 +175,7 @@ fn can_be_linked(source: &Path, about: &Metadata) -> bool {
     has_links && (own || access(source, AccessFlags::R_OK | AccessFlags::W_OK).is_ok())
 }
 
-/// Makes the backup of `original`, or finds the one that an earlier run or the
+/// Makes the backup of `examined_source`, or finds the one that an earlier run or the
 /// operator made, which counts only after a comparison byte by byte.
 ///
 /// `halt` is set when the migration has failed elsewhere.
@@ -290,7 +290,7 @@ fn hold(path: &Path, file: io::Result<File>) -> Result<ExaminedFile, BackupError
     })
 }
 
-/// A backup with the same content as `original`, byte for byte, made durable.
+/// A backup with the same content as `examined_source`, byte for byte, made durable.
 ///
 /// # Errors
 /// When the directory cannot be read, the backup cannot be made durable, or `stopped` says so.

@@ -19,8 +19,8 @@ use std::time::Instant;
 
 use super::MigrationError;
 use super::backup::{self, Backup};
+use super::examined_source::Original;
 use super::history::{self, Begun, CopyDetails, Record, Seconds, Verified};
-use super::original::Original;
 use super::preflight::{self, PlannedWrites, Problem, Problems, Room};
 use super::progress::{Control, Event, Phase};
 use super::redb_progress;
@@ -37,7 +37,7 @@ use crate::threads::{self, SetOnDrop};
 
 /// What to copy where.
 #[derive(Clone, Copy)]
-pub struct Request<'a> {
+pub struct Conversion<'a> {
     /// What is read.
     pub source: &'a Path,
     /// What is made.
@@ -58,7 +58,7 @@ pub struct Request<'a> {
     pub begun: &'a Begun,
 }
 
-impl<'a> Request<'a> {
+impl<'a> Conversion<'a> {
     fn planned_writes(&self) -> PlannedWrites<'a> {
         PlannedWrites {
             target: self.target,
@@ -193,7 +193,10 @@ impl Drop for NewBackup {
 /// # Errors
 /// When any fails, or `control` says to stop; the source and every file that
 /// existed before are then as they were.
-pub fn convert(request: &Request<'_>, control: &Control<'_>) -> Result<Converted, MigrationError> {
+pub fn convert(
+    request: &Conversion<'_>,
+    control: &Control<'_>,
+) -> Result<Converted, MigrationError> {
     let converted = (|| {
         control.observer.event(&Event::Opening);
         let source = redb_progress::open(request.source, control)?;
@@ -209,7 +212,7 @@ pub fn convert(request: &Request<'_>, control: &Control<'_>) -> Result<Converted
 }
 
 fn run(
-    request: &Request<'_>,
+    request: &Conversion<'_>,
     mut source: Source,
     original: &Arc<Original>,
     control: &Control<'_>,
@@ -291,7 +294,7 @@ fn run(
 ///
 /// # Errors
 /// When anything would be in the way.
-pub fn survey(request: &Request<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
+pub fn survey(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
     let surveyed = (|| {
         control.observer.event(&Event::Opening);
         let mut source = redb_progress::open(request.source, control)?;
@@ -330,7 +333,7 @@ pub(super) fn refuse(problems: Vec<Problem>) -> Result<(), MigrationError> {
 
 fn copy_and_verify(
     source: &mut Source,
-    request: &Request<'_>,
+    request: &Conversion<'_>,
     seconds: &mut Seconds,
     control: &Control<'_>,
 ) -> Result<(Temporary, ReadSummary, Metadata), MigrationError> {
@@ -384,7 +387,7 @@ pub(super) fn copy(
     source: &mut Source,
     rows: u64,
     metadata: &Metadata,
-    request: &Request<'_>,
+    request: &Conversion<'_>,
     control: &Control<'_>,
 ) -> Result<(Temporary, ReadSummary), MigrationError> {
     loop {
@@ -406,7 +409,7 @@ pub(super) fn copy(
         });
         match copied {
             Ok(((), read)) => return Ok((temporary, read)),
-            Err(TargetError::Source(error)) => source.engine_may_know_better(error)?,
+            Err(TargetError::Source(error)) => source.fall_back_to_engine(error)?,
             Err(error) => return Err(error.into()),
         }
     }
@@ -414,7 +417,7 @@ pub(super) fn copy(
 
 /// Compares the copy with what was read, as thoroughly as `request` says.
 fn verify(
-    request: &Request<'_>,
+    request: &Conversion<'_>,
     copy: &Temporary,
     expected: Expected<'_>,
     sample: Option<&[SampledRow]>,

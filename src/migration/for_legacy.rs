@@ -21,11 +21,11 @@ use super::history::Record;
 use super::progress::Control;
 use super::step_error::ForLegacyError;
 use super::temporary::Temporary;
-use crate::format::entry::{COMMITTED, Entry, JOURNAL, LAST_PURGED, Payload, VOTE, Vote};
+use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
 use crate::format::record::{self, LogId, RecordError};
 use crate::fs::durable;
 use crate::fs::names;
-use crate::statefile::reader::{Enough, Source};
+use crate::statefile::reader::{Source, StopScan};
 use crate::statefile::writer::legacy;
 
 /// What the Raft log beside a state machine says, if there is one.
@@ -57,7 +57,7 @@ impl Log {
         };
         let opened = Source::open(&log, control.stop.clone())?;
         let records = opened.log_records()?;
-        if records.contains_key(JOURNAL) {
+        if records.contains_key(WAL_MARK) {
             return Err(ForLegacyError::NotStopped(log).into());
         }
         let vote = records.get(VOTE).map(|vote| Vote::decode(vote));
@@ -72,7 +72,7 @@ impl Log {
                 Err(error) => failed = Some(error),
             }
             match failed {
-                Some(_) => Err(Enough),
+                Some(_) => Err(StopScan),
                 None => Ok(()),
             }
         })?;

@@ -34,10 +34,10 @@
 pub mod backup;
 pub mod backup_retention;
 pub mod convert;
+pub mod examined_source;
 pub mod for_legacy;
 pub mod history;
 pub mod inspect;
-pub mod original;
 pub mod plan;
 pub mod preflight;
 pub mod progress;
@@ -59,7 +59,7 @@ use std::sync::Arc;
 use nix::libc::F_WRLCK;
 
 use self::backup::Backup;
-use self::convert::{Converted, Request, convert};
+use self::convert::{Conversion, Converted, convert};
 use self::history::{Begun, Record, Verified};
 use self::inspect::Inventory;
 use self::plan::{Decision, decide};
@@ -298,7 +298,7 @@ fn convert_beside<'a>(
 ) -> Result<(Converted, Control<'a>), MigrationError> {
     let replaced = [Some(redb), log.as_ref().map(LegacyLog::path)];
     let replaced: Vec<_> = replaced.into_iter().flatten().map(Path::to_owned).collect();
-    let request = Request {
+    let request = Conversion {
         source: redb,
         target,
         target_kind,

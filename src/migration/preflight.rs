@@ -27,8 +27,8 @@ use crate::threads;
 pub const RESERVE_BYTES: u64 = 16 << 20;
 /// Fixed part of a copy's size: schema, inner pages of small tables, index of the write-ahead log.
 const FIXED_BYTES: u64 = 1 << 20;
-/// Files that a run makes: the copy, a new Raft log, two backups, sorted rows, history, configuration;
-/// and those that the node that starts next has beside its database (2) and its Raft log (1).
+/// Files that a run makes: the copy, a new Raft log, two backups, sorted rows, history, configuration.
+/// When the node starts next, it also needs 2 files beside its database and 1 beside its Raft log.
 const FILES: u64 = 10;
 
 /// Whether there is room to spare, or every byte counts.
@@ -49,13 +49,14 @@ pub struct PlannedWrites<'a> {
     pub kind: Kind,
     /// The backup, when one is made.
     pub backup: Option<BackupKind>,
-    /// Bytes that are written beside both.
+    /// Bytes that are written in addition to the copy and the backup.
     pub besides: u64,
-    /// Files that lose their names or their place.
+    /// Files that will be renamed, removed or replaced.
     pub retires: &'a [PathBuf],
 }
 
-/// Checks all that the run will need but the rows, and whether space needs a closer look.
+/// Checks everything that the run will need, except the rows. Also returns whether the space must be
+/// measured more exactly.
 ///
 /// # Errors
 /// When the file system cannot be asked.
@@ -65,7 +66,7 @@ pub fn check(
 ) -> Result<(Room, Vec<Problem>), DurableError> {
     let dir = durable::parent(wanted.target);
     let problems = surroundings(wanted);
-    // Not proven yet: where the count is wrong, the check will say so.
+    // The row count is not verified yet. If the count is wrong, the check will report that.
     let rows = source.rows().unwrap_or(0);
     let most = backup_bytes(source, wanted.backup)
         + wanted.besides
@@ -78,7 +79,7 @@ pub fn check(
     Ok((room, problems))
 }
 
-/// What is in the way whatever the source holds.
+/// Finds the problems that do not depend on the content of the source.
 fn surroundings(wanted: PlannedWrites<'_>) -> Vec<Problem> {
     let dir = durable::parent(wanted.target);
     let mut problems = directory(dir);
@@ -97,8 +98,8 @@ fn surroundings(wanted: PlannedWrites<'_>) -> Vec<Problem> {
     problems
 }
 
-/// Twice the source bounds the copy, since SQLite keeps keys twice, but for
-/// what a row takes beside them: eight bytes more than in redb at most.
+/// An upper bound for the copy: twice the size of the source, because SQLite stores keys twice, plus
+/// the overhead of each row, which is at most eight bytes more than in redb.
 fn copy_at_most(source_bytes: u64, rows: u64) -> u64 {
     (2 * source_bytes + FIXED_BYTES).saturating_add(rows.saturating_mul(8))
 }
@@ -131,9 +132,9 @@ pub struct Rehearsal {
     pub problems: Vec<Problem>,
 }
 
-/// What would keep `redb` from being migrated to `wanted.target` at the next start of the node that
-/// serves from it now. The file is in use, so that its rows come from `scan`; the checksums in it
-/// are verified by the migration itself.
+/// Finds the problems that would prevent the migration of `redb` to `wanted.target` at the next start
+/// of the node that uses `redb` now. The file is in use, so its rows come from `scan`. The migration
+/// itself verifies the file's checksums.
 ///
 /// # Errors
 /// When `scan` fails, or the file system cannot be asked.
@@ -149,7 +150,7 @@ pub fn rehearse<E: From<DurableError>>(
     let backup = about
         .as_ref()
         .map_or(0, |about| backup::bytes_of_new(wanted.backup, redb, about));
-    // What is remembered of idempotent writes is in the file, too, and takes four times as much at most.
+    // The file also holds the records of idempotent writes. They need at most four times their size.
     let remembered = about.map_or(0, |about| 4 * about.len().min(idempotency::MAX_BYTES));
     let needed = backup + size.sqlite() + remembered + FIXED_BYTES + RESERVE_BYTES;
     problems.extend(no_room(
@@ -163,8 +164,8 @@ pub fn rehearse<E: From<DurableError>>(
     })
 }
 
-/// Reads every row of a proven source to find how much space the copy takes
-/// and whether SQLite can hold it.
+/// Reads every row of a verified source to find how much space the copy takes and whether SQLite can
+/// hold the copy.
 ///
 /// # Errors
 /// When the source or the file system fails.
@@ -174,7 +175,7 @@ pub fn measured(
 ) -> Result<Vec<Problem>, MigrationError> {
     let (needed, mut problems) = match measure(source, wanted) {
         Err(error) => {
-            source.engine_may_know_better(error)?;
+            source.fall_back_to_engine(error)?;
             measure(source, wanted)?
         }
         Ok(measured) => measured,
@@ -183,7 +184,7 @@ pub fn measured(
     let mut short = no_room(dir, needed, wanted.backup)?;
     let sorting = source.sorting_bytes();
     if short.is_some() && sorting > 0 {
-        // It takes longer without, and may be possible.
+        // Without sorting, the migration takes longer, but it may have enough space.
         source.leave_to_engine(Unsortable::NoRoom(sorting));
         short = no_room(dir, needed, wanted.backup)?;
     }
@@ -201,7 +202,7 @@ fn measure(source: &Source, wanted: PlannedWrites<'_>) -> Result<(u64, Vec<Probl
     })?;
     let mut remembered = 0;
     source.scan_idempotency(&mut |_, key, record| {
-        // The key stands in an index too; pages may be half full, and the file grow by doubling.
+        // The key is also in an index; pages may be half full, and the file may grow by doubling.
         remembered += 4 * (2 * key.len() + record.len() + 32) as u64;
         Ok(())
     })?;
@@ -247,7 +248,7 @@ fn directory(dir: &Path) -> Vec<Problem> {
     }
 }
 
-/// What keeps `path` from being taken away, or from getting the second name that its backup is to be.
+/// Finds what prevents the removal of `path`, or the creation of the hard link that is its backup.
 fn fixed(path: &Path, backup: Option<BackupKind>) -> Option<Problem> {
     let path = path.to_owned();
     match obstacles::fixed(&path) {
@@ -259,7 +260,7 @@ fn fixed(path: &Path, backup: Option<BackupKind>) -> Option<Problem> {
 
 /// Whether the hard link that `migration.backup = "link"` insists on cannot be made.
 fn no_link(path: PathBuf) -> Option<Problem> {
-    // What cannot be read is told by whoever needs to read it.
+    // If the file is unreadable, the code that needs to read the file reports the error.
     let (file, identity) = identify(&path).ok()?;
     if backup::of(&path, &identity.fingerprint).is_some() {
         return None;
@@ -269,7 +270,7 @@ fn no_link(path: PathBuf) -> Option<Problem> {
     Some(Problem::NoLink { path, why })
 }
 
-/// Tries to have as many threads at once as a migration.
+/// Tries to start as many threads at once as a migration needs.
 fn no_thread() -> Option<Problem> {
     const AT_ONCE: usize = 4;
     threads::require(AT_ONCE).err().map(|_| Problem::NoThread)
@@ -307,8 +308,8 @@ fn no_inodes(dir: &Path) -> Option<Problem> {
     })
 }
 
-/// Most bytes that a redb file of so many rows takes, which hold `content`
-/// bytes. Pages filled in key order end up half full; the file grows by doubling.
+/// The maximum size of a redb file with `rows` rows that hold `content` bytes in total. Pages filled in
+/// key order end up half full; the file grows by doubling.
 pub(super) fn redb_at_most(rows: u64, content: u64) -> u64 {
     /// Offsets of key and value, and their share of the page's own bytes.
     const ROW: u64 = 18;
@@ -317,9 +318,8 @@ pub(super) fn redb_at_most(rows: u64, content: u64) -> u64 {
 
 /// Bytes of a page of the copy.
 const PAGE: u64 = PAGE_BYTES as u64;
-/// Most bytes of a row, and of an index entry, that stay in a page of their
-/// tree, and fewest, when the rest goes to pages of its own
-/// (<https://sqlite.org/fileformat2.html#b_tree_pages>).
+/// The maximum bytes of a row, and of an index entry, that stay in a B-tree page; and the minimum bytes
+/// that stay when the rest goes to overflow pages (<https://sqlite.org/fileformat2.html#b_tree_pages>).
 const MOST_IN_TABLE: u64 = PAGE - 35;
 const MOST_IN_INDEX: u64 = (PAGE - 12) * 64 / 255 - 23;
 const FEWEST: u64 = (PAGE - 12) * 32 / 255 - 23;
@@ -335,7 +335,7 @@ struct CopySize {
 }
 
 impl CopySize {
-    /// Adds the next row in key order. Answers the problem if `kind` cannot hold it.
+    /// Adds the next row in key order. Returns a problem if `kind` cannot hold the row.
     fn add_row(&mut self, kind: Kind, key: &str, value: &str) -> Option<Problem> {
         let bytes = (key.len() + value.len()) as u64;
         self.add(key.len() as u64, bytes);
@@ -359,9 +359,10 @@ impl CopySize {
         self.index_bytes += self.place(columns, MOST_IN_INDEX);
     }
 
-    /// Counts the pages that what is too long continues on; the bytes that stay.
+    /// Counts the overflow pages that the payload needs. Returns the bytes that stay in the B-tree
+    /// page.
     fn place(&mut self, payload: u64, most: u64) -> u64 {
-        /// Place in the page, first of the other pages.
+        /// The cell's offset in the page, and the number of the first overflow page.
         const POINTERS: u64 = 2 + 4;
         let fitting = FEWEST + payload.saturating_sub(FEWEST) % (PAGE - 4);
         let local = match payload {
@@ -373,8 +374,8 @@ impl CopySize {
         local + varint(payload) + POINTERS
     }
 
-    /// In key order pages of the table end up full, those of the index by six
-    /// sevenths; inner pages add a hundredth at most.
+    /// When rows are inserted in key order, table pages end up full and index pages 6/7 full. Inner
+    /// pages add at most 1%.
     fn sqlite(&self) -> u64 {
         let bytes = self.pages * PAGE + self.index_bytes * 7 / 6;
         bytes + bytes / 100
@@ -386,7 +387,7 @@ fn varint(number: u64) -> u64 {
     u64::from((64 - (number | 1).leading_zeros()).div_ceil(7))
 }
 
-/// The companions that must not lie where a SQLite database goes.
+/// Finds a SQLite companion file, such as the `-wal` file, that must not exist beside `target`.
 pub(super) fn in_the_way(target: &Path) -> Option<PathBuf> {
     names::sqlite_companions(target)
         .into_iter()

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 use super::MigrationError;
 use super::backup;
 use super::convert::{NewBackup, Unpublished, refuse};
-use super::original::Original;
+use super::examined_source::Original;
 use super::preflight;
 use super::progress::{Control, Event, LogTakenOver, OnLog, Phase};
 use super::redb_progress;
@@ -43,7 +43,7 @@ use crate::format::digest::Digester;
 use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
 use crate::format::record::{self, LogId, RecordError};
 use crate::fs::durable;
-use crate::statefile::reader::{Enough, FileRole, Source};
+use crate::statefile::reader::{FileRole, Source, StopScan};
 use crate::statefile::writer::TargetError;
 use crate::statefile::writer::raft_log::{self, LogContents, LogWriter};
 
@@ -182,7 +182,7 @@ fn scan(
         let result = sink(index, entry).and_then(|()| tick(phase, done, total, control));
         result.map_err(|error| {
             failed = Some(error);
-            Enough
+            StopScan
         })
     })?;
     failed.map_or(Ok(()), Err)

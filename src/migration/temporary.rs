@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::MigrationError;
-use super::original::Original;
+use super::examined_source::Original;
 use super::preflight::{self, Problem};
 use crate::format::Kind;
 use crate::fs::durable::{self, DurableError};
@@ -73,7 +73,7 @@ impl Temporary {
     }
 
     /// Gives the file its name, after its content has been made durable: that of
-    /// `original`, or else one that nothing may have. Durable after
+    /// `examined_source`, or else one that nothing may have. Durable after
     /// [`durable::fsync_parent`].
     pub(super) fn publish(
         &mut self,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Parser;
 
-use crate::config::seen_path;
+use crate::config::visible_path;
 
 /// Convert an Aspen state machine between redb and SQLite, offline.
 ///
@@ -16,10 +16,10 @@ use crate::config::seen_path;
 #[command(name = "aspen-migrate", version, after_help = EXAMPLES)]
 pub struct Arguments {
     /// Path to the source database
-    #[arg(long, value_name = "PATH", value_parser = seen_path())]
+    #[arg(long, value_name = "PATH", value_parser = visible_path())]
     pub source: PathBuf,
     /// Path to the target database, which must not exist
-    #[arg(long, value_name = "PATH", value_parser = seen_path())]
+    #[arg(long, value_name = "PATH", value_parser = visible_path())]
     pub target: PathBuf,
     /// Verify the copy: counts, metadata, and a sample of the keys
     #[arg(long)]

@@ -20,7 +20,7 @@ use crate::format::Kind;
 use crate::fs::durable;
 use crate::fs::lock::{LockError, LockedDir};
 use crate::fs::names::{self, DataDir};
-use crate::migration::convert::{Request, convert, survey};
+use crate::migration::convert::{Conversion, convert, survey};
 use crate::migration::for_legacy;
 use crate::migration::history::{Begun, Record, Verified};
 use crate::migration::progress::Control;
@@ -148,7 +148,7 @@ fn convert_files(
         stop,
     };
     let begun = Begun::now(concat!("aspen-migrate ", env!("CARGO_PKG_VERSION")));
-    let request = Request {
+    let request = Conversion {
         source,
         target,
         target_kind,
@@ -183,7 +183,7 @@ fn convert_files(
 }
 
 /// Looks for whatever would be in the way, and writes nothing.
-fn rehearse(request: &Request<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
+fn rehearse(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
     let log = DataDir::new(durable::parent(request.target)).raft_log();
     let (mut retires, mut besides) = (request.retires.to_vec(), 0);
     if !retires.is_empty() {
@@ -191,7 +191,7 @@ fn rehearse(request: &Request<'_>, control: &Control<'_>) -> Result<Record, Migr
         besides = survey_log(&log, control)?;
         retires.extend((besides > 0).then_some(log));
     }
-    let all = Request {
+    let all = Conversion {
         besides,
         retires: &retires,
         ..*request
@@ -204,7 +204,10 @@ fn rehearse(request: &Request<'_>, control: &Control<'_>) -> Result<Record, Migr
 }
 
 /// Makes both files for the legacy release.
-fn back_to_legacy(request: &Request<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
+fn back_to_legacy(
+    request: &Conversion<'_>,
+    control: &Control<'_>,
+) -> Result<Record, MigrationError> {
     // The log first, before anything takes long.
     let source = Source::open(request.source, control.stop.clone())?;
     let applied = source.metadata()?.last_applied;

@@ -111,7 +111,7 @@ pub(super) fn open_log(
     };
     start::check(&pair)?;
     if let Some(applied) = applied.last_applied {
-        start::last_write::check(machine, &log, applied, path, &way_out)?;
+        start::state_matches_log::check(machine, &log, applied, path, &way_out)?;
     }
     start::check_cluster(recorded.as_ref(), &applied, path, &way_out)?;
     // A node that voted for another one is not alone, even if no entry names the other.

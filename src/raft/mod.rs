@@ -17,7 +17,7 @@
 //!   leader's lease valid while a voter restarts. `votes`: votes that are being saved.
 //!   `leadership_transfer`: how leadership is handed over.
 //! - `members`: how members come and go. `member_limits`: how many there may be.
-//!   `membership_watcher`: what each node does when that changes. `cluster_text_log`: logs changes
+//!   `membership_watcher`: what each node does when that changes. `report_cluster_changes`: logs changes
 //!   of members and leader.
 //! - `node`: the node's handle, with `options` and `error`. `log_compaction`: when the log is
 //!   shortened.
@@ -39,7 +39,6 @@ mod begin_consensus;
 mod client;
 mod cluster_formation;
 mod cluster_id;
-mod cluster_text_log;
 mod comparison_state;
 mod digests;
 mod disk_usage;
@@ -59,6 +58,7 @@ mod options;
 mod periodic_comparison;
 mod raise_feature_level;
 mod reads;
+mod report_cluster_changes;
 mod server;
 mod snapshot_files;
 mod stall;
@@ -80,8 +80,8 @@ use std::time::Duration;
 use self::apply_condition::ApplyCondition;
 use crate::blocking::DropInBackground;
 use crate::format::entry::Outcome;
-use crate::format::peer::WriteResult;
 use crate::format::record::LogId;
+use crate::format::write_result::WriteResult;
 use crate::resources::mapped_files;
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::{Free, Space};

@@ -1,6 +1,6 @@
 //! The node's handle: start, requests, status, stop.
 
-mod operate;
+mod admin_commands;
 mod stop;
 
 use std::sync::Arc;
@@ -31,8 +31,8 @@ use super::types::to_log_id;
 use super::vote_lease::VoteLease;
 use super::{
     BackupFile, Consistency, LEADER_TIME, Recovery, RequestError, SnapshotDone, Status, WriteGate,
-    Written, cluster_text_log, leadership_transfer, log_compaction, members, membership_watcher,
-    periodic_comparison, raise_feature_level,
+    Written, leadership_transfer, log_compaction, members, membership_watcher, periodic_comparison,
+    raise_feature_level, report_cluster_changes,
 };
 use crate::blocking::{Lane, OPERATORS, SCANS, Worker, blocking};
 use crate::certificate::TlsError;
@@ -134,7 +134,7 @@ impl Node {
         let keeping = membership_watcher::start(&raft, &peers, &leader, &state_machine);
         let (backend, keep) = (state_machine.backend(), options.log_keep);
         let compaction = log_compaction::start(&raft, &log, backend, keep, &snapshot_files, &gate);
-        let watching = cluster_text_log::start(&raft, peers.local(), election);
+        let watching = report_cluster_changes::start(&raft, peers.local(), election);
         let comparing = periodic_comparison::start(&raft, &peers, &comparison, options.compare);
         let reads = Reads::start(&leader, &state_machine, &gate.condition, options.readers);
         Ok(Self(Arc::new(Inner {

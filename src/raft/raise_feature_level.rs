@@ -18,7 +18,7 @@ use super::Raft;
 use super::client::LeaderClient;
 use super::leadership_transfer::leads_and_knows_all;
 use super::network::{Local, Peers};
-use super::types::Members;
+use super::types::RaftMembers;
 use crate::format::entry::Request;
 use crate::format::versions;
 use crate::storage::StateMachine;
@@ -32,7 +32,7 @@ const LOG_AFTER: Duration = Duration::from_secs(60);
 
 /// The members that do not read the next feature level, as far as this node knows; none if its own
 /// release knows no higher one.
-pub(super) fn waits_for(local: &Local, members: &Members) -> Vec<u64> {
+pub(super) fn waits_for(local: &Local, members: &RaftMembers) -> Vec<u64> {
     let next = local.feature_level() + 1;
     if next > versions::feature_level() {
         return Vec::new();

@@ -20,11 +20,11 @@ use crate::telemetry::{Chain, events};
 /// Reads that one round holds at most: bounds its transaction and its memory.
 const MAX_ROUND: usize = 256;
 
-type Answer = Result<Option<String>, RequestError>;
+type ReadResult = Result<Option<String>, RequestError>;
 
 struct PendingRead {
     key: String,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<ReadResult>,
 }
 
 /// What is read, and who notices if that hangs.
@@ -70,7 +70,7 @@ impl Reads {
         }
     }
 
-    pub(super) async fn get(&self, key: String, consistency: Consistency) -> Answer {
+    pub(super) async fn get(&self, key: String, consistency: Consistency) -> ReadResult {
         let (answer, answered) = oneshot::channel();
         let queue = match self.leader.confirmation(consistency) {
             Some(Confirmation::Majority) => &self.linearizable,

@@ -1,9 +1,9 @@
 //! What is checked before consensus starts: that this data is this node's, and that log and state
-//! machine belong together. `identity_records`: what the log records of its node. `last_write`:
+//! machine belong together. `identity_records`: what the log records of its node. `state_matches_log`:
 //! whether the state machine holds what the log says.
 
 pub(super) mod identity_records;
-pub(super) mod last_write;
+pub(super) mod state_matches_log;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

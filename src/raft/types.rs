@@ -26,7 +26,7 @@ pub(super) type RaftLeaderId = LeaderId<u64, u64>;
 pub(super) type Id = RaftLogId<RaftLeaderId>;
 pub(super) type RaftEntry = openraft::alias::EntryOf<Types>;
 pub(super) type Stored = openraft::StoredMembership<RaftLeaderId, u64, BasicNode>;
-pub(super) type Members = RaftMembership<u64, BasicNode>;
+pub(super) type RaftMembers = RaftMembership<u64, BasicNode>;
 pub(super) type Meta = openraft::SnapshotMeta<RaftLeaderId, u64, BasicNode>;
 
 pub(super) fn to_log_id(id: &Id) -> LogId {
@@ -83,7 +83,7 @@ pub(super) fn from_entry(entry: Entry) -> io::Result<RaftEntry> {
     })
 }
 
-pub(super) fn to_membership(members: &Members) -> Membership {
+pub(super) fn to_membership(members: &RaftMembers) -> Membership {
     let nodes = members.nodes().map(|(id, node)| {
         let addr = node.addr.clone();
         (*id, NodeAddress { addr })
@@ -94,16 +94,16 @@ pub(super) fn to_membership(members: &Members) -> Membership {
     }
 }
 
-pub(super) fn from_membership(members: &Membership) -> io::Result<Members> {
+pub(super) fn from_membership(members: &Membership) -> io::Result<RaftMembers> {
     let nodes: BTreeMap<u64, BasicNode> = members
         .nodes
         .iter()
         .map(|(id, node)| (*id, BasicNode::new(&node.addr)))
         .collect();
     if members.configs.is_empty() && nodes.is_empty() {
-        return Ok(Members::default());
+        return Ok(RaftMembers::default());
     }
-    Members::new(members.configs.clone(), nodes)
+    RaftMembers::new(members.configs.clone(), nodes)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 

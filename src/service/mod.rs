@@ -16,9 +16,9 @@
 //! (`start_watchdog`).
 
 mod arguments;
-mod by_hand;
 mod error;
 mod log_replay;
+mod manual_start;
 mod migrate;
 mod migration_log;
 mod reload;
@@ -106,7 +106,7 @@ fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
         let _ = std::io::stdout().write_all(report.as_bytes());
         return Ok(Exit::Ok);
     }
-    by_hand::require_data_of_service(&loaded).map_err(early(NodeError::exit))?;
+    manual_start::require_data_of_service(&loaded).map_err(early(NodeError::exit))?;
     watchdog.step("log");
     let log = &loaded.settings.log;
     let options = LogOptions {

@@ -167,7 +167,7 @@ impl Configured {
 /// Tells of certificates in use that have come near their end while the node ran.
 pub(super) fn warn_of_ends(settings: &Settings) {
     let (http, peers) = (settings.http.tls(), settings.cluster.tls());
-    let own = http.map(|(path, _)| (path.to_owned(), counters::CERTIFICATE_ENDS.get()));
+    let own = http.map(|(path, _)| (path.to_owned(), counters::CERTIFICATE_EXPIRY.get()));
     let of_peers = peers.map(|files| (files.certificate, counters::PEER_CERTIFICATE_ENDS.get()));
     for (path, ends) in own.into_iter().chain(of_peers) {
         let doubt = certificate::about_end(&path, ends, SystemTime::now());

@@ -1,21 +1,21 @@
 //! Streaming rows from a source to whatever takes them: first the pairs, then
 //! the idempotent writes.
 //!
-//! One thread reads, the caller's thread writes; between them goes a bounded
-//! number of batches, so that memory does not grow with the data, and used
-//! batches come back, so that nothing is allocated on the way. The digest is
-//! taken of what was read, before the target sees it.
+//! One thread reads, and the caller's thread writes. The number of batches between the threads is
+//! bounded, so that memory does not grow with the data. Used batches return to the reader, so that the
+//! copy allocates nothing as it runs. The digest covers the data as it was read, before the target sees
+//! the data.
 
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 
 use super::copy_control::CopyControl;
-use super::reader::{Enough, Source, SourceError};
+use super::reader::{Source, SourceError, StopScan};
 use crate::format::digest::{Batch, Digest, Digester};
 use crate::format::idempotency;
 use crate::threads;
 
-/// A batch is sent on when it holds this many bytes: large enough to make the
-/// hand-over free, small enough to stay in the processor's cache.
+/// A batch is sent when it holds this many bytes: large enough that passing it between threads costs
+/// almost nothing, small enough to stay in the processor's cache.
 const BATCH_BYTES: usize = 256 << 10;
 /// Batches under way at once.
 const BATCHES: usize = 4;
@@ -41,7 +41,7 @@ pub struct Feed {
     full: Receiver<(Table, Batch)>,
     empty: Sender<Batch>,
     table: Table,
-    /// The first of the other table.
+    /// The first batch of the other table.
     ahead: Option<(Table, Batch)>,
     batch: Batch,
     row: usize,
@@ -62,7 +62,7 @@ impl Feed {
             }
             let mut used = std::mem::replace(&mut self.batch, next);
             used.clear(2 * BATCH_BYTES);
-            // The reader may have finished, then nobody wants it back.
+            // If the reader has finished, it does not need the batch back.
             let _ = self.empty.send(used);
             self.row = 0;
         }
@@ -201,7 +201,7 @@ pub(crate) struct RowSender<'a> {
 
 impl RowSender<'_> {
     /// The next row in key order.
-    pub(crate) fn row(&mut self, key: &str, value: &str) -> Result<(), Enough> {
+    pub(crate) fn row(&mut self, key: &str, value: &str) -> Result<(), StopScan> {
         let (sampled, wanted) = (self.sample.len() as u64, SAMPLE_KEYS.min(self.rows));
         if sampled < wanted && self.done * wanted >= sampled * self.rows {
             self.sample.push((self.done + 1, key.to_owned()));
@@ -221,7 +221,7 @@ impl RowSender<'_> {
         index: u64,
         key: &str,
         record: &[u8],
-    ) -> Result<(), Enough> {
+    ) -> Result<(), StopScan> {
         if self.table == Table::Pairs {
             if !self.batch.is_empty() {
                 self.send()?;
@@ -234,24 +234,24 @@ impl RowSender<'_> {
         self.send_if_full()
     }
 
-    fn send_if_full(&mut self) -> Result<(), Enough> {
+    fn send_if_full(&mut self) -> Result<(), StopScan> {
         if self.batch.bytes() >= BATCH_BYTES {
             self.send()?;
         }
         Ok(())
     }
 
-    fn send(&mut self) -> Result<(), Enough> {
+    fn send(&mut self) -> Result<(), StopScan> {
         if self.table == Table::Pairs {
             self.pairs.batch(&self.batch);
         }
         let next = self.empty.try_recv().unwrap_or_default();
         let full = std::mem::replace(&mut self.batch, next);
-        self.full.send((self.table, full)).map_err(|_| Enough)?;
+        self.full.send((self.table, full)).map_err(|_| StopScan)?;
         let (observer, done) = (self.control.observer, self.done);
         observer.copying(done, self.rows);
         if self.control.stopped() {
-            return Err(Enough);
+            return Err(StopScan);
         }
         Ok(())
     }
@@ -271,8 +271,8 @@ impl RowSender<'_> {
     }
 }
 
-/// Takes its time when a test asked for it (`ASPEN_TEST_SLOW_MS_PER_STEP`), so
-/// that the test can act in the middle; compiled into debug builds only.
+/// Sleeps if a test asked for a delay (`ASPEN_TEST_SLOW_MS_PER_STEP`), so that the test can act during
+/// the copy; compiled into debug builds only.
 #[cfg(debug_assertions)]
 pub(crate) fn test_delay(done: u64, rows: u64, control: &CopyControl<'_>) {
     const ROWS_PER_STEP: u64 = 20;
@@ -331,7 +331,7 @@ mod tests {
         assert_eq!(read.rows_digest.rows, ROWS);
     }
 
-    /// Of 199 rows, only the first hundred were compared.
+    /// Regression test: with 199 rows, only the first hundred were compared.
     #[test]
     fn the_sample_is_spread_over_all_rows() {
         for rows in [1, 99, 100, 101, 199, 299, 1234] {

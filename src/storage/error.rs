@@ -187,6 +187,7 @@ impl StorageError {
     }
 }
 
-fn is_full_redb(error: &::redb::Error) -> bool {
+/// Whether redb failed for want of room.
+pub(super) fn is_full_redb(error: &::redb::Error) -> bool {
     matches!(error, ::redb::Error::Io(error) if durable::is_full(error))
 }

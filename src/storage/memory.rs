@@ -29,7 +29,7 @@ use crate::format::idempotency::IdempotencyRecord;
 use crate::format::record::{self, LogId};
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
-use crate::statefile::reader::{Enough, Metadata};
+use crate::statefile::reader::{Metadata, StopScan};
 
 type Pairs = BTreeMap<Arc<str>, Arc<str>>;
 
@@ -167,7 +167,7 @@ fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<State, StorageError> {
         Ok(())
     })?;
     source.scan_idempotency(&mut |index, key, record| {
-        let record = IdempotencyRecord::decode(record).map_err(|_| Enough)?;
+        let record = IdempotencyRecord::decode(record).map_err(|_| StopScan)?;
         let Ok(()) = data.remember(index, key, record);
         Ok(())
     })?;

@@ -1,29 +1,28 @@
 //! What the process has done, counted and timed, for `/metrics`.
 //!
-//! These belong to the process, as the log does: whoever does something counts
-//! it where it is done, without being handed anything for it, at the price of
-//! one or two atomic additions.
+//! These metrics are global to the process, like the log. The code that does something also counts it,
+//! and needs no handle for that. The cost is one or two atomic additions.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Transactions of the Raft log: from the first entry written to its commit.
-pub static LOG_WRITES: Times = Times::new();
-/// `fdatasync` of the Raft log, the better part of a transaction.
-pub static LOG_SYNCS: Times = Times::new();
+pub static LOG_WRITES: DurationHistogram = DurationHistogram::new();
+/// `fdatasync` of the Raft log, which takes most of a transaction's time.
+pub static LOG_SYNCS: DurationHistogram = DurationHistogram::new();
 /// Checkpoints of SQLite's write-ahead log that emptied it.
-pub static CHECKPOINTS: Times = Times::new();
+pub static CHECKPOINTS: DurationHistogram = DurationHistogram::new();
 /// Snapshots made: what was applied became durable, so that the log may be shortened.
-pub static SNAPSHOTS_MADE: Times = Times::new();
+pub static SNAPSHOTS_MADE: DurationHistogram = DurationHistogram::new();
 /// Snapshots that another node got and installed.
-pub static SNAPSHOTS_SENT: Times = Times::new();
+pub static SNAPSHOTS_SENT: DurationHistogram = DurationHistogram::new();
 /// Snapshots of the leader that replaced this node's state.
-pub static SNAPSHOTS_INSTALLED: Times = Times::new();
+pub static SNAPSHOTS_INSTALLED: DurationHistogram = DurationHistogram::new();
 /// Digests of all data, computed for a comparison with other members.
-pub static COMPARISONS: Times = Times::new();
-/// Backups that a client got to the end.
-pub static BACKUPS: Times = Times::new();
-/// Backups that were not made, or not taken to the end.
+pub static COMPARISONS: DurationHistogram = DurationHistogram::new();
+/// Backups that a client downloaded completely.
+pub static BACKUPS: DurationHistogram = DurationHistogram::new();
+/// Backups that were not made, or not downloaded completely.
 pub static BACKUPS_FAILED: Count = Count::new();
 /// When a backup of this node was last verified and kept, in seconds since 1970; 0 if never.
 pub static LAST_BACKUP: Count = Count::new();
@@ -33,13 +32,13 @@ pub static LEADER_CHANGES: Count = Count::new();
 pub static LOG_LINES_LOST: Count = Count::new();
 /// Connections to the API that are open.
 pub static CONNECTIONS: Count = Count::new();
-/// Connections to the API that there may be.
-pub static CONNECTIONS_MOST: Count = Count::new();
+/// The maximum number of connections to the API.
+pub static CONNECTION_LIMIT: Count = Count::new();
 /// Handshakes of TLS with clients that failed.
 pub static HANDSHAKES_FAILED: Count = Count::new();
-/// When the certificate that clients see ends, in seconds since 1970; 0 where there is none.
-pub static CERTIFICATE_ENDS: Count = Count::new();
-/// The same of the certificate that other nodes see.
+/// When the certificate that clients see expires, in seconds since 1970; 0 if there is no certificate.
+pub static CERTIFICATE_EXPIRY: Count = Count::new();
+/// The same value for the certificate that other nodes see.
 pub static PEER_CERTIFICATE_ENDS: Count = Count::new();
 
 /// Upper bounds of the buckets, in nanoseconds: from a read in memory to
@@ -80,12 +79,12 @@ impl Count {
         self.0.fetch_add(1, Relaxed);
     }
 
-    /// Another number.
+    /// Sets the number.
     pub fn set(&self, number: u64) {
         self.0.store(number, Relaxed);
     }
 
-    /// One more until the value is dropped.
+    /// Adds one. Dropping the returned guard subtracts one.
     #[must_use]
     pub fn held(&'static self) -> CountGuard {
         self.inc();
@@ -99,7 +98,7 @@ impl Count {
     }
 }
 
-/// What is counted while it lasts.
+/// A guard that adds one to a count until the guard is dropped.
 #[derive(Debug)]
 pub struct CountGuard(&'static Count);
 
@@ -111,8 +110,9 @@ impl Drop for CountGuard {
 
 /// How long something took, each time: a histogram.
 #[derive(Debug)]
-pub struct Times {
-    /// By the first bound that is not below; the last are those above all bounds.
+pub struct DurationHistogram {
+    /// One count per bucket. A time belongs to the first bound that is greater than or equal to the
+    /// time. The last bucket counts the times above all bounds.
     counts: [AtomicU64; BOUNDS.len() + 1],
     nanoseconds: AtomicU64,
 }
@@ -124,19 +124,19 @@ pub struct Histogram {
     pub sum: f64,
     /// How often.
     pub count: u64,
-    /// The upper bounds in seconds, each with how often it took no longer than
-    /// that and longer than the bound before; the last is infinite.
+    /// Each bucket's upper bound in seconds, with the number of times that were above the previous
+    /// bound and at most this bound. The last bound is infinite.
     pub buckets: Vec<(f64, u64)>,
 }
 
-impl Default for Times {
+impl Default for DurationHistogram {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Times {
-    /// Nothing has happened yet.
+impl DurationHistogram {
+    /// Creates an empty histogram.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -145,16 +145,16 @@ impl Times {
         }
     }
 
-    /// It happened, and took so long.
+    /// Records one event that took `time`.
     pub fn observe(&self, time: Duration) {
-        // 584 years do not end in a wrong number.
+        // A time above 584 years saturates and does not wrap around.
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let place = BOUNDS.iter().position(|bound| nanoseconds <= *bound);
         self.counts[place.unwrap_or(BOUNDS.len())].fetch_add(1, Relaxed);
         self.nanoseconds.fetch_add(nanoseconds, Relaxed);
     }
 
-    /// All of it. What happens meanwhile may be in one number and not yet in another.
+    /// Reads the whole histogram. A concurrent event may be in one number and not yet in another.
     #[must_use]
     #[allow(clippy::cast_precision_loss)] // seconds need no more
     pub fn histogram(&self) -> Histogram {
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_time_counts_where_the_first_bound_is_not_below_it() {
-        let times = Times::new();
+        let times = DurationHistogram::new();
         for microseconds in [0, 100, 101, 250, 31_000_000] {
             times.observe(Duration::from_micros(microseconds));
         }
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_time_beyond_all_numbers_is_counted_and_stops_nobody() {
-        let times = Times::new();
+        let times = DurationHistogram::new();
         times.observe(Duration::MAX);
         assert_eq!(times.histogram().count, 1);
     }

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Most lines about one subject in the time of a [`ReasonLimit`].
+/// The maximum number of lines about one subject in one interval of a [`ReasonLimit`].
 pub(crate) const FEW: usize = 8;
 
-/// Most subjects that are remembered: strangers can come from everywhere.
+/// The maximum number of remembered subjects: unknown hosts can connect from any address.
 pub(crate) const MOST_SUBJECTS: usize = 256;
 
 /// Allows one line in each interval, and counts those that it holds back.
@@ -42,19 +42,19 @@ impl RateLimit {
     }
 }
 
-/// What becomes of a line.
+/// The decision whether to log a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Line {
     /// It says something new: log it.
     New,
     /// The same was logged before.
     Known,
-    /// It is new, but so were [`FEW`] others about the same subject.
+    /// The line is new, but [`FEW`] other new lines about the same subject were already logged.
     TooMany,
 }
 
-/// Allows [`FEW`] lines about each subject in a time, and none twice. A subject may come as often as
-/// it likes, and may choose a part of the reason.
+/// Allows [`FEW`] lines about each subject in one interval, and no line twice. A subject may cause any
+/// number of messages, and may control a part of the reason's text.
 #[derive(Debug)]
 pub(crate) struct ReasonLimit {
     time: Duration,
@@ -77,7 +77,7 @@ impl ReasonLimit {
         }
     }
 
-    /// What becomes of a line with this reason. [`Line::New`] counts as logged.
+    /// Decides whether to log a line with this reason. [`Line::New`] counts as logged.
     pub(crate) fn check(&mut self, subject: &str, why: &str) -> Line {
         let time = self.time;
         self.subjects.retain(|_, one| one.began.elapsed() < time);
@@ -102,7 +102,7 @@ impl ReasonLimit {
         Line::New
     }
 
-    /// Has the reasons be new again that were logged about `subject`.
+    /// Forgets the reasons that were logged about `subject`, so that they count as new again.
     pub(crate) fn forget(&mut self, subject: &str) {
         if let Some(one) = self.subjects.get_mut(subject) {
             one.reasons.clear();
@@ -110,8 +110,8 @@ impl ReasonLimit {
     }
 }
 
-/// A reason without its digits: other times or counts, or a number that a stranger chose, do not make
-/// it another reason.
+/// Removes the digits from a reason. Two reasons then count as the same if they differ only in times,
+/// counts, or a number that an unknown host chose.
 pub(crate) fn without_digits(text: &str) -> String {
     text.chars().filter(|c| !c.is_ascii_digit()).collect()
 }

@@ -1,12 +1,12 @@
 //! Lines on their way to an output, and the thread that takes them there.
 //!
-//! Whoever logs puts a line into memory and goes on. Only the thread of the output waits: for a
-//! reader that takes nothing, a journal that stands still, a disk that hangs. Each output has a
-//! queue of its own, so that none of them keeps lines from another.
+//! The code that logs puts a line into memory and continues. Only the output's thread waits: for a
+//! reader that does not read, a blocked journal, or a disk that hangs. Each output has its own queue,
+//! so that one output cannot delay the lines of another.
 //!
-//! A full queue loses its oldest line, because the newest say why a process ends. An output may also
-//! refuse a line, such as a journal that has gone. Lost lines are counted, and logged once the output
-//! accepts lines again and none waits.
+//! A full queue drops its oldest line, because the newest lines say why a process ends. An output may
+//! also refuse a line, for example when the journal has gone. Lost lines are counted. The count is
+//! logged when the output accepts lines again and the queue is empty.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,7 +21,7 @@ use crate::threads::{self, NoThread};
 /// Most bytes that wait for one output: some 20,000 lines.
 const MOST_BYTES: usize = 4 << 20;
 
-/// The way to one output; clones lead to the same. Its thread lives as long as the process.
+/// The queue of one output; clones share the queue. Its thread lives as long as the process.
 #[derive(Clone, Debug)]
 pub(super) struct Queue(Arc<Inner>);
 
@@ -30,16 +30,16 @@ struct Inner {
     /// What the output is called.
     output: &'static str,
     state: Mutex<State>,
-    /// Something waits.
+    /// Signals that the queue has an item.
     more: Condvar,
-    /// Nothing waits, and the thread is at rest.
+    /// Signals that the queue is empty and the thread is idle.
     idle: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
     waiting: VecDeque<Item>,
-    /// Of all lines that wait.
+    /// The total size of all queued lines.
     bytes: usize,
     /// Lines that were lost since the last message about that.
     lost: u64,
@@ -51,12 +51,12 @@ struct State {
 }
 
 struct Item {
-    /// What it takes in memory; none for what is never lost.
+    /// The item's size in memory; `None` for an item that is never dropped.
     bytes: Option<usize>,
     work: Work,
 }
 
-/// Lines tell whether the output has accepted them.
+/// Work for the thread. Writing a line returns whether the output has accepted the line.
 enum Work {
     Write(Vec<u8>),
     WriteBy(Box<dyn FnOnce() -> bool + Send>),
@@ -72,11 +72,11 @@ impl std::fmt::Debug for Item {
 }
 
 impl Queue {
-    /// Starts the thread `name`, which gives each line to `write`, and hears whether it was accepted.
-    /// `output` is what messages call it.
+    /// Starts the thread `name`, which passes each line to `write`. `write` returns whether the output
+    /// accepted the line. `output` is the name of the output in messages.
     ///
     /// # Errors
-    /// When the system has no thread to give.
+    /// When the system cannot start a thread.
     pub(super) fn start(
         output: &'static str,
         name: &'static str,
@@ -101,18 +101,18 @@ impl Queue {
         Ok(Self(inner))
     }
 
-    /// Has the thread write a line after all that wait.
+    /// Queues a line. The thread writes the line after all earlier items.
     pub(super) fn push(&self, line: Vec<u8>) {
         self.add(Some(line.len()), Work::Write(line));
     }
 
-    /// Has the thread write a line of so many bytes by `work`, after all that wait. `work` tells whether
-    /// the output has accepted it.
+    /// Queues `work`, which writes a line of `bytes` bytes. The thread calls `work` after all earlier
+    /// items. `work` returns whether the output has accepted the line.
     pub(super) fn push_work(&self, bytes: usize, work: impl FnOnce() -> bool + Send + 'static) {
         self.add(Some(bytes), Work::WriteBy(Box::new(work)));
     }
 
-    /// Has the thread do something after all that wait. This is never lost.
+    /// Queues a task. The thread runs the task after all earlier items. A task is never dropped.
     pub(super) fn run(&self, task: impl FnOnce() + Send + 'static) {
         self.add(None, Work::Do(Box::new(task)));
     }
@@ -128,8 +128,8 @@ impl Queue {
         self.0.more.notify_one();
     }
 
-    /// Like [`flush`](Self::flush), but returns at once if that has timed out before and the output
-    /// still accepts nothing.
+    /// Like [`flush`](Self::flush), but returns at once if an earlier flush has timed out and the
+    /// output still accepts nothing.
     pub(super) fn flush_unless_stuck(&self, end: Instant) {
         if !self.0.state.lock().is_stuck {
             self.flush(end);
@@ -163,7 +163,7 @@ impl io::Write for Queue {
 }
 
 impl State {
-    /// False where no line waits.
+    /// Returns false if the queue holds no line.
     fn lose_oldest(&mut self) -> bool {
         let oldest = self.waiting.iter().position(|item| item.bytes.is_some());
         let Some(lost) = oldest.and_then(|at| self.waiting.remove(at)) else {
@@ -176,7 +176,7 @@ impl State {
 }
 
 impl Inner {
-    /// What is to be done next, whenever it comes.
+    /// Waits for the next work item and returns it.
     fn next(&self) -> Work {
         let mut state = self.state.lock();
         state.is_stuck = false;
@@ -186,10 +186,11 @@ impl Inner {
                 state.is_busy = true;
                 return item.work;
             }
-            // A line about lost lines would be lost, too, and the next one would tell of that.
+            // If the output refuses lines, a warning about lost lines would be lost too, and cause
+            // another warning.
             if state.lost > 0 && !state.refuses {
                 let lost = std::mem::take(&mut state.lost);
-                // Still busy: this makes a line.
+                // The thread is still busy: the warning adds a line to the queue.
                 drop(state);
                 self.log_lost_lines(lost);
                 state = self.state.lock();
@@ -239,7 +240,7 @@ mod tests {
         let (go_on, stuck) = channel::<()>();
         let (written, lines) = channel();
         let queue = Queue::start("the test", "test", move |line| {
-            // Fails once the test lets go.
+            // `recv` fails when the test drops the sender.
             let _ = stuck.recv();
             written.send(line.to_vec()).is_ok()
         })
@@ -299,7 +300,7 @@ mod tests {
         assert!(counters::LOG_LINES_LOST.get() - before >= 3);
         queue.push(b"accepted".to_vec());
         queue.flush(in_a_minute());
-        // It was told, to whatever log the tests have.
+        // The number of lost lines was logged, to whatever log the tests have.
         assert_eq!(lost(), 0);
         assert_eq!(lines.try_iter().collect::<Vec<_>>(), [b"accepted"]);
     }

@@ -18,7 +18,7 @@ fn unchecked(command: &Command) -> Vec<String> {
 fn every_path_is_checked_for_characters_that_nobody_sees() {
     assert_eq!(unchecked(&aspen::offline::Arguments::command()), [""; 0]);
     assert_eq!(unchecked(&aspen::ctl::Arguments::command()), [""; 0]);
-    // That of the configuration is checked with all that is in it (src/config/tests/unseen.rs).
+    // That of the configuration is checked with all that is in it (src/config/tests/invisible_characters.rs).
     let node = aspen::service::Arguments::command();
     assert_eq!(unchecked(&node), ["aspen-node config"]);
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::fmt::{Debug, Write as _};
 
 use super::*;
+use crate::format::entry::Outcome;
 use crate::format::record::Membership;
 
 const HELLO: &str = concat!(

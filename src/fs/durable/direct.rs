@@ -1,8 +1,8 @@
-//! Copying past the page cache.
+//! Copies with direct I/O, which bypasses the page cache.
 //!
-//! A backup is written once and not read again. Through the page cache it
-//! would need as much memory as it has bytes, drive the source out while that
-//! is still being read, and make every other writer wait for the dirty pages.
+//! A backup is written once and not read again. A copy through the page cache would need as much memory
+//! as the backup has bytes. It would evict the source from the cache while the source is still being
+//! read, and make every other writer wait for the dirty pages.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +13,7 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 /// What offsets, lengths and memory are aligned to: no disk has larger sectors.
 const ALIGNMENT: usize = 4096;
 
-/// Writes to a file past the page cache, until dropped.
+/// Writes to a file with direct I/O, until this value is dropped.
 pub(super) struct Direct<'a> {
     to: &'a File,
     flags: OFlag,
@@ -23,7 +23,7 @@ pub(super) struct Direct<'a> {
 }
 
 impl<'a> Direct<'a> {
-    /// `None` where the file system cannot.
+    /// Returns `None` if the file system does not support direct I/O.
     pub(super) fn begin(to: &'a File, chunk: usize) -> Option<Self> {
         let flags = OFlag::from_bits_retain(fcntl(to, FcntlArg::F_GETFL).ok()?);
         fcntl(to, FcntlArg::F_SETFL(flags | OFlag::O_DIRECT)).ok()?;
@@ -37,8 +37,8 @@ impl<'a> Direct<'a> {
         })
     }
 
-    /// Copies a range of at most a chunk. False, with nothing done, when it cannot be done this
-    /// way, as with a file's last block if that is incomplete.
+    /// Copies a range of at most one chunk. Does nothing and returns false if direct I/O cannot copy
+    /// the range, for example the incomplete last block of a file.
     pub(super) fn copy(&mut self, from: &File, at: u64, length: u64) -> io::Result<bool> {
         let block = ALIGNMENT as u64;
         if !at.is_multiple_of(block) || !length.is_multiple_of(block) {
@@ -51,7 +51,8 @@ impl<'a> Direct<'a> {
         from.read_exact_at(bytes, at)?;
         match self.to.write_all_at(bytes, at) {
             Ok(()) => Ok(true),
-            // The disk needs a larger alignment, or the file system took the flag and cannot do it.
+            // The disk needs a larger alignment, or the file system accepted `O_DIRECT` but does not
+            // support it.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
             Err(error) => Err(error),
         }
@@ -60,7 +61,7 @@ impl<'a> Direct<'a> {
 
 impl Drop for Direct<'_> {
     fn drop(&mut self) {
-        // Where this fails, so does the next unaligned write, which is reported.
+        // If this call fails, the next unaligned write also fails, and that error is reported.
         let _ = fcntl(self.to, FcntlArg::F_SETFL(self.flags));
     }
 }

@@ -7,14 +7,14 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::histogram::Timed;
 use crate::http::error::Code;
-use crate::telemetry::counters::{self, Count, Times};
+use crate::telemetry::counters::{self, Count, DurationHistogram};
 
 pub(super) fn registry() -> Registry {
     let mut registry = Registry::default();
     let aspen = registry.sub_registry_with_prefix("aspen");
     http(aspen.sub_registry_with_prefix("http"));
     certificates(aspen);
-    let times: [(&str, &str, &'static Times); 8] = [
+    let times: [(&str, &str, &'static DurationHistogram); 8] = [
         (
             "log_write_duration",
             "Time that writing to the Raft log or its journal took",
@@ -92,7 +92,7 @@ pub(super) fn registry() -> Registry {
 fn http(http: &mut Registry) {
     let open = ConstGauge::new(counters::CONNECTIONS.get());
     http.register("connections", "Connections that are open", open);
-    let most = ConstGauge::new(counters::CONNECTIONS_MOST.get());
+    let most = ConstGauge::new(counters::CONNECTION_LIMIT.get());
     let help = "Connections that there may be; 0 before the first";
     http.register("connections_limit", help, most);
     let failed = ConstCounter::new(counters::HANDSHAKES_FAILED.get());
@@ -113,7 +113,7 @@ fn http(http: &mut Registry) {
 fn certificates(aspen: &mut Registry) {
     let ends = Family::<[(&str, &str); 1], Gauge>::default();
     for (listener, end) in [
-        ("http", &counters::CERTIFICATE_ENDS),
+        ("http", &counters::CERTIFICATE_EXPIRY),
         ("peer", &counters::PEER_CERTIFICATE_ENDS),
     ] {
         if end.get() > 0 {

@@ -1,4 +1,4 @@
-//! [`Times`] as a histogram of Prometheus.
+//! [`DurationHistogram`] as a histogram of Prometheus.
 
 use std::fmt::{Debug, Error};
 use std::ops::Deref;
@@ -7,19 +7,19 @@ use std::sync::Arc;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::{MetricType, TypedMetric};
 
-use crate::telemetry::counters::Times;
+use crate::telemetry::counters::DurationHistogram;
 
-/// Times that are shown in seconds, whoever owns them.
+/// DurationHistogram that are shown in seconds, whoever owns them.
 #[derive(Clone, Debug)]
 pub(super) struct Timed<T>(pub(super) T);
 
-impl Default for Timed<Arc<Times>> {
+impl Default for Timed<Arc<DurationHistogram>> {
     fn default() -> Self {
         Self(Arc::default())
     }
 }
 
-impl<T: Deref<Target = Times> + Debug> EncodeMetric for Timed<T> {
+impl<T: Deref<Target = DurationHistogram> + Debug> EncodeMetric for Timed<T> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), Error> {
         let all = self.0.histogram();
         encoder.encode_histogram::<NoLabelSet>(all.sum, all.count, &all.buckets, None)

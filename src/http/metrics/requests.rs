@@ -14,7 +14,7 @@ use prometheus_client::registry::{Registry, Unit};
 use super::histogram::Timed;
 use super::recent::RequestWindow;
 use crate::format::api::answers::RecentRequests;
-use crate::telemetry::counters::Times;
+use crate::telemetry::counters::DurationHistogram;
 
 /// The methods that are told apart; anything else is `other`.
 const METHODS: [&str; 6] = ["GET", "HEAD", "POST", "PUT", "DELETE", "other"];
@@ -36,14 +36,14 @@ struct RequestLabels {
     route: Arc<str>,
 }
 
-type Seconds = Family<RequestLabels, Timed<Arc<Times>>>;
+type Seconds = Family<RequestLabels, Timed<Arc<DurationHistogram>>>;
 
 /// All that is counted.
 pub(in crate::http) struct Metrics {
     pub(super) registry: Registry,
     requests: Family<Answered, Counter>,
     seconds: Seconds,
-    write_seconds: Timed<Arc<Times>>,
+    write_seconds: Timed<Arc<DurationHistogram>>,
     pub(super) in_flight: Gauge,
     /// Those to [`KEYS`].
     recent: Arc<RequestWindow>,
@@ -122,7 +122,7 @@ struct OfMethod {
     requests: Family<Answered, Counter>,
     all_seconds: Seconds,
     counters: Box<[OnceLock<Counter>]>,
-    seconds: OnceLock<Timed<Arc<Times>>>,
+    seconds: OnceLock<Timed<Arc<DurationHistogram>>>,
 }
 
 impl Series {

@@ -23,8 +23,8 @@ impl Observer for Listener {
     fn work(&self, _: Phase, _: u64, _: u64) {}
 }
 
-fn to_sqlite<'a>(source: &'a Path, target: &'a Path, begun: &'a Begun) -> Request<'a> {
-    Request {
+fn to_sqlite<'a>(source: &'a Path, target: &'a Path, begun: &'a Begun) -> Conversion<'a> {
+    Conversion {
         source,
         target,
         target_kind: Kind::Sqlite,
@@ -97,7 +97,7 @@ fn a_damaged_source_is_told_as_such_on_a_disk_without_room_for_its_copy() {
     bytes[places[10].0 as usize + 200] ^= 1;
     std::fs::write(&path, bytes).unwrap();
     let begun = Begun::now("a test");
-    let request = Request {
+    let request = Conversion {
         besides: 1 << 60,
         ..to_sqlite(&path, &target, &begun)
     };

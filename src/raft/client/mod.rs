@@ -38,8 +38,9 @@ use super::network::{CONNECT_TIME, Link, PeerError, Peers};
 use super::types::from_log_id;
 use super::{Consistency, REQUEST_TIME, RequestError, WriteGate, Written};
 use crate::format::entry::Request;
-use crate::format::peer::{Answer, WriteResult};
+use crate::format::peer::Answer;
 use crate::format::record::LogId;
+use crate::format::write_result::WriteResult;
 
 /// How long to wait before asking again who leads, when nothing has changed.
 const PAUSE: Duration = Duration::from_millis(20);

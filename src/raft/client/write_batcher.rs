@@ -12,7 +12,8 @@ use tokio::time::timeout;
 
 use super::{KnownLeader, LeaderClient};
 use crate::format::entry::Request;
-use crate::format::peer::{Answer, Call, WriteResult};
+use crate::format::peer::{Answer, Call};
+use crate::format::write_result::WriteResult;
 use crate::raft::REQUEST_TIME;
 use crate::telemetry::Chain;
 

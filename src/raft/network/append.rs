@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
 
-use super::sanity::{impossible, taken_back, written_anew};
+use super::message_checks::{impossible, taken_back, written_anew};
 use super::{APPEND_TIME, Link, Local, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
 use crate::format::entry::Vote;
 use crate::format::peer::{Append, Appended, decode, encode};

@@ -1,15 +1,15 @@
 //! What nodes say to each other: HTTP/2 over TCP, framed as gRPC, the messages
 //! in [`format::peer`](crate::format::peer)'s encoding.
 //!
-//! - `local`: this node, as its peers know it, and whom it has met.
+//! - `local_node`: this node, as its peers know it, and whom it has met.
 //! - `tls`: the channel. `handshake`: who is at the other end, and whether it may send requests.
 //!   `peer_identities`: whom this node has met. All this comes before the first byte of HTTP/2.
 //! - `link`: connections to others. Those from others, and what they ask for, are in
 //!   [`server`](super::server).
-//! - `founders`: what nodes that are to form a cluster ask each other.
+//! - `initial_members`: what nodes that are to form a cluster ask each other.
 //! - `grpc`: messages as bytes in gRPC frames, and the limits and pings of their connections.
 //! - `append`, `snapshot`: both ends of the two streams.
-//! - `sanity`: what no node can have sent. `refusals`, `reachability`: which refusals and failures are
+//! - `message_checks`: what no node can have sent. `refusals`, `reachability`: which refusals and failures are
 //!   logged.
 //!
 //! Invariants:
@@ -40,16 +40,16 @@
 
 pub(super) mod append;
 mod certificate_from_secret;
-mod founders;
 pub(super) mod grpc;
 pub(super) mod handshake;
+mod initial_members;
 mod link;
-mod local;
+mod local_node;
+pub(super) mod message_checks;
 mod peer_error;
 pub(super) mod peer_identities;
 mod reachability;
 mod refusals;
-pub(super) mod sanity;
 pub(super) mod snapshot;
 pub(super) mod tls;
 
@@ -57,7 +57,7 @@ use std::time::Duration;
 
 pub(super) use self::append::stream as stream_append;
 pub(super) use self::link::{Link, Peers};
-pub(super) use self::local::Local;
+pub(super) use self::local_node::Local;
 pub(super) use self::peer_error::{PeerError, rpc_error};
 #[cfg(test)]
 pub(super) use self::snapshot::send_as as send_snapshot_as;

@@ -38,7 +38,7 @@ pub(in crate::raft) use self::send::send;
 #[cfg(test)]
 pub(in crate::raft) use self::send::send_as;
 use super::Local;
-use super::sanity::impossible;
+use super::message_checks::impossible;
 use crate::blocking::blocking;
 use crate::format::entry::Vote;
 use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode, encode};

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Service, verdict};
+use super::{Service, accept_handshake};
 use crate::format::peer::Process;
 use crate::raft::network::CONNECT_TIME;
 use crate::raft::network::handshake::{Agreed, HandshakeError};
@@ -138,7 +138,7 @@ async fn greet(
             return None;
         }
     };
-    let answering = verdict::answer(&mut stream, &service.peers, shown.as_ref());
+    let answering = accept_handshake::answer(&mut stream, &service.peers, shown.as_ref());
     let answered = timeout_at(until, answering).await;
     match answered.unwrap_or_else(|_| Err(too_slow())) {
         Ok(Some((id, Agreed { process, protocol }))) => {

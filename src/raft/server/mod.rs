@@ -1,15 +1,15 @@
 //! What other nodes ask of this one.
 //!
-//! `handshake_queue`: connections whose handshake is under way. `verdict`: who may come in. `service`:
+//! `handshake_queue`: connections whose handshake is under way. `accept_handshake`: who may come in. `service`:
 //! what a call does here. `migration_notice`: what a node answers while it migrates its data, before
 //! all this.
 //!
 //! Connections are bounded by [`MAX_CONNECTIONS`], and what comes on each by [`MAX_STREAMS`].
 
+pub(super) mod accept_handshake;
 mod handshake_queue;
 mod migration_notice;
 mod service;
-pub(super) mod verdict;
 
 use std::net::SocketAddr;
 use std::pin::pin;

@@ -25,7 +25,7 @@ use crate::raft::client::{Confirmation, LeaderClient};
 use crate::raft::comparison_state::ComparisonState;
 use crate::raft::disk_usage::DiskUsageReader;
 use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, MAX_MESSAGE_BYTES, SNAPSHOT};
-use crate::raft::network::sanity::impossible;
+use crate::raft::network::message_checks::impossible;
 use crate::raft::network::snapshot::Receiver;
 use crate::raft::network::{Local, Peers, append, snapshot};
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
@@ -61,12 +61,12 @@ struct Rpc {
 }
 
 type Messages = BoxStream<'static, Result<Bytes, Status>>;
-type Opened = Result<tonic::Response<Messages>, Status>;
+type StreamResponse = Result<tonic::Response<Messages>, Status>;
 
 impl StreamingService<Bytes> for Rpc {
     type Response = Bytes;
     type ResponseStream = Messages;
-    type Future = Pin<Box<dyn Future<Output = Opened> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = StreamResponse> + Send>>;
 
     fn call(&mut self, request: tonic::Request<Streaming<Bytes>>) -> Self::Future {
         let (service, from) = (Arc::clone(&self.service), self.from);

@@ -1,12 +1,12 @@
 //! The idempotent writes that a source remembers.
 
 use super::redb::EngineError;
-use super::{Engine, Enough, IdempotentSink, Source, SourceError};
+use super::{Engine, IdempotentSink, Source, SourceError, StopScan};
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::tables;
 
 impl Source {
-    /// Hands every idempotent write to `sink`, in order, until it has [`Enough`].
+    /// Hands every idempotent write to `sink`, in order, until it returns [`StopScan`].
     /// Each is known to decode: a node that could not read one would end.
     pub(crate) fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SourceError> {
         let mut damaged = None;
@@ -15,7 +15,7 @@ impl Source {
             Ok(_) => sink(index, key, record),
             Err(error) => {
                 damaged = Some(error);
-                Err(Enough)
+                Err(StopScan)
             }
         };
         match &self.engine {

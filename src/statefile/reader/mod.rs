@@ -2,14 +2,14 @@
 //! format 2 or 3, or SQLite.
 
 mod error;
+mod file_order;
 mod idempotency;
 mod identity;
 mod lock;
 mod log;
+mod merge_sort;
 mod metadata;
-mod order;
 pub(crate) mod redb;
-mod sorted;
 pub(crate) mod sqlite;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -22,12 +22,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use self::error::{SourceError, Unsortable};
+use self::file_order::Sorting;
 pub use self::identity::{Identity, identify};
 use self::identity::{identity_of, open_file};
 pub use self::lock::hold;
 use self::lock::hold_sqlite;
 pub use self::metadata::Metadata;
-use self::order::Sorting;
 use self::redb::{EngineError, FormatV2, FormatV3, Redb};
 use self::sqlite::SqliteReader;
 pub use self::unknown_tables::FileRole;
@@ -37,20 +37,20 @@ use crate::format::redb_tree::Scope;
 use crate::format::{Kind, tables};
 
 /// Receives rows in key order; an error ends the scan.
-pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&str, &str) -> Result<(), Enough>;
+pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&str, &str) -> Result<(), StopScan>;
 
 /// Receives the entries of a log by their index, in ascending order; an error ends the scan.
-pub(crate) type EntrySink<'a> = &'a mut dyn FnMut(u64, &[u8]) -> Result<(), Enough>;
+pub(crate) type EntrySink<'a> = &'a mut dyn FnMut(u64, &[u8]) -> Result<(), StopScan>;
 
 /// Receives idempotent writes in the order of the log: the index of the entry, the client's key, the
 /// record; an error ends the scan.
-pub(crate) type IdempotentSink<'a> = &'a mut dyn FnMut(u64, &str, &[u8]) -> Result<(), Enough>;
+pub(crate) type IdempotentSink<'a> = &'a mut dyn FnMut(u64, &str, &[u8]) -> Result<(), StopScan>;
 
 /// What a sink answers when it wants no more.
 #[derive(Debug)]
-pub(crate) struct Enough;
+pub(crate) struct StopScan;
 
-impl Enough {
+impl StopScan {
     /// The answer of a sink that wants more unless it `is_done`.
     pub(crate) fn when(is_done: bool) -> Result<(), Self> {
         if is_done { Err(Self) } else { Ok(()) }
@@ -360,7 +360,7 @@ impl Source {
         })
     }
 
-    /// Hands every row to `sink`, in key order, until it has [`Enough`].
+    /// Hands every row to `sink`, in key order, until it returns [`StopScan`].
     pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SourceError> {
         match (&self.sorting, &self.engine) {
             (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),

@@ -22,7 +22,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
-use super::{Enough, IdempotentSink, RowSink};
+use super::{IdempotentSink, RowSink, StopScan};
 use crate::exit::Exit;
 use crate::format::sqlite::{self, OpenError, commit_count, schema};
 use crate::fs::{durable, names, shell};
@@ -32,7 +32,7 @@ const READ_ONLY: OpenFlags =
     OpenFlags::SQLITE_OPEN_READ_ONLY.union(OpenFlags::SQLITE_OPEN_NO_MUTEX);
 
 /// Receives rows with their row ids; an error ends the scan.
-type TableSink<'a> = &'a mut dyn FnMut(i64, &str, &str) -> Result<(), Enough>;
+type TableSink<'a> = &'a mut dyn FnMut(i64, &str, &str) -> Result<(), StopScan>;
 
 /// Why a SQLite source cannot be read.
 #[derive(Debug, thiserror::Error)]

@@ -57,7 +57,7 @@ pub(crate) fn sorted(path: &Path) -> Result<Source, SourceError> {
 impl Source {
     /// Has it hand over `rows`, as if they were what it has sorted.
     pub(crate) fn take_for_sorted(&mut self, rows: &[(&str, &str)]) {
-        let mut sorter = sorted::Sorter::new(tempfile::tempfile().unwrap());
+        let mut sorter = merge_sort::Sorter::new(tempfile::tempfile().unwrap());
         let mut order = OrderHash::default();
         for (key, value) in rows {
             sorter.row(key.as_bytes(), value.as_bytes()).unwrap();

@@ -1,12 +1,12 @@
 //! Making a SQLite copy as fast as it can be made.
 //!
 //! SQLite pulls the rows itself, by `INSERT ... SELECT` from a virtual table
-//! over the [`Feed`] (`feed_table`): a third faster than a statement for each row, and eight
+//! over the [`Feed`] (`virtual_table`): a third faster than a statement for each row, and eight
 //! times faster than that with a journal. The file is temporary until it is
 //! complete, verified and durable, so that it needs no journal.
 
-mod feed_table;
 mod verify;
+mod virtual_table;
 
 use std::ffi::c_int;
 use std::path::Path;
@@ -111,7 +111,7 @@ fn fill(
     metadata: &Metadata,
     path: &Path,
 ) -> rusqlite::Result<()> {
-    let feed_back = feed_table::create(connection, feed, durable::open(path).ok())?;
+    let feed_back = virtual_table::create(connection, feed, durable::open(path).ok())?;
     connection.execute_batch("BEGIN")?;
     connection.execute_batch(
         "INSERT INTO state_machine_kv(key, value) SELECT key, value FROM aspen_feed",

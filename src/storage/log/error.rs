@@ -8,6 +8,7 @@ use crate::exit::Exit;
 use crate::format::record::RecordError;
 use crate::fs::durable::{self, DurableError};
 use crate::resources::{self, Exhausted};
+use crate::storage::error::is_full_redb;
 use crate::storage::redb::in_place;
 
 /// What an operator can do about a damaged log. A node that is alone goes on from its state machine,
@@ -134,7 +135,7 @@ pub enum LogError {
 impl LogError {
     /// The error of a failed redb operation.
     pub(super) fn of(operation: &'static str, path: &std::path::Path, source: redb::Error) -> Self {
-        let (path, full) = (path.to_owned(), is_full(&source));
+        let (path, full) = (path.to_owned(), is_full_redb(&source));
         let source = Arc::new(source);
         match full {
             true => Self::Full {
@@ -155,7 +156,7 @@ impl LogError {
     pub fn is_full(&self) -> bool {
         match self {
             Self::Create(error) => durable::is_full(error.io()),
-            Self::Open { source, .. } => is_full(source),
+            Self::Open { source, .. } => is_full_redb(source),
             Self::Full { .. } => true,
             _ => false,
         }
@@ -184,10 +185,6 @@ fn cure_of(error: &redb::Error) -> &'static str {
         redb::Error::Io(error) => resources::cure(error, otherwise),
         _ => otherwise,
     }
-}
-
-fn is_full(error: &redb::Error) -> bool {
-    matches!(error, redb::Error::Io(error) if durable::is_full(error))
 }
 
 /// `Done` takes an I/O error.

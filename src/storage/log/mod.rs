@@ -59,7 +59,7 @@ use self::disk::FileSystem;
 pub use self::disk::{Disk, DiskFile, Hand};
 pub use self::error::LogError;
 use self::file::LogFile;
-use self::queue::{Change, State, WriteQueue};
+use self::queue::{LogChange, State, WriteQueue};
 use self::recent_entries::{Encoded, Purge, RECENT_BYTES, RecentEntries};
 use self::writer::Writer;
 use crate::blocking::assert_may_wait;
@@ -161,7 +161,7 @@ impl Log {
     }
 
     /// See [`WriteQueue::ask`].
-    fn ask(&self, done: Done, change: impl FnOnce(&mut State) -> Result<Change, LogError>) {
+    fn ask(&self, done: Done, change: impl FnOnce(&mut State) -> Result<LogChange, LogError>) {
         self.shared().ask(done, change);
         if let Writing::Hand(disk, _) = &self.0.writing {
             disk.asked(Hand(Arc::downgrade(&self.0)));
@@ -193,7 +193,7 @@ impl Log {
             let value = encoded?;
             state.vote = Some(vote);
             let name = VOTE.to_owned();
-            Ok(Change::Meta { name, value })
+            Ok(LogChange::Meta { name, value })
         });
     }
 
@@ -211,7 +211,7 @@ impl Log {
         self.ask(done, |state| {
             let encoded = encoded?;
             let Some(first) = entries.first().map(|entry| entry.log_id.index) else {
-                return Ok(Change::Nothing);
+                return Ok(LogChange::Nothing);
             };
             let expected = state.recent.next().unwrap_or(first);
             let mut places = entries.iter().zip(expected..);
@@ -230,7 +230,7 @@ impl Log {
                     .recent
                     .push(entry.log_id, Arc::clone(bytes), operation);
             }
-            Ok(Change::Append {
+            Ok(LogChange::Append {
                 first,
                 entries: encoded,
             })
@@ -248,7 +248,7 @@ impl Log {
     pub fn truncate_after(&self, last: Option<LogId>, done: Done) {
         self.ask(done, |state| {
             let from = state.recent.truncate(last);
-            Ok(from.map_or(Change::Nothing, |from| Change::Truncate { from }))
+            Ok(from.map_or(LogChange::Nothing, |from| LogChange::Truncate { from }))
         });
     }
 
@@ -256,9 +256,9 @@ impl Log {
     pub fn purge(&self, upto: LogId, done: Done) {
         self.ask(done, |state| {
             Ok(match state.recent.purge(upto) {
-                Purge::Nothing => Change::Nothing,
-                Purge::Oldest => Change::Purge { upto },
-                Purge::Everything => Change::Clear { upto },
+                Purge::Nothing => LogChange::Nothing,
+                Purge::Oldest => LogChange::Purge { upto },
+                Purge::Everything => LogChange::Clear { upto },
             })
         });
     }
@@ -391,7 +391,7 @@ impl Log {
     /// Has such a record set; `done` when it is durable.
     pub fn save_meta(&self, name: &str, value: &[u8], done: Done) {
         let (name, value) = (name.to_owned(), value.to_vec());
-        self.ask(done, |_| Ok(Change::Meta { name, value }));
+        self.ask(done, |_| Ok(LogChange::Meta { name, value }));
     }
 
     /// How many operations were asked for, and how many of them are durable.

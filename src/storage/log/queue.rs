@@ -27,7 +27,7 @@ const MOST_BYTES: u64 = 4 << 20;
 const COMMITTED_EVERY: Duration = Duration::from_millis(100);
 
 /// What is to be written.
-pub(super) enum Change {
+pub(super) enum LogChange {
     /// Nothing: only what came before is waited for.
     Nothing,
     /// New entries from an index on.
@@ -43,7 +43,7 @@ pub(super) enum Change {
 }
 
 pub(super) struct Operation {
-    pub(super) change: Change,
+    pub(super) change: LogChange,
     pub(super) done: Done,
 }
 
@@ -141,7 +141,7 @@ impl WriteQueue {
     pub(super) fn ask(
         &self,
         done: Done,
-        change: impl FnOnce(&mut State) -> Result<Change, LogError>,
+        change: impl FnOnce(&mut State) -> Result<LogChange, LogError>,
     ) {
         let mut state = self.state();
         let open = match (&state.failed, state.closing) {
@@ -263,7 +263,7 @@ impl State {
     }
 }
 
-impl Change {
+impl LogChange {
     /// The new entries in these changes, and the index of the first; `Some(None)` if there are
     /// none, `None` if anything else is changed.
     pub(super) fn entries(changes: &[Self]) -> Option<Option<(u64, Vec<&Encoded>)>> {

@@ -54,9 +54,9 @@ use crate::storage::disk_reserve::RESERVE_BYTES;
 use crate::telemetry::counters;
 
 /// The name of the mark among the file's records.
-pub(super) const MARK: &str = crate::format::entry::JOURNAL;
+pub(super) const MARK: &str = crate::format::entry::WAL_MARK;
 /// The name of the id of the WAL that was flushed last.
-pub(super) const FLUSHED: &str = crate::format::entry::JOURNAL_FLUSHED;
+pub(super) const FLUSHED: &str = crate::format::entry::WAL_FLUSHED;
 
 /// Records begin at multiples of this, so that no two share a page.
 const PAGE: usize = 4096;

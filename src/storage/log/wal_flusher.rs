@@ -11,7 +11,7 @@ use redb::ReadableTable as _;
 use super::LogError;
 use super::disk::Disk;
 use super::file::{Tables, save_committed, save_position};
-use super::queue::{Change, Ended, FlusherState, WriteQueue};
+use super::queue::{Ended, FlusherState, LogChange, WriteQueue};
 use super::wal::{self, MARK, Mark, Wal};
 use crate::format::entry::{Entry, LAST_PURGED};
 use crate::format::record::LogId;
@@ -30,7 +30,7 @@ pub(super) enum Job {
 
 /// What goes into the file in one transaction.
 pub(super) struct FlushBatch {
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: Vec<LogChange>,
     /// How many operations the file then has.
     pub(super) upto: u64,
     /// The committed position, if it is to be saved.
@@ -173,20 +173,20 @@ impl Job {
     }
 }
 
-fn apply(tables: &mut Tables<'_>, change: &Change) -> Result<(), redb::Error> {
+fn apply(tables: &mut Tables<'_>, change: &LogChange) -> Result<(), redb::Error> {
     match change {
-        Change::Nothing | Change::Purge { .. } => {}
-        Change::Append { first, entries } => {
+        LogChange::Nothing | LogChange::Purge { .. } => {}
+        LogChange::Append { first, entries } => {
             for (index, entry) in (*first..).zip(entries) {
                 tables.entries.insert(index, &**entry)?;
             }
         }
-        Change::Truncate { from } => tables.entries.retain_in(*from.., |_, _| false)?,
-        Change::Clear { upto } => {
+        LogChange::Truncate { from } => tables.entries.retain_in(*from.., |_, _| false)?,
+        LogChange::Clear { upto } => {
             tables.entries.retain(|_, _| false)?;
             save_position(&mut tables.meta, LAST_PURGED, *upto)?;
         }
-        Change::Meta { name, value } => {
+        LogChange::Meta { name, value } => {
             tables.meta.insert(name.as_str(), value.as_slice())?;
         }
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::disk::Disk;
-use super::queue::{Change, Ended, Group, Operation, WriteQueue};
+use super::queue::{Ended, Group, LogChange, Operation, WriteQueue};
 use super::wal::Wal;
 use super::wal_flusher::{FlushBatch, Job, WalFlusher};
 use super::{Done, LogError};
@@ -47,7 +47,7 @@ pub(super) struct Writer {
     flusher: WalFlusher,
     stage: Stage,
     /// What is in the WAL and nobody flushes yet.
-    unflushed: Vec<Change>,
+    unflushed: Vec<LogChange>,
     /// The number of the last operation that is in the WAL or in the file.
     upto: u64,
     /// The committed position when that operation was taken from the queue.
@@ -147,12 +147,12 @@ impl Writer {
         let (mut purge, mut purgers) = (None, Vec::new());
         for Operation { change, done } in group.operations {
             match change {
-                Change::Purge { upto } => {
+                LogChange::Purge { upto } => {
                     purge = Some(upto);
                     purgers.push(done);
                     continue;
                 }
-                Change::Clear { .. } => {
+                LogChange::Clear { .. } => {
                     (self.purging, purge) = (None, None);
                     waiting.append(&mut self.purgers);
                     waiting.append(&mut purgers);
@@ -196,13 +196,13 @@ impl Writer {
     /// Enters new entries in the WAL. Gives back what has to go into the file at once.
     fn enter(
         &mut self,
-        changes: Vec<Change>,
+        changes: Vec<LogChange>,
         committed: Option<LogId>,
-    ) -> Result<Option<Vec<Change>>, LogError> {
+    ) -> Result<Option<Vec<LogChange>>, LogError> {
         let Stage::Used(wal) = &mut self.stage else {
             return Ok(Some(changes));
         };
-        let Some(entries) = Change::entries(&changes) else {
+        let Some(entries) = LogChange::entries(&changes) else {
             return Ok(Some(changes));
         };
         let Some((first, entries)) = entries else {
@@ -234,7 +234,7 @@ impl Writer {
     /// Puts all that is not flushed into the file, and these changes after it.
     fn file(
         &mut self,
-        changes: Vec<Change>,
+        changes: Vec<LogChange>,
         upto: u64,
         committed: Option<Option<LogId>>,
     ) -> Result<(), LogError> {

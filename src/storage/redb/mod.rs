@@ -27,7 +27,7 @@ use redb::{Database, ReadableDatabase as _, TableDefinition, TableHandle as _};
 
 use self::in_place::{Opened, commit_empty, contained};
 use self::scan::{Row, each_row, records};
-use self::write::Rows;
+use self::write::RedbRows;
 use super::apply::{self, Advance};
 use super::digest::Digesting;
 use super::page::{self, Collector};
@@ -315,7 +315,7 @@ impl StateMachine for Redb {
         let mut outcomes = Vec::new();
         let written = self.with("write", |database| {
             let write = database.begin_write()?;
-            outcomes = apply::apply(&mut Rows::of(&write)?, entries)?;
+            outcomes = apply::apply(&mut RedbRows::of(&write)?, entries)?;
             let mut meta = write.open_table(META)?;
             for (name, bytes) in &records {
                 meta.insert(*name, bytes.as_slice())?;

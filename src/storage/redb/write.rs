@@ -8,7 +8,7 @@ use crate::format::record::RecordError;
 use crate::storage::apply;
 
 /// The tables of one transaction.
-pub(super) struct Rows<'a> {
+pub(super) struct RedbRows<'a> {
     write: &'a WriteTransaction,
     pairs: Table<'a, &'static str, &'static str>,
     /// Opened, and made, for the first idempotent write.
@@ -20,7 +20,7 @@ struct IdempotencyTables<'a> {
     by_key: Table<'a, &'static str, u64>,
 }
 
-impl<'a> Rows<'a> {
+impl<'a> RedbRows<'a> {
     pub(super) fn of(write: &'a WriteTransaction) -> Result<Self, redb::Error> {
         Ok(Self {
             write,
@@ -41,7 +41,7 @@ impl<'a> Rows<'a> {
     }
 }
 
-impl apply::Rows for Rows<'_> {
+impl apply::Rows for RedbRows<'_> {
     type Error = redb::Error;
 
     fn get(&mut self, key: &str) -> Result<Option<String>, redb::Error> {
@@ -59,7 +59,7 @@ impl apply::Rows for Rows<'_> {
     }
 }
 
-impl apply::Remembered for Rows<'_> {
+impl apply::Remembered for RedbRows<'_> {
     fn recall(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
         let tables = self.idempotent()?;
         let index = tables.by_key.get(key)?.map(|index| index.value());

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::{Database, read_applied};
 use crate::format::sqlite::{self, Access};
 use crate::statefile::reader::sqlite::SqliteReader;
-use crate::statefile::reader::{Enough, SourceError};
+use crate::statefile::reader::{SourceError, StopScan};
 use crate::storage::digest::Digesting;
 use crate::storage::{StateDigests, StorageError};
 use crate::telemetry::Chain;
@@ -46,10 +46,12 @@ fn read<'a>(
     let mut digesting = Digesting::new(stops);
     match sorted_pairs(reader, stops) {
         Some(sorted) => digesting = sorted,
-        None => reader.scan(&mut |key, value| digesting.pair(key, value).map_err(|_| Enough))?,
+        None => reader.scan(&mut |key, value| digesting.pair(key, value).map_err(|_| StopScan))?,
     }
     reader.scan_idempotency(&mut |index, key, record| {
-        digesting.idempotent(index, key, record).map_err(|_| Enough)
+        digesting
+            .idempotent(index, key, record)
+            .map_err(|_| StopScan)
     })?;
     Ok(digesting)
 }
@@ -61,7 +63,7 @@ fn sorted_pairs<'a>(reader: &SqliteReader, stops: [&'a AtomicBool; 2]) -> Option
     }
     let mut digesting = Digesting::new(stops);
     let stopped = || stops.iter().any(|stop| stop.load(Ordering::Relaxed));
-    let mut take = |key: &str, value: &str| digesting.pair(key, value).map_err(|_| Enough);
+    let mut take = |key: &str, value: &str| digesting.pair(key, value).map_err(|_| StopScan);
     match reader.scan_sorted(&stopped, &mut take) {
         Err(why) if !stopped() => {
             tracing::info!(

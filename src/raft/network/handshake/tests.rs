@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use super::*;
 use crate::config::settings::{Protection, Secret};
 use crate::raft::network::Peers;
-use crate::raft::server::verdict::answer;
+use crate::raft::server::accept_handshake::answer;
 use crate::raft::transport::{Listener, Transport};
 use crate::telemetry::Chain;
 

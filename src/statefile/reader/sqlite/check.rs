@@ -21,7 +21,7 @@ use super::{SqliteError, SqliteReader};
 use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, SNAPSHOTS};
 use crate::fs::sqlite_vfs::in_large_pieces;
 use crate::resources::memory;
-use crate::statefile::reader::Enough;
+use crate::statefile::reader::StopScan;
 
 const SEARCH: &str = "SELECT rowid FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
@@ -38,7 +38,7 @@ impl SqliteReader {
         }
         let complaint = self.complaint("integrity_check(1)")?;
         if complaint.is_none() {
-            self.scan_table(&mut |_, _, _| Enough::when(stopped()))?;
+            self.scan_table(&mut |_, _, _| StopScan::when(stopped()))?;
         }
         Ok(complaint)
     }
@@ -75,7 +75,7 @@ impl SqliteReader {
         self.scan_table(&mut |row, key, _| {
             rows += 1;
             difference = difference.wrapping_add(hasher.hash_one((row, key)));
-            Enough::when(stopped())
+            StopScan::when(stopped())
         })?;
         let mut search = self.context(self.connection.prepare(SEARCH))?;
         let (mut is_found, mut last) = (Ok(true), None::<String>);
@@ -85,7 +85,7 @@ impl SqliteReader {
             is_found = found.optional().map(|found| ascends && found == Some(row));
             key.clone_into(last.get_or_insert_default());
             difference = difference.wrapping_sub(hasher.hash_one((row, key)));
-            Enough::when(!matches!(is_found, Ok(true)) || stopped())
+            StopScan::when(!matches!(is_found, Ok(true)) || stopped())
         })?;
         self.rows.set(Some(rows));
         Ok(self.context(is_found)? && difference == 0)

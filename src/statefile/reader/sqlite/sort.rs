@@ -12,8 +12,8 @@ use crate::format::redb_leaves::{LONGEST_LEAF_BYTES, OrderHash};
 use crate::fs::durable;
 use crate::fs::sqlite_vfs::in_large_pieces;
 use crate::resources::memory;
-use crate::statefile::reader::sorted::{BESIDE_ROW, Sorted, Sorter, require_room};
-use crate::statefile::reader::{Enough, RowSink, Unsortable};
+use crate::statefile::reader::merge_sort::{BESIDE_ROW, Sorted, Sorter, require_room};
+use crate::statefile::reader::{RowSink, StopScan, Unsortable};
 
 /// How many rows tell whether a table is in key order.
 const SAMPLED_ROWS: u32 = 200;
@@ -68,7 +68,7 @@ impl SqliteReader {
         let indexed = self.scan_index(&mut |row, _, _| {
             order.push(row.cast_unsigned());
             rows += 1;
-            Enough::when(stopped())
+            StopScan::when(stopped())
         });
         indexed.map_err(io::Error::other)?;
         // As much again stays free: for the copy, or for the writes of a node that serves.
@@ -83,7 +83,7 @@ impl SqliteReader {
                     .and_then(|()| sorter.end_group(row.cast_unsigned()))
                     .map_err(Unsortable::from),
             };
-            Enough::when(taken.is_err() || stopped())
+            StopScan::when(taken.is_err() || stopped())
         };
         in_large_pieces(|| self.scan_table(&mut take)).map_err(io::Error::other)?;
         taken?;

@@ -120,7 +120,7 @@ where
         tell_barred(peers, from, other);
         return Ok(Verdict::Barred(doubled(from)));
     }
-    // A majority has let it in: too late to keep it out. `sanity` finds what it has taken back.
+    // A majority has let it in: too late to keep it out. `message_checks` finds what it has taken back.
     if found == Found::OlderCopy && !hello.admitted {
         return Ok(Verdict::Barred(older_copy(from)));
     }

@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn a_character_that_nobody_sees_is_refused_in_every_value_by_name() {
     let dir = |value: &str| Given::nothing().env("ASPEN_DATA_DIR", value).problems();
-    for (value, shown, unseen) in [
+    for (value, shown, invisible) in [
         (
             "/data\r",
             r#""/data\r""#,
@@ -37,7 +37,7 @@ fn a_character_that_nobody_sees_is_refused_in_every_value_by_name() {
         ),
     ] {
         let told = format!(
-            "environment ASPEN_DATA_DIR: node.data_dir: found {shown}, which {unseen}; remove that, \
+            "environment ASPEN_DATA_DIR: node.data_dir: found {shown}, which {invisible}; remove that, \
              expected a path"
         );
         assert_eq!(dir(value), [told]);
@@ -74,14 +74,14 @@ fn a_character_that_nobody_sees_is_refused_in_every_value_by_name() {
 /// ignored, or refused with the advice to call it what it seemed to be called.
 #[test]
 fn a_character_that_nobody_sees_is_refused_in_the_name_of_a_variable() {
-    for (name, unseen) in [
+    for (name, invisible) in [
         ("\u{feff}ASPEN_DATA_DIR", "begins with a byte order mark"),
         ("ASPEN_DATA_DIR\u{200b}", "ends in a zero width space"),
         ("ASPEN_CLUSTER__SQLITE__POOL_SIZE ", "ends in a blank"),
     ] {
         let told = &Given::nothing().env(name, "/data").problems()[0];
         assert!(
-            told.contains(&format!("unknown name, which {unseen}")),
+            told.contains(&format!("unknown name, which {invisible}")),
             "{told}"
         );
     }

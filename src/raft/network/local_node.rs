@@ -468,7 +468,7 @@ impl Local {
                             return;
                         }
                     }
-                    // The sender lives as long as `local`.
+                    // The sender lives as long as `local_node`.
                     let _ = changes.changed().await;
                 }
             };

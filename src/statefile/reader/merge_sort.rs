@@ -21,7 +21,7 @@ use std::thread::JoinHandle;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Enough, RowSink, Unsortable};
+use super::{RowSink, StopScan, Unsortable};
 use crate::format::redb_leaves::OrderHash;
 use crate::fs::{durable, obstacles};
 use crate::threads;
@@ -120,7 +120,7 @@ impl Sorter {
         written.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Ends the sorting. `order` is the hash of the groups in the order of the source. A scan that
+    /// Ends the sorting. `file_order` is the hash of the groups in the order of the source. A scan that
     /// meets them in another order fails.
     pub(super) fn finish(mut self, order: u64) -> io::Result<Sorted> {
         if !self.gathered.places.is_empty() {
@@ -223,7 +223,7 @@ impl Sorted {
         self.runs.last().map_or(0, |run| run.1)
     }
 
-    /// Hands every row to `sink`, in key order, until it has [`Enough`].
+    /// Hands every row to `sink`, in key order, until it returns [`StopScan`].
     ///
     /// # Errors
     /// When they cannot be read back as they were written, or the source has them in another order.
@@ -254,7 +254,7 @@ impl Sorted {
             order.push(place);
             match hand_over(group, &mut last, sink)? {
                 Ok(()) => {}
-                Err(Enough) => return Ok(()),
+                Err(StopScan) => return Ok(()),
             }
             if let Some(key) = runs[n].first_key()? {
                 first.push(Reverse((key.to_vec(), n)));
@@ -272,7 +272,7 @@ fn hand_over(
     mut rows: &[u8],
     last: &mut Option<Vec<u8>>,
     sink: RowSink<'_>,
-) -> Result<Result<(), Enough>, Unsortable> {
+) -> Result<Result<(), StopScan>, Unsortable> {
     let mut before = last.as_deref();
     while !rows.is_empty() {
         let (key, rest) = part(rows).ok_or_else(damaged)?;

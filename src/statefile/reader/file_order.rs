@@ -14,8 +14,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use super::sorted::{Sorted, Sorter, require_room};
-use super::{Engine, Enough, RowSink, Source, SourceError, Unsortable};
+use super::merge_sort::{Sorted, Sorter, require_room};
+use super::{Engine, RowSink, Source, SourceError, StopScan, Unsortable};
 use crate::format::header::Header;
 use crate::format::redb_leaves::Leaf;
 use crate::format::redb_tree;
@@ -87,7 +87,7 @@ impl Source {
     ///
     /// # Errors
     /// Any other error.
-    pub(crate) fn engine_may_know_better(&mut self, error: SourceError) -> Result<(), SourceError> {
+    pub(crate) fn fall_back_to_engine(&mut self, error: SourceError) -> Result<(), SourceError> {
         match error {
             SourceError::Unsortable { source, .. } => {
                 self.leave_to_engine(source);
@@ -164,7 +164,7 @@ impl Source {
             differs =
                 number % stride == 0 && !matches!(self.get(key), Ok(Some(found)) if found == value);
             enough = differs || self.stop.load(Ordering::Relaxed) || sink(key, value).is_err();
-            Enough::when(enough)
+            StopScan::when(enough)
         });
         let source = match scanned {
             _ if self.stop.load(Ordering::Relaxed) => return Err(SourceError::Stopped),

@@ -19,7 +19,7 @@ use crate::telemetry::{counters, events};
 /// A member: where its peers reach it, and whether it votes.
 type Role = (String, bool);
 
-/// What was told last.
+/// The state that was logged last.
 #[derive(Debug, Default)]
 struct LastLogged {
     term: u64,
@@ -27,7 +27,7 @@ struct LastLogged {
     members: BTreeMap<u64, Role>,
 }
 
-/// Tells when this node, which was elected, loses its majority, and when it has one again.
+/// Logs when this node, the elected leader, loses its majority, and when it regains a majority.
 async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
     let metrics = raft.metrics();
     let mut was_alone = false;
@@ -63,8 +63,8 @@ async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
     }
 }
 
-/// Tells when the leader that this node follows falls silent and nobody takes its place, and when
-/// it is heard again.
+/// Logs when this node's leader becomes silent and no other node replaces it. Also logs when this node
+/// hears from that leader again.
 async fn watch_leader(raft: &Raft, local: &Local, election: Duration) {
     let metrics = raft.metrics();
     let mut silent = None;
@@ -96,8 +96,8 @@ async fn watch_leader(raft: &Raft, local: &Local, election: Duration) {
     }
 }
 
-/// Starts watching. Tells of the leader that there is at the start, but not of the members: they
-/// were told when they joined.
+/// Starts watching. Logs the leader at the start, but not the members: each member was logged when it
+/// joined.
 pub(super) fn start(raft: &Raft, local: &Arc<Local>, election: Duration) -> AbortHandle {
     let (raft, local, id) = (raft.clone(), Arc::clone(local), local.id());
     let mut metrics = raft.server_metrics();
@@ -131,7 +131,7 @@ pub(super) fn start(raft: &Raft, local: &Arc<Local>, election: Duration) -> Abor
     watching.abort_handle()
 }
 
-/// The members; `None` while one membership gives way to another.
+/// The members; `None` during a membership change (joint consensus).
 fn members(stored: &Stored) -> Option<BTreeMap<u64, Role>> {
     let membership = stored.membership();
     if membership.get_joint_config().len() > 1 {
@@ -146,7 +146,7 @@ fn members(stored: &Stored) -> Option<BTreeMap<u64, Role>> {
 }
 
 impl LastLogged {
-    /// Tells who leads, where that is news.
+    /// Logs who leads, if the leader or the leader's term has changed.
     fn leader(&mut self, id: u64, term: u64, leader: Option<u64>) {
         let news = leader != self.leader || (leader.is_some() && term != self.term);
         if !news {
@@ -189,7 +189,7 @@ impl LastLogged {
         (self.term, self.leader) = (term, leader);
     }
 
-    /// Tells what has become of each member.
+    /// Logs each member that was added, changed or removed.
     fn members(&mut self, members: BTreeMap<u64, Role>) {
         for (id, role) in &members {
             match self.members.get(id) {

@@ -10,12 +10,12 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 /// editor, a copy from a page, or a file with Windows line ends. A path with one names another
 /// file than the one that was meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unseen {
+pub struct Invisible {
     character: char,
     place: &'static str,
 }
 
-impl Unseen {
+impl Invisible {
     /// The first invisible character in `text`. A plain space counts only at the start or the end.
     #[must_use]
     pub fn find(text: &str) -> Option<Self> {
@@ -33,7 +33,7 @@ impl Unseen {
 }
 
 /// Describes the character, as a clause that follows "which" in a message.
-impl fmt::Display for Unseen {
+impl fmt::Display for Invisible {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = match self.character {
             ' ' => "a blank",
@@ -66,10 +66,10 @@ pub(super) fn is_invisible(c: char) -> bool {
 
 /// Takes a path on a command line, unless it has such a character.
 #[must_use]
-pub fn seen_path() -> impl TypedValueParser<Value = PathBuf> {
+pub fn visible_path() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().try_map(|given: OsString| {
-        match Unseen::find(&given.to_string_lossy()) {
-            Some(unseen) => Err(format!("the path {given:?} {unseen}; remove that")),
+        match Invisible::find(&given.to_string_lossy()) {
+            Some(invisible) => Err(format!("the path {given:?} {invisible}; remove that")),
             None => Ok(PathBuf::from(given)),
         }
     })

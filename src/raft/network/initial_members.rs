@@ -28,7 +28,7 @@ impl Peers {
         members: &BTreeMap<u64, String>,
     ) -> Option<String> {
         let others = members.keys().filter(|id| **id != self.local().id());
-        let meetings = others.map(|id| async move {
+        let handshakes = others.map(|id| async move {
             let met = timeout(CONNECT_TIME, self.say(*id, Purpose::Requests)).await;
             let Ok(Err(HandshakeError::OtherCluster(why))) = met else {
                 return None;
@@ -44,6 +44,6 @@ impl Peers {
                 self.address(own, "HOST:PORT")
             ))
         });
-        join_all(meetings).await.into_iter().flatten().next()
+        join_all(handshakes).await.into_iter().flatten().next()
     }
 }

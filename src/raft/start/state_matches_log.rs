@@ -67,10 +67,10 @@ enum Left<'r> {
     Unknown,
 }
 
-type Written<'r> = (&'r str, Left<'r>);
+type KeyWrite<'r> = (&'r str, Left<'r>);
 
 /// The keys that a request may write. Of a key that stands twice, the last value counts.
-fn left_by(request: &Request) -> Vec<Written<'_>> {
+fn left_by(request: &Request) -> Vec<KeyWrite<'_>> {
     by_change(request, |once| {
         // It may be the repetition of an earlier one.
         let written = by_change(&once.change, |never| match *never {});
@@ -81,9 +81,9 @@ fn left_by(request: &Request) -> Vec<Written<'_>> {
 
 fn by_change<'r, O>(
     change: &'r Change<O>,
-    other: impl FnOnce(&'r O) -> Vec<Written<'r>>,
-) -> Vec<Written<'r>> {
-    fn set((key, value): &(String, String)) -> Written<'_> {
+    other: impl FnOnce(&'r O) -> Vec<KeyWrite<'r>>,
+) -> Vec<KeyWrite<'r>> {
+    fn set((key, value): &(String, String)) -> KeyWrite<'_> {
         (key, Left::Known(Some(value)))
     }
     match change {

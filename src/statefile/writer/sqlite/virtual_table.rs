@@ -17,8 +17,8 @@ use crate::fs::durable::{self, WriteBehind};
 use crate::resources::memory;
 use crate::statefile::copy_rows::Feed;
 
-/// Makes the table. `written` is the file that its rows are written to. Behind them there is more
-/// in the feed: what is returned gives it back.
+/// Makes the table. `written` is the file that the table's rows are written to. The feed holds more
+/// data after the rows, so the returned closure gives the feed back.
 pub(super) fn create(
     connection: &Connection,
     feed: Feed,
@@ -35,10 +35,10 @@ pub(super) fn create(
     Ok(move || shared.lock().take().map(|rows| rows.feed))
 }
 
-/// The rows on their way in.
+/// The rows that SQLite is inserting.
 struct Rows {
     feed: Feed,
-    /// The file being written, to have the kernel write it out along the way.
+    /// The file being written. It is kept here to make the kernel write it to disk during the copy.
     written: Option<(File, WriteBehind)>,
     since_writeback: u64,
     at: i64,
@@ -76,7 +76,7 @@ struct FeedCursor {
 }
 
 impl Drop for FeedCursor {
-    /// Gives the feed back: behind the rows there is more.
+    /// Gives the feed back, because the feed holds more data after the rows.
     fn drop(&mut self) {
         let mut shared = self.shared.lock();
         *shared = self.rows.take();
