@@ -1,21 +1,21 @@
-//! Work that waits for the disk, a lock or a name server, or computes for long. On a small machine
-//! the event loop has one thread: what blocks it stops every request, every heartbeat, the watchdog
-//! and SIGTERM. So async code has such work done through this module:
+//! Blocking work: it waits for the disk, a lock or a name server, or computes for a long time. On a
+//! small machine the event loop has one thread. Blocking that thread stops every request, every
+//! heartbeat, the watchdog and SIGTERM. So async code runs such work through this module:
 //!
 //! - `Worker`: one thread with a name and a queue, for work that comes all the time and in order.
 //! - `Lane`: threads of the runtime for one kind of work, with a limit on their number. Work that
 //!   hangs blocks only its own kind. `/proc/PID/task/*/comm` names the kind that a thread does or
 //!   did last.
 //!
-//! What keeps the event loop free of it:
+//! These checks keep blocking work off the event loop:
 //!
-//! - Lints (`clippy.toml`): the runtime's own ways to start such work, and to look up names, are
-//!   allowed here only, and the standard library's functions on files in `src/fs` only.
+//! - Lints (`clippy.toml`): only this module may call the runtime's functions that start blocking
+//!   work or resolve names. Only `src/fs` may call the standard library's file functions.
 //! - `assert_may_wait`: test builds panic if the event loop opens, reads or syncs a file through
-//!   `src/fs`, or asks a database or the Raft log's file.
-//! - No rule forbids to sleep, to wait for a lock or a channel, or to compute there. Locks that async
-//!   code takes are held for work in memory only. Tests with real nodes ask them for `/livez` all the
-//!   time, and fail if an answer is late (`tests/common/probe.rs`).
+//!   `src/fs`, or accesses a database or the Raft log's file.
+//! - No rule forbids sleeping, waiting for a lock or a channel, or computing on the event loop.
+//!   Locks that async code takes are held for work in memory only. Tests with real nodes poll
+//!   `/livez` all the time, and fail if an answer is late (`tests/common/probe.rs`).
 //!
 //! On a runtime with one thread the caller does the work itself. Then everything happens in one
 //! order, which simulated clusters rely on.
@@ -36,39 +36,39 @@ use crate::threads::{self, NoThread};
 
 thread_local! {
     /// The kind of work that this thread of the runtime does; none on the event loop.
-    static DOES: Cell<Option<&'static CStr>> = const { Cell::new(None) };
+    static CURRENT_WORK: Cell<Option<&'static CStr>> = const { Cell::new(None) };
     /// The name that this module gave this thread last.
-    static CALLED: Cell<Option<&'static CStr>> = const { Cell::new(None) };
+    static THREAD_NAME: Cell<Option<&'static CStr>> = const { Cell::new(None) };
 }
 
 /// Limits how many threads do one kind of blocking work at a time.
 pub(crate) struct Lane {
-    /// What its threads are called.
+    /// The name of its threads.
     name: &'static CStr,
     places: Semaphore,
 }
 
 /// Reads for clients. More than `cluster.sqlite.pool_size` of them wait for a connection anyway.
 pub(crate) static READS: Lane = Lane::of(c"read", 64);
-/// Pages of keys. Each may hold a value of 8 MiB that has no share of the memory for answers yet.
+/// Pages of keys. Each may hold a value of 8 MiB that the memory budget for answers does not count yet.
 pub(crate) static SCANS: Lane = Lane::of(c"scan", 8);
-/// What operators ask for, which may take minutes.
+/// Requests of operators, which may take minutes.
 pub(crate) static OPERATORS: Lane = Lane::of(c"operator", 16);
-/// Files of the Raft log, and of what is sent to peers and comes from them.
+/// Files of the Raft log, and files that are sent to peers or received from them.
 static FILES: Lane = Lane::of(c"files", 64);
 /// Sizes and free space, for status and health. If the disk hangs, it blocks one thread only.
 pub(crate) static SIZES: Lane = Lane::of(c"sizes", 1);
-/// What the kernel knows of the process.
+/// The kernel's information about the process.
 pub(crate) static PROCESS: Lane = Lane::of(c"process", 4);
 /// Names of hosts. A name server that does not answer holds a thread for up to half a minute.
 pub(crate) static NAMES: Lane = Lane::of(c"names", 16);
 /// See [`compute`].
 static COMPUTE: Lane = Lane::of(c"compute", 4);
 
-/// The sum of all places, and 32 for what is put aside ([`in_background`]).
+/// The sum of the limits of all lanes, plus 32 for background work ([`in_background`]).
 pub(crate) const MOST_THREADS: usize = 64 + 8 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
 
-/// To encode or decode so many bytes takes about a millisecond at most.
+/// Encoding or decoding this many bytes takes about a millisecond at most.
 const SMALL_BYTES: usize = 256 << 10;
 
 impl Lane {
@@ -79,7 +79,7 @@ impl Lane {
         }
     }
 
-    /// Does `work`, once there is a place, and waits for it; fails only if it panics or
+    /// Runs `work` when the lane has a free slot, and waits for it. Fails only if `work` panics or
     /// the runtime ends.
     pub(crate) async fn run<T: Send + 'static>(
         &'static self,
@@ -88,7 +88,7 @@ impl Lane {
         if has_one_thread() {
             return Ok(work());
         }
-        // Never closed. The thread keeps its place even if nobody waits for it any more.
+        // The semaphore is never closed. The thread keeps its permit even if the caller stops waiting.
         let place = self.places.acquire().await.ok();
         spawn_blocking(move || {
             let _place = place;
@@ -98,15 +98,15 @@ impl Lane {
     }
 }
 
-/// Does `work` on a thread of the runtime that is meant for it.
+/// Runs `work` on the current thread, which it names and marks as allowed to block.
 fn does<T>(name: &'static CStr, work: impl FnOnce() -> T) -> T {
-    if CALLED.replace(Some(name)) != Some(name) {
-        // Only people who look at the threads need the name.
+    if THREAD_NAME.replace(Some(name)) != Some(name) {
+        // The name is only for people who inspect the threads.
         let _ = prctl::set_name(name);
     }
-    DOES.set(Some(name));
+    CURRENT_WORK.set(Some(name));
     let done = work();
-    DOES.set(None);
+    CURRENT_WORK.set(None);
     done
 }
 
@@ -116,14 +116,14 @@ pub(crate) fn in_a_test<T>(work: impl FnOnce() -> T) -> T {
     does(c"test", work)
 }
 
-/// Panics, in debug builds, on a thread of the event loop. Whatever waits for a disk or a lock
-/// calls it.
+/// In debug builds, panics on a thread of the event loop. Code that waits for a disk or a lock
+/// calls this function.
 #[inline]
 #[track_caller]
 pub(crate) fn assert_may_wait() {
     #[cfg(debug_assertions)]
     if let Ok(runtime) = Handle::try_current() {
-        let may = DOES.get().is_some() || is_one_thread(&runtime);
+        let may = CURRENT_WORK.get().is_some() || is_one_thread(&runtime);
         assert!(may, "this waits on the event loop; use crate::blocking");
     }
 }
@@ -135,8 +135,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
     FILES.run(work).await
 }
 
-/// Does `work`, which waits for nothing, but takes longer the more `bytes` there are: in place if
-/// there are few. Fails only if it panics or the runtime ends.
+/// Runs CPU-bound `work` whose duration grows with `bytes`. Small work runs on the current thread.
+/// Fails only if `work` panics or the runtime ends.
 pub(crate) async fn compute<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
@@ -149,8 +149,7 @@ pub(crate) async fn compute<T: Send + 'static>(
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A thread that does one thing after another. It ends when this is dropped and its queue
-/// is empty.
+/// A thread that runs jobs in order. It ends when the `Worker` is dropped and the queue is empty.
 pub(crate) struct Worker {
     /// None on a runtime with one thread.
     queue: Option<Sender<Job>>,
@@ -165,7 +164,7 @@ impl Worker {
     /// Starts a thread of that name, which has 15 bytes at most.
     ///
     /// # Errors
-    /// When the system has no thread to give.
+    /// When the system cannot create a thread.
     pub(crate) fn start(name: &'static str) -> Result<Self, NoThread> {
         if has_one_thread() {
             return Ok(Self { queue: None });
@@ -175,8 +174,8 @@ impl Worker {
         Ok(Self { queue: Some(queue) })
     }
 
-    /// Does `work` after all that came before it, and waits for it; then `rest`, which only later
-    /// work waits for.
+    /// Runs `work` after all earlier jobs, and waits for it. The thread then runs `rest`, which
+    /// only later jobs wait for.
     ///
     /// # Errors
     /// When this or earlier work panicked.
@@ -192,7 +191,7 @@ impl Worker {
         };
         let (done, result) = oneshot::channel();
         let job = Box::new(move || {
-            // Nobody waits any more when the node is stopping.
+            // The receiver is gone when the node is stopping.
             let _ = done.send(work());
             rest();
         });
@@ -209,8 +208,8 @@ fn is_one_thread(runtime: &Handle) -> bool {
     runtime.runtime_flavor() == RuntimeFlavor::CurrentThread
 }
 
-/// Drops its value on a thread that may wait. Closing a file without a name frees its blocks, which
-/// takes 0.3 s a gigabyte: an event loop would serve nobody meanwhile.
+/// Drops its value on a thread that may block. Closing an unlinked file frees its blocks, which
+/// takes 0.3 s per gigabyte: the event loop would serve no requests meanwhile.
 #[derive(Debug)]
 pub struct DropInBackground<T: Send + 'static>(Option<T>);
 
@@ -236,11 +235,11 @@ impl<T: Send + 'static> Drop for DropInBackground<T> {
     }
 }
 
-/// On the event loop, has another thread do `work` and does not wait; elsewhere does it in place.
-/// For `drop`, which cannot be async.
+/// On the event loop, passes `work` to another thread and does not wait. Elsewhere, runs it
+/// directly. For `drop`, which cannot be async.
 pub(crate) fn in_background(work: impl FnOnce() + Send + 'static) {
     match Handle::try_current() {
-        Ok(runtime) if !is_one_thread(&runtime) && DOES.get().is_none() => {
+        Ok(runtime) if !is_one_thread(&runtime) && CURRENT_WORK.get().is_none() => {
             drop(runtime.spawn_blocking(move || does(c"files", work)));
         }
         _ => work(),
@@ -264,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn what_is_put_aside_is_not_dropped_by_the_event_loop() {
+    async fn a_background_drop_does_not_run_on_the_event_loop() {
         let (sender, dropped) = channel();
         let value = DropInBackground::new(DropNotifier(sender));
         let event_loop = tokio::spawn(async move {
@@ -275,7 +274,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn what_hangs_takes_no_place_of_another_kind_and_no_turn_of_the_event_loop() {
+    async fn hanging_work_blocks_neither_other_lanes_nor_the_event_loop() {
         let (hang, hung) = channel::<()>();
         let hung = Arc::new(Mutex::new(hung));
         let places = OPERATORS.places.available_permits();
@@ -300,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn only_what_is_soon_computed_is_computed_by_the_event_loop() {
+    async fn only_small_computations_run_on_the_event_loop() {
         let event_loop = tokio::spawn(async {
             let small = compute(SMALL_BYTES, || current().id()).await.unwrap();
             let large = compute(SMALL_BYTES + 1, || current().id()).await;
@@ -319,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_aside_is_dropped_where_there_is_no_event_loop() {
+    fn without_an_event_loop_the_current_thread_drops_the_value() {
         let (sender, dropped) = channel();
         drop(DropInBackground::new(DropNotifier(sender)));
         assert_eq!(dropped.recv().unwrap(), current().id());

@@ -1,5 +1,5 @@
-//! Certificates and keys for TLS, as PEM files hold them. Both listeners read
-//! theirs here; what they make of them is their own.
+//! Reads certificates and keys for TLS from PEM files. Both listeners use this module; each builds
+//! its own TLS configuration from the result.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,14 +15,14 @@ use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
 use crate::exit::Exit;
 use crate::fs::{durable, shell};
 
-/// How long before its end a certificate is warned of: longer than any renewal
-/// waits that works, ACME's being 30 days before the end.
+/// How long before a certificate expires the warnings begin. A working renewal happens earlier:
+/// ACME renews 30 days before expiry.
 pub(crate) const SOON: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
-/// Most bytes of a file. Lists of revoked certificates can be long.
+/// The maximum size of a file in bytes. Revocation lists can be long.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// Why there is no TLS.
+/// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read.
@@ -46,10 +46,10 @@ pub enum TlsError {
         what: &'static str,
         /// The key of the configuration that names it.
         key: &'static str,
-        /// The reason; none when the file merely holds none.
+        /// The reason; `None` if the file merely has no item of that type.
         source: Option<pem::Error>,
     },
-    /// The two do not make a certificate that can be used.
+    /// The certificate cannot be used with the key.
     #[error(
         "the certificate in {} cannot be used with the key in {}; put the key there that the \
          certificate was made for",
@@ -64,7 +64,7 @@ pub enum TlsError {
         /// The reason.
         source: rustls::Error,
     },
-    /// A certificate that cannot vouch for others.
+    /// A certificate that cannot serve as a certificate authority.
     #[error("a certificate in {} cannot vouch for others; put those of the cluster's authorities there", path.display())]
     Authority {
         /// The authorities' file.
@@ -72,7 +72,7 @@ pub enum TlsError {
         /// The reason.
         source: rustls::Error,
     },
-    /// A certificate between nodes that is not this node's.
+    /// The certificate for TLS between nodes is not this node's.
     #[error(
         "the certificate in {} is not this node's: it has to name {name} (subjectAltName = \
          DNS:{name}), and to be for both ends of a connection (extendedKeyUsage = serverAuth, \
@@ -82,10 +82,10 @@ pub enum TlsError {
     NotThisNode {
         /// The certificate's file.
         path: PathBuf,
-        /// What it has to name.
+        /// The DNS name that the certificate must contain.
         name: String,
     },
-    /// Of two lists of one authority, only the first would count.
+    /// One authority has two revocation lists. Only the first would count.
     #[error("{} holds two lists of revoked certificates of one authority; keep only the newest", .0.display())]
     RevokedTwice(PathBuf),
     /// With this list, every certificate of an authority would be refused.
@@ -106,7 +106,7 @@ pub enum TlsError {
         /// The reason.
         source: VerifierBuilderError,
     },
-    /// A defect: there is no certificate of the secret.
+    /// A bug: no certificate can be derived from the secret.
     #[error("no certificate can be derived from cluster.secret")]
     Derived(#[source] rustls::Error),
 }
@@ -131,11 +131,11 @@ pub(crate) struct Names {
     pub(crate) key: &'static str,
 }
 
-/// What a node shows, and what is doubtful about it, one sentence each.
+/// The certificate that a node presents, with its key and warnings of one sentence each.
 pub(crate) struct OwnCertificate {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
-    /// When the certificate ends, in seconds since 1970; 0 where that cannot be told.
+    /// When the certificate expires, in seconds since 1970; 0 if unknown.
     pub(crate) ends: u64,
     pub(crate) doubts: Vec<String>,
 }
@@ -157,16 +157,16 @@ pub(crate) fn own(
         since.map_or(0, |since| since.as_secs())
     });
     let mut doubts: Vec<_> = first
-        .and_then(|own| about_validity(certificate, own, now))
+        .and_then(|own| validity_warning(certificate, own, now))
         .into_iter()
         .collect();
 
-    doubts.extend(first.and_then(|own| about_kind(certificate, own)));
+    doubts.extend(first.and_then(|own| authority_warning(certificate, own)));
     let wanted = ("private key", names.key);
     let pem = contents(key, wanted)?;
     let private = PrivateKeyDer::from_pem_slice(&pem);
     let private = private.map_err(|source| no_pem(key, wanted, source))?;
-    doubts.extend(about_readers(key));
+    doubts.extend(permission_warning(key));
     Ok(OwnCertificate {
         chain,
         key: private,
@@ -199,7 +199,7 @@ pub(crate) fn share_an_issuer(lists: &[CertificateRevocationListDer<'_>]) -> boo
     !lists.all(|list| issuers.insert(list.tbs_cert_list.issuer.to_string()))
 }
 
-/// Reads certificates, or lists of revoked ones, at least one.
+/// Reads certificates or revocation lists. The file must hold at least one.
 pub(crate) fn all<T: PemObject>(path: &Path, wanted: ConfiguredFile) -> Result<Vec<T>, TlsError> {
     let pem = contents(path, wanted)?;
     let read = T::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
@@ -212,7 +212,7 @@ pub(crate) fn all<T: PemObject>(path: &Path, wanted: ConfiguredFile) -> Result<V
 
 fn contents(path: &Path, (what, key): ConfiguredFile) -> Result<Vec<u8>, TlsError> {
     let read = durable::read_configured(path, MAX_BYTES + 1).and_then(|bytes| {
-        // Without its end, it could lack a certificate that is revoked.
+        // A truncated revocation list could lack a revoked certificate.
         match bytes.len() as u64 > MAX_BYTES {
             true => Err(io::Error::other(format!(
                 "it has more than {MAX_BYTES} bytes"
@@ -237,14 +237,14 @@ fn no_pem(path: &Path, (what, key): ConfiguredFile, source: pem::Error) -> TlsEr
     }
 }
 
-/// The end of a certificate. What the parser is too strict for has none that we know.
+/// When a certificate expires; `None` if this strict parser rejects it.
 fn ends(der: &CertificateDer<'_>) -> Option<SystemTime> {
     let parsed = x509_cert::Certificate::from_der(der).ok()?;
     let validity = parsed.tbs_certificate().validity();
     Some(validity.not_after.to_system_time())
 }
 
-/// What to say about a certificate in use that ends so many seconds after 1970, if anything.
+/// A warning if the certificate in use has expired or expires soon. `ends` is in seconds since 1970.
 pub(crate) fn about_end(path: &Path, ends: u64, now: SystemTime) -> Option<String> {
     let ends = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(ends))?;
     let left = ends.duration_since(now).unwrap_or_default();
@@ -262,8 +262,8 @@ pub(crate) fn about_end(path: &Path, ends: u64, now: SystemTime) -> Option<Strin
     }
 }
 
-/// What to say about a certificate that may sign others, as `openssl req -x509` makes them.
-fn about_kind(path: &Path, der: &CertificateDer<'_>) -> Option<String> {
+/// A warning if the certificate may sign others, like those that `openssl req -x509` makes.
+fn authority_warning(path: &Path, der: &CertificateDer<'_>) -> Option<String> {
     let parsed = x509_cert::Certificate::from_der(der).ok()?;
     let (_, constraints) = parsed
         .tbs_certificate()
@@ -278,11 +278,11 @@ fn about_kind(path: &Path, der: &CertificateDer<'_>) -> Option<String> {
     })
 }
 
-/// What to say about when a certificate is valid, if anything: clients refuse
-/// one that is not, and this is not the place to stop a node for it.
-fn about_validity(path: &Path, der: &CertificateDer<'_>, now: SystemTime) -> Option<String> {
+/// A warning if the certificate has expired, expires soon or is not valid yet. Clients refuse an
+/// invalid certificate, but the node does not stop for it here.
+fn validity_warning(path: &Path, der: &CertificateDer<'_>, now: SystemTime) -> Option<String> {
     let path = path.display();
-    // What this parser is too strict for may still be good: rustls decides.
+    // A certificate that this strict parser rejects may still be good: rustls decides.
     let parsed = x509_cert::Certificate::from_der(der).ok()?;
     let validity = parsed.tbs_certificate().validity();
     let (from, to) = (
@@ -311,9 +311,9 @@ fn about_validity(path: &Path, der: &CertificateDer<'_>, now: SystemTime) -> Opt
     }
 }
 
-/// What to say about who may read a key, if anything.
+/// A warning if every user may read the key.
 #[allow(clippy::disallowed_methods)] // its links are followed, as when it is read
-fn about_readers(path: &Path) -> Option<String> {
+fn permission_warning(path: &Path) -> Option<String> {
     use std::os::unix::fs::PermissionsExt as _;
     let mode = std::fs::metadata(path).ok()?.permissions().mode();
     (mode & 0o007 != 0).then(|| {
@@ -329,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_in_use_is_told_of_from_two_weeks_before_its_end() {
+    fn warnings_begin_two_weeks_before_the_certificate_in_use_expires() {
         let path = Path::new("/etc/aspen/tls.crt");
         let ends = 1_800_000_000;
         let before = |days: u64| {

@@ -1,5 +1,5 @@
-//! Exit codes of all programs, from `sysexits.h`, so that a unit file can
-//! tell failures that a restart may cure from those that it cannot.
+//! Exit codes of all programs, from `sysexits.h`, so that a unit file can distinguish failures that
+//! a restart may fix from those that it cannot.
 
 /// How a program ends.
 ///
@@ -49,13 +49,13 @@ impl Exit {
     }
 }
 
-/// The command line of this process. Where there is nothing to run, help or an error is printed.
+/// Parses the command line of this process. If there is nothing to run, prints help or an error.
 ///
 /// # Errors
 /// The exit code, when nothing is to be run.
 pub fn command_line<A: clap::Parser>() -> Result<A, Exit> {
     A::try_parse().map_err(|error| {
-        // Where nobody reads it, there is still the exit code.
+        // If printing fails, there is still the exit code.
         let _ = error.print();
         match error.use_stderr() {
             true => Exit::Usage,

@@ -5,27 +5,26 @@
 //! imports point only upwards in this list (`tests/project/house_style.rs` keeps it so):
 //!
 //! 1. [`exit`], [`panics`], [`threads`], [`blocking`], [`resources`], [`fs`], [`format`](mod@format):
-//!    exit codes, panics that become errors, threads, how the event loop has work done that waits,
-//!    what a process can run out of, the data directory (names, lock, the only code that changes
-//!    files), and what is inside its files.
+//!    exit codes, panics that become errors, threads, how the event loop offloads blocking work,
+//!    resources that a process can exhaust, the data directory (names, lock, the only code that
+//!    changes files), and the formats of its files.
 //! 2. [`config`]: fragments from command line, environment and file become
 //!    validated settings; rewriting the file afterwards.
-//! 3. [`telemetry`], [`notify`]: what the journal and systemd are told.
+//! 3. [`telemetry`], [`notify`]: messages to the journal and to systemd.
 //! 4. [`statefile`]: a state machine as a file of either engine: reading, copying, verifying.
 //! 5. [`migration`]: from whatever is on disk to storage that may be opened.
-//! 6. [`offline`]: the same by hand, for `aspen-migrate`.
-//! 7. [`storage`]: the Raft log and the state machines, opened only with what
-//!    migration returns.
+//! 6. [`offline`]: manual migration, for `aspen-migrate`.
+//! 7. [`storage`]: the Raft log and the state machines, opened only with the result of migration.
 //! 8. [`certificate`], [`lingering_close`]: certificates and keys for TLS, and how both listeners
 //!    close a connection.
 //! 9. [`raft`]: the node; the only place that names openraft.
 //! 10. [`http`]: the API.
 //! 11. [`service`]: start order, signals, stop order.
-//! 12. [`ctl`]: `aspenctl`, which asks nodes and works on the directory of a stopped one.
+//! 12. [`ctl`]: `aspenctl`, which queries nodes and works on the directory of a stopped node.
 //!
 //! The three programs in `src/bin/` parse, call one function here, and exit.
 
-// Why, and where it is allowed: clippy.toml.
+// clippy.toml gives the reasons and the exceptions.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod blocking;

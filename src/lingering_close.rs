@@ -1,8 +1,8 @@
-//! Closes a connection so that the other end can still read what was said last.
+//! Closes a connection so that the other end can still read the data that was sent last.
 //!
 //! If a connection is closed while the other end sends, the kernel resets it. The other end may
-//! then give up without reading what came before: the answers to writes that are done. So this end
-//! stops sending first. What the other end sends until it has closed, too, is read and thrown away.
+//! then give up without reading earlier data: the answers to completed writes. So this end stops
+//! sending first. Then it reads and discards incoming data until the other end has closed, too.
 
 use std::future::Future as _;
 use std::io;
@@ -15,12 +15,12 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// How long the other end may take to close after this one, or to send the next [`PIECE`].
 pub(crate) const LINGER_TIME: Duration = Duration::from_secs(1);
-/// Most bytes that are read then: many clients send everything before they read.
+/// Maximum bytes that are drained: many clients send everything before they read.
 const MOST: usize = 64 << 20;
-/// After each so many of them the time begins again: whoever sends more slowly is cut off.
+/// The timeout restarts each time this many bytes have been read, so a slower sender is cut off.
 const PIECE: usize = 256 << 10;
 
-/// Reads what the other end still sends, once this one sends nothing more.
+/// Reads and discards incoming data after this end has stopped sending.
 pub(crate) struct Drain {
     time: Duration,
     until: Option<Pin<Box<Sleep>>>,
@@ -54,7 +54,7 @@ impl Drain {
             let result = ready!(Pin::new(&mut *stream).poll_read(cx, &mut into));
             let length = into.filled().len();
             if result.is_err() || length == 0 {
-                // It has closed, or there is nobody any more.
+                // The other end has closed, or is gone.
                 break;
             }
             let before = self.read;
@@ -139,7 +139,7 @@ mod tests {
         (near.unwrap(), listener.accept().await.unwrap().0)
     }
 
-    /// What one hears of the other end's last words who still sends.
+    /// Returns the data that a client receives from a closing end while the client still sends.
     async fn heard_while_sending() -> io::Result<String> {
         let (mut near, far) = connection().await;
         let closing = tokio::spawn(async move {
@@ -147,7 +147,7 @@ mod tests {
             far.write_all(b"the answer").await?;
             far.shutdown().await
         });
-        // Without anybody to read it, this is what the kernel answers with a reset.
+        // If the other end did not read this data, the kernel would answer with a reset.
         for _ in 0..100 {
             near.write_all(&[0; 10_000]).await?;
         }
@@ -162,15 +162,15 @@ mod tests {
         Ok(heard)
     }
 
-    /// A node that stopped reset the connection on whoever had just sent it another
-    /// write, and the answers to those before were lost in one hand-over of some fifty.
+    /// A stopping node used to reset the connection of a client that had just sent another write.
+    /// The answers to earlier writes were lost in about one of fifty hand-overs.
     #[tokio::test]
-    async fn what_was_said_last_is_heard_by_one_who_still_sends() {
+    async fn a_client_that_still_sends_receives_the_last_answer() {
         for _ in 0..20 {
             let began = std::time::Instant::now();
             match heard_while_sending().await {
                 Ok(heard) => return assert_eq!(heard, "the answer"),
-                // On a busy machine the time may pass before this end has had its turn.
+                // On a busy machine the timeout may expire before this end is scheduled.
                 Err(error) => assert!(began.elapsed() >= LINGER_TIME, "{error}"),
             }
         }
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_who_never_closes_is_not_waited_for_longer_than_the_time() {
+    async fn the_wait_for_a_client_that_never_closes_times_out() {
         let (near, far) = connection().await;
         let began = tokio::time::Instant::now();
         LingeringClose::new(far).shutdown().await.unwrap();

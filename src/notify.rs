@@ -1,7 +1,7 @@
 //! Messages to the service manager (sd_notify(3)). Without one, nothing is sent.
 //!
-//! The `sd-notify` crate spells the messages. It does not send them, because it reads the address
-//! from the environment at every call, and takes an abstract one (`@name`) for a file name.
+//! The `sd-notify` crate formats the messages. It does not send them, because it reads the address
+//! from the environment at every call, and mistakes an abstract address (`@name`) for a file name.
 //!
 //! The environment stays as it is: to change it is undefined behaviour while other threads may read
 //! it. Aspen starts no process that could inherit `NOTIFY_SOCKET`.
@@ -18,22 +18,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long the end of a process waits for a service manager that does not read.
+/// How long an exiting process waits for a service manager that does not read.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest status, in bytes; a longer one is cut.
 ///
 /// systemd drops a whole message of more than 4096 bytes (`NOTIFY_BUFFER_MAX`),
-/// and a message holds other words besides.
+/// and a message holds other assignments, too.
 pub const MAX_STATUS: usize = 2048;
 
-/// A line to the service manager. Clones share it, and any thread may use it.
+/// A connection to the service manager. Clones share it, and any thread may use it.
 ///
-/// It keeps the order of a service's life, in whatever order threads call: nothing says `READY=1`
-/// before [`ready`](Self::ready) or after [`stopping`](Self::stopping), and a start that is being
-/// stopped is not extended. Errors are logged once, at debug level, and change nothing else.
+/// It keeps the order of a service's life cycle, in whatever order threads call: `READY=1` is never
+/// sent before [`ready`](Self::ready) or after [`stopping`](Self::stopping), and a start that is
+/// being stopped is not extended. Errors are logged once, at debug level, and change nothing else.
 ///
-/// Nothing here waits for the service manager to read, as libsystemd does. While the queue is full,
+/// Unlike libsystemd, no call here waits for the service manager to read. While the queue is full,
 /// the last message of each kind is kept, and is sent with the next call, [`retry`](Self::retry) or
 /// [`finish`](Self::finish).
 #[derive(Clone, Debug, Default)]
@@ -52,7 +52,7 @@ struct ManagerSocket {
 #[derive(Debug)]
 struct State {
     phase: ServicePhase,
-    /// Messages that the service manager had no room for, one of a kind at most.
+    /// Messages that the service manager had no room for, at most one of each kind.
     waiting: VecDeque<String>,
 }
 
@@ -107,9 +107,8 @@ impl Notify {
         }
     }
 
-    /// Says in words what the node is doing, for `systemctl status`: control
-    /// characters become spaces, and what exceeds [`MAX_STATUS`] is cut. How
-    /// often is up to the caller.
+    /// Sets the status text for `systemctl status`. Control characters become spaces, and the text
+    /// is cut at [`MAX_STATUS`]. The caller decides how often to send it.
     pub fn status(&self, status: &str) {
         self.send(|phase| {
             (*phase != ServicePhase::Failed).then(|| vec![NotifyState::Status(status)])
@@ -144,7 +143,7 @@ impl Notify {
         });
     }
 
-    /// The reload is over, well or badly (`READY=1`, on a ready node only).
+    /// The reload has ended, successfully or not (`READY=1`, on a ready node only).
     pub fn reloaded(&self, status: &str) {
         self.send(|phase| {
             (*phase == ServicePhase::Ready)
@@ -163,8 +162,8 @@ impl Notify {
         });
     }
 
-    /// Leaves the reason of a failure as the last status; the process is about
-    /// to exit with a code that says the rest.
+    /// Sets the reason of a failure as the last status. The process is about to exit, and its exit
+    /// code gives the rest of the information.
     pub fn failed(&self, reason: &str) {
         self.send(|phase| {
             *phase = ServicePhase::Failed;
@@ -188,7 +187,7 @@ impl Notify {
 
     /// The time within which the service manager expects each
     /// [`ping_watchdog`](Self::ping_watchdog), from [`ready`](Self::ready) on;
-    /// halve it. None where it expects none.
+    /// ping at half of this interval. `None` if it expects no pings.
     #[must_use]
     pub fn watchdog(&self) -> Option<Duration> {
         self.0.as_ref().and_then(|line| line.watchdog)
@@ -201,7 +200,7 @@ impl Notify {
         }
     }
 
-    /// Sends what the service manager had no room for.
+    /// Sends the messages that the service manager had no room for.
     pub fn retry(&self) {
         self.send(|_| None);
     }
@@ -217,7 +216,7 @@ impl Notify {
         }
     }
 
-    /// Sends in one message what `words` makes of the phase, which it may change.
+    /// Sends the assignments that `words` returns as one message. `words` may change the phase.
     fn send<'a>(&self, words: impl FnOnce(&mut ServicePhase) -> Option<Vec<NotifyState<'a>>>) {
         let Some(line) = &self.0 else { return };
         let mut state = line.lock();
@@ -244,7 +243,7 @@ impl ManagerSocket {
         self.state.lock()
     }
 
-    /// Sends as many as there is room for. Those that cannot be sent at all are dropped.
+    /// Sends as many messages as there is room for. Messages that cannot be sent at all are dropped.
     fn send(&self, waiting: &mut VecDeque<String>) -> io::Result<()> {
         let mut result = Ok(());
         while let Some(message) = waiting.front() {
@@ -262,13 +261,13 @@ impl ManagerSocket {
     }
 }
 
-/// What a message is about: the names of its words.
+/// The kind of a message: the names of its assignments.
 fn kind(message: &str) -> impl Iterator<Item = &str> {
     message.lines().filter_map(|word| word.split('=').next())
 }
 
-/// A path, or `@` and the name of an abstract socket. Those of other families
-/// (`vsock:`) are for virtual machines, not for services.
+/// Parses a path, or `@` and the name of an abstract socket. Addresses of other families (`vsock:`)
+/// are for virtual machines, not for services.
 fn socket_address(address: &OsStr) -> io::Result<SocketAddr> {
     match address.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
@@ -280,21 +279,20 @@ fn socket_address(address: &OsStr) -> io::Result<SocketAddr> {
     }
 }
 
-/// One word as it is sent. A line break in a status would begin another word,
-/// `READY=1` perhaps.
+/// Formats one assignment. A line break in a status would begin another assignment, such as `READY=1`.
 fn spell(word: &NotifyState<'_>) -> String {
     let NotifyState::Status(status) = word else {
         return format!("{word}\n");
     };
-    let mut tame = String::new();
+    let mut sanitized = String::new();
     for c in status.chars() {
         let c = if c.is_control() { ' ' } else { c };
-        if tame.len() + c.len_utf8() > MAX_STATUS {
+        if sanitized.len() + c.len_utf8() > MAX_STATUS {
             break;
         }
-        tame.push(c);
+        sanitized.push(c);
     }
-    format!("{}\n", NotifyState::Status(&tame))
+    format!("{}\n", NotifyState::Status(&sanitized))
 }
 
 #[cfg(test)]

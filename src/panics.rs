@@ -1,4 +1,4 @@
-//! Panics of libraries that trust a file more than it deserves, as errors.
+//! Turns panics into errors, for libraries that panic on a damaged file.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind, set_hook, take_hook};
@@ -8,18 +8,18 @@ thread_local! {
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Has `tell` tell of panics that nobody contains, instead of standard error.
-pub fn tell_by(tell: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) {
+/// Reports panics that are not contained through `report`, instead of on standard error.
+pub fn tell_by(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) {
     set_hook(Box::new(move |info| {
         if !CONTAINED.get() {
-            tell(info);
+            report(info);
         }
     }));
 }
 
-/// Runs `work`, and returns what it said if it panicked: on standard error it
-/// says nothing, because the caller tells it better. What `work` has left
-/// half-done is for the caller to distrust.
+/// Runs `work`, and returns the panic message if it panicked. Nothing is printed on standard error,
+/// because the caller reports the failure better. The caller must not trust any state that `work`
+/// left half-done.
 ///
 /// # Errors
 /// When `work` panicked.
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_becomes_what_it_said() {
+    fn a_panic_is_returned_as_its_message() {
         assert_eq!(contained(|| 5), Ok(5));
         let reason = |result: Result<(), String>| result.err();
         assert_eq!(

@@ -1,7 +1,7 @@
-//! What a process can run out of: room on its disk, in its quota and in its files, descriptors.
+//! Resources that a process can run out of: disk space, quota, file size, descriptors.
 //!
-//! One place says what counts as no room, whichever engine met it, and what to do about it.
-//! [`prepare`] has the process live through its limits where the kernel would end it.
+//! This module defines, for all engines, which errors mean a lack of space and what to do about
+//! them. [`prepare`] lets the process survive limits at which the kernel would otherwise kill it.
 
 pub mod mapped_files;
 pub mod memory;
@@ -18,20 +18,20 @@ use signal_hook::consts::SIGXFSZ;
 
 use crate::exit::Exit;
 
-/// Descriptors that a program of ours needs to do anything at all: libraries, log, lock, source,
-/// target, and what SQLite and redb open beside them.
+/// The minimum number of descriptors that an Aspen program needs: libraries, log, lock, source,
+/// target, and the files that SQLite and redb open beside them.
 pub const FEWEST_FILES: u64 = 64;
 
-/// What there is none of any more.
+/// The resource that has run out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exhausted {
     /// Room on the disk.
     Disk,
-    /// Inodes of the disk: it takes no more files, though it may have room.
+    /// Inodes of the disk: no more files can be created, though there may be space.
     Inodes,
     /// Room in the quota of a user, a project or a subvolume.
     Quota,
-    /// Room in one file, which may be no larger.
+    /// The size of one file, which has reached its limit.
     FileSize,
     /// Descriptors of this process.
     Files,
@@ -42,7 +42,7 @@ pub enum Exhausted {
 }
 
 impl Exhausted {
-    /// What an operation failed for want of, if that is why it failed.
+    /// The resource whose exhaustion caused `error`, if any.
     #[must_use]
     pub fn of(error: &io::Error) -> Option<Self> {
         if let Some(exhausted) = error.get_ref().and_then(|why| why.downcast_ref::<Self>()) {
@@ -61,13 +61,13 @@ impl Exhausted {
         }
     }
 
-    /// Remembers what SQLite found no room in, which its own errors do not tell.
+    /// Records which kind of space SQLite ran out of. SQLite's own errors do not report that.
     pub fn note_for_sqlite(error: Errno) {
         NO_ROOM.store(error as i32, Ordering::Relaxed);
     }
 
-    /// Remembers whether SQLite could make a file, or change its length, or lacked room for that. Its own
-    /// error then speaks of a file that cannot be opened, or of a broken disk.
+    /// Records whether SQLite lacked space to create or resize a file. In that case SQLite's own
+    /// error reports a file that cannot be opened, or a broken disk.
     pub fn note_length_for_sqlite(no_room: Option<Errno>) {
         NO_LENGTH.store(no_room.is_some(), Ordering::Relaxed);
         if let Some(error) = no_room {
@@ -81,14 +81,14 @@ impl Exhausted {
         NO_LENGTH.load(Ordering::Relaxed)
     }
 
-    /// What SQLite last found no room in.
+    /// The kind of space that SQLite last ran out of.
     #[must_use]
     pub fn last_of_sqlite() -> Self {
         let error = io::Error::from_raw_os_error(NO_ROOM.load(Ordering::Relaxed));
         Self::of(&error).unwrap_or(Self::Disk)
     }
 
-    /// Whether it is room: the same operation works once there is some.
+    /// Whether the resource is a kind of space: the same operation succeeds once space is available.
     #[must_use]
     pub fn is_room(self) -> bool {
         matches!(
@@ -97,7 +97,7 @@ impl Exhausted {
         )
     }
 
-    /// What to do.
+    /// Advice for the operator.
     #[must_use]
     pub fn cure(self) -> &'static str {
         match self {
@@ -118,7 +118,7 @@ impl Exhausted {
     }
 }
 
-/// What there is none of, as a whole sentence without its end.
+/// Names the exhausted resource, as a sentence without a full stop.
 impl fmt::Display for Exhausted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -133,10 +133,10 @@ impl fmt::Display for Exhausted {
     }
 }
 
-/// An [`io::Error`] can have it as its reason, where the system's number does not tell.
+/// Can be the inner error of an [`io::Error`], where the errno does not identify the resource.
 impl std::error::Error for Exhausted {}
 
-/// What to do about `error`: of what has run out, else `otherwise`.
+/// Advice for `error`: that for the exhausted resource, if there is one, else `otherwise`.
 #[must_use]
 pub fn cure(error: &io::Error, otherwise: &'static str) -> &'static str {
     Exhausted::of(error).map_or(otherwise, Exhausted::cure)
@@ -165,14 +165,14 @@ impl TooFewFiles {
 ///
 /// - It may open as many files as the hard limit allows: the soft one is low for the sake of
 ///   programs that use `select`.
-/// - A file that reaches `ulimit -f` is an error of the write, where the signal would kill.
+/// - A write that reaches `ulimit -f` returns an error. By default, SIGXFSZ would kill the process.
 /// - A thread that writes to a mapped file waits until there is room, where SIGBUS would end the
 ///   process: see [`mapped_files`].
 ///
 /// # Errors
 /// When fewer than [`FEWEST_FILES`] may be open.
 pub fn prepare() -> Result<(), TooFewFiles> {
-    // Who may not raise or handle these goes on as before: the limits are then met the hard way.
+    // If a handler cannot be installed or a limit cannot be raised, the default behaviour remains.
     let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());
     mapped_files::handle_sigbus();
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
@@ -186,7 +186,7 @@ pub fn prepare() -> Result<(), TooFewFiles> {
     }
 }
 
-/// The error of SQLite's last write that there was no room for.
+/// The errno of SQLite's last write that failed for lack of space.
 static NO_ROOM: AtomicI32 = AtomicI32::new(libc::ENOSPC);
 /// See [`Exhausted::note_length_for_sqlite`].
 static NO_LENGTH: AtomicBool = AtomicBool::new(false);
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_want_of_room_is_told_by_its_name_and_cure() {
+    fn every_lack_of_space_is_recognised_and_has_advice() {
         for (number, why, word) in [
             (libc::ENOSPC, Exhausted::Disk, "df -h"),
             (libc::EDQUOT, Exhausted::Quota, "quota"),
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_else_runs_out_is_named_and_is_no_room() {
+    fn other_exhausted_resources_are_recognised_and_are_not_space() {
         for (number, why, word) in [
             (libc::EMFILE, Exhausted::Files, "LimitNOFILE="),
             (libc::ENFILE, Exhausted::SystemFiles, "fs.file-max"),

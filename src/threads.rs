@@ -1,6 +1,6 @@
-//! All threads of Aspen's own are started here. If one cannot be had, the error says what to do.
-//! The standard library's `spawn` would panic, and whoever waits for that thread would wait for
-//! ever.
+//! All of Aspen's own threads are started here. If a thread cannot be started, the error says what
+//! to do. The standard library's `spawn` would panic, and code that waits for that thread would
+//! wait forever.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use crate::exit::Exit;
 
-/// How long work that was told to stop may take to end by itself: what users
-/// are promised is 2 s.
+/// How long work may take to end by itself after a stop request. Users are promised 2 s.
 pub const STOP_WITHIN: Duration = Duration::from_millis(1_800);
 
-/// A thread cannot be had.
+/// A thread cannot be started.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "no thread can be had ({name}): this user, service or machine has as many as it may; \
@@ -33,7 +32,7 @@ impl From<NoThread> for io::Error {
 /// Starts a thread that may outlive its caller. Its name has 15 bytes at most.
 ///
 /// # Errors
-/// When the system has no thread to give.
+/// When the system cannot start a thread.
 pub fn start<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -42,12 +41,12 @@ pub fn start<T: Send + 'static>(
     thread.map_err(|source| NoThread { name, source })
 }
 
-/// Starts a thread that ends before `scope` does. A scope waits for all of its
-/// threads: whatever one of them waits for must come even if the caller fails or
-/// panics, for which there is [`SetOnDrop`].
+/// Starts a thread that ends before `scope` does. A scope waits for all of its threads. So any
+/// signal that such a thread waits for must come even if the caller fails or panics: use
+/// [`SetOnDrop`] for that.
 ///
 /// # Errors
-/// When the system has no thread to give.
+/// When the system cannot start a thread.
 pub fn start_in<'scope, T: Send + 'scope>(
     scope: &'scope Scope<'scope, '_>,
     name: &'static str,
@@ -59,11 +58,11 @@ pub fn start_in<'scope, T: Send + 'scope>(
     thread.map_err(|source| NoThread { name, source })
 }
 
-/// Fails unless `count` more threads can be had now. tokio does not report when it gets none: its
-/// work then waits for ever.
+/// Fails unless `count` more threads can be started now. tokio does not report when it cannot start
+/// a thread: its work then waits forever.
 ///
 /// # Errors
-/// When the system has fewer to give.
+/// When the system cannot start that many threads.
 pub fn require(count: usize) -> Result<(), NoThread> {
     std::thread::scope(|scope| {
         let started: Vec<_> = (0..count)
@@ -86,8 +85,8 @@ pub fn end_process_unless(goes_on: &AtomicBool, exit: Exit) {
     }
 }
 
-/// [`STOP_WITHIN`], or what a test sets in its place (`ASPEN_TEST_STOP_WITHIN_MS`): what it looks
-/// for is how work ends by itself, however busy the machine is.
+/// [`STOP_WITHIN`], or a test's override (`ASPEN_TEST_STOP_WITHIN_MS`): such a test checks how work
+/// ends by itself, however busy the machine is.
 fn stop_within() -> Duration {
     #[cfg(debug_assertions)]
     if let Some(limit) = std::env::var("ASPEN_TEST_STOP_WITHIN_MS")
@@ -102,11 +101,11 @@ fn stop_within() -> Duration {
 /// Ends the process at once, without the exit handlers, which another thread may block. Messages
 /// must have been flushed before.
 pub fn end_process(exit: Exit) -> ! {
-    // SAFETY: it takes a number, and does not return.
+    // SAFETY: `_exit` takes only a number, and does not return.
     unsafe { nix::libc::_exit(exit.code().into()) }
 }
 
-/// Sets a flag once it is dropped, which a panic does too.
+/// Sets a flag when it is dropped, also during a panic.
 #[derive(Debug)]
 pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
@@ -121,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_cannot_be_had_is_told_with_what_to_do() {
+    fn the_error_of_a_failed_thread_start_says_what_to_do() {
         let error = NoThread {
             name: "copy",
             source: io::ErrorKind::WouldBlock.into(),
@@ -136,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_watches_a_flag_hears_of_a_panic() {
+    fn set_on_drop_sets_its_flag_during_a_panic() {
         let over = AtomicBool::new(false);
         let reason: Result<(), _> = crate::panics::contained(|| {
             let _over = SetOnDrop(&over);

@@ -11,10 +11,11 @@ use nix::sys::prctl;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // Before anything else: a signal may come at any time, and would end the process.
+    // This comes first: a signal may arrive at any time, and would end the process.
     service::hold_signals();
-    // The allocator spreads small things over a large range, of which each huge page would be
-    // filled for a few kilobytes: 20 MB more when idle. What goes on without this is slower, not wrong.
+    // The allocator spreads small objects over a large address range. Each huge page there would be
+    // resident for a few kilobytes of data: 20 MB more when idle. A failure of this call costs only
+    // performance.
     let _ = prctl::set_thp_disable(true);
     match exit::command_line::<Arguments>() {
         Ok(arguments) => run(&arguments).into(),

@@ -1,4 +1,4 @@
-//! `aspenctl`: asks the nodes of a cluster, and works on the directory of a stopped one.
+//! `aspenctl`: sends requests to a cluster, and works on the data directory of a stopped node.
 
 use std::process::ExitCode;
 

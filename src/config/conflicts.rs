@@ -1,4 +1,4 @@
-//! Checks that look at more than one value.
+//! Checks that involve more than one value.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,18 +9,18 @@ use super::settings::{Cluster, Raft, Settings};
 /// How many heartbeats fit into the shortest election timeout: two may be lost.
 const HEARTBEATS_PER_ELECTION: u32 = 3;
 
-/// What TLS between nodes needs.
+/// The keys that TLS between nodes needs.
 const PEER_TLS: [&str; 3] = [
     "cluster.tls_certificate",
     "cluster.tls_key",
     "cluster.tls_ca",
 ];
 
-/// Checks that look at more than one value.
+/// Runs the checks that involve more than one value.
 pub(super) fn conflicts(settings: &Settings) -> Vec<Conflict> {
     let mut found = Vec::new();
     found.extend(half_of_tls(settings));
-    found.extend(second_alone(settings));
+    found.extend(second_without_first(settings));
     found.extend(unprotected_listener(settings));
     found.extend(rare_heartbeats(settings));
     found.extend(part_of_peer_tls(&settings.cluster));
@@ -29,15 +29,15 @@ pub(super) fn conflicts(settings: &Settings) -> Vec<Conflict> {
     found.extend(same_listener(settings));
     found.extend(incomplete_members(settings));
     found.extend(shared_addresses(settings));
-    found.extend(anothers_address(settings));
+    found.extend(address_of_another_member(settings));
     found
 }
 
-/// A configuration that was copied to another machine, and the id in it left as it was: two nodes
-/// would have one id.
-fn anothers_address(settings: &Settings) -> Option<Conflict> {
+/// Detects a configuration that was copied to another machine with its id unchanged: two nodes
+/// would have the same id.
+fn address_of_another_member(settings: &Settings) -> Option<Conflict> {
     if settings.cluster.join {
-        // It may replace that node, on the same machine.
+        // A joining node may replace the other node on the same machine.
         return None;
     }
     let (id, listen) = (settings.node.id, settings.cluster.peer_listen);
@@ -74,8 +74,8 @@ fn half_of_tls(settings: &Settings) -> Option<Conflict> {
     })
 }
 
-/// A second token or secret beside none would be taken for protection.
-fn second_alone(settings: &Settings) -> impl Iterator<Item = Conflict> {
+/// A second token or secret without a first one would be mistaken for protection.
+fn second_without_first(settings: &Settings) -> impl Iterator<Item = Conflict> {
     let (http, cluster) = (&settings.http, &settings.cluster);
     let seconds = [
         (
@@ -160,8 +160,8 @@ fn rare_heartbeats(settings: &Settings) -> Option<Conflict> {
     })
 }
 
-/// TLS between nodes is mutual: each shows a certificate and checks the other's. A revocation list
-/// without the rest would be taken for protection.
+/// TLS between nodes is mutual: each node presents a certificate and checks the other's. A
+/// revocation list without the other files would be mistaken for protection.
 fn part_of_peer_tls(cluster: &Cluster) -> Option<Conflict> {
     let files = [
         &cluster.tls_certificate,
@@ -215,7 +215,7 @@ fn unprotected_peer_listener(cluster: &Cluster) -> Option<Conflict> {
 
 fn same_listener(settings: &Settings) -> Option<Conflict> {
     let (http, peers) = (settings.http.listen, settings.cluster.peer_listen);
-    // The wildcard address of IPv6, `[::]`, takes all addresses of IPv4, too.
+    // The wildcard address of IPv6, `[::]`, covers all IPv4 addresses too.
     let takes = |all: SocketAddr, one: SocketAddr| {
         all.ip().is_unspecified() && (all.is_ipv6() || one.is_ipv4())
     };

@@ -1,5 +1,5 @@
-//! Where the data is if nobody says so. It is the one default that depends on something else; all
-//! others are in `keys_and_defaults`.
+//! The default data directory. It is the only default that depends on other values; all others are
+//! in `keys_and_defaults`.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;

@@ -1,4 +1,4 @@
-//! Which environment variables were set for Aspen, and which only look like that.
+//! Distinguishes Aspen's environment variables from others with similar names.
 
 use std::ffi::OsStr;
 

@@ -1,6 +1,6 @@
-//! Fragments: one value of one key from one source, with the place where it
-//! was written. Each is checked alone, where its place is still known; figment
-//! then puts them together by precedence and remembers whence each came.
+//! Fragments: one value of one key from one source, with the place where it was written. Each
+//! fragment is checked alone, while its place is still known. figment then merges the fragments by
+//! precedence and remembers the origin of each.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -26,12 +26,12 @@ pub(super) const MAX_FILE: u64 = 1 << 20;
 pub(super) const CONFIG_VARIABLE: &str = "ASPEN_CONFIG";
 /// The variable in which systemd names the directory of the service's credentials.
 const CREDENTIALS_DIRECTORY: &str = "CREDENTIALS_DIRECTORY";
-/// Most bytes of a credential; longer ones are another file.
+/// The maximum size of a credential in bytes. A longer file is not a credential.
 const MAX_CREDENTIAL: u64 = 4096;
 /// The table of members, which a source may also give as a whole.
 const MEMBERS: &str = "cluster.initial_members";
 
-/// What the command line says; each value as it was typed.
+/// The options of the command line, each value as it was typed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overrides {
     /// `--config`
@@ -46,10 +46,10 @@ pub struct Overrides {
     pub storage_backend: Option<OsString>,
 }
 
-/// Where a value comes from. Displayed as operators are told.
+/// Where a value comes from. `Display` gives the text for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// Nothing gives it.
+    /// No source sets the value.
     Default,
     /// The configuration file.
     File {
@@ -126,7 +126,7 @@ impl Provider for Fragment {
     }
 }
 
-/// What one source gave.
+/// The values and problems of one source.
 #[derive(Debug, Default)]
 pub(super) struct Source {
     /// Later ones win.
@@ -134,14 +134,14 @@ pub(super) struct Source {
     pub(super) problems: Vec<Problem>,
     /// Where the whole table of members was given, replacing that of weaker sources.
     pub(super) members: Option<Origin>,
-    /// Names in the environment that are somebody else's.
+    /// Environment variables that belong to other software.
     pub(super) foreign: Vec<String>,
-    /// Secrets that the service may have, where this process may not look.
+    /// Secrets that the service may have, in a directory that this process may not read.
     pub(super) hidden: Vec<String>,
 }
 
 impl Source {
-    /// The values of last resort.
+    /// The default values.
     pub(super) fn defaults() -> Self {
         let mut source = Self::default();
         for key in KEYS {
@@ -152,7 +152,7 @@ impl Source {
         source
     }
 
-    /// What the configuration file says.
+    /// Parses the configuration file.
     pub(super) fn file(path: &Path, bytes: &[u8]) -> Self {
         let mut source = Self::default();
         if bytes.len() as u64 > MAX_FILE {
@@ -192,9 +192,9 @@ impl Source {
         source
     }
 
-    /// What systemd's credentials say: a secret key is the content of the file of
-    /// its name, without the line break that editors leave. Others are not ours.
-    /// A process that is no service finds them in `stored`, if it may read them there.
+    /// Reads systemd's credentials. The value of a secret key is the content of the file with the
+    /// key's name, without the line break that editors leave. Other files are ignored. A process
+    /// that is not a service searches `stored`, if it may read the files there.
     #[allow(clippy::disallowed_methods)] // the service manager or root makes these directories
     pub(super) fn credentials(variables: &[(OsString, OsString)], stored: &[PathBuf]) -> Self {
         let mut source = Self::default();
@@ -235,8 +235,7 @@ impl Source {
         source
     }
 
-    /// What the environment says. Names that are not ours are left alone, an
-    /// empty value counts as none.
+    /// Reads the environment. Ignores variables that are not Aspen's. An empty value counts as unset.
     pub(super) fn environment(variables: &[(OsString, OsString)]) -> Self {
         let mut source = Self::default();
         let ours = variables
@@ -268,13 +267,13 @@ impl Source {
             let known = source.problems.len();
             source.take_text(&path, value, origin);
             if let Some(problem) = source.problems.get_mut(known).filter(|_| name == RUST_LOG) {
-                problem.message.push_str(OF_ALL_PROGRAMS);
+                problem.message.push_str(RUST_LOG_HINT);
             }
         }
         source
     }
 
-    /// What the command line says.
+    /// Reads the options of the command line.
     pub(super) fn command_line(overrides: &Overrides) -> Self {
         let mut source = Self::default();
         let options = [
@@ -295,7 +294,7 @@ impl Source {
         source
     }
 
-    /// Takes a value that is given as text; `path` leads to a key.
+    /// Checks and adds a value that is given as text; `path` is the path of a key.
     pub(super) fn take_text(&mut self, path: &[&str], value: &OsStr, origin: Origin) {
         let Some(KeyLookup::Key(key)) = keys::lookup(path) else {
             return;
@@ -315,7 +314,7 @@ impl Source {
         }
     }
 
-    /// Takes everything in a table of TOML, all of it known or refused.
+    /// Walks a TOML table. Every item is either added or refused.
     fn walk(
         &mut self,
         above: &[&str],
@@ -360,7 +359,7 @@ impl Source {
         }
     }
 
-    /// As [`Self::take`], having checked the member's id in the path.
+    /// Checks the member's id in the path, then calls [`Self::take`].
     fn take_at(&mut self, key: &'static Key, path: &[&str], raw: Raw<'_>, origin: Origin) {
         let ids = key
             .path
@@ -368,7 +367,7 @@ impl Source {
             .zip(path)
             .filter(|(own, _)| *own == keys::ANY_ID);
         for (_, id) in ids {
-            // One way of writing each id, so that 1 and 01 are not two members.
+            // Each id has one valid spelling, so that 1 and 01 are not two members.
             if !id
                 .parse::<u64>()
                 .is_ok_and(|n| n > 0 && n.to_string() == **id)
@@ -426,19 +425,19 @@ impl Source {
     }
 }
 
-/// The one variable of ours that speaks to other programs as well.
+/// The only variable of Aspen that other programs read as well.
 const RUST_LOG: &str = "RUST_LOG";
-const OF_ALL_PROGRAMS: &str =
+const RUST_LOG_HINT: &str =
     "; where it is meant for other programs, take it from this one's environment (env -u RUST_LOG)";
 const NOT_UNICODE: &str = "found a value that is not Unicode, expected UTF-8";
 
-/// Whether a path is one of the table of members.
+/// Whether a path is inside the table of members.
 pub(super) fn is_member(path: &str) -> bool {
     path.strip_prefix(MEMBERS)
         .is_some_and(|rest| rest.starts_with('.'))
 }
 
-/// A path as TOML writes it, on one line whatever is in it.
+/// A path as TOML writes it. The result is one line, whatever the path contains.
 fn shown(path: &[&str]) -> String {
     let bare = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let segments = path.iter().map(|segment| {

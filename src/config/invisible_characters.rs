@@ -51,8 +51,8 @@ impl fmt::Display for Invisible {
     }
 }
 
-/// Control characters, white space other than the plain blank, and what Unicode says is shown as
-/// nothing (`Default_Ignorable_Code_Point` in
+/// Whether `c` is a control character, white space other than the plain space, or a character that
+/// Unicode does not render (`Default_Ignorable_Code_Point` in
 /// <https://www.unicode.org/Public/UCD/latest/ucd/DerivedCoreProperties.txt>).
 pub(super) fn is_invisible(c: char) -> bool {
     let ignorable = matches!(c,
@@ -64,7 +64,7 @@ pub(super) fn is_invisible(c: char) -> bool {
     c.is_control() || (c.is_whitespace() && c != ' ') || ignorable
 }
 
-/// Takes a path on a command line, unless it has such a character.
+/// Parses a path on the command line. Refuses a path with an invisible character.
 #[must_use]
 pub fn visible_path() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().try_map(|given: OsString| {

@@ -13,9 +13,9 @@ use super::settings::{
 
 /// The segment of a [`Key::path`] that stands for any member's id.
 pub const ANY_ID: &str = "ID";
-/// What every name of ours in the environment begins with.
+/// The prefix of Aspen's environment variables.
 pub const ENV_PREFIX: &str = "ASPEN_";
-/// What joins the segments of a path in the environment.
+/// The separator of path segments in the name of an environment variable.
 const ENV_JOINER: &str = "__";
 
 /// One known key.
@@ -27,7 +27,7 @@ pub struct Key {
     pub kind: Kind,
     /// One line for people.
     pub doc: &'static str,
-    /// Its value when nothing gives one, as text.
+    /// Its default value, as text.
     pub default: Option<&'static str>,
     /// Its short name in the environment; the long name wins over it.
     pub short: Option<&'static str>,
@@ -309,16 +309,16 @@ pub static KEYS: &[Key] = &[
     ),
 ];
 
-/// What a path leads to.
+/// The result of looking up a path.
 pub(super) enum KeyLookup {
     /// A key with a value.
     Key(&'static Key),
-    /// A table on the way to keys.
+    /// A table that contains keys or further tables.
     Section,
 }
 
 impl KeyLookup {
-    /// What belongs here, in words that follow "expected".
+    /// Describes the valid content, in words that follow "expected".
     pub(super) fn expected(&self) -> String {
         match self {
             Self::Key(key) => key.kind.expected(),
@@ -327,7 +327,7 @@ impl KeyLookup {
     }
 }
 
-/// What `path` leads to, if anything.
+/// Finds the key or section at `path`.
 pub(super) fn lookup(path: &[&str]) -> Option<KeyLookup> {
     if let Some(key) = KEYS.iter().find(|key| key.beyond(path) == Some(0)) {
         return Some(KeyLookup::Key(key));
@@ -336,8 +336,8 @@ pub(super) fn lookup(path: &[&str]) -> Option<KeyLookup> {
     section.then_some(KeyLookup::Section)
 }
 
-/// What to say about a path that leads nowhere: the known name most like it,
-/// or else the names known at its place.
+/// The message for an unknown path. It suggests the most similar known name, or else lists the
+/// known names in the same table.
 pub(super) fn about_unknown(path: &[&str]) -> String {
     let sections = KEYS.iter().flat_map(|key| {
         let dots = key.path.match_indices('.');
@@ -358,7 +358,7 @@ pub(super) fn about_unknown(path: &[&str]) -> String {
     format!("unknown key, expected one of {}", known.join(", "))
 }
 
-/// What a name in the environment stands for: the segments of a path.
+/// The path segments of the key that an environment variable sets.
 pub(super) fn env_path(name: &str) -> Option<Vec<String>> {
     if let Some(key) = KEYS.iter().find(|key| key.short == Some(name)) {
         return Some(key.path.split('.').map(str::to_owned).collect());
@@ -378,14 +378,14 @@ pub(super) fn env_path(name: &str) -> Option<Vec<String>> {
     }
 }
 
-/// What other programs call a setting, and what it is called here.
+/// Pairs of a setting's usual name in other programs and its name in Aspen.
 const USUAL_NAMES: [(&str, &str); 3] = [
     ("LOG_LEVEL", "LOG__FILTER"),
     ("LISTEN", "HTTP__LISTEN"),
     ("PORT", "HTTP__LISTEN"),
 ];
 
-/// What to say about a name in the environment that stands for nothing.
+/// The message for an unknown environment variable.
 pub(super) fn about_unknown_env(name: &str) -> String {
     if let Some(invisible) = Invisible::find(name) {
         return format!("unknown name, which {invisible}; remove that");
@@ -393,7 +393,7 @@ pub(super) fn about_unknown_env(name: &str) -> String {
     let settable = || KEYS.iter().filter(|key| !matches!(key.kind, Kind::Record));
     let short = settable().filter_map(|key| key.short.map(str::to_owned));
     let names = settable().map(Key::env_name).chain(short);
-    // Without the prefix, which all have and which makes none alike.
+    // Compare without the prefix: all names share it, so it says nothing about similarity.
     let names: Vec<_> = names
         .chain(["ASPEN_CONFIG".into()])
         .filter_map(|name| name.strip_prefix(ENV_PREFIX).map(str::to_owned))
@@ -401,7 +401,7 @@ pub(super) fn about_unknown_env(name: &str) -> String {
     let word = name.to_ascii_uppercase();
     let word = word.strip_prefix(ENV_PREFIX).unwrap_or(&word);
     let usual = USUAL_NAMES.iter().find(|(usual, _)| *usual == word);
-    // Somebody left the table out.
+    // The operator may have omitted the table's name.
     let of_a_table = || {
         names
             .iter()

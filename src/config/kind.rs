@@ -11,10 +11,10 @@ use super::settings::{MAX_TOKEN, MIN_DIFFERENT, MIN_SECRET, MIN_TOKEN};
 
 /// Characters of a wrong value that a message shows; enough to recognise it.
 const SHOWN: usize = 80;
-/// How alike (0 to 1) two names must be for one to be suggested for the other:
-/// three slips in ten letters still pass, unrelated words do not.
+/// The minimum similarity (0 to 1) for suggesting one name for another: three typos in ten letters
+/// still pass, unrelated words do not.
 const SIMILAR: f64 = 0.7;
-/// How alike two names are of which one holds the other, such as `backend`.
+/// The least similarity of two names if one contains the other, such as `backend`.
 const CONTAINED: f64 = 0.8;
 
 /// What a key may hold.
@@ -47,12 +47,12 @@ pub enum Kind {
     Path,
     /// A token: [`MIN_TOKEN`] to [`MAX_TOKEN`] visible ASCII characters.
     Token,
-    /// As a token, and one that nobody guesses: at least [`MIN_SECRET`] characters, of which
+    /// A token that is hard to guess: at least [`MIN_SECRET`] characters, of which
     /// [`MIN_DIFFERENT`] differ.
     Secret,
     /// A log filter: see [`log_filter::parse`](super::log_filter::parse).
     Filter,
-    /// The table of members, whose keys have rows of their own here.
+    /// The table of members. Its keys have their own rows in the table of known keys.
     Members,
     /// A table that the program itself writes and never reads back as a setting.
     Record,
@@ -90,7 +90,7 @@ impl Raw<'_> {
     }
 }
 
-/// As a message shows it: quoted where it is text, with its type where it is not.
+/// Formats the value for a message: text in quotes, any other value with its type.
 impl fmt::Display for Raw<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(text) = self.text() {
@@ -113,7 +113,7 @@ impl fmt::Display for Raw<'_> {
 }
 
 impl Kind {
-    /// The value, if this kind takes it.
+    /// The value, if it is valid for this kind.
     pub(super) fn accept(&self, raw: Raw<'_>) -> Option<Value> {
         if self.invisible(raw).is_some() {
             return None;
@@ -153,8 +153,8 @@ impl Kind {
         }
     }
 
-    /// The character that a reader of the value does not see, if it has one. A filter may have
-    /// blanks and line breaks between its parts.
+    /// The first invisible character in the value, if any. A filter may have spaces and line breaks
+    /// between its parts.
     pub(super) fn invisible(&self, raw: Raw<'_>) -> Option<Invisible> {
         match self {
             Self::Filter => None,
@@ -162,7 +162,7 @@ impl Kind {
         }
     }
 
-    /// What it takes, in words that follow "expected".
+    /// Describes the valid values, in words that follow "expected".
     pub(super) fn expected(&self) -> String {
         match self {
             Self::Integer { min, max: u64::MAX } => format!("an integer of at least {min}"),
@@ -195,7 +195,7 @@ impl Kind {
         }
     }
 
-    /// A name that a misspelt one may have meant.
+    /// The valid name that a misspelt value probably means.
     pub(super) fn suggestion(&self, raw: Raw<'_>) -> Option<&'static str> {
         match self {
             Self::Choice(names) => closest(raw.text()?, names.iter().copied()),
@@ -216,7 +216,7 @@ const UNITS: [(&str, u64); 4] = [
 fn bytes(text: &str) -> Option<u64> {
     let (name, unit) = UNITS.iter().find(|(name, _)| text.ends_with(name))?;
     let number = text.strip_suffix(name)?.trim_end();
-    // `parse` would take a sign.
+    // `parse` would accept a sign.
     let digits = number.bytes().all(|byte| byte.is_ascii_digit());
     number
         .parse::<u64>()
@@ -225,7 +225,7 @@ fn bytes(text: &str) -> Option<u64> {
         .checked_mul(*unit)
 }
 
-/// As `bytes` reads it, in the largest unit that leaves no rest.
+/// Formats a size as `bytes` parses it, in the largest unit that leaves no remainder.
 fn in_units(bytes: u64) -> String {
     let whole = UNITS.iter().find(|(_, unit)| bytes.is_multiple_of(*unit));
     whole.map_or_else(
@@ -234,7 +234,7 @@ fn in_units(bytes: u64) -> String {
     )
 }
 
-/// What a header can carry as one word.
+/// Whether `text` has the length of a token, and an HTTP header can carry it as one word.
 fn is_token(text: &str) -> bool {
     let fits = (MIN_TOKEN..=MAX_TOKEN).contains(&text.len());
     fits && text.bytes().all(|byte| byte.is_ascii_graphic())
@@ -250,7 +250,7 @@ pub fn is_address(text: &str) -> bool {
     };
     let in_names = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
     let named = host.starts_with(|c: char| c.is_ascii_alphanumeric()) && host.chars().all(in_names);
-    // A name that ends in a number is read as an IPv4 address everywhere: a wrong one here.
+    // Other software reads a name that ends in a number as an IPv4 address. Here it is an invalid one.
     let numeric = host
         .rsplit('.')
         .next()
@@ -260,9 +260,9 @@ pub fn is_address(text: &str) -> bool {
     named && !numeric && host.len() <= 253 && digits && port.parse::<u16>().is_ok_and(|p| p != 0)
 }
 
-/// The candidate most like `word`, if any is like enough. Of dotted names the
-/// last segments are compared: a right key under the wrong table is a common
-/// slip, while names under one table are not alike for that.
+/// The candidate most similar to `word`, if any is similar enough. Only the last segments of dotted
+/// names are compared: a correct key in the wrong table is a common mistake, and a shared table
+/// does not make two names similar.
 pub(super) fn closest<'a>(
     word: &str,
     candidates: impl Iterator<Item = &'a str>,
@@ -271,12 +271,12 @@ pub(super) fn closest<'a>(
     let scored = candidates.filter_map(|candidate| {
         let (its_table, its_leaf) = split_leaf(candidate);
         let mut alike = strsim::normalized_damerau_levenshtein(leaf, its_leaf);
-        // Short names are in too many others to mean anything.
+        // A short name is a substring of too many others to mean anything.
         let long = leaf.len().min(its_leaf.len()) > 3;
         if long && (leaf.contains(its_leaf) || its_leaf.contains(leaf)) {
             alike = alike.max(CONTAINED);
         }
-        // Among those that are alike, one in the same table is meant rather than another.
+        // Among similar candidates, prefer one in the same table.
         let near = if table == its_table { 1.0 } else { 0.0 };
         (alike >= SIMILAR).then_some((alike + near, candidate))
     });

@@ -2,7 +2,7 @@
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
-/// A part of a log filter that means nothing.
+/// An invalid part of a log filter.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "Cannot understand {part:?} in the log filter {filter:?}: expected off, error, warn, info, \
@@ -13,20 +13,20 @@ pub struct FilterError {
     part: String,
 }
 
-/// The consensus library tells developers its every step at `info`, and every
-/// failed attempt to reach a node at `warn`, several a second; the node itself
-/// says once what has changed. Operators who want more ask for this target.
+/// The consensus library logs every step at `info`, for developers, and every failed attempt to
+/// reach a node at `warn`, several per second. The node itself logs each change once. Operators who
+/// want more name this target in the filter.
 const CHATTY: &str = "openraft";
 
-/// Parses `LEVEL` and `TARGET=LEVEL`, separated by commas. A level for all
-/// targets is for `openraft` no more than `error`.
+/// Parses `LEVEL` and `TARGET=LEVEL`, separated by commas. For `openraft`, a level without a target
+/// is capped at `error`.
 ///
-/// Stricter than the parsers of `tracing-subscriber`: there a misspelt level,
-/// `inof`, is a target, which silences everything else without a word.
+/// Stricter than the parsers of `tracing-subscriber`. They read a misspelt level such as `inof` as
+/// a target, which disables all other logging without a warning.
 ///
 /// # Errors
 ///
-/// Names the first part that is neither.
+/// When a part has neither form. The error names the first such part.
 pub fn parse(filter: &str) -> Result<Targets, FilterError> {
     filter
         .split(',')
@@ -36,7 +36,7 @@ pub fn parse(filter: &str) -> Result<Targets, FilterError> {
                 Some((target, level)) => (Some(target.trim()), level.trim()),
                 None => (None, part),
             };
-            // One with a character that nobody sees would be the name of nothing.
+            // A target with an invisible character would match nothing.
             let is_name = |target: &str| {
                 !target.is_empty() && target.bytes().all(|byte| byte.is_ascii_graphic())
             };
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_that_would_silence_the_log_by_a_slip_is_refused_by_name() {
+    fn a_typo_that_would_silence_the_log_is_refused_and_named() {
         for (filter, part) in [
             ("inof", "inof"),
             ("info,aspen", "aspen"),

@@ -1,8 +1,8 @@
-//! Configuration: fragments from the command line, the environment and the
-//! file become validated settings, every value knowing whence it came.
+//! Configuration: fragments from the command line, the environment and the file become validated
+//! settings. The origin of every value is kept.
 //!
-//! The command line wins over the environment, that over systemd's credentials
-//! (secrets alone), those over the file, that over defaults. Everything that is wrong is reported at once, by place and key.
+//! Precedence, highest first: the command line, the environment, systemd's credentials (secrets
+//! only), the file, the defaults. All problems are reported at once, by place and key.
 //!
 //! [`keys_and_defaults`] is the table of what may be set, [`settings`] the types that the
 //! rest of the program sees, [`rewrite`] what a migration writes back.
@@ -41,15 +41,15 @@ use fragments::{Fragment, Source};
 /// The configuration file that is read when none is named, if it is there.
 pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
 
-/// Where the units have the service manager take credentials from. Only root reads them there.
+/// The directories from which systemd loads the units' credentials. Only root can read them there.
 const CREDENTIAL_STORES: [&str; 2] = ["/etc/credstore", "/run/credstore"];
 
-/// What is wrong with values that are each right by themselves.
+/// A conflict between values that are each valid alone.
 struct Conflict {
     /// The key whose place is shown.
     key: String,
-    /// The other keys that it depends on: when one of those was refused already,
-    /// this is a consequence, not news.
+    /// The other keys that are involved. If one of them was refused already, the conflict is only a
+    /// consequence and is not reported.
     with: Vec<String>,
     /// What was found, what was expected, and the way out.
     message: String,
@@ -66,8 +66,8 @@ pub enum ConfigError {
         /// The option or variable that names it.
         named_by: &'static str,
     },
-    /// A symbolic link is there, and not the file that it means. Defaults in its place could
-    /// migrate data that its settings say is to stay as it is.
+    /// The file is a dangling symbolic link. Using the defaults instead could migrate data that the
+    /// missing file's settings would leave as it is.
     #[error(
         "the configuration file {} is a symbolic link to a file that does not exist; \
          create or mount that, or remove the link", path.display()
@@ -84,7 +84,7 @@ pub enum ConfigError {
         /// The operating system's reason.
         source: io::Error,
     },
-    /// Something in it is wrong: all that is.
+    /// The configuration is invalid. Holds all problems.
     #[error(
         "the configuration is wrong; correct this and try it with `aspen-node --check-config`:{}",
         lines(.0)
@@ -122,11 +122,11 @@ pub struct Loaded {
     /// The file that was read.
     pub file: Option<PathBuf>,
     figment: Figment,
-    /// All that the file, the environment and the command line give, weakest first.
+    /// All values from the file, the environment and the command line, lowest precedence first.
     given: Vec<Fragment>,
-    /// What replaced the file's table of members as a whole.
+    /// The source that replaced the file's table of members as a whole.
     members: Option<Origin>,
-    /// Variables that look like ours and are somebody else's.
+    /// Variables that are named like Aspen's but belong to other software.
     foreign: Vec<String>,
 }
 
@@ -134,7 +134,7 @@ pub struct Loaded {
 /// ([`std::env::vars_os`]) and `default_file` is [`DEFAULT_FILE`], except in tests.
 ///
 /// # Errors
-/// When a file cannot be read, or with everything that is wrong in what was read.
+/// When a file cannot be read, or the configuration is invalid. The error then lists all problems.
 pub fn load(
     overrides: &Overrides,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -149,8 +149,8 @@ pub fn load(
     )
 }
 
-/// As [`load`], for who wants to know what the service would see: also with the secrets that its
-/// manager would give it, as far as this user may read them.
+/// Like [`load`], but gives the configuration that the service would see: includes the secrets that
+/// the service manager would pass, as far as this user may read them.
 ///
 /// # Errors
 /// As [`load`].
@@ -163,8 +163,8 @@ pub fn load_as_service(
     load_with(overrides, environment, default_file, &stores, conflicts)
 }
 
-/// The settings of the node on this machine, for who only looks for its API. Whether they would do
-/// for a start is not asked: its service manager may have secrets for it that nobody else reads.
+/// The settings of the node on this machine, for a client that only needs to find its API. Conflicts
+/// are not checked: the service manager may pass secrets to the node that no other process can read.
 ///
 /// # Errors
 /// When a file cannot be read, or a value in it is wrong.
@@ -179,8 +179,8 @@ pub fn of_local_node(
     Ok(loaded.settings)
 }
 
-/// What the names of the credentials of a node begin with in `stores`: the name of the unit that
-/// runs on this configuration.
+/// The path prefixes of a node's credentials in `stores`. Each ends with the name of the unit that
+/// uses this configuration.
 fn stored_credentials(stores: &[&Path], file: &Path, default_file: &Path) -> Vec<PathBuf> {
     let unit = match file.file_stem() {
         Some(name) if file != default_file && file.parent() == default_file.parent() => {
@@ -239,7 +239,7 @@ fn load_with(
     })
 }
 
-/// All values by precedence.
+/// Merges all values by precedence.
 fn merge(
     from_file: &Source,
     credentials: &Source,
@@ -324,7 +324,7 @@ fn read_file(
     default_file: &Path,
 ) -> Result<Option<(PathBuf, Vec<u8>)>, ConfigError> {
     let variable = variables.iter().find(|(name, value)| {
-        // One that is not Unicode is refused with the rest of the environment.
+        // A value that is not Unicode is refused later, when the environment is checked.
         name == fragments::CONFIG_VARIABLE && !value.is_empty() && value.to_str().is_some()
     });
     let (path, named_by) = match (&overrides.config, variable) {
@@ -376,13 +376,13 @@ fn origin_of(figment: &Figment, path: &str) -> String {
 pub struct Contradiction {
     /// The key.
     pub key: String,
-    /// What was given and has no effect.
+    /// The value that was given and has no effect.
     pub given: String,
     /// Where it was given.
     pub given_by: Origin,
-    /// What has effect.
+    /// The effective value.
     pub value: String,
-    /// Where that comes from.
+    /// The origin of the effective value.
     pub origin: String,
 }
 
@@ -410,7 +410,7 @@ impl Loaded {
         given.any(|fragment| matches!(fragment.origin, Origin::File { .. }))
     }
 
-    /// What is given in one place and overridden by something else in another.
+    /// The values that one source gives and another overrides with a different value.
     #[must_use]
     pub fn contradictions(&self) -> Vec<Contradiction> {
         let overridden = self.given.iter().filter_map(|fragment| {

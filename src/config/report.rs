@@ -7,7 +7,7 @@ use figment::value::Value;
 use super::Loaded;
 use super::keys_and_defaults::{ANY_ID, KEYS, Key, Kind};
 
-/// What stands for a secret value.
+/// The placeholder for a secret value.
 const HIDDEN: &str = "\"(hidden)\"";
 
 /// A value as TOML writes it, unless it is secret.
@@ -26,8 +26,8 @@ pub(super) fn shown(key: &Key, value: &Value) -> String {
 }
 
 impl Loaded {
-    /// Every value that has effect and where it comes from, aligned. It is TOML
-    /// itself: saved to a file, it is this configuration. Secrets are hidden.
+    /// Lists every effective value and its origin, in aligned columns. The text is TOML: saved to a
+    /// file, it gives this configuration. Secrets are hidden.
     #[must_use]
     pub fn report(&self) -> String {
         let rows = self.rows();
@@ -86,7 +86,7 @@ impl Loaded {
         rows
     }
 
-    /// Keys that have no value, with what follows from that.
+    /// The keys that have no value, each with its description.
     fn unset(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let unset = |key: &&Key| {
             let settable = !matches!(key.kind, Kind::Record) && !key.path.contains(ANY_ID);

@@ -1,8 +1,8 @@
 //! Records a migration in the configuration file.
 //!
-//! The file is someone else's: comments, order, white space, line ends, mode,
-//! owner, attributes and a symbolic link to it stay as they are. It is replaced
-//! atomically, and only when something in it has to change.
+//! The file belongs to the operator: comments, order, white space, line ends, mode, owner,
+//! attributes and a symbolic link to it stay as they are. It is replaced atomically, and only when
+//! something in it has to change.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -23,14 +23,14 @@ mod edit;
 #[cfg(test)]
 mod tests;
 
-/// What follows the file's name in that of the file that is to replace it. One
-/// that a killed run left behind is removed by the next.
+/// The suffix of the temporary file that replaces the configuration file. If a killed run leaves a
+/// temporary file behind, the next run removes it.
 const TEMPORARY_SUFFIX: &str = ".aspen-tmp";
-/// The extended attribute that holds the access control list, which a
-/// directory may hand down to a new file.
+/// The extended attribute that holds the access control list. A new file may inherit one from its
+/// directory.
 const ACCESS_LIST: &str = "system.posix_acl_access";
 
-/// How often the file is edited anew because somebody has saved it meanwhile.
+/// The maximum number of attempts, when another process saves the file during the edit.
 const TRIES: u32 = 5;
 
 /// What a migration did, as `[cluster.migrated]` records it.
@@ -57,9 +57,9 @@ pub struct Migrated {
 /// Whether the file was replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was.
+    /// The file was replaced.
     Written,
-    /// It had the record already, and was not touched.
+    /// The file had the record already, and was not touched.
     Unchanged,
 }
 
@@ -79,7 +79,7 @@ pub struct RewriteError {
 /// What failed in rewriting the file.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// It is not there, or its links lead nowhere.
+    /// The file does not exist, or is a dangling symbolic link.
     #[error("cannot find {}", path.display())]
     Find {
         /// The file.
@@ -95,7 +95,7 @@ pub enum Failure {
         /// The operating system's reason.
         source: io::Error,
     },
-    /// It may not be written to by this user.
+    /// This user may not write to the file.
     #[error("cannot write to {}", path.display())]
     Write {
         /// The file.
@@ -103,7 +103,7 @@ pub enum Failure {
         /// The operating system's reason.
         source: io::Error,
     },
-    /// Its mode lets nobody write to it, which is respected of `root` too.
+    /// The file's mode has no write permission. The rewrite respects that even as `root`.
     #[error("{} is read-only (mode {mode:04o})", path.display())]
     ReadOnly {
         /// The file.
@@ -111,12 +111,12 @@ pub enum Failure {
         /// Its permission bits.
         mode: u32,
     },
-    /// It is no TOML (any more).
+    /// The file is not valid TOML (any more).
     #[error("line {line} is not valid TOML: {message}")]
     Parse {
         /// The line, from 1.
         line: usize,
-        /// The parser's words.
+        /// The parser's message.
         message: String,
     },
     /// It has `cluster` in a form that cannot be extended without rewriting the
@@ -126,7 +126,7 @@ pub enum Failure {
         /// The key.
         key: &'static str,
     },
-    /// Somebody else changed it while it was being rewritten.
+    /// Another process changed the file during the rewrite.
     #[error("{} was changed by someone else at the same time", path.display())]
     Changed {
         /// The file.
@@ -143,7 +143,7 @@ pub enum Failure {
 }
 
 impl RewriteError {
-    /// The exit code that fits, for a program that would stop for this; the node does not.
+    /// The exit code for a program that stops because of this error. The node does not stop.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match &self.failure {
@@ -207,7 +207,7 @@ fn rewrite(path: &Path, migrated: &Migrated) -> Result<Outcome, Failure> {
         return Ok(Outcome::Unchanged);
     }
     check_writable(&path, old.file())?;
-    let alike = |new: &File| make_alike(new, old.file());
+    let alike = |new: &File| copy_metadata(new, old.file());
     match old.replace_content(&path, &temporary, new.as_bytes(), alike) {
         Ok(true) => Ok(Outcome::Written),
         Ok(false) => Err(Failure::Changed { path }),
@@ -238,11 +238,11 @@ fn read(path: &Path) -> Result<(ExaminedFile, String), Failure> {
     })
 }
 
-/// A rename would replace a file that may not be written to as well, wherever its
-/// directory may: but whoever took the permission away meant its content.
+/// A rename can replace a read-only file if its directory is writable. But an operator who removed
+/// the write permission wanted to protect the content.
 fn check_writable(path: &Path, old: &File) -> Result<(), Failure> {
     let path = path.to_owned();
-    let mode = old.metadata().map(|about| about.mode() & 0o7777);
+    let mode = old.metadata().map(|metadata| metadata.mode() & 0o7777);
     match (mode, durable::open_to_write(&path)) {
         (Ok(mode), _) if mode & 0o222 == 0 => Err(Failure::ReadOnly { path, mode }),
         (Ok(_), Ok(_)) => Ok(()),
@@ -251,16 +251,16 @@ fn check_writable(path: &Path, old: &File) -> Result<(), Failure> {
 }
 
 /// Gives the new file the owner, the mode and the extended attributes of the old one.
-fn make_alike(new: &File, old: &File) -> io::Result<()> {
+fn copy_metadata(new: &File, old: &File) -> io::Result<()> {
     let (made, metadata) = (new.metadata()?, old.metadata()?);
-    // Only where it differs: a service that may not change owners at all (`@privileged`
-    // filtered) can still rewrite its own file.
+    // Change the owner only if it differs: a service that may not change owners at all
+    // (`@privileged` filtered) can still rewrite its own file.
     let uid = (made.uid() != metadata.uid()).then(|| Uid::from_raw(metadata.uid()));
     let gid = (made.gid() != metadata.gid()).then(|| Gid::from_raw(metadata.gid()));
     if uid.is_some() || gid.is_some() {
         nix::unistd::fchown(new, uid, gid)?;
     }
-    // After the owner, since a change of owner drops bits.
+    // Set the mode after the owner, since a change of owner clears mode bits.
     new.set_permissions(PermissionsExt::from_mode(metadata.mode() & 0o7777))?;
     copy_attributes(new, old)
 }
@@ -268,7 +268,7 @@ fn make_alike(new: &File, old: &File) -> io::Result<()> {
 fn copy_attributes(new: &File, old: &File) -> io::Result<()> {
     let names = match old.list_xattr() {
         Ok(names) => names,
-        // A file system without them.
+        // The file system has no extended attributes.
         Err(error) if error.raw_os_error() == Some(nix::libc::EOPNOTSUPP) => return Ok(()),
         Err(error) => return Err(error),
     };

@@ -1,7 +1,7 @@
 //! The validated settings: what the rest of the program is given.
 //!
-//! A value of these types has passed the checks of each key in [`super::keys_and_defaults`]
-//! and those between keys below; nothing downstream looks at text again.
+//! A value of these types has passed the checks of each key in [`super::keys_and_defaults`] and the
+//! checks between keys; no later code parses text again.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,17 +19,18 @@ pub const MIN_KEEP_BACKUPS: u64 = 1;
 /// The smallest node id: 0 is what an unset id looks like in Raft messages.
 pub const MIN_NODE_ID: u64 = 1;
 
-/// The most connections of the API: each costs a descriptor, of which a process
-/// rarely may have more.
+/// The maximum number of API connections. Each costs a descriptor, and a process is rarely allowed
+/// more descriptors than this.
 pub const MAX_CONNECTIONS: u64 = 1_000_000;
 /// The fewest characters of a token: 16 random hexadecimal digits are 64 bits,
 /// too many to be guessed over a network.
 pub const MIN_TOKEN: usize = 16;
 /// The most characters of a token; several times what any generator makes.
 pub const MAX_TOKEN: usize = 128;
-/// The fewest characters of the secret between nodes, and the fewest different ones among them:
-/// who reaches a node can try guesses on his own machine, as fast as it computes. 32 random
-/// hexadecimal digits are 128 bits, and one of 10 million such texts has so few different ones.
+/// The minimum length of the secret between nodes, and the minimum number of different characters
+/// in it. An attacker who reaches a node can test guesses offline, as fast as his machine computes.
+/// 32 random hexadecimal digits are 128 bits, and one in 10 million such texts has too few
+/// different characters.
 pub const MIN_SECRET: usize = 32;
 /// See [`MIN_SECRET`].
 pub const MIN_DIFFERENT: usize = 8;
@@ -123,10 +124,10 @@ choice! {
     }
 }
 
-/// Everything that a node can be told.
+/// All settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Settings {
-    /// Who this node is and where its data lies.
+    /// The node's id and data directory.
     pub node: Node,
     /// The HTTP API.
     pub http: Http,
@@ -141,8 +142,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The sections, or keys of `[log]`, in which `newer` differs in what a
-    /// running node cannot take over.
+    /// The sections, or keys of `[log]`, in which `newer` has changes that a running node cannot apply.
     #[must_use]
     pub fn changes_that_need_a_restart(&self, newer: &Self) -> Vec<&'static str> {
         let changed = [
@@ -183,22 +183,22 @@ pub struct Http {
     pub insecure: bool,
     /// Connections at a time, from 1 to [`MAX_CONNECTIONS`].
     pub max_connections: u64,
-    /// The certificate's file; there is a key if and only if there is this.
+    /// The certificate's file. It is set if and only if `tls_key` is set.
     #[serde(default)]
     pub tls_certificate: Option<PathBuf>,
     /// The private key's file.
     #[serde(default)]
     pub tls_key: Option<PathBuf>,
-    /// What requests need.
+    /// The token that requests need.
     #[serde(default)]
     pub token: Option<Secret>,
-    /// What requests to `/admin` need.
+    /// The token that requests to `/admin` need.
     #[serde(default)]
     pub admin_token: Option<Secret>,
-    /// As good as `token`, while one takes the place of the other.
+    /// Accepted like `token`, during a token rotation.
     #[serde(default)]
     pub second_token: Option<Secret>,
-    /// As good as `admin_token`, while one takes the place of the other.
+    /// Accepted like `admin_token`, during a token rotation.
     #[serde(default)]
     pub second_admin_token: Option<Secret>,
 }
@@ -210,9 +210,9 @@ impl Http {
         self.tls_certificate.as_deref().zip(self.tls_key.as_deref())
     }
 
-    /// Whether a listener that serves these settings cannot take over `newer`,
-    /// and must take over nothing of it: tokens of a listener on loopback may
-    /// be none, and would be wrong for the address that it still listens on.
+    /// Whether a listener with these settings cannot apply `newer`. It must then apply no part of
+    /// `newer`: settings for a loopback address may have no tokens, which would be wrong for the
+    /// address that it still listens on.
     #[must_use]
     pub fn needs_a_restart_for(&self, newer: &Self) -> bool {
         let fixed = |http: &Self| (http.listen, http.insecure, http.tls().is_some());
@@ -231,7 +231,7 @@ impl Secret {
         Self(text.to_owned())
     }
 
-    /// The text, for whoever compares it.
+    /// The text, for code that compares it.
     #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
@@ -252,7 +252,7 @@ pub struct Raft {
     /// How long a leader may be silent.
     #[serde(rename = "election_timeout_ms", deserialize_with = "milliseconds")]
     pub election_timeout: Duration,
-    /// How often a leader is heard of.
+    /// The interval between a leader's heartbeats.
     #[serde(rename = "heartbeat_ms", deserialize_with = "milliseconds")]
     pub heartbeat: Duration,
     /// How often members compare what they hold; zero for never.
@@ -279,10 +279,10 @@ pub struct Cluster {
     pub peer_listen: SocketAddr,
     /// Whether a node without data waits to be added to a cluster instead of forming one.
     pub join: bool,
-    /// What only the nodes of the cluster know.
+    /// The secret that the nodes of the cluster share.
     #[serde(default)]
     pub secret: Option<Secret>,
-    /// Nodes that know this one are let in, too, while one secret takes the place of the other.
+    /// Nodes that know this secret are accepted too, during a secret rotation.
     #[serde(default)]
     pub second_secret: Option<Secret>,
     /// This node's certificate for other nodes; there are all three files or none.
@@ -291,10 +291,10 @@ pub struct Cluster {
     /// Its private key's file.
     #[serde(default)]
     pub tls_key: Option<PathBuf>,
-    /// The certificates that have signed those of all nodes.
+    /// The authorities that have signed the certificates of all nodes.
     #[serde(default)]
     pub tls_ca: Option<PathBuf>,
-    /// The certificates that count no more.
+    /// The certificate revocation lists.
     #[serde(default)]
     pub tls_crl: Option<PathBuf>,
     /// The members by id; empty means this node alone.
@@ -314,7 +314,7 @@ impl Cluster {
         })
     }
 
-    /// How the nodes authenticate each other; `None` if everybody is let in.
+    /// How the nodes authenticate each other; `None` if they do not.
     #[must_use]
     pub fn protection(&self) -> Option<Protection> {
         if let Some(files) = self.tls() {
@@ -326,8 +326,8 @@ impl Cluster {
         })
     }
 
-    /// Whether a running node cannot take over `newer`. It can load a new secret or new
-    /// certificates; it cannot change from a secret to certificates, or back.
+    /// Whether a running node cannot apply `newer`. It can load a new secret or new certificates;
+    /// it cannot change from a secret to certificates, or back.
     pub(super) fn needs_a_restart_for(&self, newer: &Self) -> bool {
         let fixed = |cluster: &Self| {
             let kind = cluster.protection();
@@ -381,7 +381,7 @@ pub struct Migration {
 pub struct Log {
     /// What is logged, as [`log_filter::parse`](super::log_filter::parse) reads it.
     pub filter: String,
-    /// In which shape.
+    /// The format of the log.
     pub format: LogFormat,
     /// A file that gets the log as text as well.
     #[serde(default)]
@@ -397,14 +397,14 @@ fn members_by_id<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<u64, Mem
     by_id.collect()
 }
 
-/// How the nodes of a cluster authenticate each other. What they say is encrypted either way.
+/// How the nodes of a cluster authenticate each other. Their traffic is encrypted either way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Protection {
     /// By a secret.
     Secret {
-        /// What this node shows that it knows.
+        /// The secret that this node authenticates with.
         own: Secret,
-        /// What others may know instead.
+        /// A second secret that other nodes may use instead.
         second: Option<Secret>,
     },
     /// By certificates.
@@ -418,8 +418,8 @@ pub struct PeerFiles {
     pub certificate: PathBuf,
     /// Its private key.
     pub key: PathBuf,
-    /// Who signs the certificates of nodes.
+    /// The authorities that sign the certificates of nodes.
     pub ca: PathBuf,
-    /// Which of them count no more.
+    /// The certificate revocation lists.
     pub crl: Option<PathBuf>,
 }

@@ -24,16 +24,16 @@ use crate::format::sqlite;
 use crate::fs::{durable, names, shell};
 use crate::statefile::reader::Source;
 
-/// What the names of backups begin with, in a directory.
+/// The prefix of the names of backups in a directory.
 const PREFIX: &str = "aspen-";
-/// What they end in.
+/// The suffix of these names.
 const SUFFIX: &str = ".db";
-/// What stands between, in UTC.
+/// The timestamp between prefix and suffix, in UTC.
 const STAMP: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]-[hour][minute][second]");
-/// What nobody has written to for so long, and nobody has locked, was left by a killed program. A new
-/// file is not locked for a moment.
-const LEFT_AFTER: Duration = Duration::from_secs(60 * 60);
+/// An unlocked file that was not written for this long is a leftover of a killed program. The lock
+/// alone does not decide: a new file is unlocked for a moment.
+const LEFTOVER_AGE: Duration = Duration::from_secs(60 * 60);
 
 /// Options of `aspenctl backup`.
 #[derive(Args, Debug)]
@@ -54,7 +54,7 @@ pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<b
     let (endpoint, doubt, made) = complete(&path, file, |file, temporary| {
         let (endpoint, doubt) = download(client, file, temporary)?;
         let mut made = verify_backup::examine(temporary)?;
-        // Without an id it is as good, and no later backup removes it.
+        // A backup without a cluster id is still valid, but no later backup removes it.
         let status = status_of(client, &endpoint).ok();
         let (cluster, differs) = status.map_or((None, None), |status| {
             (status.cluster_id, status.members_differ)
@@ -112,7 +112,7 @@ pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<b
     Ok(true)
 }
 
-/// Begins the file to make; [`complete`] gives it its name.
+/// Creates the temporary file; [`complete`] gives it its final name.
 fn begin(options: &Options) -> Result<(PathBuf, File), CtlError> {
     let path = &options.path;
     if durable::is_dir(path) {
@@ -123,14 +123,15 @@ fn begin(options: &Options) -> Result<(PathBuf, File), CtlError> {
         let why = format!("{} is no directory; make it first", path.display());
         return Err(CtlError::Usage(why));
     }
-    // What lies beside a database that is there belongs to it.
+    // If the database exists, the companions beside it are its own.
     if !durable::exists(path) {
         verify_backup::require_alone(path)?;
     }
     Ok((path.clone(), create(path)?))
 }
 
-/// Begins a backup in `dir`, with the time in its name. Of two at once, one gets a later time.
+/// Creates a backup file in `dir`, with the time in its name. If two backups start at once, one
+/// gets a later time.
 fn create_in(dir: &Path) -> Result<(PathBuf, File), CtlError> {
     let mut at = OffsetDateTime::now_utc();
     loop {
@@ -138,7 +139,7 @@ fn create_in(dir: &Path) -> Result<(PathBuf, File), CtlError> {
         let temporary = names::temporary(&path);
         match durable::create_new(&temporary) {
             Ok(file) if !durable::exists(&path) => return Ok((path, file)),
-            // Another one was made within this second.
+            // Another backup was made within this second.
             Ok(_) => {
                 durable::remove(&temporary)?;
             }
@@ -149,8 +150,8 @@ fn create_in(dir: &Path) -> Result<(PathBuf, File), CtlError> {
     }
 }
 
-/// Removes the backups in `dir` that killed programs have begun. One that cannot be removed keeps
-/// nobody from making another.
+/// Removes the unfinished backups that killed programs left in `dir`. A failed removal does not
+/// prevent a new backup.
 fn remove_leftovers(dir: &Path) {
     for name in durable::list(dir).unwrap_or_default() {
         let path = dir.join(&name);
@@ -159,8 +160,8 @@ fn remove_leftovers(dir: &Path) {
             .and_then(|name| name.strip_suffix(names::TEMPORARY));
         if begun.is_some_and(is_backup)
             && let Ok(file) = durable::open_to_write(&path)
-            && let Ok(written) = file.metadata().and_then(|about| about.modified())
-            && written.elapsed().is_ok_and(|age| age > LEFT_AFTER)
+            && let Ok(written) = file.metadata().and_then(|metadata| metadata.modified())
+            && written.elapsed().is_ok_and(|age| age > LEFTOVER_AGE)
             && fs2::FileExt::try_lock_exclusive(&file).is_ok()
         {
             let _ = durable::remove_examined(&path, &file);
@@ -168,10 +169,10 @@ fn remove_leftovers(dir: &Path) {
     }
 }
 
-/// Runs the operator's command for a backup; why it failed, if it did.
+/// Runs the operator's hook for a backup. Returns the reason if it failed.
 fn run(hook: &str, path: &Path) -> Option<String> {
     let command = hook.replace("{path}", &shell::path(path));
-    // Standard output has the result alone.
+    // Standard output is reserved for the result of `aspenctl`.
     let mut shell = Command::new("sh");
     match shell.args(["-c", &command]).stdout(io::stderr()).status() {
         Ok(ended) if ended.success() => None,
@@ -180,8 +181,8 @@ fn run(hook: &str, path: &Path) -> Option<String> {
     }
 }
 
-/// Writes what the first node sends that can make a backup and does not break off: which one that was,
-/// and why the backup may be old, if it may. A node that is cut off from its cluster is asked last.
+/// Downloads a backup from the first node that sends a complete one. Returns its endpoint, and a
+/// warning if the backup may be stale. A node that is cut off from its cluster is asked last.
 fn download(
     client: &Client,
     file: &mut File,
@@ -225,9 +226,9 @@ fn download(
     Err(CtlError::of_all(failures))
 }
 
-/// Makes `file` what `body` sends. The outer error is the file's, the inner one the sender's.
+/// Replaces the content of `file` with `body`. The outer error is the file's, the inner the sender's.
 fn receive(body: &mut dyn Read, file: &mut File) -> io::Result<io::Result<()>> {
-    // Another node may have begun it.
+    // The file may hold a partial download from another node.
     file.set_len(0)?;
     file.rewind()?;
     let mut bytes = vec![0; 256 << 10];
@@ -255,18 +256,17 @@ fn is_backup(name: &str) -> bool {
     stamp.is_some_and(|stamp| time::PrimitiveDateTime::parse(stamp, STAMP).is_ok())
 }
 
-/// The id of the cluster that a backup is of, and the last entry in it; `None` if it has no id, or is
-/// no backup.
+/// The cluster id and the last entry of a backup; `None` if the file has no id or is not a backup.
 fn held(path: &Path) -> Option<(String, Option<LogId>)> {
     let source = Source::open(path, Arc::default()).ok()?;
     let metadata = source.metadata().ok()?;
     Some((metadata.cluster_id()?.to_owned(), metadata.last_applied))
 }
 
-/// Removes all backups but `new` and those with the highest `last` entry, so that `keep` stay; what was
-/// removed. The clock that named them may have been wrong, so names decide only between equal ones.
-/// Where `last` is `None`, it is no backup, or one of another cluster: that does not count and stays.
-/// Nobody would miss a good backup more than after a new cluster was begun by mistake.
+/// Keeps `keep` backups: `new` and those with the highest `last` entry. Removes the others and
+/// returns their paths. The clock that named them may have been wrong, so names only break ties. If
+/// `last` returns `None`, the file is not a backup of this cluster: it stays and is not counted.
+/// Good backups are needed most after a new cluster was created by mistake.
 fn prune<T: Ord>(
     dir: &Path,
     new: &Path,
@@ -318,7 +318,7 @@ mod tests {
         }
     }
 
-    /// A clock that was wrong once had every later backup removed the night after.
+    /// Regression: after the clock was wrong once, every later backup was removed the next night.
     #[test]
     fn the_new_backup_and_those_with_the_last_entries_stay_whatever_the_clock_said() {
         let dir = tempfile::tempdir().unwrap();
@@ -335,14 +335,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_program_has_begun_is_removed_and_what_may_still_be_written_is_not() {
+    fn leftovers_of_killed_programs_are_removed_and_files_that_may_be_in_use_are_not() {
         let dir = tempfile::tempdir().unwrap();
         let begin = |name: &str, age: Duration| {
             let file = File::create(dir.path().join(name)).unwrap();
             file.set_modified(SystemTime::now() - age).unwrap();
             file
         };
-        let old = 2 * LEFT_AFTER;
+        let old = 2 * LEFTOVER_AGE;
         begin("aspen-20261210-000000.db.aspen-tmp", old);
         begin("aspen-20261211-000000.db.aspen-tmp", Duration::ZERO);
         let written = begin("aspen-20261212-000000.db.aspen-tmp", old);

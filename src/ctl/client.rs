@@ -1,8 +1,7 @@
 //! One request to whichever node answers.
 //!
-//! A request that no node took is sent to the next one. A write has an
-//! `Idempotency-Key`, so that it can be repeated until somebody confirms it and
-//! still happens once.
+//! If a node does not accept a request, the next node gets it. A write has an `Idempotency-Key`, so
+//! it can be repeated until a node confirms it and is still applied only once.
 
 use std::path::Path;
 use std::thread::{scope, sleep};
@@ -28,9 +27,9 @@ use crate::threads;
 
 /// How long a node may take to accept a connection before the next one is asked.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
-/// How long a node may take until its answer begins: longer than it takes to give up by itself.
+/// How long a node may take until its answer begins. It is longer than the node's own timeout.
 const ANSWER_TIME: Duration = Duration::from_secs(30);
-/// The same for what reads all data of a node first: at 50 MB/s 180 GB.
+/// The answer timeout when the node first reads all its data: enough for 180 GB at 50 MB/s.
 const READ_TIME: Duration = Duration::from_secs(60 * 60);
 /// How long a request is repeated before `aspenctl` gives up: several elections.
 const REPEAT_TIME: Duration = Duration::from_secs(30);
@@ -38,13 +37,13 @@ const REPEAT_TIME: Duration = Duration::from_secs(30);
 const SILENT_TIME: Duration = Duration::from_secs(3);
 /// The pause before all nodes are asked again.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Most bytes of an answer that is in memory as a whole: more than any node sends, but for the values
-/// of keys.
+/// The maximum size of an answer that is read into memory whole. Only answers with the values of
+/// keys can be larger.
 const MOST_BYTES: u64 = 16 << 20;
-/// What keys and their values are below. Legacy data has values of any length.
+/// The path prefix of keys and their values. Legacy data has values of any length.
 const KEYS: &str = "/api/kv";
 
-/// Characters that a key keeps in a path.
+/// The characters of a key that are percent-encoded in a path: all but letters, digits and these.
 const KEY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
@@ -52,9 +51,9 @@ const KEY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~')
     .remove(b'/');
 
-/// `text` as part of a path or query.
+/// Percent-encodes `text` for a path or query.
 pub(super) fn encoded(text: &str) -> String {
-    // A segment of dots would be taken for a directory.
+    // A segment of dots would be interpreted as a directory.
     let encoded = utf8_percent_encode(text, KEY).to_string();
     let segments = encoded.split('/').map(|segment| match segment {
         "." => "%2E",
@@ -75,7 +74,7 @@ pub(super) struct Client {
     token: Option<String>,
 }
 
-/// What is asked.
+/// An HTTP request.
 #[derive(Clone, Copy)]
 pub(super) struct Request<'a> {
     pub(super) method: &'static str,
@@ -162,7 +161,7 @@ impl Client {
         &self.endpoints
     }
 
-    /// Where other members may answer.
+    /// The endpoints of the other members in the local configuration.
     pub(super) fn others(&self) -> &[String] {
         &self.others
     }
@@ -178,8 +177,8 @@ impl Client {
         sent.map_err(|error| unreached(endpoint, error))
     }
 
-    /// The same for a request that has the node read all that it holds before it answers. The answer
-    /// is no error.
+    /// Sends a request to one node, once, and waits while the node reads all its data. An error
+    /// status is returned as an error.
     pub(super) fn send_long(
         &self,
         endpoint: &str,
@@ -213,7 +212,7 @@ impl Client {
         }
     }
 
-    /// What one node answers.
+    /// Sends `request` to one node, and parses the answer.
     pub(super) fn ask_one<T: DeserializeOwned>(
         &self,
         endpoint: &str,
@@ -222,7 +221,7 @@ impl Client {
         understood(endpoint, request, self.send(endpoint, request, None)?)
     }
 
-    /// The same for a request that has the node read all that it holds before it answers.
+    /// Like `ask_one`, but waits while the node reads all its data.
     pub(super) fn ask_long<T: DeserializeOwned>(
         &self,
         endpoint: &str,
@@ -231,13 +230,13 @@ impl Client {
         understood(endpoint, request, self.send_long(endpoint, request)?)
     }
 
-    /// What the first node that takes `request` answers: for requests that change nothing, or the
-    /// same however often they are carried out.
+    /// Returns the answer of the first node that accepts `request`. Only for requests that change
+    /// nothing or are idempotent.
     pub(super) fn ask<T: DeserializeOwned>(&self, request: Request<'_>) -> Result<T, CtlError> {
         Ok(self.repeat(request, None)?.1)
     }
 
-    /// The same, and which node it was.
+    /// Like `ask`, but also returns the endpoint that answered.
     pub(super) fn ask_any<T: DeserializeOwned>(
         &self,
         request: Request<'_>,
@@ -245,7 +244,7 @@ impl Client {
         self.repeat(request, None)
     }
 
-    /// The same for a write, which happens once however often it has to be sent.
+    /// Like `ask`, for a write. The write is applied once, however often it has to be sent.
     pub(super) fn write<T: DeserializeOwned>(&self, request: Request<'_>) -> Result<T, CtlError> {
         let key = format!("aspenctl-{:032x}", rand::random::<u128>());
         Ok(self.repeat(request, Some(&key))?.1)
@@ -262,7 +261,7 @@ impl Client {
             for endpoint in &self.endpoints {
                 let answer = self.send(endpoint, request, once);
                 match answer.and_then(|answer| understood(endpoint, request, answer)) {
-                    Err(error) if another_may_do(&error) => failures.push(error),
+                    Err(error) if is_retryable(&error) => failures.push(error),
                     answered => return Ok((endpoint, answered?)),
                 }
             }
@@ -287,7 +286,7 @@ impl Client {
     }
 }
 
-/// Puts a question to all of these nodes at once; the answers, in their order.
+/// Calls `ask` for all endpoints in parallel. Returns the answers in the order of the endpoints.
 pub(super) fn each<T: Send>(
     endpoints: &[String],
     ask: impl Fn(&str) -> Result<T, CtlError> + Sync,
@@ -297,7 +296,7 @@ pub(super) fn each<T: Send>(
         let asked = endpoints
             .iter()
             .map(|endpoint| threads::start_in(scope, "ask", move || ask(endpoint)));
-        // All are asked before the first is waited for.
+        // Start all threads before joining the first.
         let asked: Vec<_> = asked.collect();
         let answers = asked.into_iter().map(|asked| {
             let asked = asked.map_err(|error| CtlError::Stopped(error.to_string()))?;
@@ -308,10 +307,10 @@ pub(super) fn each<T: Send>(
     })
 }
 
-/// Whether another node, or the same one later, may do better: this one cannot be asked, there is no
-/// leader, or a node starts or stops. What was not confirmed is asked again as well: only writes
-/// with a key of their own and requests that may be repeated come here.
-fn another_may_do(error: &CtlError) -> bool {
+/// Whether a retry may succeed, on another node or later: the node cannot be asked, there is no
+/// leader, or a node starts or stops. Unconfirmed requests are retried too: only writes with an
+/// idempotency key and requests that may be repeated reach this function.
+fn is_retryable(error: &CtlError) -> bool {
     match error {
         CtlError::Refused { status, .. } => matches!(status, 502..=504),
         CtlError::NoAnswer(_) | CtlError::Unfit { .. } | CtlError::Certificate(_) => true,
@@ -348,7 +347,7 @@ fn body(endpoint: &str, answer: &mut Response<Body>, most: u64) -> Result<Vec<u8
     read.map_err(|error| unreached(endpoint, error))
 }
 
-/// An answer that is no error.
+/// Returns a successful answer; converts any other into an error.
 fn successful(endpoint: &str, mut answer: Response<Body>) -> Result<Response<Body>, CtlError> {
     let status = answer.status();
     if status.is_success() {
@@ -365,7 +364,7 @@ fn successful(endpoint: &str, mut answer: Response<Body>) -> Result<Response<Bod
     })
 }
 
-/// The body of an answer, unless it is an error.
+/// Parses the body of a successful answer; converts any other answer into an error.
 pub(super) fn understood<T: DeserializeOwned>(
     endpoint: &str,
     request: Request<'_>,
@@ -389,7 +388,7 @@ fn read_token(path: &Path) -> Result<String, CtlError> {
         path: path.to_owned(),
         source,
     })?;
-    // As in a credential.
+    // Trailing white space is ignored, as in a credential.
     let token = text.trim_ascii_end();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let invisible =
@@ -452,7 +451,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_keeps_its_slashes_and_nothing_that_a_url_would_take_for_its_own() {
+    fn a_key_keeps_its_slashes_and_other_url_syntax_is_encoded() {
         assert_eq!(encoded("a/b c?d=ä"), "a/b%20c%3Fd%3D%C3%A4");
         assert_eq!(encoded("../a/./b"), "%2E%2E/a/%2E/b");
     }

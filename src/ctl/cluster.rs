@@ -1,4 +1,4 @@
-//! What the cluster is, and what its members do together.
+//! Commands for the cluster's status, members and leader, and for the maintenance of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::format::api::answers::{Leader, Member, Members};
 use crate::format::api::requests::{Lead, NewMember, Role};
 use crate::format::limits::LARGE_WAL_BYTES;
 
-/// Whether a node takes requests.
+/// Whether a node accepts requests.
 pub(super) fn is_ready(client: &Client, endpoint: &str) -> bool {
     let ready: Result<IgnoredAny, _> = client.ask_one(endpoint, Request::get("/readyz"));
     ready.is_ok()
@@ -55,12 +55,12 @@ pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
         let found = match node {
             // A member of another cluster was not removed from this one.
             Some((node, ready)) => problems_of_node(node, ready, member.is_some() || !one_cluster),
-            None => problem_of_unasked(&survey, known.leader, id, member)
+            None => problem_of_silent_node(&survey, known.leader, id, member)
                 .into_iter()
                 .collect(),
         };
         if node.is_none() && found.is_empty() {
-            // The leader reaches it, and its API may be closed to this machine, as it is at first.
+            // The leader reaches the node. Its API may be closed to this machine, as it is by default.
             unasked.push(format!(
                 "node {id} could not be asked: {}",
                 survey.why_silent(id)
@@ -111,7 +111,7 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
         .as_ref()
         .is_some_and(|known| known.leader.is_none())
     {
-        // Where a majority is lost for good, that node is the one to go on with.
+        // If a majority is lost for good, the node with the most up-to-date log is the one to keep.
         let is_barred = nodes.clone().any(|node| node.status.barred.is_some());
         let members = nodes.filter(|node| node.is_member());
         let longest = members
@@ -216,7 +216,7 @@ fn problems_of_node(node: &Node, ready: bool, is_member: bool) -> Vec<String> {
 }
 
 /// What is wrong with a node that does not answer. Its API may merely be closed to this machine.
-fn problem_of_unasked(
+fn problem_of_silent_node(
     survey: &Survey,
     leader: Option<u64>,
     id: u64,
@@ -284,7 +284,7 @@ pub(super) fn add_member(
     let role = if learner { Role::Learner } else { Role::Voter };
     let peer = peer.to_owned();
     let body = json!(NewMember { id, peer, role });
-    // The same request again goes on where the last one stopped.
+    // Repeating the request continues where the last attempt stopped.
     let members = client.ask(Request::post("/admin/members", Some(&body)))?;
     show_members(&members, json)
 }
@@ -325,7 +325,7 @@ pub(super) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<boo
     Ok(leader.is_some())
 }
 
-/// Has the first node that answers do something to its own files, and shows what it did.
+/// Runs a maintenance operation on the first node that answers, and prints the result.
 pub(super) fn maintain(client: &Client, target: &str, json: bool) -> Result<bool, CtlError> {
     let (endpoint, done): (_, BTreeMap<String, Value>) =
         client.ask_any(Request::post(target, None))?;

@@ -1,4 +1,4 @@
-//! Comparing what the members hold, at one entry of the Raft log.
+//! Compares the data of the members at one entry of the Raft log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
@@ -13,15 +13,15 @@ use super::survey::{Survey, status_of};
 use crate::format::api::answers::{Digest, NODE_ID_HEADER};
 use crate::telemetry;
 
-/// How long it is tried to find all members at one entry, not counting the reading.
+/// How long `compare` tries to find all members at one entry, not counting the time to read the data.
 const COMPARE_TIME: Duration = Duration::from_secs(60);
-/// How far ahead of the last entry the nodes are asked, measured by the rate of writes: all are
-/// asked well before they are there, and none has to wait long.
+/// How far the requested entry is ahead of the last one, as time at the current rate of writes. All
+/// nodes get the request well before they reach the entry, and none has to wait long.
 const LEAD_TIME_MS: u64 = 500;
 /// The pause before the nodes are asked about another entry.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What all nodes held once they had applied the same entries.
+/// The digests of all nodes after they had applied the same entries.
 pub(super) struct Compared {
     /// The last of these entries.
     pub(super) at: u64,
@@ -71,7 +71,7 @@ fn ahead(before: Option<(Instant, u64)>, last: u64) -> u64 {
     last.saturating_sub(index).saturating_mul(LEAD_TIME_MS) / passed.max(1)
 }
 
-/// The digests at entry `at`; `None` if a node has gone past it, or does not come to it.
+/// The digests at entry `at`; `None` if a node has passed that entry, or does not reach it.
 fn all_at(
     client: &Client,
     endpoints: &[String],

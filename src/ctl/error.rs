@@ -25,7 +25,7 @@ pub(super) enum CtlError {
     /// The cluster is not in a state in which this can be done.
     #[error("{0}; nothing was done")]
     NotNow(String),
-    /// Something answers there, but cannot be asked.
+    /// The endpoint answers, but the protocol or TLS fails.
     #[error("{endpoint} {why}")]
     Unfit {
         /// The node.
@@ -121,7 +121,7 @@ pub(super) enum CtlError {
     NewCluster(#[from] NewClusterError),
 }
 
-/// What a node cannot know: which option or command of `aspenctl` helps.
+/// Names the option or command of `aspenctl` that helps, which a node cannot know.
 fn hint(status: u16, code: &str) -> &'static str {
     match (status, code) {
         (401, _) => {
@@ -136,8 +136,8 @@ fn hint(status: u16, code: &str) -> &'static str {
 }
 
 impl CtlError {
-    /// The error to show if all nodes have failed: that of a node that answered, if there is one. It
-    /// says more than that others did not answer.
+    /// The error to show if all nodes have failed. Prefers the error of a node that answered, which
+    /// is more informative than a missing answer.
     pub(super) fn of_all(failures: Vec<Self>) -> Self {
         let mut silent = Vec::new();
         for failure in failures {
@@ -149,7 +149,7 @@ impl CtlError {
         Self::NoAnswer(silent)
     }
 
-    /// The text about one node that failed while others answer: it does not say that no node does.
+    /// The message for one node that failed while others answer. It omits "no node answers".
     pub(super) fn of_one(&self) -> String {
         match self {
             Self::NoAnswer(why) => why.join("; "),

@@ -1,8 +1,8 @@
 //! How long a node may be silent in the middle of an answer.
 //!
-//! Before an answer begins, a node may need an hour: for a backup it reads all that it has. After that
-//! it sends all the time. A machine that has lost its power sends nothing more, and nothing else tells
-//! that it is gone.
+//! Before an answer begins, a node may need an hour: for a backup it reads all its data. After that
+//! it sends continuously. A machine that has lost power sends nothing more, and only this silence
+//! shows that it is gone.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, NextTi
 /// As long as a node waits for a client that reads nothing.
 const MOST_SILENCE: Duration = Duration::from_secs(60);
 
-/// Has connections fail when a node is silent in the middle of an answer.
+/// Makes a connection fail when a node is silent in the middle of an answer.
 #[derive(Debug)]
 pub(super) struct LimitSilence;
 
@@ -41,7 +41,7 @@ impl<T: Transport> Transport for Limited<T> {
     }
 
     fn await_input(&mut self, mut timeout: NextTimeout) -> Result<bool, ureq::Error> {
-        // Until the head of the answer is there, the client's own limit holds.
+        // Until the response headers have arrived, the client's own timeout applies.
         if timeout.reason != Timeout::RecvResponse {
             timeout.per_read = Some(MOST_SILENCE.into());
         }

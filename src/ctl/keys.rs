@@ -14,9 +14,9 @@ use crate::format::api::requests::{self, Pair, Set};
 use crate::format::limits;
 use crate::telemetry;
 
-/// Most keys in one request: the API's limit.
+/// The maximum number of keys in one request: the API's limit.
 const PAGE: usize = 1000;
-/// Most bytes of keys and values in one batch of an import: an eighth of what the API takes, so
+/// The maximum bytes of keys and values in one batch of an import: an eighth of the API's limit, so
 /// that no other client waits long.
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -53,7 +53,7 @@ pub(super) fn get(client: &Client, key: &str, stale: bool, json: bool) -> Result
     };
     match json {
         true => output::json(&pair)?,
-        // Whoever wrote it is not to rule this terminal; into a file it goes as it is.
+        // A stored value must not control the terminal. A file or pipe gets it unchanged.
         false if io::stdout().is_terminal() => output::line(&pair.value)?,
         false => output::exactly(&pair.value)?,
     }
@@ -109,8 +109,8 @@ pub(super) fn delete(client: &Client, key: &str, json: bool) -> Result<bool, Ctl
     Ok(true)
 }
 
-/// Hands over every pair whose key begins with `prefix`, page by page. For `stale` ones a single
-/// node is enough, without a majority.
+/// Calls `take` for every pair whose key begins with `prefix`, page by page. A `stale` read needs
+/// only one node, not a majority.
 fn each(
     client: &Client,
     prefix: &str,
@@ -138,7 +138,7 @@ fn each(
     }
 }
 
-/// `text` such that the end of a line in it cannot be taken for that of the list's.
+/// Escapes `text`, so that a line break in it cannot be mistaken for the end of a line of the list.
 fn on_one_line(text: &str) -> String {
     telemetry::visible(&text.replace('\\', "\\\\"))
 }
@@ -202,7 +202,7 @@ pub(super) fn export(
         let file = output_file::create(path)?;
         output_file::complete(path, file, |file, temporary| write(file, temporary))?
     };
-    // Where the keys go to standard output, this does not.
+    // If the keys go to standard output, the summary goes to standard error.
     match json && path != Path::new("-") {
         true => output::json(&json!({ "exported": count }))?,
         false => output::remark(&format!("{count} keys exported")),
@@ -218,20 +218,20 @@ fn input(path: &Path, source: io::Error) -> CtlError {
     }
 }
 
-/// Sets every pair of a file of JSON lines, in batches. A batch that has to be
-/// sent again is not applied again. Pairs that cannot be written, as legacy data
-/// may have some, are named and left out.
+/// Sets every pair of a file of JSON lines, in batches. A batch that has to be sent again is not
+/// applied again. Pairs that cannot be written are reported and skipped; legacy data may have such
+/// pairs.
 #[allow(clippy::disallowed_methods)] // it may be a pipe, and is only read
 pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, CtlError> {
     let (reader, length): (Box<dyn Read>, _) = match path == Path::new("-") {
         true => (Box::new(io::stdin()), None),
         false => {
             let file = File::open(path).map_err(|source| input(path, source))?;
-            // A pipe has none.
+            // A pipe has no length.
             let length = file
                 .metadata()
                 .ok()
-                .map(|about| about.len())
+                .map(|metadata| metadata.len())
                 .filter(|length| *length > 0);
             (Box::new(file), length)
         }
@@ -255,7 +255,7 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
         let KeyValue { key, value } = match serde_json::from_slice(&line) {
             Ok(pair) => pair,
             Err(error) => {
-                // Those before it are good.
+                // The lines before this one are valid.
                 let imported = send(&mut batch)?;
                 return Err(CtlError::Data(format!(
                     "line {number} of {} is not {{\"key\":..,\"value\":..}}: {error}; the {imported} \

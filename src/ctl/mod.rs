@@ -1,10 +1,10 @@
 //! `aspenctl`: the operator's client, and the tool for the directory of a stopped node.
 //!
-//! - `client`: one request to whichever node answers, repeated where that is safe; `tls`: whom it
-//!   trusts; `idle_timeout`: how long it waits in the middle of an answer.
+//! - `client`: one request to whichever node answers, repeated where that is safe; `tls`: which
+//!   certificates the client trusts; `idle_timeout`: how long it waits in the middle of an answer.
 //! - `survey`: who the members are, as the nodes report it.
-//! - `keys`, `cluster`, `compare_members`, `backup`, `rolling`: what is asked of a cluster that serves.
-//! - `verify_backup`, `restore`: what is done to files while no node uses them.
+//! - `keys`, `cluster`, `compare_members`, `backup`, `rolling`: commands for a running cluster.
+//! - `verify_backup`, `restore`: commands for files that no node is using.
 //! - `output`: standard output. `output_file`: files that a command makes.
 //!
 //! Standard output has the result alone, as text for people or with `--json` as one
@@ -48,7 +48,7 @@ pub struct Arguments {
     /// Print JSON instead of text
     #[arg(long, global = true)]
     json: bool,
-    // Its heading would go on behind it.
+    // Keep this after the other options: its help heading would also apply to those that follow.
     #[command(flatten)]
     connection: Connection,
     #[command(subcommand)]
@@ -240,12 +240,13 @@ fn an_address(text: &str) -> Result<String, String> {
 /// Runs the command, and returns the exit code of the process.
 #[must_use]
 pub fn run(arguments: &Arguments) -> ExitCode {
-    // It opens few files: only that a limit of the machine is an error, and no signal, matters.
+    // `aspenctl` opens few files, so a low limit on open files does not matter. It only needs a
+    // resource limit to cause an error instead of a signal.
     let _ = resources::prepare();
     match carry_out(arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
-        // Whoever reads a pipe may have had enough.
+        // The reader of a pipe may close it early.
         Err(CtlError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }
@@ -263,7 +264,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     }
 }
 
-/// Whether all is as it should be.
+/// Runs the command. `Ok(false)` means exit code 1.
 fn carry_out(arguments: &Arguments) -> Result<bool, CtlError> {
     let json = arguments.json;
     let client = || Client::new(&arguments.connection);

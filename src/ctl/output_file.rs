@@ -1,7 +1,7 @@
 //! Files that a command makes. A file gets its name only when it is complete.
 //!
-//! Until then it has a reserved suffix after that name, and is locked. So two programs never write
-//! the same file, and what a killed program left can be recognized.
+//! Until then its name has a reserved suffix, and the file is locked. So two programs never write
+//! the same file, and the leftovers of a killed program can be recognized.
 
 use std::fs::File;
 use std::path::Path;
@@ -9,8 +9,8 @@ use std::path::Path;
 use super::error::CtlError;
 use crate::fs::{durable, names, obstacles};
 
-/// Begins the file `path`, which must not exist yet; [`complete`] gives it this name. Replaces what a
-/// killed program has begun.
+/// Creates the temporary file for `path`, which must not exist yet; [`complete`] renames it to
+/// `path`. Replaces a temporary file that a killed program left.
 pub(super) fn create(path: &Path) -> Result<File, CtlError> {
     if durable::exists(path) {
         return Err(CtlError::Exists {
@@ -31,8 +31,8 @@ pub(super) fn create(path: &Path) -> Result<File, CtlError> {
     Ok(durable::create_new(&temporary)?)
 }
 
-/// Has `fill` write a file that was begun, and gives it its name `path` once it is complete and
-/// durable. Nothing is left of it after an error.
+/// Calls `fill` to write the temporary file, and renames the file to `path` once it is complete and
+/// durable. Removes the temporary file after an error.
 pub(super) fn complete<T>(
     path: &Path,
     mut file: File,
@@ -52,7 +52,7 @@ pub(super) fn complete<T>(
         Ok(made)
     })();
     if made.is_err() {
-        // The reason of the failure matters more than that of a failed clean-up.
+        // The original error matters more than a failed clean-up.
         let _ = durable::remove_examined(temporary, &file);
     }
     made

@@ -1,4 +1,4 @@
-//! How far a command is, on standard error where that is a terminal.
+//! Progress bars, shown on standard error if that is a terminal.
 
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -13,13 +13,13 @@ fn styled(bar: ProgressBar, template: &str) -> ProgressBar {
     bar.with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
-/// For so many bytes, where that is known.
+/// A progress bar for `length` bytes; the length may be unknown.
 pub(super) fn bytes(length: Option<u64>) -> ProgressBar {
     let bar = length.map_or_else(ProgressBar::no_length, ProgressBar::new);
     styled(bar, OF_BYTES)
 }
 
-/// For keys that come until there are no more.
+/// A counter for an unknown number of keys.
 pub(super) fn keys() -> ProgressBar {
     styled(ProgressBar::no_length(), OF_KEYS)
 }

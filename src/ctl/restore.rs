@@ -1,13 +1,13 @@
-//! The ways back when a cluster is lost: with a backup, or with one survivor.
+//! Recovery of a lost cluster: from a backup, or from one surviving node.
 //!
-//! Both end in a cluster of one node with an id of its own, which others join as
-//! they join any cluster: emptied, with `cluster.join = true`, and added.
+//! Both create a cluster of one node with a new cluster id. Other nodes join it as they join any
+//! cluster: they start empty, with `cluster.join = true`, and are then added.
 //!
-//! `restore` makes the log first and gives the state machine its name last: that is
-//! the commit point. If it is killed before, it leaves a log that does nothing but
-//! found a cluster. The next `restore` recognises that log and replaces it. From the
-//! beginning to the end a mark is there, so that no node starts in between, on nothing.
-//! Beside the mark, a journal without its log is what is left of such a log.
+//! `restore` creates the log first and publishes the state machine last: that is the commit point.
+//! If it is killed earlier, it leaves a log that only founds a cluster. The next `restore`
+//! recognises that log and replaces it. A marker file exists during the whole restore, so that no
+//! node starts meanwhile without data. If the marker exists, a write-ahead log without its Raft log
+//! is a leftover of such a log.
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::net::SocketAddr;
@@ -82,7 +82,7 @@ pub(super) fn restore(options: &FromBackup, json: bool) -> Result<bool, CtlError
         observer: &steps,
         stop: Arc::default(),
     };
-    // The record outlives the directory in which this was typed.
+    // The record is read later, when the current working directory is no longer known.
     let from = std::path::absolute(&options.from).unwrap_or_else(|_| options.from.clone());
     let from = verify_backup::named(&from)?;
     let request = Conversion {
@@ -160,7 +160,7 @@ fn keep_on_record(dir: &DataDir, recovery: &Recovery) -> Result<(), CtlError> {
     Ok(durable::append(&dir.recoveries(), &line)?)
 }
 
-/// What a restore makes, whatever the backup is.
+/// A restore always creates SQLite, whatever the format of the backup.
 const SQLITE: &str = ", storage_backend = \"sqlite\"";
 
 fn next_steps(
@@ -193,13 +193,13 @@ fn next_steps(
     Ok(true)
 }
 
-/// Has the node refuse to start until the restore has ended, well or not: see [`names::RESTORING`].
+/// Prevents the node from starting until the restore has succeeded or failed: see [`names::RESTORING`].
 struct Unfinished(PathBuf);
 
 impl Unfinished {
     fn begin(dir: &DataDir) -> Result<Self, CtlError> {
         let mark = dir.restoring();
-        // One that is there is of a restore that was killed.
+        // An existing marker is from a restore that was killed.
         if !durable::exists(&mark) {
             let file = durable::create_new(&mark)?;
             durable::fsync(&file, &mark)?;
@@ -211,13 +211,13 @@ impl Unfinished {
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        // Beside a state machine it does no harm.
+        // A marker that remains beside a state machine does no harm.
         let _ = durable::remove(&self.0).and_then(|_| durable::fsync_parent(&self.0));
     }
 }
 
-/// Fails if the directory holds a node's data. Whether there is a log that a killed `restore` left, or a
-/// part of it.
+/// Fails if the directory holds a node's data. Returns whether a killed `restore` left a log, or a
+/// part of one.
 fn require_empty(dir: &DataDir) -> Result<bool, CtlError> {
     let holds = |path: PathBuf| CtlError::Exists {
         path,
@@ -237,7 +237,7 @@ fn require_empty(dir: &DataDir) -> Result<bool, CtlError> {
     }
     let journal = names::raft_log_wal(&log);
     match durable::exists(&journal) {
-        // It belongs to a log that was moved away, and holds its newest entries.
+        // The write-ahead log belongs to a Raft log that was moved away, and holds its newest entries.
         true if !durable::exists(&dir.restoring()) => Err(holds(journal)),
         is_left => Ok(is_left),
     }
@@ -299,7 +299,7 @@ pub(super) fn new_cluster(options: &Survivor, json: bool) -> Result<bool, CtlErr
     next_steps(&founded, &options.data_dir, &options.peer, "")
 }
 
-/// Asks on a terminal; without one nobody can answer.
+/// Asks for confirmation on the terminal. Returns `false` if there is no terminal.
 fn confirmed(question: &str) -> Result<bool, CtlError> {
     output::remark(question);
     if !std::io::stdin().is_terminal() || write!(std::io::stderr(), "Go on? [y/N] ").is_err() {

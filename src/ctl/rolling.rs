@@ -1,8 +1,8 @@
 //! Restarting all nodes one after another while the cluster serves, also to migrate them.
 //!
-//! Followers first, the leader last, after it has handed leadership over. Before
-//! each restart it checks that the other voters are reachable, have caught up and
-//! are a majority; after it, that the node serves and has caught up. It stops at the
+//! Followers restart first. The leader restarts last, after it has handed leadership over. Before
+//! each restart, `aspenctl` checks that the other voters are reachable, have caught up and are a
+//! majority. After the restart, it checks that the node serves and has caught up. It stops at the
 //! first check that fails, and may be run again.
 //!
 //! A rolling migration checks more: before it begins, that every node's dry run succeeds and that
@@ -25,7 +25,7 @@ use super::survey::{are_of_one_cluster, status_of};
 use crate::format::api::answers::{Failure, Members, MigrationCheck, Ready, Status};
 use crate::format::api::requests::Lead;
 
-/// How often a node is asked whether it is as wanted.
+/// The interval between polls of a node.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Options of `aspenctl rolling-restart` and `rolling-migrate`.
@@ -51,14 +51,14 @@ struct Rolling<'a> {
     endpoints: Vec<String>,
     /// Whether a restart is to migrate the node.
     migrates: bool,
-    /// Whether standard output is for one object at the end.
+    /// Whether standard output is reserved for one JSON object at the end.
     json: bool,
 }
 
 pub(super) fn restart(client: &Client, options: &Options, json: bool) -> Result<bool, CtlError> {
     let rolling = Rolling::new(client, options, false, json);
     let nodes = rolling.survey()?;
-    // Leadership is handed over with the admin token, and so is this asked for.
+    // This request needs the admin token, as the handover of leadership does.
     for id in rolling.left_out(&nodes)? {
         rolling.print(&format!(
             "Node {id} is a member, but is not restarted: no endpoint leads to it"
@@ -106,7 +106,7 @@ impl<'a> Rolling<'a> {
         }
     }
 
-    /// Prints progress. Whoever read it may have gone: the nodes need the rest all the same.
+    /// Prints progress. Ignores errors: the restarts must continue even if the reader has gone.
     fn print(&self, text: &str) {
         if self.json {
             return output::remark(text);
@@ -123,7 +123,7 @@ impl<'a> Rolling<'a> {
         Ok(true)
     }
 
-    /// Who the nodes are, and whether they belong together and may restart.
+    /// Gets the status of every node, and checks that all belong to one cluster and may restart.
     fn survey(&self) -> Result<Vec<Status>, CtlError> {
         let mut seen: Vec<Status> = Vec::new();
         for endpoint in &self.endpoints {
@@ -135,7 +135,7 @@ impl<'a> Rolling<'a> {
                 )));
             }
             let id = status.node_id;
-            // The others may have to do without it.
+            // While another node restarts, the cluster may depend on this one.
             let problems = [
                 &status.disk_full,
                 &status.disk_stalled,
@@ -174,7 +174,7 @@ impl<'a> Rolling<'a> {
         Ok(ids.filter(|id| !is_asked(id)).collect())
     }
 
-    /// Fails unless every member is among `nodes`: who is not asked may hold something else.
+    /// Fails unless every member is among `nodes`: a member that is not asked may hold different data.
     fn require_all_members(&self, nodes: &[Status]) -> Result<(), CtlError> {
         match self.left_out(nodes)?.first() {
             None => Ok(()),
@@ -261,7 +261,7 @@ impl<'a> Rolling<'a> {
         Ok(left.remove(0))
     }
 
-    /// Restarts a node, which is `done` once it is back and, if it was to be, migrated.
+    /// Restarts a node. Adds its id to `done` once it is back and, in a migration, serves from SQLite.
     fn restart_one(&self, endpoint: &str, done: &mut Vec<u64>) -> Result<(), CtlError> {
         let status = status_of(self.client, endpoint)?;
         let (id, role) = (status.node_id, &status.role);
@@ -286,7 +286,7 @@ impl<'a> Rolling<'a> {
         }
         self.print(&format!("  {command}"));
         let asked = Instant::now();
-        // What it prints is no result of this program.
+        // The command's output goes to standard error: it is not a result of `aspenctl`.
         let mut shell = Command::new("sh");
         let shell = shell.args(["-c", &command]).stdout(std::io::stderr());
         let ended = shell.status();
@@ -320,7 +320,7 @@ impl<'a> Rolling<'a> {
         self.wait("another one leads", || {
             match status_of(self.client, endpoint) {
                 Ok(status) if status.role != "leader" => Ok(()),
-                // It may have to be asked again.
+                // The handover request may have to be repeated.
                 Ok(_) => Err(match self.client.ask_one::<IgnoredAny>(endpoint, request) {
                     Ok(_) => "it still leads".to_owned(),
                     Err(error) => error.of_one(),
@@ -411,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_what_ssh_takes() {
+    fn the_host_has_the_form_that_ssh_accepts() {
         assert_eq!(host("http://10.0.0.1:8080"), "10.0.0.1");
         assert_eq!(host("https://[fd00::1]:8080/x"), "fd00::1");
         assert_eq!(host("http://node-1"), "node-1");

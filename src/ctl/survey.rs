@@ -1,9 +1,9 @@
 //! Who the members are and who leads, as the nodes report it.
 //!
-//! `/status` has it, for which the ordinary token is enough. It also has the addresses of the other
-//! nodes, as far as its configuration names them. Of the nodes that answer, the one that knows most is
-//! believed: the leader, else one that knows a leader, else the one with the most up-to-date Raft
-//! log. A node that is no member is never believed: what it knows of the members is old.
+//! The data comes from `/status`, which needs only the ordinary token. `/status` also has the addresses
+//! of the other nodes, as far as the node's configuration names them. The survey trusts the best
+//! informed node that answers: the leader, else one that knows a leader, else the one with the most
+//! up-to-date Raft log. It never trusts a node that is not a member, whose list of members is stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,9 +25,9 @@ pub(super) struct Node {
 /// All that the nodes report.
 #[derive(Default)]
 pub(super) struct Survey {
-    /// Those that answer, by id.
+    /// The nodes that answer, by id.
     pub(super) nodes: BTreeMap<u64, Node>,
-    /// Why others do not, by URL.
+    /// The errors of the nodes that do not answer, by URL.
     pub(super) failures: BTreeMap<String, CtlError>,
     /// None where no member answers.
     pub(super) members: Option<Members>,
@@ -44,8 +44,8 @@ impl Node {
         Some(format!("{scheme}://{}", member.http.as_ref()?))
     }
 
-    /// The members. Only the leader knows how they are: where it cannot be asked, this node asks it,
-    /// if the token is enough for that.
+    /// The members. Only the leader knows their state. If the leader cannot be asked directly, this
+    /// node forwards the request to it, provided that the token permits that.
     fn members(&self, client: &Client) -> Members {
         let status = &self.status;
         let leads = status.leader == Some(status.node_id);
@@ -62,8 +62,8 @@ impl Node {
     }
 }
 
-/// Whether no two of them know ids of different clusters. One that was started a moment ago, or
-/// waits to be added, knows none yet.
+/// Whether all nodes that have a cluster id have the same one. A node that has just started, or
+/// waits to be added, has none yet.
 pub(super) fn are_of_one_cluster<'a>(nodes: impl IntoIterator<Item = &'a Status>) -> bool {
     let ids = nodes
         .into_iter()
@@ -72,7 +72,7 @@ pub(super) fn are_of_one_cluster<'a>(nodes: impl IntoIterator<Item = &'a Status>
 }
 
 impl Survey {
-    /// Asks the nodes at the endpoints, and those to which they lead.
+    /// Asks the nodes at the endpoints, and then the members that these nodes report.
     pub(super) fn of(client: &Client) -> Result<Self, CtlError> {
         let mut survey = Self::default();
         survey.ask(client, client.endpoints());
@@ -106,7 +106,7 @@ impl Survey {
         }
     }
 
-    /// Where there may be members that were not asked yet.
+    /// The possible URLs of members that were not asked yet.
     fn others(&self, client: &Client) -> Vec<String> {
         let reported = self.nodes.values().flat_map(|node| {
             let members = node.status.members.iter();
@@ -129,7 +129,7 @@ impl Survey {
         })
     }
 
-    /// Where each member is asked; an error unless all answer.
+    /// The endpoint of each member. Fails unless all members answer.
     pub(super) fn all_members(&self) -> Result<Vec<String>, CtlError> {
         let members = self.known()?.members.iter();
         let endpoints = members.map(|member| match self.nodes.get(&member.id) {

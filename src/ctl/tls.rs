@@ -1,8 +1,8 @@
-//! TLS for `aspenctl`, and whom it trusts.
+//! TLS for `aspenctl`, and which certificates it trusts.
 //!
-//! The node on this machine is found by its configuration, which names its certificate, too: it has
-//! to show exactly that one. Which names are in it does not matter, for `127.0.0.1` seldom is.
-//! Every other node is verified by authorities and by its name.
+//! `aspenctl` finds the local node through its configuration, which also names its certificate. The
+//! node must present exactly that certificate. The names in it are not checked, because they seldom
+//! include `127.0.0.1`. Every other node is verified by authorities and by its name.
 
 use std::fmt;
 use std::io::{self, Read as _, Write as _};
@@ -50,7 +50,7 @@ impl Tls {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(match authorities {
             Some(path) => read(path)?,
-            // What cannot be read is left out: a connection that needs it then fails and says so.
+            // Unreadable certificates are skipped: a connection that needs one fails with an error.
             None => rustls_native_certs::load_native_certs().certs,
         });
         let verified = config(|_, builder| builder.with_root_certificates(roots));
@@ -64,7 +64,7 @@ impl Tls {
         let Some(local) = self.local.as_ref().filter(|local| local.address == address) else {
             return Ok(Arc::clone(&self.verified));
         };
-        // It is read each time: it may be renewed while a command goes on.
+        // Read the certificate each time: it may be renewed while a command runs.
         let wanted = ("certificate", "http.tls_certificate");
         let chain: Result<Vec<CertificateDer<'static>>, _> =
             certificate::all(&local.certificate, wanted);
@@ -94,7 +94,7 @@ fn config(
     Ok(Arc::new(verify(provider, builder).with_no_client_auth()))
 }
 
-/// Most bytes of a file of authorities: many times what a machine trusts.
+/// The maximum size of a file of authorities: many times the size of a machine's trust store.
 const MAX_BYTES: u64 = 16 << 20;
 
 fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, CtlError> {
@@ -115,7 +115,7 @@ fn failed(error: rustls::Error) -> ureq::Error {
     io::Error::new(io::ErrorKind::InvalidData, error).into()
 }
 
-/// Accepts one certificate. Whoever shows it has to prove that it has the key, as always.
+/// Accepts one certificate only. As always, the server must prove that it has the private key.
 #[derive(Debug)]
 struct PinnedCertificate {
     certificate: CertificateDer<'static>,
@@ -239,8 +239,7 @@ impl<T: Transport> fmt::Debug for Encrypted<T> {
     }
 }
 
-/// What is wrong with a node to which no connection came about, and what to do; none where TLS is
-/// not the reason.
+/// Explains a failed connection to a node, and what to do; `None` if TLS is not the reason.
 pub(super) fn trouble(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
     Some(match error {

@@ -1,4 +1,4 @@
-//! What a state machine or a backup is, and whether it is whole.
+//! Describes a state machine or a backup, and verifies its integrity.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(super) struct VerifiedBackup {
     pub(super) idempotency_keys: u64,
     pub(super) idempotency_checksum: String,
     pub(super) last_applied: Option<Position>,
-    /// The cluster that wrote it; none where it had no id, as those of the legacy release.
+    /// The cluster that wrote it; `None` if the cluster had no id, as in the legacy release.
     pub(super) cluster_id: Option<String>,
     /// Its members.
     pub(super) members: Vec<u64>,
@@ -40,7 +40,8 @@ pub(super) struct VerifiedBackup {
     pub(super) contents: Contents,
 }
 
-/// What a path of the command line leads to. A backup must lie [alone](require_alone).
+/// Resolves the symbolic links of a path from the command line. A backup must have no companions
+/// beside it: see [alone](require_alone).
 pub(super) fn named(path: &Path) -> Result<PathBuf, CtlError> {
     let path = durable::follow(path).map_err(|source| CtlError::File {
         operation: "read",
@@ -54,8 +55,8 @@ pub(super) fn named(path: &Path) -> Result<PathBuf, CtlError> {
     Ok(path)
 }
 
-/// Fails if files lie beside `path` that SQLite would play into a backup there. A backup has none of
-/// its own.
+/// Fails if there are companions beside `path`, which SQLite would replay into a backup at that
+/// path. A backup has no companions of its own.
 pub(super) fn require_alone(path: &Path) -> Result<(), CtlError> {
     let mut beside = names::sqlite_companions(path).to_vec();
     beside.retain(|path| durable::exists(path));

@@ -2,8 +2,8 @@
 //! and on nothing else, so that two engines can be compared.
 //!
 //! It is xxh3-128 over the rows in ascending byte order of their keys, each as
-//! `key length (u64 LE), key, value length (u64 LE), value`. xxh3 finds damage,
-//! not forgery; whoever can forge a row can also replace the file.
+//! `key length (u64 LE), key, value length (u64 LE), value`. xxh3 detects damage, not forgery; an
+//! attacker who can forge a row can also replace the file.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// Bytes of the length before each key and each value.
 const LENGTH: usize = size_of::<u64>();
-/// How long a batch must be before [`Digester::drain`] hashes it. So many bytes stay in the
+/// The minimum size of a batch that [`Digester::drain`] hashes. This many bytes stay in the
 /// processor's cache.
 const DRAIN_BYTES: usize = 64 << 10;
 

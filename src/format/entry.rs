@@ -15,8 +15,8 @@ pub const VOTE: &str = "vote";
 pub const COMMITTED: &str = "committed";
 /// Key of the last purged position in the log's metadata table: a [`LogId`].
 pub const LAST_PURGED: &str = "last_purged_log_id";
-/// Key of what says which write-ahead log belongs to the log, and that it has not been
-/// flushed: in the metadata table of a log that was not closed.
+/// Key of the mark that names the log's write-ahead log and says that it has not been flushed. The
+/// mark is in the metadata table of a log that was not closed.
 pub const WAL_MARK: &str = "aspen_journal";
 /// Key of the id of the last write-ahead log that was flushed whole: it may be left over beside a log
 /// that was closed.
@@ -36,7 +36,7 @@ pub struct Vote {
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Where it stands.
+    /// Its position in the log.
     pub log_id: LogId,
     /// What it does.
     pub payload: Payload,
@@ -57,11 +57,11 @@ pub enum Payload {
 /// it cannot fail.
 pub type Request = Change<Box<Idempotent>>;
 
-/// A write that asks for nothing but a change of the data.
+/// A write that only changes the data: it has no idempotency key.
 pub type Plain = Change<Never>;
 
-/// A change of the data, or what is made of one: `O`, which in turn holds a
-/// change that is nothing else, so that no record nests deeper than this.
+/// A change of the data, or a wrapper `O` around one. The wrapper holds only a plain change, so
+/// that no record nests deeper than this.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change<O> {
     /// Sets one key.
@@ -71,7 +71,7 @@ pub enum Change<O> {
         /// Its new value.
         value: String,
     },
-    /// Sets several keys at once; of a key that stands twice the last value counts.
+    /// Sets several keys at once; if a key occurs twice, the last value counts.
     SetMulti {
         /// Keys and values.
         pairs: Vec<(String, String)>,
@@ -90,20 +90,20 @@ pub enum Change<O> {
         /// Its new value.
         value: String,
     },
-    /// Sets and removes several keys at once; no key stands twice.
+    /// Sets and removes several keys at once; no key occurs twice.
     Batch {
         /// Keys and values to set.
         set: Vec<(String, String)>,
         /// Keys to remove.
         delete: Vec<String>,
     },
-    /// Another change, once.
+    /// Wraps another change, which is applied only once.
     Idempotent(O),
     /// Gives the cluster its id. A leader proposes it, never a client.
     Name {
         /// The id.
         cluster: String,
-        /// Whether it takes the place of another one, as where a new cluster begins on old data.
+        /// Whether it replaces an earlier id, as when a new cluster begins on old data.
         anew: bool,
     },
     /// Raises the cluster's feature level. A leader proposes it, never a client.
@@ -116,16 +116,17 @@ pub enum Change<O> {
 /// A change that is made once, however often it is asked for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Idempotent {
-    /// The client's name for this request, as [`idempotency`](super::idempotency) takes it.
+    /// The client's name for this request, in the form that [`idempotency`](super::idempotency)
+    /// accepts.
     pub key: String,
-    /// xxh3-128 of the change's bytes: tells a repetition from another request
-    /// under the same key. It is part of the entry, so that all nodes agree on it.
+    /// xxh3-128 of the change's bytes: distinguishes a retry from a different request with the same
+    /// key. It is part of the entry, so that all nodes agree on it.
     pub fingerprint: u128,
     /// The change.
     pub change: Plain,
 }
 
-/// There is none: a change of this kind is one of the plain ones.
+/// An uninhabited type: a change with this wrapper type is always a plain change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Never {}
 
@@ -190,7 +191,7 @@ impl<O> Change<O> {
     }
 }
 
-/// The kind and size only: keys and values belong into no log.
+/// Shows only the kind and size: keys and values must not appear in the text log.
 impl<O: fmt::Display> fmt::Display for Change<O> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -223,12 +224,12 @@ impl fmt::Display for Never {
 /// What applying an entry did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It was applied; of a delete or a batch, so many keys were there to remove.
+    /// The entry was applied. For a delete or a batch, `deleted` counts the removed keys.
     Done {
         /// Number of keys that existed and are gone.
         deleted: u64,
     },
-    /// A compare-and-set found something else and changed nothing.
+    /// A compare-and-set found an unexpected value and changed nothing.
     /// [`of_conflict`](Self::of_conflict) makes this.
     Conflict {
         /// What the key holds.
@@ -238,10 +239,10 @@ pub enum Outcome {
     ReplayedDone {
         /// The entry that applied it.
         index: u64,
-        /// Number of keys that existed and were gone then.
+        /// Number of keys that this entry removed.
         deleted: u64,
     },
-    /// The same, where it had found something else and changed nothing.
+    /// An idempotent request had been applied before, and had ended in a conflict.
     ReplayedConflict {
         /// The entry that found it.
         index: u64,
@@ -250,9 +251,9 @@ pub enum Outcome {
     },
     /// Another request had the same idempotency key; nothing was done.
     KeyReused,
-    /// As [`Conflict`](Self::Conflict), with a value that is too long to be told.
+    /// As [`Conflict`](Self::Conflict), with a value that is too long to return.
     LargeConflict,
-    /// As [`ReplayedConflict`](Self::ReplayedConflict), with such a value.
+    /// As [`ReplayedConflict`](Self::ReplayedConflict), with a value that is too long to return.
     ReplayedLargeConflict {
         /// The entry that found it.
         index: u64,

@@ -9,7 +9,7 @@ use super::header::MAGIC;
 /// The first bytes of every SQLite database (<https://sqlite.org/fileformat2.html#the_database_header>).
 const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
-/// What a file is, told from its first bytes.
+/// The kind of a file, detected from its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A redb database of any format version.

@@ -1,14 +1,13 @@
-//! A look at a redb file's header without redb: which format version, whether
-//! it was closed cleanly, and which commit it holds.
+//! Reads a redb file's header without redb: the format version, whether the file was closed
+//! cleanly, and which commit it holds.
 //!
 //! Source: `tree_store/page_store/header.rs` of redb 2.6.4 and 4.6.0. The first
 //! 64 bytes hold the magic number, at byte 9 a byte of flags, and the layout;
 //! two commit slots of 128 bytes follow, each protected by xxh3-128.
 //!
-//! Why look at all: the two redb releases that together read every version
-//! panic on each other's files, and redb silently falls back to the previous
-//! commit when the newest one's slot is damaged. A migration must neither panic
-//! nor fall back in silence.
+//! Why Aspen reads the header itself: the two redb releases that together read every version panic
+//! on each other's files, and redb silently falls back to the previous commit when the newest one's
+//! slot is damaged. A migration must neither panic nor fall back silently.
 
 use std::fs::File;
 use std::io;
@@ -70,24 +69,24 @@ impl Commit {
 
 /// Pages of a full region, which no release of redb lets its users change.
 const REGION_PAGES: u64 = 1 << 20;
-/// The most pages before those of a region. Since format 3 there need be none.
-const MOST_REGION_HEAD: u64 = 130;
-/// How often the page of [`TRACKER_OFFSET`] may be doubled, to 1 MiB: 16 TiB need 32 KiB.
-const MOST_TRACKER_DOUBLED: u64 = 8;
+/// The maximum number of header pages of a region. Since format 3 there may be none.
+const MAX_REGION_HEADER_PAGES: u64 = 130;
+/// How often the page at [`TRACKER_OFFSET`] may be doubled: up to 1 MiB. A file of 16 TiB needs 32 KiB.
+const MAX_TRACKER_DOUBLINGS: u64 = 8;
 
-/// Bytes up to which a file may have no more than a header. redb takes memory for all regions of a
-/// file, 270 KB for each 4 GiB, whatever is in them.
-const MOST_HOLLOW: u64 = 1 << 30;
-/// How many times as long a longer file may be as what it takes on the disk. redb doubles a file that
-/// is full, and a file system may compress it.
-const MOST_SPARSE: u64 = 1024;
+/// Up to this length, a file may be a hole except for its header. redb allocates memory for all
+/// regions of a file, 270 KB for each 4 GiB, whatever they contain.
+const MAX_HOLLOW_BYTES: u64 = 1 << 30;
+/// For a longer file, the maximum ratio of its length to its size on the disk. redb doubles a file
+/// that is full, and a file system may compress it.
+const MAX_SPARSE_RATIO: u64 = 1024;
 
 /// Where in a file its pages are.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
     /// Bytes of the smallest page.
     pub page_bytes: u64,
-    /// Pages before those of each region.
+    /// Header pages of each region.
     region_head: u64,
     /// Pages of a full region.
     region_pages: u64,
@@ -98,19 +97,18 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Whether a release of redb has chosen the regions. No checksum protects these numbers, and redb
-    /// 2.6.4 takes as much memory as they ask for.
+    /// Whether the region layout is one that a release of redb writes. No checksum protects these
+    /// numbers, and redb 2.6.4 allocates as much memory as they ask for.
     #[must_use]
     pub fn has_usual_regions(&self) -> bool {
         self.region_pages == REGION_PAGES
-            && self.region_head <= MOST_REGION_HEAD
-            && doubled(self.tracker) <= MOST_TRACKER_DOUBLED
+            && self.region_head <= MAX_REGION_HEADER_PAGES
+            && doubled(self.tracker) <= MAX_TRACKER_DOUBLINGS
     }
 
-    /// The first byte and the length of the page that is written as `number`:
-    /// 20 bits of its place in the region, 20 of the region, and at the top 5
-    /// that say how often the smallest page was doubled. None where the file has
-    /// no such page.
+    /// The offset and the length of the page `number`; `None` if the file has no such page. A page
+    /// number has 20 bits for the index in the region and 20 bits for the region. Its top 5 bits
+    /// say how often the smallest page was doubled.
     #[must_use]
     pub fn place(&self, number: u64) -> Option<(u64, u64)> {
         const PLACE: u64 = 0xf_ffff;
@@ -193,11 +191,11 @@ impl Header {
     /// # Errors
     /// When the file cannot be read, is too short, or is no redb database.
     pub fn read(file: &File) -> Result<Self, HeaderError> {
-        let about = file.metadata().map_err(HeaderError::Read)?;
-        let (length, on_disk) = (about.len(), about.blocks() * 512);
-        let fewest = length / MOST_SPARSE;
-        // Some file systems do not tell, and say zero. Others tell it late.
-        let seems_hollow = length > MOST_HOLLOW && on_disk > 0 && on_disk < fewest;
+        let metadata = file.metadata().map_err(HeaderError::Read)?;
+        let (length, on_disk) = (metadata.len(), metadata.blocks() * 512);
+        let fewest = length / MAX_SPARSE_RATIO;
+        // Some file systems always report zero blocks. Others update the count late.
+        let seems_hollow = length > MAX_HOLLOW_BYTES && on_disk > 0 && on_disk < fewest;
         if seems_hollow && !durable::has_data(file, fewest) {
             return Err(HeaderError::Hollow { length, on_disk });
         }
@@ -211,7 +209,7 @@ impl Header {
         }
     }
 
-    /// Takes a header's bytes and the length of the file that they come from.
+    /// Parses a header's bytes. `length` is the length of the file that they come from.
     ///
     /// # Errors
     /// When they are not a redb database's.
@@ -236,7 +234,7 @@ impl Header {
         !self.closed_cleanly() || self.length != self.expected_length()
     }
 
-    /// Whether redb takes the commit that the primary flag names, without a look at the other.
+    /// Whether redb uses the commit that the primary flag names, without checking the other.
     fn trusts_primary_flag(&self) -> bool {
         self.closed_cleanly() || self.bytes[FLAGS_OFFSET] & TWO_PHASE_COMMIT_BIT != 0
     }
@@ -254,7 +252,7 @@ impl Header {
     }
 
     /// Whether a process died in redb's repair. In format 3, a repair marks the file as sound, then
-    /// ends with a commit in two phases. Until then, what it rolled back is still in the file.
+    /// ends with a two-phase commit. Until then, the rolled-back commit is still in the file.
     fn repair_was_interrupted(&self) -> bool {
         let version = self.bytes[SLOT_OFFSETS[self.primary()]];
         version == 3 && self.bytes[FLAGS_OFFSET] & TWO_PHASE_COMMIT_BIT == 0
@@ -295,17 +293,17 @@ impl Header {
     ///
     /// - In a file that was not closed, the newer one whose checksum holds. A process may have died
     ///   after it wrote a commit and before it changed the primary flag.
-    /// - In a file that was closed cleanly, and after a commit in two phases, the one that the
-    ///   primary flag names, as redb has it. No checksum protects the flag. So a newer commit of
-    ///   other data is an error: most likely a bit has flipped. One of the same data is not, nor is
-    ///   one that a repair went back by: a process that dies while it closes or repairs the file
-    ///   leaves them.
+    /// - In a file that was closed cleanly, and after a two-phase commit, the one that the primary
+    ///   flag names, as in redb. No checksum protects the flag. So a newer commit with different
+    ///   data is an error: most likely a bit has flipped. A newer commit is not an error if it has
+    ///   the same data, or if a repair rolled it back: a process that dies while it closes or
+    ///   repairs the file leaves such commits.
     ///
     /// # Errors
     /// When the slot is damaged, or the primary flag hides newer data.
     pub fn commit(&self) -> Result<Commit, HeaderError> {
         let primary = self.slot(self.primary())?;
-        // The other slot is only a rival: damaged, it holds no newer commit.
+        // The other slot matters only if it holds a newer commit. If it is damaged, it holds none.
         match self.slot(self.primary() ^ 1) {
             Ok(other) if other.transaction_id > primary.transaction_id => {
                 if !self.trusts_primary_flag() {
@@ -337,10 +335,9 @@ impl Header {
         slots.into_iter().find(|slot| *slot != current)
     }
 
-    /// Fails when the file ends before what its header says is in it. Without
-    /// this, redb does, in words for its own developers. A file of format 3
-    /// that was not closed may be of another length than its header says: the
-    /// repair finds what is missing.
+    /// Fails when the file is shorter than its header says. Without this check redb fails, with a
+    /// message for its own developers. A file of format 3 that was not closed may differ from the
+    /// length in its header: the repair finds what is missing.
     ///
     /// # Errors
     /// When bytes are missing at its end.

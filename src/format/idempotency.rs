@@ -1,11 +1,11 @@
-//! What is remembered of idempotent writes: for each key that a client gave,
-//! which request it was, which entry of the log applied it, and what came of it.
+//! The records of idempotent writes. For each key that a client gave, a record identifies the request,
+//! the log entry that applied it, and its outcome.
 //!
-//! What is remembered is part of the replicated state. Only entries of the log change it, never a
-//! clock, so that every node answers a repetition alike. Its number and its bytes are limited. When
-//! a new idempotent write goes over a limit, the oldest ones are removed; nothing else removes any.
-//! Each record has running totals. The difference between those of the newest and of the oldest
-//! tells how much there is.
+//! The records are part of the replicated state. Only log entries change them, never a clock, so that
+//! every node answers a retry in the same way. Their number and their total size are limited. When a
+//! new idempotent write exceeds a limit, the oldest records are removed; nothing else removes any. Each
+//! record has running totals. The difference between the totals of the newest and the oldest record
+//! gives the current number and size.
 //!
 //! The encoding is [`record`]'s; variants are only ever appended. Keys are looked up and
 //! remembered in `src/storage/apply.rs`.
@@ -16,41 +16,40 @@ use super::digest::Digester;
 use super::entry::Outcome;
 use super::record::{self, RecordError};
 
-/// The most idempotent writes that are remembered. At 10,000 a second, these are the writes of the
-/// last 26 s: more than twice the time in which a node tries to have one confirmed. With usual keys
-/// they take about 40 MB in a file and 60 MB in memory.
+/// Maximum number of records. At 10,000 a second, these are the writes of the last 26 s: more than
+/// twice the time in which a node tries to confirm a write. With usual keys they take about 40 MB in a
+/// file and 60 MB in memory.
 #[cfg(not(test))]
 pub const MAX_RECORDS: u64 = 1 << 18;
-/// So few that a test reaches it.
+/// Small enough for a test to reach.
 #[cfg(test)]
 pub const MAX_RECORDS: u64 = 24;
 
-/// The most bytes of all remembered writes together; the oldest one does not count. This bounds
-/// memory and snapshots even if all of them are conflicts with the longest values: 15,000 of these
-/// fit.
+/// Maximum bytes of all records together; the oldest one does not count. This bounds memory and
+/// snapshots even if all records are conflicts with the longest values: 15,000 of these fit.
 #[cfg(not(test))]
 pub const MAX_BYTES: u64 = 64 << 20;
-/// So few that a test reaches it.
+/// Small enough for a test to reach.
 #[cfg(test)]
 pub const MAX_BYTES: u64 = 40 << 10;
 
-/// Bytes that are counted for a record beside its key and value.
+/// Bytes that are counted for a record in addition to its key and value.
 const RECORD_BYTES: usize = 64;
 
-/// What is remembered of one idempotent write, beside its key and the index of its entry.
+/// The record of one idempotent write, without its key and the index of its entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyRecord {
-    /// Which request it was; see [`Idempotent`](super::entry::Idempotent).
+    /// Identifies the request; see [`Idempotent`](super::entry::Idempotent).
     pub fingerprint: u128,
     /// How many idempotent writes there have been, this one included.
     pub total_count: u64,
-    /// How many bytes all of these took.
+    /// Total bytes of the records of these writes.
     pub total_bytes: u64,
-    /// What came of it.
+    /// The outcome of the write.
     pub result: RecordedOutcome,
 }
 
-/// What came of an idempotent write.
+/// The outcome of an idempotent write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordedOutcome {
     /// As [`Outcome::Done`].
@@ -60,7 +59,7 @@ pub enum RecordedOutcome {
     },
     /// As [`Outcome::Conflict`].
     Conflict {
-        /// What the key held.
+        /// The value that the key had.
         current: Option<String>,
     },
     /// As [`Outcome::LargeConflict`].
@@ -100,7 +99,7 @@ impl IdempotencyRecord {
             || self.total_bytes.saturating_sub(oldest.total_bytes) > MAX_BYTES
     }
 
-    /// Its bytes.
+    /// Encodes the record.
     ///
     /// # Errors
     /// Never in practice, though bincode's functions can fail.

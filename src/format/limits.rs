@@ -1,4 +1,4 @@
-//! What a write may hold, whichever way it comes: from a client or through another node.
+//! Limits of a write, whether it comes from a client or through another node.
 //!
 //! All members apply a log entry and all engines store it, so an invalid write is refused before it
 //! enters the log. A key to be deleted may have any length, so that the long keys of legacy data can be
@@ -11,15 +11,15 @@ use super::entry::{Change, Plain, Request};
 /// Maximum bytes of a key to be written. The escaped key (3 bytes for each byte) still fits in the head
 /// of a request. Keys of legacy data may be longer and can be read.
 pub const MAX_KEY_BYTES: usize = 4 << 10;
-/// Bytes of a value to be written. Values of megabytes are in use; each is in
-/// memory several times on its way through log, state machine and answer.
+/// Maximum bytes of a value to be written. Values of several megabytes are in use; each is in memory
+/// several times on its way through the log, the state machine and the response.
 pub const MAX_VALUE_BYTES: usize = 8 << 20;
 /// Maximum keys in a batch: one transaction applies this many without delaying other transactions.
 pub const MAX_BATCH_KEYS: usize = 1024;
 /// Maximum bytes of all keys and values of a batch. This equals the size of the largest pair, because a
 /// batch is also one log entry.
 pub const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
-/// Bytes of an idempotency key: several UUIDs fit.
+/// Maximum bytes of an idempotency key: several UUIDs fit.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 
 /// A node is degraded if SQLite's write-ahead log is larger than this. Checkpoints begin at a third of
@@ -99,7 +99,7 @@ pub fn check_plain(change: &Plain) -> Result<(), InvalidWrite> {
     check_change(change, |never| match *never {})
 }
 
-/// Checks what another node forwards.
+/// Checks a request that another node forwards.
 ///
 /// # Errors
 /// When it may not enter the log.

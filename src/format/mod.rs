@@ -1,5 +1,5 @@
-//! What is inside the files: their kinds, tables, record encodings and digests; and what nodes say
-//! to each other and to clients.
+//! The file formats: file kinds, tables, record encodings and digests. Also the messages that nodes
+//! send to each other and to clients.
 //!
 //! Nothing here decides or changes anything on disk.
 

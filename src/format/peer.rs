@@ -1,9 +1,9 @@
-//! What nodes say to each other, in the encoding of [`record`]:
-//! bincode 1.3, little-endian, fixed-width. There are [versions](super::versions) of it.
-//! Two nodes speak the highest that both know, so that a message never has to be guessed
-//! at. Variants are only ever appended, and sent to those only whose version has them.
+//! The messages between nodes, in the encoding of [`record`]: bincode 1.3, little-endian, fixed-width.
+//! The protocol has [versions](super::versions). Two nodes use the highest version that both support,
+//! so that neither has to guess the format of a message. Variants are only ever appended, and are sent
+//! only to peers whose version has them.
 //!
-//! Nothing here has been checked beyond its shape: who sent it may still lie.
+//! Decoding checks only the structure of a message: its content may still be false.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -12,11 +12,11 @@ use super::entry::{Entry, Request, Vote};
 use super::record::{self, LogId, RecordError, StoredMembership};
 use super::write_result::WriteResult;
 
-/// From this version on, a node tells which vote it gave last: [`Call::ReadIndexWithVote`] and
+/// From this version on, a node reports its last vote: [`Call::ReadIndexWithVote`] and
 /// [`Call::LastVote`].
 pub const TELLS_VOTES: u32 = 3;
 
-/// Which data a node has, and which process works on it.
+/// Identifies a node's data, and the process that runs on that data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     /// Drawn at random with the data directory.
@@ -26,13 +26,13 @@ pub struct Process {
     /// The highest feature level that its release reads.
     #[serde(default)]
     pub feature_level: u32,
-    /// How often the data was started, this time included; 0 if that is not told.
+    /// Number of starts on this data, this one included; 0 if it is not reported.
     #[serde(default)]
     pub starts: u64,
 }
 
 impl Process {
-    /// The session in short.
+    /// A short form of the session.
     #[must_use]
     #[allow(clippy::cast_possible_truncation)] // as random as the rest
     pub fn mark(&self) -> u64 {
@@ -40,29 +40,29 @@ impl Process {
     }
 }
 
-/// The first message on a connection, from the one who connects.
+/// The first message on a connection, from the connecting node.
 ///
-/// This and [`Verdict`] are JSON, so that releases which speak different versions understand
-/// them: fields that are not known are passed over, and new ones have a default.
+/// This and [`Verdict`] are JSON, so that releases which speak different versions understand them:
+/// unknown fields are ignored, and new fields have a default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The lowest and the highest version that it speaks; the highest that both have is spoken.
+    /// The lowest and the highest version that the sender supports; the highest common one is used.
     pub protocols: [u32; 2],
-    /// The cluster that it belongs to.
+    /// The sender's cluster.
     pub cluster: String,
-    /// Its node id.
+    /// The sender's node id.
     pub from: u64,
-    /// The node that it means to reach.
+    /// The node that the sender wants to reach.
     pub to: u64,
-    /// Who speaks.
+    /// The sender's process.
     pub process: Process,
-    /// What for.
+    /// The purpose of the connection.
     #[serde(default)]
     pub purpose: Purpose,
     /// Whether the cluster has not agreed on the id in `cluster` yet, as far as this node knows.
     #[serde(default)]
     pub provisional: bool,
-    /// Index of the membership that it knows.
+    /// Index of the membership that the sender knows.
     #[serde(default)]
     pub members_at: Option<u64>,
     /// The addresses of `from` and `to` in that membership.
@@ -71,7 +71,7 @@ pub struct Hello {
     /// The feature level of its cluster.
     #[serde(default)]
     pub feature_level: u32,
-    /// Whether this process has led, or followed a leader: a majority has let it in.
+    /// Whether this process has led, or followed a leader: a majority has admitted it.
     #[serde(default)]
     pub admitted: bool,
     /// The [marks](Process::mark) of the last processes on its data, its own first.
@@ -79,16 +79,16 @@ pub struct Hello {
     pub history: Vec<u64>,
 }
 
-/// What somebody connects for.
+/// Why a node connects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {
     /// To send requests.
     #[default]
     Requests,
-    /// To hear who answers at this address; nothing follows.
+    /// To learn which node listens at this address; nothing follows.
     Identify,
-    /// To tell this process of the node that it is barred, and why; nothing follows.
+    /// To notify the given process of the receiver that it is barred, with the reason; nothing follows.
     Bar(Process, String),
 }
 
@@ -96,19 +96,19 @@ pub enum Purpose {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// There will be no connection, and why.
+    /// The connection is refused, with the reason.
     Refused(String),
-    /// The same, because the one who listens is of another cluster.
+    /// The connection is refused, because the listening node belongs to another cluster.
     OtherCluster(String),
-    /// Say hello once more, to prove that the process still runs.
+    /// The connecting node must repeat its hello, to prove that its process still runs.
     Again,
     /// Requests may follow.
     Accepted {
-        /// The version that is spoken.
+        /// The negotiated protocol version.
         protocol: u32,
-        /// Who listens.
+        /// The listening node's process.
         process: Process,
-        /// The cluster of both.
+        /// The cluster of both nodes.
         cluster: String,
         /// Whether the cluster has agreed on that id.
         agreed: bool,
@@ -116,18 +116,18 @@ pub enum Verdict {
         #[serde(default)]
         history: Vec<u64>,
     },
-    /// There will be no connection, and the one who connected takes no part any more.
+    /// The connection is refused, and the connecting node no longer takes part in the cluster.
     Barred(String),
-    /// There will be no connection yet: the one who listens migrates its data.
+    /// The connection is refused for now: the listening node is migrating its data.
     Migrating(MigrationProgress),
 }
 
-/// How far a node's migration is.
+/// The progress of a node's migration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationProgress {
-    /// What is done of it, in percent.
+    /// The completed part, in percent.
     pub percent: u8,
-    /// About how many seconds it still takes, once that can be told.
+    /// Estimated seconds until the end, once an estimate is possible.
     #[serde(default)]
     pub seconds_left: Option<u64>,
 }
@@ -135,7 +135,7 @@ pub struct MigrationProgress {
 /// A request for a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidacy {
-    /// What the candidate asks for.
+    /// The vote that the candidate asks for.
     pub vote: Vote,
     /// Its last entry.
     pub last_log_id: Option<LogId>,
@@ -154,35 +154,36 @@ pub enum Call {
     Transfer {
         /// The leader that hands over.
         from: Vote,
-        /// Who shall lead.
+        /// The next leader.
         to: u64,
-        /// What it must have for that.
+        /// The entry that the next leader must have.
         last_log_id: Option<LogId>,
     },
     /// Writes for the leader; answered by [`Answer::Written`].
     Write(Vec<Request>),
     /// Which entry must be applied before a read; answered by [`Answer::ReadIndex`].
     ReadIndex,
-    /// What an operator wants, for the leader; answered by [`Answer::Commanded`].
+    /// An operator's command for the leader; answered by [`Answer::Commanded`].
     Command(Command),
     /// As [`Call::ReadIndex`], confirmed by the leader's lease.
     LeaseRead,
-    /// Does your disk take writes, and could you lead; answered by [`Answer::Disk`].
+    /// Asks whether the receiver's disk accepts writes, and whether the receiver could lead; answered
+    /// by [`Answer::Disk`].
     Disk,
-    /// What do you hold at the entry of this index; asked again until it is known, and answered by
-    /// [`Answer::Held`].
+    /// Asks for the receiver's digests at the entry with this index; repeated until they are known, and
+    /// answered by [`Answer::Held`].
     Hold(u64),
-    /// What the members hold; answered by [`Answer::Noted`].
+    /// The result of comparing the members' data; answered by [`Answer::Noted`].
     Compared(Comparison),
-    /// How are you; answered by [`Answer::Condition`].
+    /// Asks for the receiver's condition; answered by [`Answer::Condition`].
     Condition,
-    /// As [`Call::ReadIndex`], and the vote that the one who asks gave last.
+    /// As [`Call::ReadIndex`], with the sender's last vote.
     ReadIndexWithVote(Option<Vote>),
-    /// Which vote did you give last; answered by [`Answer::LastVote`].
+    /// Asks for the receiver's last vote; answered by [`Answer::LastVote`].
     LastVote,
 }
 
-/// What a node says of itself, for an operator who asks another one.
+/// A node's report on itself, for an operator who queries another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberCondition {
     /// Its release.
@@ -191,27 +192,27 @@ pub struct MemberCondition {
     pub backend: String,
     /// The last entry that it has applied.
     pub applied: Option<u64>,
-    /// Bytes that are free on its disk, for others than root.
+    /// Bytes that are free on its disk, for users other than root.
     pub free_bytes: Option<u64>,
     /// When a backup of it was last kept, in seconds since 1970.
     pub last_backup: Option<u64>,
 }
 
-/// What a comparison of members has found.
+/// The result of comparing the members' data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
     /// Index of the last entry that all had applied.
     pub at: u64,
-    /// The members that were compared; those in one group hold the same.
+    /// The members that were compared; those in one group hold the same data.
     pub groups: Vec<Vec<u64>>,
 }
 
-/// What a node holds at an entry.
+/// The digests of a node's data at an entry, or why there are none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeldData {
-    /// It reads its data.
+    /// The node is still reading its data.
     Reading,
-    /// It has applied more than that entry already, does not get there, or cannot read.
+    /// The node has already applied later entries, does not reach that entry, or cannot read its data.
     NotThere,
     /// Count and digest of its keys, and of the idempotent writes that it remembers.
     Digests([(u64, u128); 2]),
@@ -222,7 +223,7 @@ pub enum HeldData {
 pub enum Command {
     /// Hand leadership over: to this voter, or to the best one.
     Lead(Option<u64>),
-    /// Who the members are and how they are.
+    /// List the members and their states.
     Members,
     /// Add this node, change its address, or make it a voter.
     SetMember {
@@ -253,35 +254,35 @@ pub enum Answer {
     },
     /// To a transfer.
     Transferred(Transferred),
-    /// To writes: what became of each, in their order.
+    /// To writes: the result of each, in the same order.
     Written(Vec<WriteResult>),
-    /// The entry that has to be applied before a read; `None` from one who does not lead.
+    /// The entry that has to be applied before a read; `None` from a node that is not the leader.
     ReadIndex(Option<LogId>),
     /// To a command.
     Commanded(Result<CommandOutcome, Refusal>),
-    /// To one who is not a member, according to the membership at this index.
+    /// To a node that is not a member, according to the membership at this index.
     NoMember(u64),
     /// About this node's disk.
     Disk {
-        /// Whether the disk takes writes.
+        /// Whether the disk accepts writes.
         writes: bool,
         /// Whether this node could lead, too.
         leads: bool,
     },
-    /// What this node holds.
+    /// The digests of this node's data, or why there are none.
     Held(HeldData),
-    /// It is noted.
+    /// The comparison is recorded.
     Noted,
-    /// How this node is.
+    /// This node's condition.
     Condition(MemberCondition),
     /// The vote that this node gave last.
     LastVote(Option<Vote>),
 }
 
-/// What came of a command.
+/// The outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandOutcome {
-    /// Who leads now, and in which term.
+    /// The current leader and its term.
     Leadership {
         /// Its id.
         leader: u64,
@@ -310,7 +311,7 @@ pub struct MemberState {
     pub voter: bool,
     /// How many entries of the leader's log it does not have yet.
     pub lag: Option<u64>,
-    /// Milliseconds since the leader last had an answer of it.
+    /// Milliseconds since the leader last received an answer from it.
     pub last_heard_ms: Option<u64>,
 }
 
@@ -323,20 +324,20 @@ pub enum Refusal {
     NoMember(String),
     /// Nothing was done: the cluster must not change like that.
     Refused(String),
-    /// It is not done yet; asked again later, it may be.
+    /// The command is not complete yet; a later retry may complete it.
     NotYet(String),
-    /// It may or may not happen.
+    /// The command may or may not take effect.
     Unconfirmed,
 }
 
-/// What became of a transfer.
+/// The result of a leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Transferred {
     /// It is under way.
     Accepted,
-    /// Another vote came between.
+    /// The vote has changed in the meantime.
     VoteChanged(Vote),
-    /// Entries that the new leader needs are not durable here yet; the last durable one.
+    /// Entries that the new leader needs are not durable here yet. The field is the last durable entry.
     Behind(Option<LogId>),
 }
 
@@ -353,10 +354,10 @@ pub struct Append {
     pub entries: Vec<Entry>,
 }
 
-/// The answer to an [`Append`]. All but the first end the stream.
+/// The answer to an [`Append`]. Every variant except the first ends the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Appended {
-    /// All up to here is durable.
+    /// All entries up to this one are durable.
     Upto(Option<LogId>),
     /// This entry is not there.
     Conflict(LogId),
@@ -364,7 +365,7 @@ pub enum Appended {
     HigherVote(Vote),
 }
 
-/// The first message of a snapshot; its bytes follow, from where the answer says.
+/// The first message of a snapshot; its bytes follow, from the offset in the answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHead {
     /// The leader.
@@ -379,20 +380,21 @@ pub struct SnapshotHead {
     pub feature_level: u32,
     /// Its length.
     pub bytes: u64,
-    /// XXH3-128 of all its bytes, which also tells it from every other one.
+    /// XXH3-128 of all its bytes, which also distinguishes it from every other snapshot.
     pub digest: u128,
 }
 
-/// The answers to a snapshot: first where to begin, then, when it is installed, the vote.
+/// The answers to a snapshot: first the offset to begin at, then, after the installation, the vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotAnswer {
     /// Send the bytes from here.
     From(u64),
-    /// It is installed, or not needed, or from a leader of the past, as the vote in effect tells.
+    /// The snapshot is installed, is not needed, or came from a former leader, as the current vote
+    /// shows.
     Done(Vote),
 }
 
-/// A message's bytes.
+/// Encodes a message.
 ///
 /// # Errors
 /// Never in practice, though bincode's functions can fail.

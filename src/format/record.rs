@@ -1,7 +1,7 @@
 //! The legacy records: Raft metadata in the encoding of bincode 1.3 (little-endian,
 //! fixed-width integers). Every release must be able to read them.
 //!
-//! Keys and values are no records: they are stored as plain text.
+//! Keys and values are not records: they are stored as plain text.
 //!
 //! bincode 1.3.3 is pinned and gets no new releases; nothing outside this module names it.
 
@@ -24,14 +24,14 @@ pub const CLUSTER: &str = "aspen_cluster";
 /// Key of the cluster's feature level in the metadata tables of both engines, once it was raised.
 pub const FEATURE_LEVEL: &str = "aspen_feature_level";
 
-/// Most bytes of all records in a table of metadata. The largest record, a membership, takes about a
-/// hundred for each member.
+/// Maximum bytes of all records in a metadata table. The largest record, a membership, takes about a
+/// hundred bytes for each member.
 const MAX_METADATA_BYTES: usize = 4 << 20;
-/// What each record takes in memory beside its bytes.
+/// Memory overhead of each record.
 const OVERHEAD_BYTES: usize = 64;
 
-/// Counts the memory that the records of a table of metadata take, and limits it: somebody else may
-/// have made the file.
+/// Counts the memory that the records of a table of metadata take, and limits it: the file may be
+/// untrusted.
 #[derive(Debug, Default)]
 pub struct MetadataSize(usize);
 
@@ -102,7 +102,7 @@ pub enum RecordError {
     /// Its bytes do not decode, or something follows them.
     #[error("the record {name:?} ({bytes} bytes) cannot be decoded; the data is damaged")]
     Damaged {
-        /// Its key, or what it is.
+        /// Its key, or its kind.
         name: &'static str,
         /// Its length.
         bytes: usize,
@@ -211,7 +211,7 @@ pub(crate) fn encode_as_consensus_does<T: Serialize>(value: &T) -> Result<Vec<u8
 }
 
 pub(super) fn encode<T: Serialize>(name: &'static str, value: &T) -> Result<Vec<u8>, RecordError> {
-    // Its defaults: little-endian, fixed-width integers.
+    // bincode's defaults: little-endian, fixed-width integers.
     bincode::serialize(value).map_err(|source| RecordError::Damaged {
         name,
         bytes: 0,
@@ -224,7 +224,7 @@ pub(super) fn decode<'a, T: Deserialize<'a>>(
     bytes: &'a [u8],
 ) -> Result<T, RecordError> {
     use bincode::Options as _;
-    // The limit keeps a damaged length from asking for memory that the record cannot fill.
+    // The limit keeps a damaged length field from allocating more memory than the record can fill.
     bincode::DefaultOptions::new()
         .with_fixint_encoding()
         .reject_trailing_bytes()

@@ -1,17 +1,16 @@
 //! The leaves of one table of a redb file, read in the order of the file.
 //!
-//! redb returns rows in key order, and on disk their pages lie anywhere. Reading them one by one is
-//! 15 to 100 times slower than reading the file in sequence. So the walk over the branches
-//! (`redb_tree`) notes where all leaves of a table are, and they are read from the first byte to
-//! the last.
+//! redb returns rows in key order, and on disk their pages lie anywhere. Reading them one by one is 15
+//! to 100 times slower than reading the file in sequence. So the walk over the branches (`redb_tree`)
+//! records where all leaves of a table are, and the leaves are then read in file order.
 //!
-//! The checksum of each leaf is in its parent. To remember 16 bytes for each leaf would take
-//! gigabytes for a large file. So only a sum is kept, to which each leaf adds a hash of its place
-//! and its checksum. If the leaves have another sum when they are read, something is damaged, and
+//! The checksum of each leaf is in its parent. To remember 16 bytes for each leaf would take gigabytes
+//! for a large file. So only a sum is kept, to which each leaf adds a hash of its position and its
+//! checksum. If the leaves have another sum when they are read, something is damaged, and
 //! [`read`](Leaves::read) does not say where.
 //!
-//! Invariants: memory holds two bits for each page of the file, and a chunk; each
-//! page is read once; no row may be trusted before `read` has answered `true`.
+//! Invariants: memory holds two bits for each page of the file, and a chunk; each page is read once; no
+//! row may be trusted before `read` has returned `true`.
 
 use std::io;
 
@@ -21,10 +20,10 @@ use super::redb_page::{self, LEAF, Next, PAGE_BYTES, PageSet, ReadAt, Tree};
 
 /// Bytes read at once, unless a leaf is longer.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// The longest leaf that is read here: whoever sorts has it in memory several times.
+/// The longest leaf that is read here: sorting keeps several copies of it in memory.
 pub const LONGEST_LEAF_BYTES: u64 = 16 << 20;
 
-/// A hash of the places of pages, one after the other: another order has another hash.
+/// A hash of a sequence of page offsets: a different order gives a different hash.
 #[derive(Default)]
 pub struct OrderHash(Xxh3);
 
@@ -41,13 +40,13 @@ impl OrderHash {
     }
 }
 
-/// Where the leaves of a table are, and the sum that proves what they hold.
+/// Where the leaves of a table are, and the sum that verifies their content.
 pub struct Leaves {
     table: String,
     file_bytes: u64,
-    /// What the leaves hold, the same in all.
+    /// The layout of the leaves, which is the same for all of them.
     tree: Option<Tree>,
-    /// The depth of the first leaf. `redb_tree` takes each page at this depth for a leaf.
+    /// The depth of the first leaf. `redb_tree` assumes that each page at this depth is a leaf.
     depth: Option<u8>,
     /// The first page of each leaf.
     first_pages: PageSet,
@@ -125,13 +124,13 @@ impl Leaves {
         self.bytes
     }
 
-    /// Whether one has more than [`LONGEST_LEAF_BYTES`]: then they cannot be read.
+    /// Whether a leaf has more than [`LONGEST_LEAF_BYTES`]: then the leaves cannot be read.
     #[must_use]
     pub fn has_longer(&self) -> bool {
         self.has_longer
     }
 
-    /// Notes the tree's next leaf, which lies within the file.
+    /// Records the tree's next leaf, which lies within the file.
     pub(super) fn add(&mut self, leaf: &Next) {
         self.tree = self.tree.or(Some(leaf.tree));
         self.depth = self.depth.or(Some(leaf.depth));
@@ -150,8 +149,8 @@ impl Leaves {
         self.bytes += leaf.length;
     }
 
-    /// Hands every leaf to `sink`, in the order of the file. Answers whether they
-    /// are what their parents say: if not, nothing of it may be used.
+    /// Passes every leaf to `sink`, in file order. Returns whether the leaves match the checksums in
+    /// their parents. If not, none of the leaves may be used.
     ///
     /// # Errors
     /// When the file cannot be read, or `sink` fails.
@@ -217,8 +216,7 @@ impl Leaves {
     }
 }
 
-/// What a leaf adds to the sum: its place counts, so that two leaves cannot have
-/// changed places.
+/// A leaf's contribution to the sum. It includes the offset, so that two swapped leaves are detected.
 fn leaf_hash(at: u64, length: u64, checksum: u128) -> u128 {
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&at.to_le_bytes());

@@ -1,15 +1,15 @@
-//! A page of a redb file: where in it keys, values and children are.
+//! The layout of a page of a redb file: the positions of keys, values and children.
 //!
-//! Nothing is taken for granted: what lies outside of a page is none.
+//! Every access is bounds-checked: a range outside the page gives `None`.
 //!
 //! Source of the layout: `docs/design.md` and `tree_store/btree_base.rs` of redb 2.6.4 and 4.6.0.
 
 use std::io;
 
-/// Reads at a byte of the file.
+/// Reads at a byte offset of the file.
 pub(super) type ReadAt<'a> = &'a mut dyn FnMut(u64, &mut [u8]) -> io::Result<()>;
 
-/// redb's page size: both releases that are linked here take no other.
+/// redb's page size: the two releases that are linked here accept no other.
 pub(super) const PAGE_BYTES: u64 = 4096;
 
 /// The first byte of a page.
@@ -21,12 +21,12 @@ pub(super) const BRANCH_HEAD: usize = 8;
 /// Checksum and page number of a child.
 const CHILD_BYTES: usize = 16 + 8;
 
-/// What the pages of a tree hold, which decides where in them things are.
+/// The key and value types of a tree, which determine the layout of its pages.
 #[derive(Clone, Copy)]
 pub(super) struct Tree {
-    /// Bytes of a key, if all have the same.
+    /// Bytes of a key, if keys have a fixed width.
     pub(super) key: Option<usize>,
-    /// Bytes of a value, if all have the same.
+    /// Bytes of a value, if values have a fixed width.
     pub(super) value: Option<usize>,
     pub(super) holds: ValueKind,
 }
@@ -34,14 +34,14 @@ pub(super) struct Tree {
 /// What the values of a tree are.
 #[derive(Clone, Copy)]
 pub(super) enum ValueKind {
-    /// Bytes that mean nothing here.
+    /// Opaque bytes.
     Rows,
-    /// The same, in leaves that are left for later.
+    /// Opaque bytes, in leaves that are read later.
     RowsForLater,
-    /// The same, and only the first page is looked at.
+    /// Opaque bytes; only the root page of the tree is checked.
     RowsUnread,
-    /// Definitions of the user's tables or of redb's own, each with the root of its
-    /// tree. Those of the user's are not followed where only tables are wanted.
+    /// Definitions of the user's tables or of redb's own, each with the root of its tree. The trees of
+    /// the user's tables are not followed if only the list of tables is needed.
     Tables { follow: bool, of_user: bool },
     /// Sets of values of this width, each inline or as a tree.
     Sets { value: Option<usize> },
@@ -60,7 +60,7 @@ pub(super) struct Next {
 pub(super) struct PageSet(Vec<u64>);
 
 impl PageSet {
-    /// None of the pages of a file of so many bytes.
+    /// An empty set for a file of `file_bytes` bytes.
     pub(super) fn new(file_bytes: u64) -> Self {
         let words = usize::try_from(file_bytes / PAGE_BYTES / 64 + 1).unwrap_or_default();
         Self(vec![0; words])
@@ -83,7 +83,7 @@ impl PageSet {
         word.is_some_and(|word| word & (1 << (page % 64)) != 0)
     }
 
-    /// The first one from `page` on.
+    /// The first page in the set at or after `page`.
     pub(super) fn first_from(&self, page: u64) -> Option<u64> {
         let mut word = usize::try_from(page / 64).ok()?;
         let mut bits = self.0.get(word)? & (u64::MAX << (page % 64));
@@ -95,8 +95,8 @@ impl PageSet {
     }
 }
 
-/// The part of a page that its checksum covers, or none where the page cannot
-/// be what its parent refers to.
+/// The part of a page that its checksum covers, or `None` if the page is malformed and so cannot be the
+/// one that its parent refers to.
 pub(super) fn content(page: &[u8], tree: Tree) -> Option<&[u8]> {
     let last = count(page).checked_sub(1)?;
     let end = match *page.first()? {
@@ -160,7 +160,7 @@ pub(super) fn value(page: &[u8], tree: Tree, n: usize) -> Option<&[u8]> {
     page.get(start..pair_end(page, tree, n)?)
 }
 
-/// Pairs of a leaf, keys of a branch.
+/// The number of pairs in a leaf, or of keys in a branch.
 pub(super) fn count(page: &[u8]) -> usize {
     let count = page.get(2..4).and_then(|bytes| bytes.try_into().ok());
     usize::from(u16::from_le_bytes(count.unwrap_or_default()))

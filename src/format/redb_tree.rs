@@ -1,21 +1,18 @@
 //! A walk over the B-trees of a redb file, without redb: it verifies every
 //! checksum, and that the pages form trees that redb can follow.
 //!
-//! A valid checksum shows that a page is as it was written, not that it makes
-//! sense. redb follows a tree by recursion. Release 2.6.4 does so without a
-//! limit: a tree of valid pages that is 60,000 levels deep overflows its stack.
-//! One of 60 levels, in which each branch refers to the same child twice, keeps
-//! it busy for ever. So a file that somebody else may have made is walked here
-//! first.
+//! A valid checksum shows that a page is as it was written, not that it makes sense. redb follows a
+//! tree by recursion. Release 2.6.4 does so without a limit: a tree of valid pages that is 60,000
+//! levels deep overflows its stack. A tree of 60 levels, in which each branch refers to the same child
+//! twice, keeps redb busy for ever. So an untrusted file is walked here first.
 //!
 //! Invariants: no recursion; no page is visited twice, so that the time is
 //! bounded by the length of the file; no path has more than [`MAX_DEPTH`] pages;
 //! a page whose checksum fails is not followed; memory holds one page, a bit for
 //! every page of the file and the children that are still to be visited.
 //!
-//! Branches are a hundredth of a file and tell where all leaves are. So the
-//! leaves of one table can be left for later, to be read in the order of the
-//! file ([`Leaves`]).
+//! Branches are a hundredth of a file and give the positions of all leaves. So the leaves of one table
+//! can be left for later, to be read in the order of the file ([`Leaves`]).
 //!
 //! redb 2.6.4 and 4.6.0 define tables in `tree_store/table_tree_base.rs`.
 
@@ -30,15 +27,14 @@ use super::redb_page::{
     count, key, number, value,
 };
 
-/// The most pages between a root and a leaf, both included. redb 4.6.0 has the
-/// same limit. A branch has two children at least, so no tree that redb makes
-/// comes near it.
+/// Maximum number of pages between a root and a leaf, both included. redb 4.6.0 has the same limit. A
+/// branch has two children at least, so no tree that redb makes comes near it.
 pub const MAX_DEPTH: u8 = 128;
 
-/// The longest page in a file that Aspen made. SQLite takes no longer row, so no node does.
+/// The longest page in a file that Aspen made. SQLite accepts no longer row, so no node accepts one.
 pub const LONGEST_PAGE_BYTES: u64 = 1 << 30;
 
-/// The most tables in a file that Aspen made; it makes seven.
+/// Maximum number of tables in a file that Aspen made; it makes seven.
 const MOST_TABLES: usize = 16;
 /// The table in which redb keeps savepoints. Each savepoint refers to further trees.
 const SAVEPOINTS: &[u8] = b"persistent_savepoints";
@@ -67,7 +63,7 @@ pub enum TreeError {
     /// A page number lies outside the file, or outside its regions.
     #[error("a page refers to page {0:#x}, which is not in the file")]
     Outside(u64),
-    /// A page with a valid checksum says nonsense.
+    /// A page has a valid checksum but invalid content.
     #[error("the page at byte {at} is malformed, though its checksum is valid: it {what}")]
     Malformed {
         /// Where it begins.
@@ -75,7 +71,7 @@ pub enum TreeError {
         /// What is wrong with it.
         what: &'static str,
     },
-    /// A page is not what its parent says.
+    /// A page does not match the checksum in its parent.
     #[error("the page at byte {0} does not match its checksum")]
     Checksum(u64),
     /// The header describes a file that no redb makes.
@@ -110,8 +106,9 @@ pub enum Scope {
     /// What redb reads to open a file and to list its tables: all but the rows
     /// of the user's tables.
     Tables,
-    /// The same of a file that only Aspen writes, and the first page of each table. The file may have
-    /// few trees only: redb 4.6.0 may read all of it for each, before it finds that it is no tree.
+    /// Like `Tables`, plus the first page of each table, for a file that only Aspen writes. The file
+    /// may have only a few trees: redb 4.6.0 may read the whole file for each one, before it finds that
+    /// the pages form no tree.
     OwnTables,
 }
 
@@ -158,7 +155,7 @@ pub fn walk_all(
     }
 }
 
-/// The numbers of the pages that `page` refers to, in key order; none if it is no branch.
+/// The numbers of the pages that `page` refers to, in key order; none if it is not a branch.
 pub fn children(page: &[u8]) -> impl Iterator<Item = u64> {
     let children = match page.first() {
         Some(&BRANCH) => count(page) + 1,
@@ -168,7 +165,7 @@ pub fn children(page: &[u8]) -> impl Iterator<Item = u64> {
     (0..children).filter_map(move |child| number(page, numbers + 8 * child))
 }
 
-/// Bytes of the longest page that `page` refers to; 0 if it is no branch.
+/// Bytes of the longest page that `page` refers to; 0 if it is not a branch.
 #[must_use]
 pub fn longest_child(page: &[u8]) -> u64 {
     let lengths = children(page).map(|number| PAGE_BYTES << doubled(number));
@@ -241,7 +238,8 @@ fn walk_trees(
             continue;
         }
         let length = usize::try_from(next.length).map_err(io::Error::other)?;
-        // A row may have gigabytes. Without the memory for it, this is an error and no abort.
+        // A row may have gigabytes. Without the memory for it, this returns an error and does not
+        // abort.
         page.try_reserve_exact(length.saturating_sub(page.len()))
             .map_err(io::Error::from)?;
         page.resize(length, 0);
@@ -271,8 +269,8 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// Whether the page is a leaf to be read later. A page as deep as the first leaf is
-    /// taken for a leaf without a look at it; [`Leaves::read`] notices if it is none.
+    /// Whether the page is a leaf to be read later. A page as deep as the first leaf is assumed to be a
+    /// leaf and is not read now; [`Leaves::read`] detects a page that is not a leaf.
     fn is_for_later(&mut self, next: &Next) -> bool {
         match (&mut self.later, next.tree.holds) {
             (Some(leaves), ValueKind::RowsForLater) if leaves.depth() == Some(next.depth) => {
@@ -323,8 +321,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Queues the pages that a page refers to. Its checksum was right. Like redb, this
-    /// looks at the whole page, though the checksum may cover only a part of it.
+    /// Queues the pages that a page refers to. Its checksum was right. Like redb, this function parses
+    /// the whole page, though the checksum may cover only a part of it.
     fn follow(&mut self, page: &[u8], from: &Next) -> Result<(), TreeError> {
         let malformed = |what| TreeError::Malformed { at: from.at, what };
         if matches!(from.tree.holds, ValueKind::RowsUnread) {
@@ -413,7 +411,7 @@ impl Walk<'_> {
     }
 }
 
-/// The tree of a table: `None` if this is no definition, `Some(None)` if the table is empty.
+/// The tree of a table: `None` if the definition is invalid, `Some(None)` if the table is empty.
 #[allow(clippy::option_option)]
 fn tree_of_table(definition: &[u8]) -> Option<Option<(&[u8; ROOT_BYTES], Tree)>> {
     // Type, number of rows, whether there is a root, the root, and the widths.

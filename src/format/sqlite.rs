@@ -42,9 +42,9 @@ pub const IDEMPOTENCY: &str = "aspen_idempotency";
 
 /// Bytes of a page in the files that we make, as in legacy ones.
 pub const PAGE_BYTES: u32 = 4096;
-/// Most bytes of a row (`SQLITE_MAX_LENGTH` as SQLite ships).
+/// Maximum bytes of a row (`SQLITE_MAX_LENGTH` as SQLite ships).
 pub const MAX_ROW_BYTES: u64 = 1_000_000_000;
-/// Bytes that a row may need beside its key and value.
+/// Bytes that a row may need in addition to its key and value.
 pub const ROW_OVERHEAD_BYTES: u64 = 32;
 
 /// How long a statement waits for another connection's lock: longer than any
@@ -220,17 +220,16 @@ pub enum Access {
 /// Opens a state machine as the node does. The file must exist and have its tables.
 ///
 /// # Errors
-/// When the file is missing, empty, forbidden, damaged or something else.
+/// When the file is missing, empty, inaccessible, damaged or not a state machine.
 pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
     let file = |source| OpenError::File {
         path: path.to_owned(),
         source,
     };
-    // SQLite says only "unable to open"; the operating system says why. And SQLite
-    // takes an empty file for an empty database, which here would be lost data.
-    // Nor does it name the link or pipe that somebody has put in place of a file.
-    // The checks use the path: opening and closing the file here would drop every lock that
-    // this process's connections hold on it (<https://sqlite.org/howtocorrupt.html>).
+    // SQLite says only "unable to open"; the operating system says why. SQLite also treats an empty
+    // file as an empty database, which here would mean lost data. Nor does it report that a link or a
+    // pipe has replaced the file. The checks use the path: opening and closing the file here would drop
+    // every lock that this process's connections hold on it (<https://sqlite.org/howtocorrupt.html>).
     let wanted = match access {
         Access::Write => AccessFlags::R_OK | AccessFlags::W_OK,
         Access::Read => AccessFlags::R_OK,
@@ -381,8 +380,8 @@ pub fn metadata(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Ve
     rows.collect()
 }
 
-/// Hands every remembered idempotent write to `sink`, in the order of the log:
-/// the index of its entry, the client's key, its record. An error ends the walk.
+/// Passes every remembered idempotent write to `sink`, in the order of the log: the index of its entry,
+/// the client's key, its record. An error ends the walk.
 ///
 /// # Errors
 /// When the table cannot be read. A missing table is not an error.

@@ -1,18 +1,19 @@
-//! What tells which releases work together; the policy is `docs/compatibility.md`.
+//! The version numbers that determine which releases work together; the policy is
+//! `docs/compatibility.md`.
 //!
 //! Two nodes agree on a *protocol* at each connection: the highest that both speak.
 //!
-//! Every member must be able to read what is written, also a member that is down now. So a cluster
-//! has a *feature level*. Its leader raises the level, by an entry, once all members run a release
-//! that reads the next one. Whatever is new in the log, in the state machine or in snapshots is
-//! written only at the level that brought it. The level never sinks: an older release refuses the
-//! data from then on.
+//! Every member must be able to read what is written, also a member that is down now. So a cluster has
+//! a *feature level*. Its leader raises the level, by an entry, once all members run a release that
+//! reads the next one. Whatever is new in the log, in the state machine or in snapshots is written only
+//! at the level that introduced it. The level never decreases: an older release refuses the data from
+//! then on.
 
-/// The lowest and the highest version of what nodes say to each other ([`peer`](super::peer)) that
-/// this release speaks. 0.1.0 spoke 1, without TLS, and no other.
+/// The lowest and the highest version of the peer protocol ([`peer`](super::peer)) that this release
+/// speaks. 0.1.0 spoke 1, without TLS, and no other.
 const PROTOCOLS: [u32; 2] = [2, 3];
 
-/// The highest feature level that this release reads. 0 is what a cluster begins with.
+/// The highest feature level that this release reads. A cluster begins at level 0.
 const FEATURE_LEVEL: u32 = 0;
 
 /// The lowest and the highest version of the peer protocol that this process speaks.
@@ -27,7 +28,7 @@ pub fn feature_level() -> u32 {
     FEATURE_LEVEL + releases_ahead()
 }
 
-/// The version that is spoken with somebody who speaks `others`, if there is one.
+/// The version to use with a peer that supports the range `others`, if there is a common one.
 #[must_use]
 pub fn common_protocol(others: [u32; 2]) -> Option<u32> {
     let ours = protocols();
@@ -35,8 +36,8 @@ pub fn common_protocol(others: [u32; 2]) -> Option<u32> {
     (highest >= ours[0].max(others[0])).then_some(highest)
 }
 
-/// How many releases a test has this process be ahead (`ASPEN_TEST_RELEASES_AHEAD`). It differs from
-/// this release in nothing but these numbers.
+/// For tests: how many releases ahead this process pretends to be (`ASPEN_TEST_RELEASES_AHEAD`). Only
+/// the version numbers change.
 fn releases_ahead() -> u32 {
     #[cfg(debug_assertions)]
     if let Some(ahead) = std::env::var("ASPEN_TEST_RELEASES_AHEAD")

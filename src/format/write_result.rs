@@ -1,25 +1,25 @@
-//! What became of a write. A leader returns it to its own clients, and sends it to the node that
+//! The result of a write. A leader returns it to its own clients, and sends it to the node that
 //! forwarded the write: new variants go at the end.
 
 use serde::{Deserialize, Serialize};
 
 use super::entry::Outcome;
 
-/// What became of a write.
+/// The result of a write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteResult {
     /// It is durable on a majority and applied on the leader.
     Written {
         /// Its index in the log.
         index: u64,
-        /// What it did.
+        /// Its outcome.
         outcome: Outcome,
     },
     /// Nothing was done: this is not the leader.
     NotLeader,
     /// Nothing was done: the leader's disk is full.
     DiskFull(String),
-    /// It may or may not happen.
+    /// The write may or may not take effect.
     Unconfirmed,
     /// Nothing was done: another process keeps the leader from applying anything.
     Locked(String),

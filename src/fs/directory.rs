@@ -1,7 +1,7 @@
 //! All file access goes through an open handle of the directory and the file's name in that directory.
 //!
-//! Whoever owns a data directory can put a symbolic link, a pipe or another user's file under
-//! any name in it, at any moment, while root works there. So:
+//! The owner of a data directory can put a symbolic link, a pipe or another user's file under any name
+//! in it, at any moment, while root works there. So:
 //!
 //! - Every operation is relative to an open directory. A locked directory stays open until it is
 //!   unlocked ([`HeldDirectory`]). Every path in that directory is resolved through the open handle,
@@ -44,8 +44,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Device and inode: what a name leads to.
 type FileId = (u64, u64);
 
-fn identity(about: &Metadata) -> FileId {
-    (about.dev(), about.ino())
+fn identity(metadata: &Metadata) -> FileId {
+    (metadata.dev(), metadata.ino())
 }
 
 /// The names that are [watched](watch), each with its directory, and the file that it must lead to.
@@ -117,8 +117,8 @@ impl HeldDirectory {
 
 impl Drop for HeldDirectory {
     fn drop(&mut self) {
-        if let Ok(about) = self.handle.metadata() {
-            watched().retain(|(dir, _), _| *dir != identity(&about));
+        if let Ok(metadata) = self.handle.metadata() {
+            watched().retain(|(dir, _), _| *dir != identity(&metadata));
         }
     }
 }
@@ -137,7 +137,7 @@ pub(super) fn watch(path: &Path) -> io::Result<()> {
     if let Directory::Held(_) = entry.directory {
         let mut watched = watched();
         match entry.metadata() {
-            Ok(about) => watched.insert(entry.key()?, identity(&about)),
+            Ok(metadata) => watched.insert(entry.key()?, identity(&metadata)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
@@ -160,7 +160,11 @@ pub(super) fn lasting_path(path: &Path, room: usize) -> io::Result<PathBuf> {
     }
     let dir = identity(&entry.directory.file().metadata()?);
     let mut kept = KEPT.lock();
-    let is_dir = |other: &File| other.metadata().is_ok_and(|about| identity(&about) == dir);
+    let is_dir = |other: &File| {
+        other
+            .metadata()
+            .is_ok_and(|metadata| identity(&metadata) == dir)
+    };
     let handle = match kept.iter().position(is_dir) {
         Some(at) => kept[at].as_raw_fd(),
         None => {
@@ -279,16 +283,17 @@ impl<'p> Entry<'p> {
             Err(nix::Error::ELOOP) => return Err(self.link_refused()),
             opened => File::from(opened?),
         };
-        let about = file.metadata()?;
+        let metadata = file.metadata()?;
         let writes = access.intersects(OFlag::O_WRONLY | OFlag::O_RDWR);
-        if writes && about.is_file() && about.nlink() > 1 && nix::unistd::geteuid().is_root() {
+        if writes && metadata.is_file() && metadata.nlink() > 1 && nix::unistd::geteuid().is_root()
+        {
             // The directory's owner may have planted this hard link, so that root writes to a file
             // of another user.
             let owner = self.directory.file().metadata()?.uid();
-            if about.uid() != owner {
+            if metadata.uid() != owner {
                 return Err(refused(format!(
                     "it is a hard link to a file of another user (uid {}); remove it",
-                    about.uid()
+                    metadata.uid()
                 )));
             }
         }
@@ -298,8 +303,8 @@ impl<'p> Entry<'p> {
     /// Fails unless the name is that of a regular file.
     pub(super) fn require_file(&self) -> io::Result<Metadata> {
         match self.metadata()? {
-            about if about.is_file() => Ok(about),
-            about if about.is_symlink() => Err(self.link_refused()),
+            metadata if metadata.is_file() => Ok(metadata),
+            metadata if metadata.is_symlink() => Err(self.link_refused()),
             _ => Err(not_regular()),
         }
     }
@@ -403,12 +408,12 @@ impl<'p> Entry<'p> {
     /// Renames it to `to`. If `to` exists: without flags it is replaced, `RENAME_NOREPLACE` fails,
     /// and `RENAME_EXCHANGE` swaps the two.
     pub(super) fn rename(&self, to: &Entry<'_>, flags: RenameFlags) -> io::Result<()> {
-        let (old, new, about) = (self.key()?, to.key()?, self.metadata()?);
+        let (old, new, metadata) = (self.key()?, to.key()?, self.metadata()?);
         let mut watched = watched();
         renameat2(self.dir(), self.name, to.dir(), to.name, flags)?;
         watched.remove(&old);
         if let Some(file) = watched.get_mut(&new) {
-            *file = identity(&about);
+            *file = identity(&metadata);
         }
         Ok(())
     }
@@ -442,7 +447,7 @@ impl<'p> Entry<'p> {
         self.require_file()?;
         match unlinkat(self.dir(), self.name, UnlinkatFlags::RemoveDir) {
             Err(nix::Error::ENOTDIR) => Ok(()),
-            // Somebody has just put an empty directory there.
+            // Another process has just put an empty directory there.
             Ok(()) => Err(not_regular()),
             Err(error) => Err(error.into()),
         }

@@ -6,11 +6,10 @@
 //!   otherwise.
 //! - A name that others may read is only ever changed by `rename`, so it
 //!   holds either the old content or the new, complete one.
-//! - A path leads through the directory that holds it, and no link is followed
-//!   (`directory`).
-//! - Operations pass *crash points*, and a debug build can be told to act at the n-th one, or at the
-//!   first that does something to a file: to kill itself (`ASPEN_TEST_CRASH_AT`), to get SIGTERM
-//!   (`ASPEN_TEST_STOP_AT`), to stand still until SIGCONT (`ASPEN_TEST_PAUSE_AT`), or to panic
+//! - A path is resolved through an open handle of its directory, and no link is followed (`directory`).
+//! - Operations pass *crash points*, and a debug build can be configured to act at the n-th one, or at
+//!   the first one with a given operation and file: to kill itself (`ASPEN_TEST_CRASH_AT`), to get
+//!   SIGTERM (`ASPEN_TEST_STOP_AT`), to pause until SIGCONT (`ASPEN_TEST_PAUSE_AT`), or to panic
 //!   (`ASPEN_TEST_PANIC_AT`). So `crash_matrix.rs`, `interruptions.rs` and `actors.rs` in
 //!   `tests/migration` show that a start may be killed, stopped or disturbed anywhere.
 
@@ -49,7 +48,7 @@ pub const FILE_MODE: u32 = 0o600;
 /// Mode of the directories that Aspen makes.
 pub const DIR_MODE: u32 = 0o750;
 
-/// A file operation that failed, with what it was tried on.
+/// A file operation that failed, with its path.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {operation} {}", path.display())]
 pub struct DurableError {
@@ -88,7 +87,8 @@ pub(super) fn context<T>(result: io::Result<T>, operation: &'static str, path: &
     })
 }
 
-/// The error of an operation on `path`. Where a disk has space and no inodes, the system calls it full.
+/// The error of an operation on `path`. The system also reports a full disk if only the inodes are
+/// exhausted; this function names the real cause.
 pub(super) fn explained(error: io::Error, path: &Path) -> io::Error {
     let is_full = error.kind() == io::ErrorKind::StorageFull;
     match is_full && free_inodes(parent(path)) == Some(0) {
@@ -111,7 +111,7 @@ pub(super) fn crash_point(operation: &str, path: &Path) {
     if let Some(trace) = std::env::var_os("ASPEN_TEST_CRASH_TRACE")
         && let Ok(mut file) = File::options().append(true).create(true).open(trace)
     {
-        // In one piece: several threads pass here.
+        // A single write: several threads reach this point.
         let line = format!("{n} {operation} {}\n", path.display());
         let _ = file.write_all(line.as_bytes());
     }
@@ -129,7 +129,8 @@ pub(super) fn crash_point(operation: &str, path: &Path) {
     }
     assert!(!is_chosen("ASPEN_TEST_PANIC_AT"), "a test asked for this");
     if is_chosen("ASPEN_TEST_PAUSE_AT") && !PAUSED.swap(true, Ordering::SeqCst) {
-        // Goes on once somebody sends SIGCONT. Sent to this thread, it comes before the operation.
+        // Continues on SIGCONT. The signal goes to this thread, so the thread stops before the
+        // operation.
         let _ = raise(Signal::SIGSTOP);
     }
     if is_chosen("ASPEN_TEST_STOP_AT") {
@@ -173,7 +174,7 @@ pub fn create_unnamed(dir: &Path) -> Result<File> {
 /// it. Does nothing if the directory is not locked or the name does not exist.
 ///
 /// # Errors
-/// When it cannot be looked at.
+/// When the file's metadata cannot be read.
 pub fn watch(path: &Path) -> Result<()> {
     context(directory::watch(path), "look at", path)
 }
@@ -200,8 +201,8 @@ pub fn remove_examined(path: &Path, examined: &File) -> Result<()> {
     context(removed, "remove", path)
 }
 
-/// Renames `from`, which must still be the name of the file `examined`, to a
-/// name that nothing has. Durable after [`fsync_parent`].
+/// Renames `from`, which must still be the name of the file `examined`, to an unused name. Durable
+/// after [`fsync_parent`].
 ///
 /// # Errors
 /// When something else has the name `from`, which then stays, `to` exists, or
@@ -225,7 +226,7 @@ pub fn create_spare(path: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Removes such a file, if it is there.
+/// Removes a file that `create_spare` made, if it exists.
 ///
 /// # Errors
 /// When it is there and cannot be removed.
@@ -233,7 +234,7 @@ pub fn remove_spare(path: &Path) -> Result<()> {
     context(unlink(path), "remove", path).map(|_| ())
 }
 
-/// Whether there was something to remove.
+/// Removes `path`, and returns whether it existed.
 fn unlink(path: &Path) -> io::Result<bool> {
     match Entry::of(path).and_then(|entry| entry.unlink()) {
         Ok(()) => Ok(true),
@@ -268,13 +269,13 @@ pub fn fsync(file: &File, path: &Path) -> Result<()> {
 }
 
 /// Waits while nothing can be written to the disk of `file`, because it hangs or its file system is
-/// frozen. To be called before memory is written that a file is mapped to.
+/// frozen. Call this before writing to a memory mapping of a file.
 ///
-/// Whoever writes to such memory waits, too. But kernels before 6.7 then keep the process from mapping
-/// anything else, so that all its threads soon wait, the event loop among them.
+/// A thread that writes to the mapping would wait, too. But kernels before 6.7 then keep the process
+/// from mapping anything else, so that all its threads soon wait, the event loop among them.
 pub fn wait_for_disk(file: &File) {
     assert_may_wait();
-    // It is only there to wait: that is what the kernel does before it notes the time.
+    // This call only serves to wait: the kernel waits for the disk before it updates the timestamp.
     let _ = futimens(file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_OMIT);
 }
 
@@ -290,8 +291,8 @@ pub fn fsync_parent(path: &Path) -> Result<()> {
 
 fn sync_names(dir: &Path) -> Result<()> {
     let synced = directory::open_to_read(dir).and_then(|dir| match dir.sync_all() {
-        // Some file systems of other machines (CIFS, shared folders) have no such thing: names are
-        // what their server makes of them.
+        // Some remote file systems (CIFS, shared folders) cannot sync a directory: their server decides
+        // when names are durable.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
         synced => synced,
     });
@@ -320,8 +321,8 @@ pub fn rename_new(from: &Path, to: &Path) -> Result<()> {
         let lacks_flag =
             |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS));
         match renamed {
-            // File systems without the flag (NFS, some FUSE): the data-directory lock is
-            // held, so that nothing of ours can appear between the look and the rename.
+            // File systems without the flag (NFS, some FUSE): the data-directory lock is held, so that
+            // nothing of ours can appear between the check and the rename.
             Err(error) if lacks_flag(&error) && to.metadata().is_err() => {
                 from.rename(&to, RenameFlags::empty())
             }
@@ -331,8 +332,7 @@ pub fn rename_new(from: &Path, to: &Path) -> Result<()> {
     context(renamed, "rename into place", to)
 }
 
-/// Renames, replacing what is there, whatever it is: the caller has looked. Durable after
-/// [`fsync_parent`].
+/// Renames, replacing whatever `to` is: the caller has checked that. Durable after [`fsync_parent`].
 pub(super) fn rename_over(from: &Path, to: &Path) -> Result<()> {
     crash_point("rename over", to);
     let renamed =
@@ -340,7 +340,7 @@ pub(super) fn rename_over(from: &Path, to: &Path) -> Result<()> {
     context(renamed, "rename over", to)
 }
 
-/// Removes a file; one that is not there is fine, and answers `false`.
+/// Removes a file. A missing file is not an error: the result is then `false`.
 ///
 /// # Errors
 /// When it is there and cannot be removed.
@@ -367,14 +367,14 @@ pub fn append(path: &Path, bytes: &[u8]) -> Result<()> {
     fsync_parent(path)
 }
 
-/// Whether the reason is missing room: on the disk, in the quota or in the file.
+/// Whether the error means a lack of space: a full disk, an exhausted quota or a file size limit.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     Exhausted::of(error).is_some_and(Exhausted::is_room)
 }
 
-/// Bytes free for this process on the file system that holds `dir`; `None` where it does not know
-/// its size (some FUSE and network file systems).
+/// Bytes free for this process on the file system that holds `dir`; `None` if the file system does not
+/// know its size (some FUSE and network file systems).
 ///
 /// # Errors
 /// When the file system cannot be asked.
@@ -385,8 +385,8 @@ pub fn free_space(dir: &Path) -> Result<Option<u64>> {
     Ok(known.then(|| stat.blocks_available() * stat.fragment_size()))
 }
 
-/// Files that can still be made on the file system that holds `dir`; `None` where that has no limit
-/// but its space, or cannot be asked.
+/// Free inodes on the file system that holds `dir`; `None` if only its space limits the number of
+/// files, or if it cannot be queried.
 #[must_use]
 pub fn free_inodes(dir: &Path) -> Option<u64> {
     let stat = nix::sys::statvfs::statvfs(dir).ok()?;
@@ -394,9 +394,11 @@ pub fn free_inodes(dir: &Path) -> Option<u64> {
     limited_inodes(stat.files(), free)
 }
 
-/// The inodes that are left, by how many there are, and how many blocks and inodes are free.
+/// The inodes that are left, given the total number of inodes and the numbers of free blocks and
+/// inodes.
 fn limited_inodes(all: u64, (blocks, inodes): (u64, u64)) -> Option<u64> {
-    // btrfs has no limit. XFS makes inodes of free blocks: without any, it is space that is missing.
+    // btrfs has no limit. XFS makes inodes from free blocks: with no free block, it lacks space, not
+    // inodes.
     (all > 0 && blocks > 0).then_some(inodes)
 }
 

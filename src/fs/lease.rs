@@ -1,4 +1,4 @@
-//! Leases, by which the kernel tells whether anybody else writes to a file.
+//! File leases, which show whether another descriptor has a file open for writing.
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
@@ -6,12 +6,12 @@ use std::os::fd::AsRawFd as _;
 use nix::errno::Errno;
 use nix::libc::{F_RDLCK, F_SETLEASE, F_UNLCK, SIGURG, c_int, fcntl};
 
-/// Which signal the kernel sends when somebody else opens the file (`asm-generic/fcntl.h`).
+/// Which signal the kernel sends when another process opens the file (`asm-generic/fcntl.h`).
 const F_SETSIG: c_int = 10;
 
 /// Whether another descriptor has the file open for writing, in any process; `file` must be open for
-/// reading only. SQLite's locks do not tell: a connection that has not read yet has none. False where
-/// the kernel cannot say, as on NFS.
+/// reading only. SQLite's locks do not show this: a connection that has not read yet has none. False
+/// where the kernel cannot say, as on NFS.
 #[must_use]
 pub fn is_written_elsewhere(file: &File) -> bool {
     match set(file, F_RDLCK) {
@@ -22,8 +22,8 @@ pub fn is_written_elsewhere(file: &File) -> bool {
 
 fn set(file: &File, lease: c_int) -> nix::Result<()> {
     let file = file.as_raw_fd();
-    // SAFETY: plain system calls on an open descriptor. Whoever opens the file while the lease is
-    // held has the kernel send a signal, and the usual one would end this process.
+    // SAFETY: plain system calls on an open descriptor. If a process opens the file while the lease is
+    // held, the kernel sends a signal, and the default signal would end this process.
     Errno::result(unsafe {
         fcntl(file, F_SETSIG, SIGURG);
         fcntl(file, F_SETLEASE, lease)

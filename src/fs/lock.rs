@@ -1,8 +1,8 @@
 //! The data-directory lock: one process at a time, node or tool.
 //!
-//! The lock is `flock` on a file that is never unlinked, so that no two
-//! processes can hold locks on different files of the same name. The file's
-//! content names the owner and is only for the other's error message.
+//! The lock is `flock` on a file that is never unlinked, so that no two processes can hold locks on
+//! different files of the same name. The file's content names the owner and serves only for the error
+//! message of a process that finds the lock taken.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -61,7 +61,7 @@ fn advice(error: &io::Error) -> String {
             "mount its file system for writing; under systemd, a directory other than the unit's own \
              needs ReadWritePaths= in a drop-in (systemctl edit)"
         }
-        // An error of ours says itself what to do.
+        // Aspen's own errors already include advice.
         _ if error.get_ref().is_some() => return String::new(),
         _ => cure(error, "check that this user may write to its directory"),
     };
@@ -87,7 +87,7 @@ impl LockError {
 pub struct LockedDir {
     dir: DataDir,
     file: File,
-    /// Every path in the directory leads through it.
+    /// Every path in the directory is resolved through this handle.
     held: Arc<HeldDirectory>,
 }
 
@@ -103,7 +103,7 @@ impl LockedDir {
     /// synced as if nothing had happened, until the process ends and they are gone.
     ///
     /// # Errors
-    /// When one of them, or the lock file, is gone or was replaced. If one cannot be looked at for
+    /// When one of them, or the lock file, is gone or was replaced. If a file cannot be checked for
     /// another reason, it counts as present.
     pub fn check(&self) -> Result<(), LockError> {
         let path = self.dir.lock();
@@ -143,7 +143,7 @@ impl LockedDir {
             }
             Err(error) => return Err(io(error)),
         }
-        // Only for the error message of others: the lock holds without it.
+        // The note is only for the error messages of other processes: the lock holds without it.
         let _ = file
             .set_len(0)
             .and_then(|()| writeln!(file, "pid {} {program}", std::process::id()));
@@ -151,8 +151,8 @@ impl LockedDir {
     }
 }
 
-/// Opens the lock file for writing, or for reading where it belongs to somebody else: that is
-/// enough to lock it.
+/// Opens the lock file for writing, or for reading if it belongs to another user: that is enough to
+/// lock it.
 fn open(path: &Path) -> io::Result<File> {
     let entry = Entry::of(path)?;
     match entry.open_or_create(OFlag::O_RDWR, FILE_MODE) {
@@ -178,8 +178,8 @@ fn owner(file: &File) -> String {
     }
 }
 
-/// Locks bytes of a file, by where they begin and how many they are, for as long as this descriptor is
-/// open. `false` if a lock of another program, or of another descriptor, is in the way.
+/// Locks a byte range of a file, given as start and length, for as long as this descriptor is open.
+/// `false` if a lock of another program, or of another descriptor, is in the way.
 ///
 /// # Errors
 /// When the file system has no locks.
@@ -190,7 +190,7 @@ pub fn lock_range(file: &File, kind: i32, bytes: (i64, i64)) -> io::Result<bool>
     }
 }
 
-/// What `fcntl(2)` takes for such a lock.
+/// The argument of `fcntl(2)` for a byte-range lock.
 ///
 /// # Errors
 /// Never on Linux, where the constants fit.

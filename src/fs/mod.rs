@@ -1,8 +1,8 @@
 //! The data directory: its names, its lock, and every operation that changes it.
 //!
 //! - `names`, `lock`: what its files are called, and the lock that one process holds.
-//! - `durable`: the only code that changes files. `directory` is its way to them, `sqlite_vfs`
-//!   is SQLite's.
+//! - `durable`: the only code that changes files. It accesses them through `directory`; SQLite accesses
+//!   them through `sqlite_vfs`.
 //! - `lease`: whether another program has a file open for writing.
 //! - `same_file`, `obstacles`: whether a file is still the one that was examined, and what keeps a
 //!   file from being changed.

@@ -22,7 +22,7 @@ pub const RESTORING: &str = "restore-unfinished";
 /// The snapshot that a state machine in memory received last, a SQLite file.
 pub const MEMORY_SNAPSHOT: &str = "memory-snapshot.db";
 
-/// What stands between a file's name and the time stamp of its backup.
+/// The text between a file's name and the time stamp of its backup.
 pub const BACKUP_INFIX: &str = ".backup-";
 
 /// A data directory and the paths in it.
@@ -54,7 +54,7 @@ impl DataDir {
         self.0.join(STATE_MACHINE_SQLITE)
     }
 
-    /// What a state machine in memory begins with, if it is there.
+    /// The snapshot from which a state machine in memory starts, if the file exists.
     #[must_use]
     pub fn memory_snapshot(&self) -> PathBuf {
         self.0.join(MEMORY_SNAPSHOT)
@@ -99,7 +99,8 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// `path`, or the first name like it that nothing has: what was set aside before stays.
+/// `path`, or if that exists, the first unused name with a number appended: files that were set aside
+/// earlier are kept.
 #[must_use]
 pub fn unused(path: PathBuf) -> PathBuf {
     let others = (2_u32..).map(|n| with_suffix(&path, &format!("-{n}")));
@@ -115,7 +116,7 @@ pub fn raft_log_wal(log: &Path) -> PathBuf {
 }
 
 /// The files that SQLite keeps beside a database: the write-ahead log, its index and the rollback
-/// journal. SQLite takes any file of such a name for its own, and replays it into the database when
+/// journal. SQLite treats any file with such a name as its own, and replays it into the database when
 /// it next opens it.
 #[must_use]
 pub fn sqlite_companions(database: &Path) -> [PathBuf; 3] {
@@ -129,8 +130,8 @@ pub fn with_companions(database: &Path) -> [PathBuf; 4] {
     [database.to_owned(), wal, shm, journal]
 }
 
-/// Suffix of a file that Aspen is still making. Nobody else uses it, so a file that has it after a
-/// crash may be removed.
+/// Suffix of a file that Aspen is still making. No other program uses the suffix, so a file that has it
+/// after a crash may be removed.
 pub const TEMPORARY: &str = ".aspen-tmp";
 
 /// The name under which `path` is made before it is renamed into place.
@@ -168,7 +169,7 @@ impl DataDir {
         all
     }
 
-    /// Those of them that a node with its state machine in memory can leave.
+    /// The leftovers that a node with its state machine in memory can leave.
     #[must_use]
     pub fn possible_leftovers_beside_memory(&self) -> Vec<PathBuf> {
         let log = self.raft_log();

@@ -1,5 +1,5 @@
-//! What keeps a file or directory from being changed, whoever may write to it. Asked before
-//! anything is changed.
+//! Obstacles that keep a file or directory from being changed, regardless of write permission. They are
+//! checked before anything is changed.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,7 +13,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use super::directory::{self, Entry};
 use super::durable::{FILE_MODE, parent};
 
-/// Why a name can be neither taken from a file nor given to another.
+/// Why a file can be neither renamed, removed nor replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fixed {
     /// Something is mounted on it.
@@ -22,9 +22,9 @@ pub enum Fixed {
     Immutable,
     /// It has the attribute `a` (`chattr +a`).
     AppendOnly,
-    /// It is another user's in a directory with the sticky bit.
+    /// It belongs to another user, in a directory with the sticky bit.
     Sticky,
-    /// The system says no, and not why.
+    /// The system refuses without a specific reason.
     Refused,
 }
 
@@ -34,13 +34,14 @@ pub enum Fixed {
 pub fn is_on_network_fs(file: &File) -> bool {
     /// NFS, and the three of SMB: linux/magic.h.
     const REMOTE: [u32; 4] = [0x6969, 0x517B, 0xFF53_4D42, 0xFE53_4D42];
-    let about = nix::sys::statfs::fstatfs(file);
+    let metadata = nix::sys::statfs::fstatfs(file);
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // it has 32 bits
-    about.is_ok_and(|about| REMOTE.contains(&(about.filesystem_type().0 as u32)))
+    metadata.is_ok_and(|metadata| REMOTE.contains(&(metadata.filesystem_type().0 as u32)))
 }
 
-/// Why `path` can be neither renamed nor removed although its directory can be written to. The
-/// system is asked, as by the rename itself. `None` also where only the rename would tell.
+/// Why `path` can be neither renamed nor removed although its directory can be written to. The system
+/// makes the same check as for the rename itself. Also `None` if only the rename would reveal the
+/// obstacle.
 #[must_use]
 pub fn fixed(path: &Path) -> Option<Fixed> {
     let found = attributes(path)?;
@@ -65,18 +66,18 @@ pub fn fixed_inside(dir: &Path) -> Option<Fixed> {
 }
 
 fn attributes(path: &Path) -> Option<StatxAttributes> {
-    let about = statx(
+    let metadata = statx(
         CWD,
         path,
         AtFlags::SYMLINK_NOFOLLOW,
         StatxFlags::BASIC_STATS,
     );
-    about.ok().map(|about| about.stx_attributes)
+    metadata.ok().map(|metadata| metadata.stx_attributes)
 }
 
 fn refused(path: &Path) -> Option<Fixed> {
     let asked = Entry::of(path).and_then(|entry| entry.may_unlink());
-    // EACCES is about the directory, which is looked at by itself.
+    // EACCES is about the directory, which is checked separately.
     let is_refused = asked.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM));
     let dir = directory::open_directory(parent(path)).and_then(|dir| dir.metadata());
     let is_sticky = dir.is_ok_and(|dir| dir.mode() & libc::S_ISVTX != 0);
@@ -86,33 +87,34 @@ fn refused(path: &Path) -> Option<Fixed> {
     })
 }
 
-/// Why `file` cannot get another name in the directory of `spare`; `None` if it can. Tried with the
-/// name `spare`, which is gone again at once.
+/// Why `file` cannot get a hard link in the directory of `spare`; `None` if it can. Tests this by
+/// creating the link `spare` and removing it at once.
 #[must_use]
 pub fn no_link(file: &File, spare: &Path) -> Option<io::Error> {
     let tried = Entry::of(spare).and_then(|spare| {
         spare.link_to(file)?;
         spare.unlink()
     });
-    // A node that serves may be making a file of that name, which stays. Then nothing is known.
+    // A running node may be creating a file of that name, which is kept. Then the result is unknown.
     let why = tried.err();
     why.filter(|error| error.kind() != io::ErrorKind::AlreadyExists)
 }
 
 /// Bytes that this user and its group may still write in `dir` by their quotas. `None` if they have
-/// none there, or the system does not tell. Quotas of directories count as [`super::durable::free_space`].
+/// none there, or the system does not report them. Quotas of directories count as
+/// [`super::durable::free_space`].
 #[must_use]
 pub fn quota_left(dir: &Path) -> Option<u64> {
     let dir = directory::open_to_read(dir).ok()?;
-    let about = dir.metadata().ok()?;
+    let metadata = dir.metadata().ok()?;
     let user = nix::unistd::geteuid();
     if user.is_root() {
-        // No quota holds root.
+        // Quotas do not apply to root.
         return None;
     }
-    let group = match about.mode() & libc::S_ISGID {
+    let group = match metadata.mode() & libc::S_ISGID {
         0 => nix::unistd::getegid().as_raw(),
-        _ => about.gid(),
+        _ => metadata.gid(),
     };
     let left = [(libc::USRQUOTA, user.as_raw()), (libc::GRPQUOTA, group)];
     left.into_iter()
@@ -137,9 +139,9 @@ fn left_of(dir: &File, kind: libc::c_int, id: u32) -> Option<u64> {
     has_limit.then(|| limit.saturating_sub(found.dqb_curspace))
 }
 
-/// Whether several processes can map a file in `dir` into their memory, which SQLite's write-ahead
-/// log needs. Tried on a file without a name. Where there are none such, `spare` is made and
-/// removed at once. True if no file can be made: whoever writes next reports that.
+/// Whether several processes can map a file in `dir` into their memory, which SQLite's write-ahead log
+/// needs. Tests this on an unnamed file. If the file system has no unnamed files, `spare` is created
+/// and removed at once. True if no file can be created: the next write reports that error.
 #[must_use]
 #[allow(clippy::disallowed_methods)] // no name, or a new one: neither follows a link
 pub fn shares_memory(dir: &Path, spare: &Path) -> bool {
@@ -157,8 +159,8 @@ pub fn shares_memory(dir: &Path, spare: &Path) -> bool {
 fn refuses_to_share(file: &File) -> bool {
     const BYTES: usize = 4096;
     let access = libc::PROT_READ | libc::PROT_WRITE;
-    // SAFETY: a new mapping at an address that the kernel chooses, which nobody reads or writes,
-    // and which is gone before this returns.
+    // SAFETY: a new mapping at an address that the kernel chooses, which is never read or written, and
+    // which is gone before this returns.
     unsafe {
         let at = libc::mmap(
             std::ptr::null_mut(),
@@ -193,7 +195,7 @@ mod tests {
         let file = File::open(&path).unwrap();
         assert!(no_link(&file, &spare).is_none() && !spare.exists());
         assert_eq!(std::fs::read(&path).unwrap(), b"");
-        // What a node that serves is making.
+        // A file that a running node is creating.
         std::fs::write(&spare, "kept").unwrap();
         assert!(no_link(&file, &spare).is_none());
         assert_eq!(std::fs::read(&spare).unwrap(), b"kept");
@@ -202,7 +204,7 @@ mod tests {
     #[test]
     fn a_file_that_can_get_no_other_name_says_why() {
         let dir = tempfile::tempdir().unwrap();
-        // One without a name can get none, and neither can a file of another file system.
+        // An unnamed file cannot be linked, and neither can a file of another file system.
         let unnamed = durable::create_unnamed(dir.path()).unwrap();
         let elsewhere = File::open("/proc/self/comm").unwrap();
         for file in [unnamed, elsewhere] {
@@ -215,7 +217,7 @@ mod tests {
     #[test]
     fn a_mount_and_a_file_that_cannot_be_mapped_are_found_out() {
         assert_eq!(fixed(Path::new("/proc")), Some(Fixed::Mount));
-        // Of a kind that cannot be mapped.
+        // A kind of file that cannot be mapped.
         let mut options = OpenOptions::new();
         let file = options
             .read(true)

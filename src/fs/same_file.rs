@@ -1,8 +1,8 @@
 //! Files that are recognized by device and inode, not by their names.
 //!
-//! Between a look at a name and a rename or a removal, another program can give that name to
-//! another file. So a file is first moved to a name that only Aspen uses, and examined there. If it
-//! is another file than expected, it is put back.
+//! Between the check of a name and a rename or a removal, another program can give that name to another
+//! file. So a file is first moved to a name that only Aspen uses, and examined there. If it is not the
+//! expected file, it is put back.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
@@ -14,10 +14,10 @@ use nix::fcntl::RenameFlags;
 use super::directory::Entry;
 use super::durable::{self, DurableError, FILE_MODE, context, crash_point};
 
-/// Device and inode: as long as the file is open, no other has both.
+/// Device and inode: as long as the file is open, no other file has the same pair.
 type Inode = (u64, u64);
 
-/// An open file, and what it was like when it was examined.
+/// An open file, and its metadata when it was examined.
 #[derive(Debug)]
 pub struct ExaminedFile {
     file: File,
@@ -30,14 +30,14 @@ impl ExaminedFile {
     /// Holds `file`, which is being examined now.
     ///
     /// # Errors
-    /// When it cannot be looked at.
+    /// When its metadata cannot be read.
     pub fn new(file: File) -> io::Result<Self> {
-        let about = file.metadata()?;
+        let metadata = file.metadata()?;
         Ok(Self {
             file,
-            inode: (about.dev(), about.ino()),
-            length: about.len(),
-            modified: (about.mtime(), about.mtime_nsec()),
+            inode: (metadata.dev(), metadata.ino()),
+            length: metadata.len(),
+            modified: (metadata.mtime(), metadata.mtime_nsec()),
         })
     }
 
@@ -47,21 +47,21 @@ impl ExaminedFile {
         &self.file
     }
 
-    /// Whether `path` is a name of this very file. A symbolic link to it is none.
+    /// Whether `path` is a name of this very file. A symbolic link to it does not count.
     ///
     /// # Errors
-    /// When the name cannot be looked at. That it does not exist is no error.
+    /// When the metadata of `path` cannot be read. A missing `path` is not an error.
     pub fn is_at(&self, path: &Path) -> io::Result<bool> {
         durable::is_name_of(path, &self.file)
     }
 
-    /// Whether its length and the time of its last change are what they were.
+    /// Whether its length and its modification time are the same as when it was examined.
     ///
     /// # Errors
-    /// When it cannot be looked at.
+    /// When its metadata cannot be read.
     pub fn is_unchanged(&self) -> io::Result<bool> {
-        let about = self.file.metadata()?;
-        let now = (about.len(), (about.mtime(), about.mtime_nsec()));
+        let metadata = self.file.metadata()?;
+        let now = (metadata.len(), (metadata.mtime(), metadata.mtime_nsec()));
         Ok(now == (self.length, self.modified))
     }
 
@@ -71,16 +71,16 @@ impl ExaminedFile {
         self.inode == other.inode
     }
 
-    /// How many names it has.
+    /// Its number of hard links.
     ///
     /// # Errors
-    /// When it cannot be looked at.
+    /// When its metadata cannot be read.
     pub fn names(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.nlink())
     }
 
-    /// Gives it `to` as another name, even if another file has its first name by now. Durable after
-    /// [`durable::fsync_parent`].
+    /// Creates `to` as a hard link to this file, even if its original name now leads to another file.
+    /// Durable after [`durable::fsync_parent`].
     ///
     /// # Errors
     /// When `to` exists, the file system has no hard links, or this user may
@@ -92,14 +92,14 @@ impl ExaminedFile {
     }
 
     /// Lets only its owner use it; `path` is one of its names. Not durable by itself. If it also has
-    /// names in other directories, it keeps its mode: those are a snapshot by links, which another
-    /// user's backup program may have to read.
+    /// names in other directories, it keeps its mode: those belong to a hard-link snapshot, which
+    /// another user's backup program may have to read.
     ///
     /// # Errors
-    /// When it belongs to somebody else, or the directory cannot be read.
+    /// When it belongs to another user, or the directory cannot be read.
     pub fn keep_private(&self, path: &Path) -> Result<(), DurableError> {
-        let about = context(self.file.metadata(), "look at", path)?;
-        if about.mode() & 0o077 == 0 {
+        let metadata = context(self.file.metadata(), "look at", path)?;
+        if metadata.mode() & 0o077 == 0 {
             return Ok(());
         }
         let dir = durable::parent(path);
@@ -107,7 +107,7 @@ impl ExaminedFile {
         let here = names
             .iter()
             .filter(|name| self.is_at(&dir.join(name)).unwrap_or(false));
-        if about.nlink() > here.count() as u64 {
+        if metadata.nlink() > here.count() as u64 {
             return Ok(());
         }
         crash_point("set the mode", path);
@@ -119,8 +119,7 @@ impl ExaminedFile {
     /// which then keeps that name.
     ///
     /// # Errors
-    /// When nothing has the name `from`, something has the name `to`, or the
-    /// file system refuses.
+    /// When `from` does not exist, `to` exists, or the file system refuses.
     pub fn rename(&self, from: &Path, to: &Path) -> Result<bool, DurableError> {
         durable::rename_new(from, to)?;
         if context(self.is_at(to), "look at", to)? {
@@ -130,9 +129,9 @@ impl ExaminedFile {
         Ok(false)
     }
 
-    /// Gives the file `new` the name `path` in place of this one. This one then has the name `new`,
-    /// or none where the file system cannot exchange names. False if `path` leads to another file,
-    /// which keeps it.
+    /// Replaces this file at `path` with the file `new`. This file then has the name `new`, or no name
+    /// if the file system cannot exchange names. False if `path` leads to another file, which keeps
+    /// that name.
     ///
     /// # Errors
     /// When the file system refuses.
@@ -142,7 +141,8 @@ impl ExaminedFile {
         }
         crash_point("rename over", path);
         match exchange(new, path) {
-            // File systems that cannot (NFS, some FUSE): the check above has to be enough.
+            // File systems that cannot exchange names (NFS, some FUSE): the check above has to be
+            // enough.
             Err(error) if matches!(error.raw_os_error(), Some(EINVAL | ENOSYS)) => {
                 return durable::rename_over(new, path).map(|()| true);
             }
@@ -155,24 +155,24 @@ impl ExaminedFile {
         Ok(false)
     }
 
-    /// Gives the file `new` the name `path` in place of this one, which then has none. Durable after
-    /// [`durable::fsync_parent`]. False if `path` leads to another file, which keeps it.
+    /// Replaces this file at `path` with the file `new`, and unlinks this file. Durable after
+    /// [`durable::fsync_parent`]. False if `path` leads to another file, which keeps that name.
     ///
     /// # Errors
     /// When the file system refuses.
     pub fn give_way(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
         let replaced = self.replace(path, new)?;
         if replaced {
-            // A start removes what is left under the name `new`, which is a temporary one.
+            // `new` is a temporary name: if this call fails, the next start removes the file.
             let _ = durable::remove(new);
         }
         Ok(replaced)
     }
 
-    /// Puts a file with these bytes in place of this one, whose name is `path`, at once and durably.
-    /// `temporary` is a name beside it; what has it is removed. `prepare` gets the new file while it
-    /// is empty, to set its owner and mode. False if somebody has saved the file since it was
-    /// examined, or has put another file in place of the new one: then what is there keeps the name.
+    /// Replaces this file at `path` with a file that holds `bytes`, atomically and durably. `temporary`
+    /// is a name in the same directory; an existing file of that name is removed. `prepare` gets the
+    /// new file while it is empty, to set its owner and mode. False if another program has saved the
+    /// file since it was examined, or has replaced the new file: then the file at `path` stays.
     ///
     /// # Errors
     /// When any step fails. `path` then has its old content, or the new one if only the last sync
@@ -190,9 +190,9 @@ impl ExaminedFile {
         })
     }
 
-    /// Puts a copy of the file `path` in its place, durably, so that what is written there does not
-    /// show under other names that the file has. `temporary` is as for [`Self::replace_content`], and
-    /// `on_progress` as for [`durable::copy`]. False if somebody has changed the file meanwhile.
+    /// Replaces the file `path` with a copy, durably, so that later writes do not affect the file's
+    /// other hard links. `temporary` is as for [`Self::replace_content`], and `on_progress` as for
+    /// [`durable::copy`]. False if another program has changed the file meanwhile.
     ///
     /// # Errors
     /// As [`Self::replace_content`], or when `on_progress` says to stop.
@@ -204,10 +204,10 @@ impl ExaminedFile {
         let held = durable::open(path).and_then(Self::new);
         let held = context(held, "open", path)?;
         held.replace_with(path, temporary, |file| {
-            if let Ok(about) = held.file().metadata() {
-                // What root copies stays that user's, and nobody else reads it. For others the call
-                // fails, or changes nothing.
-                let _ = std::os::unix::fs::fchown(file, Some(about.uid()), Some(about.gid()));
+            if let Ok(metadata) = held.file().metadata() {
+                // A copy that root makes keeps the original's owner, and no other user can read it. For
+                // other users than root the call fails, or changes nothing.
+                let _ = std::os::unix::fs::fchown(file, Some(metadata.uid()), Some(metadata.gid()));
             }
             durable::copy(held.file(), file, temporary, on_progress).map(|_| ())
         })
@@ -240,7 +240,7 @@ impl ExaminedFile {
 const EINVAL: i32 = nix::libc::EINVAL;
 const ENOSYS: i32 = nix::libc::ENOSYS;
 
-/// Gives each of two files the name of the other, at once.
+/// Exchanges the names of two files atomically.
 fn exchange(a: &Path, b: &Path) -> io::Result<()> {
     Entry::of(a)?.rename(&Entry::of(b)?, RenameFlags::RENAME_EXCHANGE)
 }
@@ -253,7 +253,8 @@ mod tests {
 
     use super::*;
 
-    /// `examined` held open, another file under its name by now, and a free name.
+    /// Returns an open examined file, its former path (which now leads to another file), and an unused
+    /// path.
     fn replaced(dir: &Path) -> (ExaminedFile, PathBuf, PathBuf) {
         let (path, free) = (dir.join("name"), dir.join("free"));
         write(&path, "examined").unwrap();
@@ -314,7 +315,7 @@ mod tests {
     fn what_somebody_saves_while_a_file_is_replaced_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let [path, temporary, saved] = ["name", "temporary", "saved"].map(|n| dir.path().join(n));
-        // As editors save: by a new file, or into the old one.
+        // Editors save in two ways: they rename a new file, or overwrite the old one.
         for by_rename in [true, false] {
             write(&path, "examined").unwrap();
             let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();

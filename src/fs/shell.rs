@@ -1,5 +1,4 @@
-//! Paths and names as a shell takes them: every command that a message prints
-//! can be pasted.
+//! Quotes paths and names for a shell, so that every command that a message prints can be pasted.
 
 use std::path::{Path, PathBuf};
 

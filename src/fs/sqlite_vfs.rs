@@ -1,12 +1,12 @@
-//! What SQLite calls to open, read, write and remove files, in place of its own functions.
+//! Replacements for the functions with which SQLite opens, reads, writes and removes files.
 //!
-//! - It opens files by path. Here it reaches them as everything else does: through the directory
+//! - SQLite opens files by path. Here it accesses them as all other code does: through the directory
 //!   that holds them, and never through a link.
-//! - It reads page by page, backwards too. Here a thread can have it read in pieces that suit a
+//! - SQLite reads page by page, backwards too. Here a thread can make it read in pieces that suit a
 //!   disk ([`in_large_pieces`]).
-//! - It knows one error for missing room, ENOSPC, and takes every other for a broken disk. So a
-//!   quota that is used up and a file that may not grow are reported as ENOSPC too. Where SQLite has
-//!   no such error at all, [`Exhausted`] remembers why a file could not be made.
+//! - SQLite recognizes only ENOSPC as a lack of space, and treats every other error as a broken disk.
+//!   So an exhausted quota and a file size limit are reported as ENOSPC too. Where SQLite has no such
+//!   error at all, [`Exhausted`] remembers why a file could not be made.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
@@ -27,26 +27,26 @@ use crate::resources::Exhausted;
 
 /// Devices that SQLite opens.
 const DEVICES: [&[u8]; 2] = [b"/dev/urandom", b"/dev/null"];
-/// Room for the longest suffix that SQLite appends to a database's path, and for the string's end.
+/// Room for the longest suffix that SQLite appends to a database's path, and for the terminating NUL.
 const SUFFIX_BYTES: usize = "-journal".len() + 1;
 
 /// Bytes of the pieces of [`in_large_pieces`].
 const PIECE_BYTES: usize = 1 << 20;
-/// Most bytes between two reads of a thread that reads all there is, in whatever direction. One
-/// that picks a page here and there needs no pieces.
+/// Maximum distance between two reads that count as a scan, in either direction. A thread that reads
+/// only scattered pages needs no pieces.
 const DENSE_BYTES: i64 = 64 << 10;
 
 thread_local! {
     static PIECE: RefCell<Option<Piece>> = const { RefCell::new(None) };
 }
 
-/// Does `work`, and has SQLite read databases in large pieces meanwhile. No page that it reads
-/// may change: nobody else writes, or all of `work` lies within a read transaction that has begun.
+/// Runs `work`, and makes SQLite read databases in large pieces meanwhile. No page that SQLite reads
+/// may change: either there is no other writer, or all of `work` lies within a read transaction that
+/// has already begun.
 ///
-/// SQLite reads page by page, and its own check goes through a tree from the last page to the
-/// first. No kernel reads ahead in that direction, so that a database that is not in memory would
-/// be read many times slower than the disk can. One that is in memory is read in two thirds of the
-/// time.
+/// SQLite reads page by page, and its own check goes through a tree from the last page to the first. No
+/// kernel reads ahead in that direction, so that a database that is not in memory would be read many
+/// times slower than the disk allows. A database that is in memory is read in two thirds of the time.
 pub fn in_large_pieces<T>(work: impl FnOnce() -> T) -> T {
     PIECE.set(Some(Piece::default()));
     let done = work();
@@ -54,7 +54,7 @@ pub fn in_large_pieces<T>(work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Has the next read go to the file again.
+/// Invalidates the cached piece, so that the next read goes to the file.
 fn forget_piece() {
     PIECE.with_borrow_mut(|piece| piece.iter_mut().for_each(|piece| piece.file = None));
 }
@@ -62,16 +62,16 @@ fn forget_piece() {
 /// A part of a file, read at once.
 #[derive(Default)]
 struct Piece {
-    /// None before the first is read, and once this thread has opened or written to a file.
+    /// `None` before the first piece is read, and once this thread has opened or written to a file.
     file: Option<c_int>,
     start: i64,
     bytes: Vec<u8>,
-    /// Where SQLite has read last.
+    /// The offset of SQLite's last read.
     last: i64,
 }
 
 impl Piece {
-    /// The `length` bytes at `at`, unless they are to be read alone.
+    /// The `length` bytes at `at`, or `None` if the caller must read them directly from the file.
     fn get(&mut self, file: c_int, length: usize, at: i64) -> Option<&[u8]> {
         let moved = at - std::mem::replace(&mut self.last, at);
         let range = |piece: &Self| {
@@ -89,12 +89,13 @@ impl Piece {
         self.bytes.get(found?)
     }
 
-    /// Reads the piece in which `at` lies. If the one before it is next, the kernel begins with it.
+    /// Reads the piece that contains `at`. In a backward scan, also asks the kernel to read the
+    /// preceding piece ahead.
     fn read(&mut self, file: c_int, at: i64) {
         let length = PIECE_BYTES as i64;
         let before = std::mem::replace(&mut self.start, at - at % length);
         self.bytes.resize(PIECE_BYTES, 0);
-        // SAFETY: the buffer has so many bytes.
+        // SAFETY: the buffer has `PIECE_BYTES` bytes.
         let read = unsafe {
             let buffer = self.bytes.as_mut_ptr().cast();
             libc::pread(file, buffer, PIECE_BYTES, self.start)
@@ -115,10 +116,10 @@ impl Piece {
 /// it; a program that opens a database without a lock calls it first.
 pub fn install() {
     static DONE: Once = Once::new();
-    // SAFETY: `sqlite3_vfs_find` initializes SQLite and answers with the first of its list of
-    // interfaces to the system, which are all static and share one table of system calls. The
-    // functions set here have the types that `os_unix.c` calls them by. Connections that are
-    // open already go on with either the old functions or these.
+    // SAFETY: `sqlite3_vfs_find` initializes SQLite and returns the first of its VFS objects, which are
+    // all static and share one table of system calls. The functions set here have the types that
+    // `os_unix.c` calls them by. Connections that are open already go on with either the old functions
+    // or these.
     DONE.call_once(|| unsafe {
         let mut vfs = ffi::sqlite3_vfs_find(std::ptr::null());
         if let Some(set) = vfs.as_ref().and_then(|vfs| vfs.xSetSystemCall) {
@@ -156,7 +157,7 @@ pub fn install() {
 }
 
 /// # Safety
-/// `path` is a C string that outlives the answer.
+/// `path` is a C string that outlives the returned path.
 unsafe fn path_of<'p>(path: *const c_char) -> &'p Path {
     // SAFETY: as above.
     Path::new(OsStr::from_bytes(
@@ -164,7 +165,7 @@ unsafe fn path_of<'p>(path: *const c_char) -> &'p Path {
     ))
 }
 
-/// In place of SQLite's own, which would replace a link by what it leads to.
+/// Replaces SQLite's `xFullPathname`, which would resolve symbolic links.
 unsafe extern "C" fn full_path(
     _: *mut ffi::sqlite3_vfs,
     path: *const c_char,
@@ -181,7 +182,7 @@ unsafe extern "C" fn full_path(
     if full.len() + SUFFIX_BYTES > room {
         return ffi::SQLITE_CANTOPEN;
     }
-    // SAFETY: `out` has `room` bytes, of which this takes fewer, and `full` is no part of it.
+    // SAFETY: `out` has `room` bytes, this writes fewer, and `full` does not overlap `out`.
     unsafe {
         std::ptr::copy_nonoverlapping(full.as_ptr().cast(), out, full.len());
         out.add(full.len()).write(0);
@@ -197,7 +198,7 @@ unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: c_int) -> c_i
         // SAFETY: a plain system call, on the same C string.
         return unsafe { libc::open(path, flags, mode) };
     }
-    // The new file may get the number of one that was closed.
+    // The new file may reuse the descriptor number of a closed file.
     forget_piece();
     // SQLite itself then gives the file the database's mode.
     let mode = FILE_MODE;
@@ -208,7 +209,7 @@ unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: c_int) -> c_i
         access => entry.open_or_create(access, mode),
     });
     if make.contains(OFlag::O_CREAT) {
-        // Missing inodes are told by whoever looks at the error.
+        // The code that inspects the error reports a lack of inodes itself.
         let has_inodes = || durable::free_inodes(durable::parent(file)) != Some(0);
         note_length(opened.as_ref().err().filter(|_| has_inodes()));
     }
@@ -233,7 +234,7 @@ unsafe extern "C" fn truncate(file: c_int, length: off_t) -> c_int {
 
 /// Opens the directory that holds a file, for SQLite to sync and close.
 unsafe extern "C" fn open_directory(path: *const c_char, descriptor: *mut c_int) -> c_int {
-    // SAFETY: SQLite passes a C string, and the place for a number.
+    // SAFETY: SQLite passes a C string, and a pointer for the descriptor.
     let (path, descriptor) = unsafe { (path_of(path), &mut *descriptor) };
     let opened = directory::open_to_read(super::durable::parent(path));
     *descriptor = answer(opened.map(|dir| dir.into_raw_fd()));
@@ -256,19 +257,19 @@ unsafe extern "C" fn read_at(file: c_int, out: *mut c_void, length: usize, at: o
             // SAFETY: a plain system call, on what SQLite passes.
             return unsafe { libc::pread(file, out, length, at) };
         };
-        // SAFETY: `out` has `length` bytes, as many as there are, and they are no part of a piece.
+        // SAFETY: `out` has `length` bytes, as `bytes` has, and does not overlap the piece.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), out.cast(), length) };
         length.cast_signed()
     })
 }
 
-/// `write(2)`, which reports every lack of room as ENOSPC.
+/// `write(2)`, but reports every lack of space as ENOSPC.
 unsafe extern "C" fn write(file: c_int, bytes: *const c_void, length: usize) -> isize {
     // SAFETY: the caller's arguments, unchanged.
     noted(unsafe { libc::write(file, bytes, length) })
 }
 
-/// `pwrite(2)`, which reports every lack of room as ENOSPC.
+/// `pwrite(2)`, but reports every lack of space as ENOSPC.
 unsafe extern "C" fn write_at(
     file: c_int,
     bytes: *const c_void,
@@ -292,10 +293,10 @@ fn noted(written: isize) -> isize {
     written
 }
 
-/// The answer of a system call: -1 and a reason, or what it returned.
+/// Converts `result` to the convention of system calls: the value, or -1 with `errno` set.
 fn answer(result: io::Result<c_int>) -> c_int {
     result.unwrap_or_else(|error| {
-        // Errors of ours, as for a link, have no number.
+        // Aspen's own errors, such as a refused link, have no error number.
         Errno::from_raw(error.raw_os_error().unwrap_or(libc::ELOOP)).set();
         -1
     })

@@ -1,4 +1,4 @@
-//! What protects the API and can change while it serves: TLS, tokens, limits.
+//! The protection of the API, which can change while the node serves: TLS, tokens, limits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -40,13 +40,13 @@ impl Access {
         Ok((access, warnings))
     }
 
-    /// Applies the tokens and the limit of newer settings, and reads the certificate again. The
-    /// settings may differ from the ones in use in nothing else: see
+    /// Applies the tokens and the limit of newer settings, and reads the certificate again. All other
+    /// settings must equal the ones in use: see
     /// [`Settings::changes_that_need_a_restart`](crate::config::Settings::changes_that_need_a_restart).
     ///
     /// # Errors
-    /// When the certificate or its key cannot be used; the one in use stays, the
-    /// rest is taken over.
+    /// When the certificate or its key cannot be used; the current certificate then stays in use, and
+    /// the other settings are applied.
     pub fn reload(&self, settings: &Http) -> Result<Vec<String>, TlsError> {
         self.set(settings);
         match (&self.0.tls, settings.tls()) {
@@ -62,7 +62,7 @@ impl Access {
             ..
         } = &*self.0;
         auth.set(settings);
-        // More than fit are as good as no limit.
+        // A limit that does not fit into `usize` is the same as no limit.
         let most = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
         max_connections.store(most, Ordering::Relaxed);
     }

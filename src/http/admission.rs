@@ -1,5 +1,5 @@
-//! A layer before every route: it counts requests, refuses them when there are too many, and counts
-//! the answers. The server has checked before whether a client may ask at all (`request_guard`).
+//! A layer before every route: it counts requests, refuses them when there are too many, and counts the
+//! answers. The server has already checked whether the client may send the request (`request_guard`).
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,8 +17,7 @@ use super::metrics::{self, Series};
 struct Admission {
     shared: AppState,
     series: Series,
-    /// Whether it is answered however many requests there are: monitoring matters most when the
-    /// node is busy.
+    /// Whether the route is served even under overload: monitoring matters most when the node is busy.
     always: bool,
 }
 

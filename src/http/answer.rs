@@ -1,4 +1,4 @@
-//! Answers: JSON in one buffer, and memory that is given back once it is sent.
+//! Answers: JSON in one buffer, and a memory share that is released once the answer is sent.
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, StatusCode, header};
@@ -12,7 +12,7 @@ pub(super) type Share = OwnedSemaphorePermit;
 /// The content type of most answers.
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// Most answers fit into so many bytes, and need one allocation.
+/// Initial buffer size: most answers fit, and need only one allocation.
 const USUAL_BYTES: usize = 256;
 
 /// `value` as JSON. It must be of a type that always encodes: the keys of its maps are text.
@@ -24,17 +24,18 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bytes
 }
 
-/// An answer of JSON.
+/// A JSON answer.
 pub(super) fn json<T: Serialize>(status: StatusCode, value: &T) -> Response {
     encoded(status, encode(value))
 }
 
-/// An answer of what is JSON already.
+/// An answer from bytes that are already JSON.
 pub(super) fn encoded(status: StatusCode, bytes: impl Into<Bytes>) -> Response {
     with_type(status, JSON, Body::from(bytes.into()))
 }
 
-/// The same, giving `share` back once the client has it, or is gone. A small answer has none.
+/// Like `encoded`, and releases `share` once the client has received the answer or has disconnected. A
+/// small answer has no share.
 pub(super) fn with_share(status: StatusCode, bytes: Vec<u8>, share: Option<Share>) -> Response {
     match share {
         None => encoded(status, bytes),
@@ -50,7 +51,7 @@ pub(super) fn with_share(status: StatusCode, bytes: Vec<u8>, share: Option<Share
     }
 }
 
-/// An answer of any type.
+/// An answer with any content type.
 pub(super) fn with_type(status: StatusCode, content_type: HeaderValue, body: Body) -> Response {
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -63,8 +64,8 @@ pub(super) fn with_type(status: StatusCode, content_type: HeaderValue, body: Bod
 #[derive(Clone, Copy)]
 pub(super) struct HoldsMemory;
 
-/// Bytes that hold their share of the memory. A body cannot hold it: the connection drops the body
-/// while most bytes still wait in its own queue.
+/// Bytes that hold their share of the memory. A body cannot hold the share: the connection drops the
+/// body while most bytes still wait in its own queue.
 struct BudgetedBytes {
     bytes: Vec<u8>,
     _share: Share,

@@ -17,7 +17,7 @@ use crate::config::settings::BackupKind;
 use crate::migration::history::Record;
 use crate::raft::{Node, Status};
 
-/// What the node is doing, as the API tells it.
+/// What the node is doing, as the API reports it.
 #[derive(Clone, Default)]
 pub enum Phase {
     /// Nothing is open yet.
@@ -45,14 +45,14 @@ impl Phase {
     }
 }
 
-/// How far a migration is.
+/// The progress of a migration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Progress {
     /// One word.
     pub phase: &'static str,
     /// Of the whole migration, 0 to 100.
     pub percent: u8,
-    /// About how many seconds it still takes, once that can be told.
+    /// Estimated seconds until the end, once an estimate is possible.
     pub seconds_left: Option<u64>,
     /// Units of this phase that are done.
     pub done: u64,
@@ -109,7 +109,7 @@ impl Default for ProcessInfo {
     }
 }
 
-/// A handle that may be cloned; all clones share the same.
+/// A handle that may be cloned; all clones share the same state.
 #[derive(Clone, Default)]
 pub struct AppState(Arc<Inner>);
 
@@ -158,7 +158,7 @@ impl AppState {
         self.0.phase.read().clone()
     }
 
-    /// The migration that made the state machine, for `/status`. The first counts.
+    /// The migration that made the state machine, for `/status`. Only the first call has an effect.
     pub fn set_migration(&self, record: Record) {
         // Never called twice, and harmless if it is.
         let _ = self.0.migration.set(record);
@@ -174,12 +174,12 @@ impl AppState {
         self.0.backup.get().copied().unwrap_or(BackupKind::Auto)
     }
 
-    /// Where clients reach the members, by id, for `/status`. The first counts.
+    /// Where clients reach the members, by id, for `/status`. Only the first call has an effect.
     pub fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
         let _ = self.0.addresses.set(addresses);
     }
 
-    /// Resolves when somebody asks the node to stop, or has asked before.
+    /// Resolves when a stop is requested, or at once if one was requested earlier.
     pub async fn stop_requested(&self) {
         self.0.stop.notified().await;
     }
@@ -201,7 +201,7 @@ impl AppState {
         }
     }
 
-    /// What the serving node tells of itself.
+    /// The status of the serving node.
     pub(super) async fn status(&self) -> Result<Status, ApiError> {
         let node = self.node()?;
         node.ask_disk().await;
@@ -220,14 +220,14 @@ impl AppState {
         self.0.migration.get()
     }
 
-    /// Where clients reach a member, if this node was told.
+    /// Where clients reach a member, if this node knows the address.
     pub(super) fn address(&self, id: u64) -> Option<&str> {
         self.0.addresses.get()?.get(&id).map(String::as_str)
     }
 
-    /// Sets what `/openapi.json` says.
+    /// Sets the content of `/openapi.json`.
     pub(super) fn describe(&self, description: Bytes) {
-        // The same for every router.
+        // Every router sets the same description.
         let _ = self.0.description.set(description);
     }
 

@@ -1,4 +1,4 @@
-//! Who may do what: two tokens and one decision, deny by default.
+//! Authorization: two tokens and one decision, deny by default.
 //!
 //! | path | no token set | `http.token` alone | `http.admin_token` alone | both |
 //! |---|---|---|---|---|
@@ -6,13 +6,12 @@
 //! | `/admin` and below | open | 403 with the token, else 401 | the admin token | the admin token |
 //! | everything else, known or not | open | the token | open | either |
 //!
-//! Health stays open because load balancers ask without a token; it tells of no key and no value,
-//! and of other nodes only why they cannot be reached. The page at `/` is the same for everybody,
-//! and holds nothing of the node. The admin token opens all that the token does. A path that is not
-//! exactly one of the first row needs a token, so that a new route is closed until somebody opens
-//! it here.
+//! Health stays open because load balancers ask without a token; it reveals no key and no value, and
+//! about other nodes only why they cannot be reached. The page at `/` is static, and holds no data of
+//! the node. The admin token opens all that the token does. A path that is not exactly one of those in
+//! the first row needs a token, so that a new route is closed until it is listed here as open.
 //!
-//! Each token may have a second one that is as valid, so that it can be replaced without a gap.
+//! Each token may have a second, equally valid one, so that it can be replaced without a gap.
 //!
 //! All tokens are padded to one length, so that the time of a comparison depends on none of them.
 
@@ -29,7 +28,7 @@ use crate::config::settings::{Http, MAX_TOKEN, Secret};
 struct Padded([u8; MAX_TOKEN]);
 
 impl Padded {
-    /// None for what is longer than any token.
+    /// `None` if the input is longer than any valid token.
     fn new(token: &[u8]) -> Option<Self> {
         let mut bytes = [0; MAX_TOKEN];
         bytes.get_mut(..token.len())?.copy_from_slice(token);
@@ -41,14 +40,14 @@ impl Padded {
     }
 }
 
-/// The tokens in effect; of each kind none, one or two.
+/// The tokens in effect: at most two of each kind.
 #[derive(Clone, Default)]
 struct Tokens {
     token: Vec<Padded>,
     admin: Vec<Padded>,
 }
 
-/// Decides who may do what; the tokens can be replaced while it does.
+/// Authorizes requests; the tokens can be replaced at any time.
 #[derive(Default)]
 pub(super) struct Auth(RwLock<Tokens>);
 
@@ -84,7 +83,7 @@ enum AuthFailure {
 
 impl Tokens {
     fn decide(&self, need: Need, presented: Option<&Padded>) -> Result<(), AuthFailure> {
-        // All are compared, even after a match, so that the time tells nothing.
+        // All are compared, even after a match, so that the timing reveals nothing.
         let has = |expected: &[Padded]| {
             let none = Choice::from(0);
             let same = |found, expected: &Padded| found | expected.is(presented);
@@ -103,7 +102,7 @@ impl Tokens {
 }
 
 impl Auth {
-    /// From now on these tokens count, for connections that exist too.
+    /// Replaces the tokens, also for existing connections.
     pub(super) fn set(&self, http: &Http) {
         let padded = |tokens: [&Option<Secret>; 2]| {
             let tokens = tokens.into_iter().flatten();
@@ -145,7 +144,7 @@ fn presented(headers: &HeaderMap) -> Option<&[u8]> {
     };
     let (scheme, token) = first.as_bytes().split_at_checked("Bearer ".len())?;
     let token = token.trim_ascii();
-    // An empty token could match none. It counts as no token.
+    // An empty token can never match. It counts as no token.
     (scheme.eq_ignore_ascii_case(b"Bearer ") && !token.is_empty()).then_some(token)
 }
 

@@ -1,7 +1,7 @@
 //! `GET /admin/backup`: a consistent SQLite file, streamed while the node serves.
 //!
-//! Only a few chunks are in memory. A client that reads nothing for [`STALL_TIME`] is disconnected:
-//! it must not occupy one of the few backups and the disk space of the copy for ever.
+//! Only a few chunks are in memory. A client that reads nothing for [`STALL_TIME`] is disconnected: it
+//! must not occupy one of the few backup slots and the disk space of the copy for ever.
 //!
 //! The answer declares its length, so that clients notice a stream that breaks off.
 
@@ -119,7 +119,7 @@ pub(super) async fn kept(State(shared): State<AppState>) -> Result<Response, Api
     Ok(answer::json(StatusCode::OK, &Kept { kept_at }))
 }
 
-/// The chunks of a file, read only as fast as they are taken.
+/// The chunks of a file, read only as fast as the client receives them.
 struct Stream {
     chunks: mpsc::Receiver<io::Result<Bytes>>,
     left: u64,
@@ -134,8 +134,7 @@ impl Stream {
     }
 }
 
-/// Reads `length` bytes of `file` and sends them, until they are all sent or
-/// nobody takes them.
+/// Reads `length` bytes of `file` and sends them, until they are all sent or the client stops reading.
 async fn send(
     mut file: DropInBackground<File>,
     length: u64,
@@ -167,7 +166,7 @@ async fn send(
     sending.complete(length);
 }
 
-/// What the log tells at the end of a backup, and the slot that the backup holds until then.
+/// The values that are logged at the end of a backup, and the slot that the backup holds until then.
 struct BackupTransfer {
     began: Instant,
     applied: Option<u64>,
@@ -286,7 +285,7 @@ mod tests {
         while limits.backup().is_err() {
             tokio::time::sleep(STALL_TIME).await;
         }
-        // What was waiting is still there, then the end, which is none.
+        // The queued chunks arrive first, then an error instead of a normal end.
         let mut last = None;
         for _ in 0..=WAITING_CHUNKS {
             last = std::future::poll_fn(|cx| Pin::new(&mut stream).poll_frame(cx)).await;

@@ -11,12 +11,12 @@
 //! | takes them slowly, although they hold a part of the memory for all answers | `stall`, and `mebibyte` for each MiB | closed |
 //!
 //! Invariants:
-//! - [`Activity`] knows what the client has to do from the bytes and from the calls of the service
-//!   alone, never from hyper's state.
+//! - [`Activity`] knows what the client has to do only from the transferred bytes and the calls of the
+//!   service, never from hyper's state.
 //! - The timer is set again only when it has fired, or when a deadline comes before it: not for
 //!   each request.
-//! - On a stop, a connection closes at once if it is idle or has sent only a part of a head.
-//!   Requests under way are answered with `Connection: close`. No client is waited for longer than
+//! - On a stop, a connection closes at once if it is idle or has sent only a part of a head. Requests
+//!   under way are answered with `Connection: close`. The node waits for no client longer than
 //!   `linger`.
 //! - If a client still sends when its connection ends, the rest is read for a while first. Else the
 //!   kernel would reset the connection, and the client could lose the answer.
@@ -55,9 +55,9 @@ use super::error::Code;
 use super::request_guard::RequestGuard;
 use crate::lingering_close::{Drain, LINGER_TIME};
 
-/// Most bytes of a request's line and headers together, as most servers have it.
+/// Maximum bytes of a request's line and headers together, as in most servers.
 pub(super) const MAX_HEAD: usize = 16 * 1024;
-/// Most bytes that a connection buffers in each direction: a few full reads of a body.
+/// Maximum bytes that a connection buffers in each direction: a few full reads of a body.
 const MAX_BUFFER: usize = 64 * 1024;
 
 /// How long a client may take.
@@ -69,16 +69,16 @@ pub struct Timeouts {
     pub idle: Duration,
     /// Between bytes of a body, in either direction.
     pub stall: Duration,
-    /// For each MiB of an answer that waits in memory, beside one `stall`.
+    /// For each MiB of an answer that waits in memory, in addition to one `stall`.
     pub mebibyte: Duration,
-    /// For reading on after the last answer. Replaces the other limits once the node stops.
+    /// For draining the input after the last answer. Replaces the other limits once the node stops.
     pub linger: Duration,
 }
 
 impl Default for Timeouts {
-    /// A slow-loris attack holds a connection for 10 s only. Load balancers keep idle connections
-    /// for 60 s, and should be the first to close. No network pauses for 45 s; routes wait less
-    /// than that for a body, so that they can still answer. An answer may be taken at 0.5 Mbit/s.
+    /// A slow-loris attack holds a connection for 10 s only. Load balancers keep idle connections for
+    /// 60 s, and should be the first to close. No network pauses for 45 s; routes wait less than that
+    /// for a body, so that they can still answer. A client may read an answer as slowly as 0.5 Mbit/s.
     fn default() -> Self {
         Self {
             head: Duration::from_secs(10),
@@ -168,7 +168,7 @@ pub(super) async fn drive<S>(
     .await;
 }
 
-/// Counts the answers that hyper gives by itself to bytes that are no request: 431 and 400.
+/// Counts the answers that hyper gives by itself to bytes that are not a valid request: 431 and 400.
 fn count_refusal(error: &hyper::Error) {
     if error.is_parse_too_large() {
         Code::HeadTooLarge.count();
@@ -177,7 +177,7 @@ fn count_refusal(error: &hyper::Error) {
     }
 }
 
-/// Has a request admitted and answered, and watches both bodies.
+/// Admits and routes a request, and tracks the bodies of the request and the answer.
 fn answer(
     mut request: Request<Incoming>,
     mut router: Router,
@@ -189,7 +189,7 @@ fn answer(
     activity.lock().begin(whole);
     let routed = match guard.admit(&mut request) {
         Ok(()) => Ok(router.call(request.map(|body| match whole {
-            // An empty body needs no allocation, one in a box does.
+            // An empty body needs no allocation, unlike a boxed one.
             true => Body::empty(),
             false => Body::new(Upload {
                 body,
@@ -214,11 +214,11 @@ fn answer(
     }
 }
 
-/// [`Activity`], shared by the parts of one connection. They run in one task, so nobody waits for
-/// the lock, unless a route reads the body in another task.
+/// [`Activity`], shared by the parts of one connection. They run in one task, so the lock is
+/// uncontended, unless a route reads the body in another task.
 type SharedActivity = Arc<Mutex<Activity>>;
 
-/// A stream that tells `Activity` about its bytes.
+/// A stream that reports its reads and writes to `Activity`.
 struct TrackedStream<S> {
     stream: S,
     activity: SharedActivity,
@@ -293,7 +293,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     }
 }
 
-/// The body of a request, which notices when it is waited for.
+/// The body of a request. It records when the route waits for more bytes.
 struct Upload {
     body: Incoming,
     activity: SharedActivity,
@@ -345,11 +345,11 @@ impl Drop for Upload {
     }
 }
 
-/// The body of an answer; once it is gone, the next request may come.
+/// The body of an answer; once it is dropped, the next request may come.
 struct Download {
     body: Body,
     activity: SharedActivity,
-    /// For an answer that holds a part of the memory for all answers.
+    /// Set if the answer holds a share of the memory budget for answers.
     times: Option<Timeouts>,
 }
 

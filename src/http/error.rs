@@ -1,9 +1,8 @@
-//! Errors as the API tells them: `{"error": {"code": ..., "message": ...}}`.
+//! Errors as the API reports them: `{"error": {"code": ..., "message": ...}}`.
 //!
-//! Each [`Code`] stands in the table below with its status and its meaning; the
-//! answers and `/openapi.json` both come from there, so that no error is sent
-//! that is not described. A code never changes its meaning: programs match it,
-//! people read the message.
+//! Each [`Code`] is listed in the table below with its status and its meaning; the answers and
+//! `/openapi.json` both come from there, so that every error that is sent is documented. A code never
+//! changes its meaning: programs match it, people read the message.
 
 use std::borrow::Cow;
 
@@ -20,14 +19,14 @@ use crate::telemetry::counters::Count;
 /// Seconds after which a client is told to try again: about as long as an
 /// election or a short queue takes.
 const RETRY_AFTER: HeaderValue = HeaderValue::from_static("1");
-/// How clients show a token (RFC 6750).
+/// The scheme with which clients present a token (RFC 6750).
 const BEARER: HeaderValue = HeaderValue::from_static("Bearer");
-/// The one encoding of bodies that is taken: none.
+/// The only accepted content encoding: no encoding.
 const IDENTITY: HeaderValue = HeaderValue::from_static("identity");
 
 macro_rules! codes {
     ($($name:ident = $status:ident $text:literal $meaning:literal;)*) => {
-        /// Why a request is not answered as it was meant, for programs.
+        /// Why a request failed, in a form that programs can match.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Code {
             $(#[doc = $meaning] $name,)*
@@ -43,7 +42,7 @@ macro_rules! codes {
                 match self { $(Self::$name => StatusCode::$status,)* }
             }
 
-            /// Its name in an answer. Codes share one where programs need not tell them apart.
+            /// Its name in an answer. Codes share a name if programs need not distinguish them.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self { $(Self::$name => $text,)* }
@@ -54,7 +53,7 @@ macro_rules! codes {
                 COUNTS[self as usize].inc();
             }
 
-            /// How often it was answered.
+            /// How many answers had this code.
             pub(super) fn counted(self) -> u64 {
                 COUNTS[self as usize].get()
             }
@@ -109,11 +108,11 @@ codes! {
     DiskFull = INSUFFICIENT_STORAGE "disk_full" "The disk is nearly full; nothing was done, and reads go on.";
 }
 
-/// How often each was answered, in the order of [`Code::ALL`], also to requests and connections
-/// that were not admitted.
+/// The number of answers with each code, in the order of [`Code::ALL`]. Includes answers to requests
+/// and connections that were not admitted.
 static COUNTS: [Count; Code::ALL.len()] = [const { Count::new() }; Code::ALL.len()];
 
-/// A request that is not answered as it was meant.
+/// The error with which a request is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
     code: Code,
@@ -187,8 +186,8 @@ impl ApiError {
         Self::new(Code::TooManyConnections, message)
     }
 
-    /// Whether the answer says when to try again. Not 504: whether to write
-    /// again is the client's to decide.
+    /// Whether the answer says when to try again. Not 504: whether to write again is the client's
+    /// decision.
     pub(super) fn asks_to_come_back(status: StatusCode) -> bool {
         matches!(
             status,
@@ -196,7 +195,7 @@ impl ApiError {
         )
     }
 
-    /// Why, for programs.
+    /// The error code.
     #[must_use]
     pub fn code(&self) -> Code {
         self.code
@@ -249,7 +248,7 @@ impl IntoResponse for ApiError {
             headers.insert(header::WWW_AUTHENTICATE, BEARER);
         }
         if self.code == Code::Compressed {
-            // It says that the encoding is wrong and not the type (RFC 9110, 15.5.16).
+            // This header says that the encoding is wrong, not the media type (RFC 9110, 15.5.16).
             headers.insert(header::ACCEPT_ENCODING, IDENTITY);
         }
         response

@@ -1,12 +1,11 @@
 //! `/health` for people and their scripts, `/livez` and `/readyz` for supervisors.
 //!
-//! Health is about this node alone; whether a majority answers is for `/readyz`.
+//! Health is about this node alone; `/readyz` checks whether a majority answers.
 //!
 //! - Healthy: nothing here keeps requests from being served, nor is about to.
-//! - Degraded: some requests are not served (a disk that is full or does not answer), a
-//!   limit is near, or members hold different data.
-//!   It may pass by itself.
-//! - Unhealthy: somebody has to act.
+//! - Degraded: some requests are not served (a disk that is full or does not answer), a limit is near,
+//!   or members hold different data. The problem may resolve by itself.
+//! - Unhealthy: an operator has to act.
 //!
 //! `/livez` says only that the process answers, since a restart would cure
 //! nothing else. `/readyz` says whether to send requests here.
@@ -186,7 +185,7 @@ pub(super) async fn readyz(State(shared): State<AppState>, uri: Uri) -> Result<R
     Ok(answered(is_ready, &Ready { status, checks }))
 }
 
-/// Why the node must not restart now, as far as anybody can tell.
+/// Why the node must not restart now, or why that is unknown; `None` if it may restart.
 async fn may_restart(node: &Node) -> Option<String> {
     match timeout(READY_TIME, node.may_restart()).await {
         Ok(Ok(why_not)) => why_not,
@@ -225,7 +224,7 @@ fn answered<T: Serialize>(well: bool, value: &T) -> Response {
     response
 }
 
-/// Judges a node that serves.
+/// The health of a serving node.
 fn serving(status: &Status) -> Health {
     let (standing, checks) = checks(status, None);
     Health {

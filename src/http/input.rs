@@ -1,12 +1,12 @@
-//! Checks what clients send: what passes here may enter the log. Pure functions of text and bytes,
-//! public only so that they can be fuzzed.
+//! Checks what clients send: input that passes these checks may enter the log. Pure functions of text
+//! and bytes, public only so that they can be fuzzed.
 //!
-//! - Unknown names and names that stand twice are refused, in bodies and in
-//!   queries: a slip in `expect` must not turn into an unconditional write.
-//! - A key to be written has a limited length; a key to be read or deleted has
-//!   not, so that the long keys of legacy data stay within reach.
-//! - U+0000 is refused in keys to be written. It is legal in SQLite, but its
-//!   shell and every C string end there, so that two keys would look the same.
+//! - Unknown names and duplicate names are refused, in bodies and in queries: a typo in `expect` must
+//!   not turn into an unconditional write.
+//! - A key to be written has a limited length; a key to be read or deleted has no limit, so that the
+//!   long keys of legacy data stay accessible.
+//! - U+0000 is refused in keys to be written. It is legal in SQLite, but its shell and every C string
+//!   treat it as the end of the text, so that two keys would look the same.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::storage::Range;
 /// What precedes the key in a path.
 const PREFIX: &str = "/api/kv/";
 
-/// Who shall be a member.
+/// The member that a request asks for.
 #[derive(Debug)]
 pub struct NewMember {
     /// Its id.
@@ -38,8 +38,9 @@ pub struct NewMember {
     pub voter: bool,
 }
 
-/// Any web page can make a browser send this node a form, or a body without a type. For JSON the
-/// browser asks the node first (CORS), which does not allow it.
+/// Requires the JSON content type. Any web page can make a browser send this node a form, or a body
+/// without a type. For JSON the browser first asks the node (CORS), and the node does not allow the
+/// request.
 pub(super) fn declared_json(headers: &HeaderMap) -> Result<(), ApiError> {
     let declared = headers.get(header::CONTENT_TYPE);
     let declared = declared.map(|value| value.as_bytes());
@@ -54,7 +55,8 @@ pub(super) fn declared_json(headers: &HeaderMap) -> Result<(), ApiError> {
     }
 }
 
-/// Else a compressed body would be refused as JSON with a mistake in its first byte.
+/// Refuses a body with a content encoding. Otherwise a compressed body would be reported as JSON with a
+/// syntax error in its first byte.
 pub(super) fn not_encoded(headers: &HeaderMap) -> Result<(), ApiError> {
     let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
     let is_none = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"identity");
@@ -80,7 +82,7 @@ fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
 /// dots stand for themselves.
 ///
 /// # Errors
-/// When it is not UTF-8, or a percent sign stands for nothing.
+/// When it is not UTF-8, or a percent sign begins no valid escape.
 pub fn key(path: &str) -> Result<String, ApiError> {
     let encoded = path.strip_prefix(PREFIX).unwrap_or_default();
     let is_escape = |rest: &str| {
@@ -113,11 +115,10 @@ pub fn set(key: String, bytes: &[u8]) -> Result<Plain, ApiError> {
     Ok(change)
 }
 
-/// The batch that a body asks for, which may be of no keys at all.
+/// The batch that a body asks for, which may be empty.
 ///
 /// # Errors
-/// When the body is not understood, a key must not be written or stands twice,
-/// or a limit is passed.
+/// When the body is not understood, a key must not be written or occurs twice, or a limit is exceeded.
 pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
     let requests::ReadBatch { set, delete } = body(bytes)?;
     let refused = |invalid| refused(invalid, Code::KeyTooLong);
@@ -134,8 +135,8 @@ pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
     Ok(change)
 }
 
-/// The key in an `Idempotency-Key`: a string as structured fields have it
-/// (RFC 8941, 3.3.3), in quotes, or the same without quotes where it needs none.
+/// The key in an `Idempotency-Key`: a structured-field string (RFC 8941, 3.3.3), in quotes, or without
+/// quotes if it needs none.
 ///
 /// # Errors
 /// When it is neither, empty, or over [`MAX_IDEMPOTENCY_KEY_BYTES`].
@@ -159,7 +160,7 @@ pub fn idempotency_key(field: &[u8]) -> Result<String, ApiError> {
         })
 }
 
-/// What stands between the quotes of a string.
+/// Unescapes the text between the quotes of a string.
 fn unquoted(quoted: &[u8]) -> Option<Vec<u8>> {
     let mut key = Vec::with_capacity(quoted.len());
     let mut bytes = quoted.iter();
@@ -206,7 +207,7 @@ pub fn member(bytes: &[u8]) -> Result<NewMember, ApiError> {
     Ok(NewMember { id, peer, voter })
 }
 
-/// The answer to a write that may not enter the log; `too_long` is for a key.
+/// The answer to a write that may not enter the log; `too_long` is the code for a key that is too long.
 fn refused(invalid: InvalidWrite, too_long: Code) -> ApiError {
     let code = match invalid {
         InvalidWrite::EmptyKey | InvalidWrite::NulInKey | InvalidWrite::Cluster => Code::InvalidKey,
@@ -332,7 +333,7 @@ fn parse_consistency(
     }
 }
 
-/// The values of a query's parameters by `names`, as forms encode them.
+/// The values of a query's parameters in the order of `names`, decoded as form data.
 fn parameters<const N: usize>(
     query: Option<&str>,
     names: [&'static str; N],

@@ -78,7 +78,7 @@ pub(super) async fn batch(
     drop(share);
     let deleted = match written.outcome {
         Outcome::Done { deleted } => deleted,
-        // Nothing is expected of a key.
+        // A batch has no conditions, so it cannot conflict.
         _ => 0,
     };
     let index = written.index;

@@ -20,7 +20,7 @@ use crate::format::api::requests;
 use crate::format::entry::{Idempotent, Outcome, Plain, Request as Write};
 use crate::raft::{Consistency, Node, RequestError, Written};
 
-/// The client's name for a write, so that a repetition changes nothing again
+/// The client's name for a write, so that a retry is not applied twice
 /// (<https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/>).
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Whether the answer is that of an earlier request with the same key.
@@ -233,7 +233,7 @@ pub(super) async fn json_body(
     shared.limits().body(body).await
 }
 
-/// Does `work` on so many bytes where it holds up no other request.
+/// Runs `work`, which processes `bytes` bytes, on a thread where it delays no other request.
 pub(super) async fn computed<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
@@ -252,7 +252,7 @@ pub(super) fn asked(write: Plain, once: Option<String>) -> Result<Write, ApiErro
     Ok(Write::Idempotent(Box::new(once)))
 }
 
-/// Has the node carry out a write, and counts it.
+/// Submits a write to the node, and records it in the metrics.
 pub(super) async fn written(
     shared: &AppState,
     node: &Node,
@@ -264,14 +264,14 @@ pub(super) async fn written(
     Ok(written.unwrap_or(Err(RequestError::Unconfirmed))?)
 }
 
-/// An answer of stored data, which may be of any size; `stored` bytes of it.
+/// An answer with `stored` bytes of stored data, which may be of any size.
 pub(super) async fn sized<T: Serialize + Send + 'static>(
     shared: &AppState,
     status: StatusCode,
     stored: usize,
     value: T,
 ) -> Result<Response, ApiError> {
-    // First, because encoding takes as much memory again.
+    // The share is reserved first, because encoding takes as much memory again.
     let share = shared.limits().answer(stored)?;
     let encoded = computed(stored, move || {
         let bytes = answer::encode(&value);
@@ -284,8 +284,8 @@ pub(super) async fn sized<T: Serialize + Send + 'static>(
     Ok(answer::with_share(status, bytes, share))
 }
 
-/// The answer to a write without its index, which only the write knows. Encoded before the write,
-/// which consumes key and value. Clients read it as [`answers::Written`].
+/// The answer to a write without its index, which is known only after the write. Encoded before the
+/// write, which consumes key and value. Clients read it as [`answers::Written`].
 struct AnswerBody(Vec<u8>);
 
 impl AnswerBody {

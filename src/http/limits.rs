@@ -2,13 +2,13 @@
 //! digests at a time, and the descriptors that clients leave free. How long a connection may take is
 //! in `connection`.
 //!
-//! A request over a limit of its own gets a 4xx and never reaches the node. If others use up the
-//! memory, a large request gets 503 and nothing is done; a large body waits for a moment before
-//! that.
+//! A request that exceeds a per-request limit gets a 4xx and never reaches the node. If other
+//! requests use up the memory, a large request gets 503 and has no effect; a large body first waits
+//! for a moment.
 //!
-//! Memory: what is at most `SMALL_BYTES` long is bounded by the number of requests. What is longer
-//! takes a `Share` of a budget first. Bodies have one budget and answers another. So small requests
-//! never wait for large ones, and a client that stalls holds up only other large requests.
+//! Memory: the number of requests bounds the bodies and answers of at most `SMALL_BYTES`. A larger
+//! one first takes a `Share` of a budget. Bodies have one budget and answers another. So small
+//! requests never wait for large ones, and a client that stalls holds up only other large requests.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -30,20 +30,21 @@ use crate::format::limits::MAX_VALUE_BYTES;
 /// Bytes of a body: the largest value with a usual amount of JSON's escapes.
 pub const MAX_BODY_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
-/// Pairs of a page when the client does not say.
+/// Pairs per page when the client gives no limit.
 pub const USUAL_PAGE: usize = 100;
-/// The most pairs of a page.
+/// Maximum pairs per page.
 pub const MAX_PAGE: usize = 1000;
-/// Bytes of a page's keys and values, but for one pair that is longer by itself.
+/// Maximum bytes of a page's keys and values, unless a single pair is larger.
 pub const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// The largest `max_lag`, in milliseconds: a day. A client that accepts older data needs no bound.
 pub const MAX_LAG_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Requests at the same time. Those for monitoring count, but are answered beyond this. HTTP/1.1
-/// has one per connection; with `SMALL_BYTES` each way this is the memory of all small ones.
+/// Maximum concurrent requests. Monitoring requests count, but are answered above the limit too.
+/// HTTP/1.1 has one request per connection. With `SMALL_BYTES` in each direction, this bounds the
+/// memory of all small requests.
 pub const MAX_REQUESTS: usize = 1024;
-/// Bytes of a body or an answer that are taken without a share.
+/// Maximum size of a body or an answer that needs no share.
 const SMALL_BYTES: usize = 16 << 10;
 /// Bytes of all larger bodies: two of the largest.
 const BODIES_BYTES: usize = 2 * MAX_BODY_BYTES;
@@ -54,20 +55,20 @@ const MAX_BACKUPS: usize = 2;
 /// Digests at the same time; each reads the whole state machine, and holds on to its view.
 const MAX_DIGESTS: usize = 1;
 
-/// Descriptors that are left to storage, peers and backups, however many clients come:
-/// connections of both listeners, a pool of usual size with two files for each reader, and files
-/// that are open for a moment.
+/// Descriptors reserved for storage, peers and backups, however many clients connect: connections
+/// of both listeners, a pool of usual size with two files for each reader, and files that are open
+/// for a moment.
 const OWN_DESCRIPTORS: usize = 256;
 
 /// How long a body may take to arrive: 16 MiB at 5 Mbit/s.
 const BODY_TIME: Duration = Duration::from_secs(30);
 /// How long a large request waits for others to finish.
 const SHARE_TIME: Duration = Duration::from_secs(5);
-/// How long the node may take to read or write. Its own limits are shorter and give better errors;
-/// this one is for a disk that does not answer.
+/// How long the node may take to read or write. The node's own timeouts are shorter and give better
+/// errors; this timeout is for a disk that does not respond.
 pub(super) const NODE_TIME: Duration = Duration::from_secs(30);
 
-/// What all requests share.
+/// The limits that all requests share.
 pub(super) struct Limits {
     requests: AtomicUsize,
     bodies: Arc<Semaphore>,
@@ -89,7 +90,7 @@ impl Drop for InFlight<'_> {
 #[derive(Debug)]
 pub(super) struct ReceivedBody {
     pub(super) bytes: Bytes,
-    /// To be kept until the request is done: what is made of the body is as large.
+    /// Keep it until the request is done: the data parsed from the body is as large as the body.
     pub(super) share: Option<Share>,
 }
 
@@ -111,7 +112,7 @@ impl Limits {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Counts a request, and says whether there are too many now.
+    /// Counts a request, and returns whether there are too many now.
     pub(super) fn enter(&self) -> (InFlight<'_>, bool) {
         let before = self.requests.fetch_add(1, Ordering::Relaxed);
         (InFlight(&self.requests), before >= MAX_REQUESTS)
@@ -147,7 +148,7 @@ impl Limits {
         share.map(Some).map_err(|_| ApiError::overloaded())
     }
 
-    /// Takes in a body, within its size and its time.
+    /// Receives a body, within the size limit and the time limit.
     pub(super) async fn body(&self, body: Body) -> Result<ReceivedBody, ApiError> {
         let arrived = timeout(BODY_TIME, self.collect(body)).await;
         arrived.unwrap_or_else(|_| Err(body_too_slow()))
@@ -155,11 +156,11 @@ impl Limits {
 
     async fn collect(&self, mut body: Body) -> Result<ReceivedBody, ApiError> {
         let declared = body.size_hint();
-        // A length that was not declared may turn out to be any.
-        let most = declared.exact().unwrap_or(MAX_BODY_BYTES as u64);
-        let most = usize::try_from(most).unwrap_or(usize::MAX);
-        let least = usize::try_from(declared.lower()).unwrap_or(usize::MAX);
-        let mut share = self.body_share(least, most).await?;
+        // A body without a declared length may have any length.
+        let max_length = declared.exact().unwrap_or(MAX_BODY_BYTES as u64);
+        let max_length = usize::try_from(max_length).unwrap_or(usize::MAX);
+        let min_length = usize::try_from(declared.lower()).unwrap_or(usize::MAX);
+        let mut share = self.body_share(min_length, max_length).await?;
         let (mut first, mut rest) = (Bytes::new(), Vec::new());
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
             let frame = frame.map_err(|error| broke_off(&error))?;
@@ -168,7 +169,7 @@ impl Limits {
             };
             let length = first.len().max(rest.len()) + data.len();
             if share.is_none() {
-                share = self.body_share(length, most).await?;
+                share = self.body_share(length, max_length).await?;
             } else if length > MAX_BODY_BYTES {
                 return Err(body_too_large());
             }
@@ -178,7 +179,11 @@ impl Limits {
                 continue;
             }
             if rest.is_empty() {
-                rest.reserve_exact(if share.is_some() { most } else { SMALL_BYTES });
+                rest.reserve_exact(if share.is_some() {
+                    max_length
+                } else {
+                    SMALL_BYTES
+                });
                 rest.extend_from_slice(&first);
             }
             rest.extend_from_slice(&data);
@@ -189,21 +194,25 @@ impl Limits {
             false => rest.into(),
         };
         if let Some(share) = &mut share {
-            // What a body of undeclared length did not need is for others.
+            // Release the permits that a body of undeclared length did not need.
             drop(share.split(share.num_permits().saturating_sub(bytes.len())));
         }
         Ok(ReceivedBody { bytes, share })
     }
 
-    /// The share of a body that is `length` long so far and may become `most`.
-    async fn body_share(&self, length: usize, most: usize) -> Result<Option<Share>, ApiError> {
+    /// The share for a body that has `length` bytes so far and may grow to `max_length`.
+    async fn body_share(
+        &self,
+        length: usize,
+        max_length: usize,
+    ) -> Result<Option<Share>, ApiError> {
         if length > MAX_BODY_BYTES {
             return Err(body_too_large());
         }
         if length <= SMALL_BYTES {
             return Ok(None);
         }
-        let permits = permits(most.max(length), BODIES_BYTES);
+        let permits = permits(max_length.max(length), BODIES_BYTES);
         let share = Arc::clone(&self.bodies).acquire_many_owned(permits);
         match timeout(SHARE_TIME, share).await {
             Ok(Ok(share)) => Ok(Some(share)),
@@ -221,8 +230,8 @@ pub(super) fn connections_that_fit() -> usize {
     }
 }
 
-/// Connections that clients may have where `limit` files may be open: at least half, if the limit
-/// is very low.
+/// How many connections clients may have if `limit` files may be open: at least half of `limit`,
+/// even if it is very low.
 fn fitting_into(limit: usize) -> usize {
     limit.saturating_sub(OWN_DESCRIPTORS).max(limit / 2)
 }
@@ -306,8 +315,8 @@ mod tests {
     #[tokio::test]
     async fn a_body_over_the_limit_is_refused_declared_or_not() {
         let limits = Limits::default();
-        let most = limits.body(Body::from(vec![b' '; MAX_BODY_BYTES])).await;
-        assert_eq!(most.unwrap().bytes.len(), MAX_BODY_BYTES);
+        let largest = limits.body(Body::from(vec![b' '; MAX_BODY_BYTES])).await;
+        assert_eq!(largest.unwrap().bytes.len(), MAX_BODY_BYTES);
         for body in [
             Body::from(vec![b' '; MAX_BODY_BYTES + 1]),
             pieces(&[MAX_BODY_BYTES, 1]),
@@ -321,7 +330,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_bodies_wait_for_each_other_and_small_ones_for_nobody() {
+    async fn large_bodies_wait_for_each_other_and_small_ones_never_wait() {
         let limits = Limits::default();
         let large = || limits.body(Body::from(vec![b' '; MAX_BODY_BYTES]));
         let (first, _second) = (large().await.unwrap(), large().await.unwrap());
@@ -401,8 +410,8 @@ mod tests {
         assert_eq!(limits.in_flight(), 0);
     }
 
-    /// With a limit of 1024 files, which is usual, clients could take every
-    /// descriptor: backups and other nodes then failed for want of one.
+    /// With the usual limit of 1024 files, clients could take every descriptor. Backups and peer
+    /// connections then failed for lack of descriptors.
     #[test]
     fn clients_cannot_take_all_descriptors() {
         for (limit, room) in [(0, 0), (64, 32), (1024, 768), (65_536, 65_280)] {

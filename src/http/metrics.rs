@@ -1,17 +1,16 @@
-//! `/metrics`: what Prometheus collects, in the format that it asks for.
+//! `/metrics`: the metrics for Prometheus, in the format that the client asks for.
 //!
-//! Counting must cost a request next to nothing: each route resolves its
-//! series when the router is built, each status when it is first answered, and
-//! from then on counting is an addition to a known place. What the node knows
-//! of itself is asked for only when somebody collects. `recent` is for those who
-//! do not collect: how many requests failed in the last minutes.
+//! Counting must add almost no cost to a request: each route resolves its series when the router is
+//! built, and each status when it is first answered. From then on, counting increments a known
+//! counter. The node's status is queried only during a scrape. `recent` serves operators who do not
+//! scrape: it counts the requests that failed in the last minutes.
 //!
-//! Names follow the conventions of Prometheus: base units, `_total` for what
-//! only grows, `_info` for what is told in labels. The values that a label can
-//! have are bounded by the program or by the members of the cluster.
+//! Names follow the conventions of Prometheus: base units, `_total` for counters, `_info` for
+//! information in labels. The values that a label can have are bounded by the program or by the
+//! members of the cluster.
 //!
-//! It is answered in every phase, like the health routes, so that a migration can be watched, too.
-//! What is not known yet is left out.
+//! The route answers in every phase, like the health routes, so that a migration can be watched,
+//! too. Values that are not known yet are left out.
 
 mod counters;
 mod format;
@@ -35,7 +34,7 @@ use crate::blocking::PROCESS;
 use crate::raft::Status;
 
 impl Metrics {
-    /// Everything, in the format of OpenMetrics.
+    /// Encodes all metrics in the OpenMetrics format.
     fn text(&self, shared: &AppState, status: Option<&Status>) -> Result<String, std::fmt::Error> {
         let in_flight = shared.limits().in_flight();
         self.in_flight
@@ -126,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_and_sizes_are_told_and_what_is_unknown_is_left_out() {
+    fn positions_and_sizes_are_reported_and_unknown_values_are_left_out() {
         let metrics = Metrics::new("1", 0.0);
         let text = metrics.text(&AppState::default(), Some(&status())).unwrap();
         for line in [
@@ -159,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_migration_is_told_while_it_lasts() {
+    fn a_migration_is_reported_while_it_lasts() {
         let shared = AppState::default();
         shared.set(Phase::Migrating(crate::http::Progress {
             phase: "copy",

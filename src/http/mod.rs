@@ -1,16 +1,16 @@
 //! The HTTP API. The listener is bound before a migration begins, so that a restart refuses
-//! connections only for a moment. Until the node serves, the health routes and `/metrics` tell its
-//! state, and everything else answers 503 with `Retry-After`.
+//! connections only for a moment. Until the node serves, the health routes and `/metrics` report
+//! its state, and everything else answers 503 with `Retry-After`.
 //!
-//! - [`input`] checks what clients send, and `limits` how much; `answer` and `error` make the
-//!   answers.
+//! - [`input`] validates the input of clients, and `limits` bounds its size; `answer` and `error`
+//!   build the answers.
 //! - `kv`, `key_list`, `admin`, `backup`, `health`, `status`, `metrics`, `page`: the routes, one
 //!   file per resource. Each function carries its own description, from which `openapi` makes
 //!   `/openapi.json`. A route without a description does not compile.
 //! - `server`, `connection`, `tls`: the listener, its connections and their deadlines.
-//! - `request_guard`, `authorization`, `access`: which requests are admitted. `version`: the prefix `/v1`.
-//!   `admission`: the layer before every route.
-//! - `app_state`: what all routes share, and what the service tells them.
+//! - `request_guard`, `authorization`, `access`: which requests are admitted. `version`: the prefix
+//!   `/v1`. `admission`: the layer before every route.
+//! - `app_state`: the state that all routes share, and that the service updates.
 //!
 //! Nothing here depends on the engine. No log message holds a key or a value.
 
@@ -71,8 +71,8 @@ pub async fn serve(
     server::serve(listener, router(shared), access, Timeouts::default(), stop).await
 }
 
-/// All routes, and with them `/openapi.json`, which says what they are. What
-/// protects them is in [`server`] and [`request_guard`].
+/// All routes, including `/openapi.json`, which describes them. Their protection is in [`server`]
+/// and [`request_guard`].
 fn router(shared: AppState) -> Router {
     let at = |methods, always| with_admission(methods, &shared, always);
     let (routes, description) = OpenApiRouter::with_openapi(openapi::base())
@@ -106,7 +106,7 @@ fn router(shared: AppState) -> Router {
         .with_state(shared)
 }
 
-/// The methods of one path, with our answer to all others.
+/// Adds the admission layer to the methods of one path, and our error answer for all other methods.
 fn with_admission(
     (schemas, paths, methods): UtoipaMethodRouter<AppState>,
     shared: &AppState,

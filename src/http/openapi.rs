@@ -1,5 +1,4 @@
-//! `/openapi.json`, from the descriptions that stand with the routes and from
-//! the table of errors.
+//! `/openapi.json`, built from the descriptions on the routes and from the table of errors.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +49,7 @@ use crate::format::limits::MAX_IDEMPOTENCY_KEY_BYTES;
 )]
 struct Description;
 
-/// What routes are added to.
+/// The base document, to which the routes are added.
 pub(super) fn base() -> openapi::OpenApi {
     let mut base = Description::openapi();
     base.info.version = env!("CARGO_PKG_VERSION").to_owned();
@@ -64,7 +63,7 @@ pub(super) fn base() -> openapi::OpenApi {
     base
 }
 
-/// Where a node is, with the usual place as what generated clients begin with.
+/// The URL of a node. Generated clients start with its default values.
 fn server() -> Server {
     let scheme = ServerVariableBuilder::new()
         .default_value("http")
@@ -78,8 +77,8 @@ fn server() -> Server {
         .build()
 }
 
-/// Encodes the description. Its paths are the router's, which marks the rest of a path with an
-/// asterisk: OpenAPI has none.
+/// Encodes the description. Its paths come from the router, which marks a wildcard with an
+/// asterisk. OpenAPI has no such mark.
 pub(super) fn finish(mut description: openapi::OpenApi) -> Bytes {
     let paths = std::mem::take(&mut description.paths);
     let mut plain = Paths::new();

@@ -5,8 +5,8 @@
 //! data of the node, so it needs no token. Its script asks the node for data. If the node wants a
 //! token, the page asks its reader for it.
 //!
-//! The policy allows the page's own script and style, by their hashes, and requests to its own
-//! origin. So text of the node that got into the page as HTML by mistake could do nothing.
+//! The content security policy allows the page's own script and style, by their hashes, and requests to
+//! its own origin. So text from the node would be harmless even if a bug inserted it as HTML.
 
 use std::sync::LazyLock;
 
@@ -51,13 +51,13 @@ static WHOLE: LazyLock<RenderedPage> = LazyLock::new(|| {
     );
     RenderedPage {
         page: page.into(),
-        // It is visible ASCII, so this does not fail. If it did, the page could do nothing.
+        // The policy is visible ASCII, so this does not fail. The fallback forbids everything.
         policy: HeaderValue::try_from(policy)
             .unwrap_or(HeaderValue::from_static("default-src 'none'")),
     }
 });
 
-/// A source of the policy (CSP level 3, 2.3.1).
+/// The hash source of `text`, for the policy (CSP level 3, 2.3.1).
 fn hash(text: &str) -> String {
     format!(
         "sha256-{}",
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_needs_nobody_else_and_takes_no_text_for_html() {
+    fn the_page_loads_nothing_external_and_inserts_no_text_as_html() {
         let page = std::str::from_utf8(&WHOLE.page).unwrap();
         let svg = ["http://www.w3.org/2000/svg"; 2];
         let found: Vec<_> = page.match_indices("http").collect();

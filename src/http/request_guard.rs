@@ -1,4 +1,4 @@
-//! What every request must pass before any route, and the headers of every answer.
+//! The checks that every request must pass before any route, and the headers of every answer.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -15,11 +15,11 @@ pub(super) struct RequestGuard {
     /// Whether the request must name this machine: a web page can have its own name resolve to
     /// loopback (DNS rebinding). With TLS, the certificate is not for that name.
     local_only: bool,
-    /// The connection is one too many.
+    /// The connection exceeds the connection limit.
     over_the_limit: bool,
 }
 
-/// For monitoring: they are answered over the limit of connections, too.
+/// Monitoring paths: they are answered even above the connection limit.
 const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
 
 impl RequestGuard {
@@ -32,7 +32,7 @@ impl RequestGuard {
         }
     }
 
-    /// The same for connections over the limit: one request each, and only a probe passes.
+    /// A guard for connections over the limit: each gets one request, and only a probe passes.
     pub(super) fn over_the_limit(listening: SocketAddr, access: Access) -> Self {
         Self {
             over_the_limit: true,
@@ -40,7 +40,7 @@ impl RequestGuard {
         }
     }
 
-    /// Whether a request may pass. Takes the prefix `/v1` from its path.
+    /// Checks whether a request may pass. Strips the prefix `/v1` from its path.
     pub(super) fn admit<B>(&self, request: &mut Request<B>) -> Result<(), ApiError> {
         version::strip(request.uri_mut());
         let hosts = hosts(request.uri(), request.headers());
@@ -59,8 +59,9 @@ impl RequestGuard {
             return Err(ApiError::too_many_connections());
         }
         // An image in a page of another site can send this request, without an `Origin`. The page
-        // does not see the answer, but the node may read all its data for it. Browsers say whose
-        // page it is to loopback and over TLS only: elsewhere, `http.insecure` has let all pages in.
+        // does not see the answer, but the node may read all its data to answer. Browsers send
+        // `Sec-Fetch-Site` only to loopback and over TLS; elsewhere, `http.insecure` has allowed
+        // all pages.
         let of_page = request.headers().get("sec-fetch-site");
         if path.starts_with("/admin") && of_page.is_some_and(|site| site == "cross-site") {
             let message =
@@ -70,7 +71,7 @@ impl RequestGuard {
         self.access.auth().admit(path, request.headers())
     }
 
-    /// The headers of every answer: browsers must not guess its type, and nobody may cache it.
+    /// Sets the headers of every answer: no guessing of the type by browsers, and no caching.
     pub(super) fn seal(&self, headers: &mut HeaderMap) {
         if self.over_the_limit {
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -87,7 +88,7 @@ const FORWARDED_HOST: &str = "x-forwarded-host";
 
 /// The hosts that a request names, `None` for an invalid one. HTTP/1.0 may name no host at all.
 fn hosts(target: &Uri, headers: &HeaderMap) -> Vec<Option<String>> {
-    // A target with a host of its own comes before the header (RFC 9112, 3.2.2).
+    // A host in the request target takes precedence over the header (RFC 9112, 3.2.2).
     let target = target.authority().map(|host| Some(name(host)));
     target
         .into_iter()

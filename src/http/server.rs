@@ -1,19 +1,19 @@
 //! The listener: accepts connections up to a limit, and serves each in a task of its own.
 //!
-//! A connection over the limit gets one answer and is closed. Left in the backlog, its client would
-//! wait and not go to another node. The answer is 503, except for monitoring: a supervisor that
-//! gets no answer would kill the node. Only a few are answered at a time, because a handshake costs
-//! most; the others are closed without an answer.
+//! A connection over the limit gets one answer and is closed. If it stayed in the backlog, its
+//! client would wait and not try another node. The answer is 503, except for monitoring: a
+//! supervisor that gets no answer would kill the node. Only a few such connections are answered at
+//! a time, because the handshake is the largest cost; the others are closed without an answer.
 //!
 //! Failure points:
 //! - There are no descriptors or no memory for another connection: this is logged now and then, and
 //!   tried again after a growing pause. Connections that end free descriptors. Clients alone cannot
 //!   cause it, because some descriptors are kept for storage and peers.
 //! - Accepting fails for one connection: the next is accepted at once.
-//! - It fails again and again for another reason, such as a security module that forbids it: this is
-//!   logged, and tried again after a growing pause, too.
-//! - It fails for good: [`serve`] returns the error.
-//! - [`serve`] is dropped: no more is accepted, connections stop as if asked to.
+//! - Accepting fails repeatedly for another reason, such as a security module that forbids it: this
+//!   is logged, and tried again after a growing pause, too.
+//! - Accepting fails permanently: [`serve`] returns the error.
+//! - [`serve`] is dropped: accepting ends, and connections stop as in a requested stop.
 
 use std::future::Future;
 use std::io;
@@ -40,12 +40,12 @@ use crate::telemetry::{counters, events};
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 /// Connections over the limit that get an answer at a time; more are just closed.
 const MAX_OVER: usize = 64;
-/// How often the log tells that connections are turned away, or cannot be accepted.
+/// How often to log that connections are rejected, or cannot be accepted.
 const TELL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Serves `router` on `listener`, behind `access`, until `stop` resolves; then
 /// finishes the requests under way and returns once the last connection is
-/// closed. How long requests may take is for the caller to limit.
+/// closed. The caller must limit how long requests may take.
 ///
 /// # Errors
 /// When the listener fails for good.
@@ -57,8 +57,8 @@ pub(super) async fn serve(
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let guard = Arc::new(RequestGuard::new(listener.local_addr()?, access.clone()));
-    // Holds a receiver for each connection, and so counts them, tells them to
-    // stop, and knows when the last is gone.
+    // Each connection holds a receiver. So the sender counts the connections, signals them to stop,
+    // and detects when the last one has closed.
     let (connections, _) = watch::channel(false);
     let mut full = Full::new(&listener, &router, &access, times)?;
     let mut shortage = RateLimit::new(TELL_INTERVAL);
@@ -80,7 +80,7 @@ pub(super) async fn serve(
         let stopping = connections.subscribe();
         tokio::spawn(async move {
             let _open = counters::CONNECTIONS.held();
-            // Kept to the end: it is what counts this connection.
+            // Kept to the end: this receiver counts the connection.
             let mut counted = stopping;
             serve_one(stream, router, guard, &access, times, &mut counted).await;
         });
@@ -128,12 +128,12 @@ async fn serve_one(
 /// Sets options of a socket. If that fails the connection is gone, which its first use shows.
 fn prepare(stream: &TcpStream, times: Timeouts) {
     let _ = stream.set_nodelay(true);
-    // After a connection is closed, the kernel still sends what is left. This limits for how long.
+    // After a close, the kernel still sends the remaining data. This option limits for how long.
     let give_up = u32::try_from(2 * times.stall.as_millis()).unwrap_or(u32::MAX);
     let _ = setsockopt(stream, sockopt::TcpUserTimeout, &give_up);
 }
 
-/// The next connection from `next`, whatever happens to others.
+/// Returns the next connection from `next`, and retries after errors that are not permanent.
 async fn accept<F>(next: impl Fn() -> F, rate_limit: &mut RateLimit) -> io::Result<TcpStream>
 where
     F: Future<Output = io::Result<(TcpStream, std::net::SocketAddr)>>,
@@ -170,7 +170,7 @@ where
     }
 }
 
-/// Gives connections over the limit one answer, and tells of them now and then.
+/// Gives each connection over the limit one answer, and logs a rate-limited warning.
 struct Full {
     log_limit: RateLimit,
     count: u64,
@@ -225,7 +225,7 @@ impl Full {
         let (access, times) = (self.access.clone(), self.times);
         tokio::spawn(async move {
             let _place = place;
-            // A stop does not wait for it.
+            // A server stop does not wait for this connection.
             let (_serving, mut stopping) = watch::channel(false);
             serve_one(stream, router, guard, &access, times, &mut stopping).await;
         });

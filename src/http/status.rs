@@ -136,7 +136,7 @@ mod tests {
     use crate::http::tests::status;
 
     #[test]
-    fn an_operator_is_told_all_there_is() {
+    fn the_status_answer_has_every_field() {
         let bytes = answer::encode(&body(status(), "1.2.3", 4.5, None));
         let rendered: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let expected = serde_json::json!({

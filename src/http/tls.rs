@@ -1,9 +1,8 @@
 //! TLS for the API: a certificate and its key from files, exchanged for newer
 //! ones while connections are served.
 //!
-//! A reload that fails at any point leaves the certificate in use as it is; one
-//! that succeeds is used by every handshake after it. Connections that exist
-//! keep what they were made with.
+//! A reload that fails at any point leaves the certificate in use as it is. After a successful
+//! reload, every handshake uses the new certificate. Existing connections keep the old one.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ pub use crate::certificate::TlsError;
 use crate::certificate::{self, Names};
 use crate::telemetry::counters;
 
-/// What a listener with TLS hands its connections.
+/// The TLS configuration that a listener uses for new connections.
 pub(super) struct Tls(RwLock<Arc<ServerConfig>>);
 
 impl Tls {
@@ -59,7 +58,7 @@ fn read(
         key: key.to_owned(),
         source,
     };
-    // The provider is named: what another crate may set for the process has no effect.
+    // The provider is explicit, so a process-wide default set by another crate has no effect.
     let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(unusable)?

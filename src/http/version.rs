@@ -1,13 +1,13 @@
-//! `/v1`: the prefix of this version of the API, for the day when there is another one. Without it
-//! a path means the same, so it is removed before anything looks at the path.
+//! `/v1`: the prefix of this version of the API, in case there is another version later. A path means
+//! the same without the prefix, so the prefix is stripped before any other code reads the path.
 
 use axum::http::Uri;
 use axum::http::uri::PathAndQuery;
 
-/// What a path may begin with.
+/// The optional prefix of a path.
 pub(super) const PREFIX: &str = "/v1";
 
-/// Takes the prefix away, once.
+/// Strips the prefix, once.
 pub(super) fn strip(uri: &mut Uri) {
     let target = uri.path_and_query().map_or("", PathAndQuery::as_str);
     let Some(rest) = target.strip_prefix(PREFIX) else {
@@ -16,11 +16,11 @@ pub(super) fn strip(uri: &mut Uri) {
     let rest = match rest.as_bytes().first() {
         Some(b'/') => rest.parse(),
         None | Some(b'?') => format!("/{rest}").parse(),
-        // Another name that begins the same.
+        // Another segment that only begins with the prefix, such as `/v10`.
         Some(_) => return,
     };
     let mut parts = std::mem::take(uri).into_parts();
-    // What is left of a path is a path.
+    // The rest of a valid path is a valid path.
     parts.path_and_query = rest.ok();
     *uri = Uri::from_parts(parts).unwrap_or_default();
 }

@@ -30,13 +30,13 @@ const STAMP: &[BorrowedFormatItem<'_>] =
 pub struct Backup {
     /// Where it is.
     pub path: PathBuf,
-    /// Whether this run made it; an earlier one was found otherwise.
+    /// Whether this run made it; if not, this run found an earlier backup.
     pub new: bool,
     held: Arc<ExaminedFile>,
 }
 
 impl Backup {
-    /// Whether the very file that was made or found is still under its name.
+    /// Whether the path still names the same file that was made or found.
     #[must_use]
     pub fn is_there(&self) -> bool {
         self.held.is_at(&self.path).unwrap_or(false)
@@ -47,8 +47,8 @@ impl Backup {
         self.is_there().then_some(&self.path)
     }
 
-    /// Whether `examined_source` has its name, and all that is in the backup. Otherwise
-    /// the backup is what is left of it.
+    /// Whether `original` still has its name and all content of the backup. If not, the backup is
+    /// all that remains of the original.
     pub(super) fn is_redundant(&self, original: &Original) -> bool {
         let is_link = self.held.is_same(original.held());
         original.has_its_name().unwrap_or(false) && (is_link || original.check_content().is_ok())
@@ -67,7 +67,7 @@ impl Backup {
     }
 }
 
-/// The redb file that has the name `path` itself, not through a symbolic link.
+/// Opens and identifies the redb file at `path`. A symbolic link does not count.
 pub(super) fn identify_redb(path: &Path) -> Option<(ExaminedFile, Identity)> {
     let (file, identity) = identify(path).ok()?;
     let held = ExaminedFile::new(file).ok()?;
@@ -75,8 +75,7 @@ pub(super) fn identify_redb(path: &Path) -> Option<(ExaminedFile, Identity)> {
     (is_redb && held.is_at(path).ok()?).then_some((held, identity))
 }
 
-/// Whether some backup of `source` has the content that `fingerprint` stands for,
-/// as far as its header tells, and which.
+/// Finds a backup of `source` whose header matches `fingerprint`.
 #[must_use]
 pub fn of(source: &Path, fingerprint: &str) -> Option<PathBuf> {
     let mut backups = list(source).ok()?.into_iter().map(|(_, path)| path);
@@ -84,15 +83,14 @@ pub fn of(source: &Path, fingerprint: &str) -> Option<PathBuf> {
         .find(|path| identify_redb(path).is_some_and(|(_, found)| found.fingerprint == fingerprint))
 }
 
-/// Whether `leftover` had the name `path` until an interrupted run gave that to
-/// a copy of another file: somebody had just renamed it into place. It has no
-/// backup, then.
+/// Whether `leftover` is a file that an interrupted run displaced from `path` with the copy of another
+/// file. That happens if another program had just renamed it into place. Such a file has no backup.
 #[must_use]
 pub(super) fn was_displaced(path: &Path, leftover: &Path) -> bool {
     let (Some((_, left)), Some((_, named))) = (identify_redb(leftover), identify_redb(path)) else {
         return false;
     };
-    // Where a legacy file has the name, none has been displaced yet.
+    // If `path` still names a legacy file, no file has been displaced yet.
     !named.is_legacy()
         && left.fingerprint != named.fingerprint
         && of(path, &left.fingerprint).is_none()
@@ -146,37 +144,36 @@ pub(super) fn free_name(source: &Path, at: OffsetDateTime) -> PathBuf {
 
 /// Bytes of a file on disk, holes not counted.
 #[must_use]
-pub fn bytes_needed(about: &Metadata) -> u64 {
-    (about.blocks() * 512).min(about.len())
+pub fn bytes_needed(metadata: &Metadata) -> u64 {
+    (metadata.blocks() * 512).min(metadata.len())
 }
 
-/// Bytes that a new backup of `source` will take on disk. Where blocks can be
-/// shared, a copy takes none in the end, but the file system may still say no.
+/// Bytes that a new backup of `source` will take on disk. A copy counts in full: a reflink needs no
+/// space, but the file system may refuse it.
 #[must_use]
-pub fn bytes_of_new(kind: Option<BackupKind>, source: &Path, about: &Metadata) -> u64 {
+pub fn bytes_of_new(kind: Option<BackupKind>, source: &Path, metadata: &Metadata) -> u64 {
     match kind {
         None | Some(BackupKind::Link) => 0,
-        Some(BackupKind::Auto) if can_be_linked(source, about) => 0,
-        Some(BackupKind::Auto | BackupKind::Copy) => bytes_needed(about),
+        Some(BackupKind::Auto) if can_be_linked(source, metadata) => 0,
+        Some(BackupKind::Auto | BackupKind::Copy) => bytes_needed(metadata),
     }
 }
 
-/// Whether a hard link to `source` is going to succeed, as far as can be told
-/// without making one.
-fn can_be_linked(source: &Path, about: &Metadata) -> bool {
+/// Predicts whether a hard link to `source` will succeed, without making one.
+fn can_be_linked(source: &Path, metadata: &Metadata) -> bool {
     use nix::sys::statfs::{FsType, MSDOS_SUPER_MAGIC, statfs};
     use nix::unistd::{AccessFlags, access, geteuid};
     /// linux/magic.h
     const EXFAT_SUPER_MAGIC: FsType = FsType(0x2011_BAB0);
     let without_links = [MSDOS_SUPER_MAGIC, EXFAT_SUPER_MAGIC];
     let has_links = statfs(source).is_ok_and(|fs| !without_links.contains(&fs.filesystem_type()));
-    // fs.protected_hardlinks: others' files only by who may read and write them.
-    let own = geteuid().is_root() || geteuid().as_raw() == about.uid();
+    // fs.protected_hardlinks: linking another user's file needs read and write permission.
+    let own = geteuid().is_root() || geteuid().as_raw() == metadata.uid();
     has_links && (own || access(source, AccessFlags::R_OK | AccessFlags::W_OK).is_ok())
 }
 
-/// Makes the backup of `examined_source`, or finds the one that an earlier run or the
-/// operator made, which counts only after a comparison byte by byte.
+/// Makes the backup of `original`, or finds one that an earlier run or the operator made. An
+/// existing backup counts only after a byte-by-byte comparison.
 ///
 /// `halt` is set when the migration has failed elsewhere.
 ///
@@ -191,9 +188,11 @@ pub fn make(
 ) -> Result<Backup, BackupError> {
     let stopped = || control.stopped() || halt.load(Ordering::Relaxed);
     let length = original.held().file().metadata();
-    control
-        .observer
-        .work(Phase::Backup, 0, length.map_or(0, |about| about.len()));
+    control.observer.work(
+        Phase::Backup,
+        0,
+        length.map_or(0, |metadata| metadata.len()),
+    );
     let done = (|| {
         if let Some(backup) = find(original, control, &stopped)? {
             return Ok(backup);
@@ -224,19 +223,18 @@ pub fn make(
     }
 }
 
-/// Makes `path` another name of the original. Nothing may write to it from now
-/// on, until its first name is gone.
+/// Makes `path` a hard link to the original. From now on, nothing may write to the file until its
+/// first name is removed.
 fn link(original: &Original, path: &Path) -> Result<ExaminedFile, BackupError> {
     let file = original.held().file();
-    // Whoever put it there may have done so a moment ago.
+    // The file may have been put there a moment ago, and not be durable yet.
     durable::fsync(file, path)?;
     let held = hold(path, file.try_clone())?;
     held.link(path)?;
     Ok(held)
 }
 
-/// Copies the original, or links it where `kind` says so and blocks can be shared
-/// in no better way.
+/// Copies the original. If `kind` is `Auto` and a reflink fails, tries a hard link first.
 fn copy(
     original: &Original,
     kind: BackupKind,
@@ -252,19 +250,19 @@ fn copy(
     let target = durable::create_new(&temporary)?;
     if kind == BackupKind::Auto
         && !durable::reflink(file, &target)
-        // Without links either, here or for this user, it takes a copy.
+        // If the file system or this user cannot make a hard link either, fall back to a copy.
         && let Ok(linked) = link(original, path)
     {
-        // The next start removes what cannot be removed now.
+        // If the removal fails, the next start removes the file.
         let _ = durable::remove(&temporary);
         return Ok(linked);
     }
-    let about = file.metadata().ok();
-    if let Some(about) = &about {
-        // Root converts a node's data: the backup is the node's user's, too.
-        let _ = std::os::unix::fs::fchown(&target, Some(about.uid()), Some(about.gid()));
+    let metadata = file.metadata().ok();
+    if let Some(metadata) = &metadata {
+        // If root converts a node's data, the backup must belong to the node's user, too.
+        let _ = std::os::unix::fs::fchown(&target, Some(metadata.uid()), Some(metadata.gid()));
     }
-    let (mut done, total) = (0, about.map_or(0, |about| about.len()));
+    let (mut done, total) = (0, metadata.map_or(0, |metadata| metadata.len()));
     let made = durable::copy(file, &target, &temporary, &mut |bytes| {
         done += bytes;
         control.observer.work(Phase::Backup, done, total);
@@ -290,7 +288,7 @@ fn hold(path: &Path, file: io::Result<File>) -> Result<ExaminedFile, BackupError
     })
 }
 
-/// A backup with the same content as `examined_source`, byte for byte, made durable.
+/// Finds a backup with the same content as `original`, byte for byte, and makes it durable.
 ///
 /// # Errors
 /// When the directory cannot be read, the backup cannot be made durable, or `stopped` says so.
@@ -310,9 +308,9 @@ pub(crate) fn find(
         if stopped() {
             return Err(BackupError::Stopped);
         }
-        // What cannot be read is no backup.
+        // An unreadable file does not count as a backup.
         if same.unwrap_or(false) {
-            // A copy by hand may still be in memory only, and so may its name.
+            // A manual copy and its directory entry may not be durable yet.
             durable::fsync(held.file(), &path)?;
             durable::fsync_parent(&path)?;
             let (new, held) = (false, Arc::new(held));
@@ -329,7 +327,7 @@ fn same_bytes(
     stopped: &dyn Fn() -> bool,
 ) -> io::Result<bool> {
     if a.is_same(b) {
-        // A second name outlives the first, a mount of the file on a name does not.
+        // A hard link outlives the first name; a bind mount of the file does not.
         return Ok(a.names()? > 1);
     }
     let (a, b) = (a.file(), b.file());
@@ -356,8 +354,8 @@ fn same_bytes(
     Ok(true)
 }
 
-/// The name under which `source` itself is to live on: the one that is on
-/// record, where an earlier start died before it gave it, else a free one.
+/// The name under which `source` itself becomes the backup: the recorded name, if an earlier start
+/// died before the rename, or else a free name.
 pub(super) fn name_for(source: &Path, recorded: Option<&Path>, at: OffsetDateTime) -> PathBuf {
     let recorded = recorded.filter(|path| {
         stamp_of(source, path).is_some()
@@ -397,9 +395,9 @@ mod tests {
     fn only_a_backup_by_copy_needs_space_where_a_link_can_be_made() {
         let source = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&source, [1; 8192]).unwrap();
-        let about = source.path().metadata().unwrap();
-        let needed = |kind| bytes_of_new(Some(kind), source.path(), &about);
+        let metadata = source.path().metadata().unwrap();
+        let needed = |kind| bytes_of_new(Some(kind), source.path(), &metadata);
         assert_eq!(needed(BackupKind::Auto), 0);
-        assert_eq!(needed(BackupKind::Copy), bytes_needed(&about));
+        assert_eq!(needed(BackupKind::Copy), bytes_needed(&metadata));
     }
 }

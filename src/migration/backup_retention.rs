@@ -12,9 +12,9 @@ use crate::fs::durable;
 /// more, since the names of backups made by hand are in local time.
 pub const KEEP_AT_LEAST: Duration = Duration::days(8);
 
-/// Removes all but the `keep` newest backups of `source`, but none that is
-/// younger than [`KEEP_AT_LEAST`] at `now`, none with the content that `current`
-/// stands for, under whatever name, and nothing that is no redb file.
+/// Removes all but the `keep` newest backups of `source`. Never removes a backup that is younger
+/// than [`KEEP_AT_LEAST`] at `now`, a backup with the fingerprint `current` (whatever its name), or
+/// a file that is not a redb file.
 ///
 /// # Errors
 /// When the directory cannot be read or a file cannot be removed.
@@ -48,7 +48,7 @@ mod tests {
     use crate::statefile::reader::identify;
     use time::macros::datetime;
 
-    /// Makes a redb file that holds `value`, and tells what identifies it.
+    /// Makes a redb file that holds `value`, and returns its fingerprint.
     fn write(path: &Path, value: &str) -> String {
         let database = redb::Database::create(path).unwrap();
         let write = database.begin_write().unwrap();

@@ -1,9 +1,8 @@
-//! Copying one state machine into another engine: what node and tool share.
+//! Copies a state machine into another engine. The node and the offline tool share this code.
 //!
 //! 1. Open the source read-only, under a shared lock.
 //! 2. Preflight: space, permissions, file systems, rows too large.
-//! 3. Verify the source's own checksums; beside it, unless space is tight,
-//!    make the backup.
+//! 3. Verify the source's own checksums. Make the backup concurrently, unless space is tight.
 //! 4. Copy into a temporary file beside the target.
 //! 5. Verify the copy.
 //! 6. Write the record into it, fsync it.
@@ -38,23 +37,24 @@ use crate::threads::{self, SetOnDrop};
 /// What to copy where.
 #[derive(Clone, Copy)]
 pub struct Conversion<'a> {
-    /// What is read.
+    /// The file to read.
     pub source: &'a Path,
-    /// What is made.
+    /// The file to create.
     pub target: &'a Path,
     /// Its engine.
     pub target_kind: Kind,
-    /// Whether it is redb in the format of the legacy release, with what that knows.
+    /// Whether the target is redb in the legacy release's format, with only the data that release
+    /// knows.
     pub for_legacy: bool,
     /// Whether the source is backed up, and how.
     pub backup: Option<BackupKind>,
     /// How the copy is verified.
     pub verify: Verified,
-    /// Bytes that are going to be written beside backup and copy.
+    /// Bytes that will be written in addition to the backup and the copy.
     pub besides: u64,
-    /// Files that lose their names or their place once the copy has its name.
+    /// Files that are renamed, removed or replaced once the copy is published.
     pub retires: &'a [PathBuf],
-    /// Who began, and when.
+    /// The program that began the conversion, and when.
     pub begun: &'a Begun,
 }
 
@@ -74,14 +74,14 @@ impl<'a> Conversion<'a> {
 pub struct Converted {
     /// The source, still locked.
     pub source: Source,
-    /// What was done.
+    /// The record of the conversion.
     pub record: Record,
     unpublished: Unpublished,
 }
 
 impl Converted {
-    /// Gives the copy its name: the commit point. With `replace` it takes the
-    /// place of what has that name, else nothing may have it.
+    /// Gives the copy its name: the commit point. With `replace`, the copy replaces the file at
+    /// `target`; without it, `target` must not exist.
     ///
     /// # Errors
     /// When the rename fails or `control` says to stop; nothing has changed then.
@@ -101,8 +101,7 @@ impl Converted {
     }
 }
 
-/// A complete, durable file that does not have its name yet, what it was made
-/// from, and the backup of that.
+/// A complete, durable file that does not have its name yet, its source, and the source's backup.
 pub(super) struct Unpublished {
     pub(super) original: Arc<Original>,
     pub(super) backup: Option<NewBackup>,
@@ -125,7 +124,7 @@ impl Unpublished {
         self.temporary.publish(target, replaced)?;
         if let Err(error) = durable::fsync_parent(target) {
             if !replace && self.original.has_its_name()? {
-                // The source is still there: the copy can go again.
+                // The source is still there, so the copy can be removed.
                 let _ = durable::remove(target);
             }
             return Err(error.into());
@@ -139,8 +138,8 @@ impl Unpublished {
         Ok(backup)
     }
 
-    /// Fails where the source is not what it was. One that is going to lose its
-    /// name must have it still, and its backup too.
+    /// Fails if the source has changed. If the source will be retired, the source and its backup
+    /// must also still have their names.
     fn check(&self) -> Result<(), MigrationError> {
         match &self.backup {
             None => self.original.check_content(),
@@ -152,8 +151,8 @@ impl Unpublished {
     }
 }
 
-/// A backup that is removed again when the migration fails after all: the
-/// source is then as it was, and the space may be what was missing.
+/// A backup that is removed again if the migration fails: the source is then unchanged, and lack of
+/// space may have caused the failure.
 pub(super) struct NewBackup {
     backup: Backup,
     original: Arc<Original>,
@@ -229,7 +228,7 @@ fn run(
         made.map(|backup| backup.map(|backup| NewBackup::new(backup, original, control)))
     };
     let checked = Instant::now();
-    // Who has to solve one problem wants to know of all.
+    // If there is one problem, find all of them, so that the operator can solve them together.
     let tight = room == Room::Tight || !problems.is_empty();
     if tight {
         redb_progress::check(&mut source, FileRole::StateMachine, control)?;
@@ -289,8 +288,8 @@ fn run(
     })
 }
 
-/// Does steps 1 to 3 without the backup, measures every row, and writes
-/// nothing: what [`convert`] would find before it began.
+/// Does steps 1 to 3 without the backup, measures every row, and writes nothing. Finds the problems
+/// that [`convert`] would find before it copies.
 ///
 /// # Errors
 /// When anything would be in the way.
@@ -353,7 +352,7 @@ fn copy_and_verify(
     let held = metadata.contents(read.rows_digest, read.idempotency_digest);
     metadata.require_same(request.source, &held)?;
     temporary.lock()?;
-    // Most of it is on its way already; the rest goes while the copy is verified.
+    // Most of the data is being written back already; the rest follows during verification.
     durable::start_writeback(temporary.file(), 0, 0);
     seconds.copy = copying.elapsed().as_secs_f64();
     observer.event(&Event::Finished(Phase::Copy));
@@ -381,8 +380,8 @@ fn copy_and_verify(
     Ok((temporary, read, metadata))
 }
 
-/// Makes the copy. Where rows were sorted, and are not what the source's engine reads, it is made
-/// once more, of what that reads.
+/// Makes the copy. If the rows were sorted and differ from those that the source's engine reads,
+/// makes the copy again, from the engine's rows.
 pub(super) fn copy(
     source: &mut Source,
     rows: u64,
@@ -415,7 +414,7 @@ pub(super) fn copy(
     }
 }
 
-/// Compares the copy with what was read, as thoroughly as `request` says.
+/// Compares the copy with the data that was read, as thoroughly as `request` says.
 fn verify(
     request: &Conversion<'_>,
     copy: &Temporary,

@@ -41,13 +41,13 @@ impl Refused {
 /// configuration are as they were and nothing half-made is left.
 #[derive(Debug, thiserror::Error)]
 pub enum MigrationError {
-    /// Told to stop; the next start begins again.
+    /// A stop was requested; the next start begins again.
     #[error("the migration was stopped; the data is as it was, and the next start begins again")]
     Stopped,
     /// The target exists.
     #[error("Target database already exists: {}; move it away, or choose another path", .0.display())]
     TargetExists(PathBuf),
-    /// What is on disk cannot be judged.
+    /// The files on disk cannot be inspected.
     #[error(transparent)]
     Inspect(#[from] InspectError),
     /// A person must decide.
@@ -56,10 +56,10 @@ pub enum MigrationError {
     /// Something would certainly fail.
     #[error("the migration was not begun: {0}")]
     Preflight(Problems),
-    /// Something came to lie beside the new file's name while it was made.
+    /// A SQLite companion file appeared beside the target while the copy was made.
     #[error("{0}")]
     InTheWay(Problem),
-    /// There was no room on the way: on the disk, in the quota or in the file.
+    /// The migration ran out of space: on the disk, in the quota or in the file.
     #[error(
         "no room in {}: {why}{}; {}, then try again",
         dir.display(),
@@ -67,18 +67,18 @@ pub enum MigrationError {
         why.cure()
     )]
     DiskFull {
-        /// What had no room.
+        /// The exhausted resource.
         why: Exhausted,
         /// The directory.
         dir: PathBuf,
-        /// Bytes that backup and copy can have needed.
+        /// Upper bound of the bytes that backup and copy needed.
         needed: u64,
-        /// Bytes free on the disk after everything half-made was removed, where it knows.
+        /// Bytes free on the disk after all partial files were removed, if known.
         found: Option<u64>,
-        /// What failed.
+        /// The underlying error.
         source: Box<MigrationError>,
     },
-    /// Another program gave its name to another file, or wrote to it.
+    /// Another program replaced the file, or wrote to it.
     #[error(
         "{} was replaced or changed by another program during the migration; what is there now was \
          left as it is: start again to go on with it",
@@ -88,7 +88,7 @@ pub enum MigrationError {
     /// The source cannot be read.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// The copy cannot be made or does not agree.
+    /// The copy cannot be made, or differs from the source.
     #[error(transparent)]
     Target(#[from] TargetError),
     /// The legacy Raft log cannot be taken over.
@@ -97,13 +97,13 @@ pub enum MigrationError {
     /// The legacy release would lose something.
     #[error(transparent)]
     ForLegacy(#[from] ForLegacyError),
-    /// There is no backup.
+    /// The backup failed.
     #[error(transparent)]
     Backup(#[from] BackupError),
     /// A file operation failed.
     #[error(transparent)]
     Durable(#[from] DurableError),
-    /// The history could not be kept.
+    /// The history could not be read or written.
     #[error(transparent)]
     History(#[from] HistoryError),
     /// The database cannot be opened to complete its record.
@@ -155,7 +155,7 @@ impl MigrationError {
         }
     }
 
-    /// The source's own error, if that is what it ended by.
+    /// The source's own error, if that ended the migration.
     #[must_use]
     pub fn source_error(&self) -> Option<&SourceError> {
         match self {
@@ -166,8 +166,7 @@ impl MigrationError {
         }
     }
 
-    /// The file that cannot be migrated as it is, where it is one that has to
-    /// be looked at.
+    /// The file that cannot be migrated as it is, if an operator has to inspect one.
     #[must_use]
     pub fn source_path(&self) -> Option<&Path> {
         match self {
@@ -176,7 +175,7 @@ impl MigrationError {
         }
     }
 
-    /// Whether it ended because it was told to.
+    /// Whether the migration ended because a stop was requested.
     #[must_use]
     pub fn is_stop(&self) -> bool {
         matches!(
@@ -188,8 +187,8 @@ impl MigrationError {
         )
     }
 
-    /// The same error, seen from outside: a stop is a stop wherever it was
-    /// noticed, and a full disk is told with what was needed for `target`.
+    /// Normalizes the error for callers: a stop in any step becomes `Stopped`, and lack of space
+    /// becomes `DiskFull`, with the bytes `needed` for `target`.
     #[must_use]
     pub(crate) fn seen_from(self, target: &Path, needed: u64) -> Self {
         if self.is_stop() {
@@ -235,11 +234,11 @@ impl MigrationError {
     }
 }
 
-/// What was needed and what is free on the disk, in words that follow `why`.
+/// Formats the needed and the free bytes, for the part of the message that follows `why`.
 fn bytes(why: Exhausted, needed: u64, found: Option<u64>) -> String {
     let needed = format!("; {needed} bytes were needed at most");
     match found {
-        // There may be more than enough.
+        // Byte counts would mislead: there may be more than enough bytes.
         _ if why == Exhausted::Inodes => String::new(),
         Some(found) => format!("{needed}, {found} are free now on the disk"),
         None => needed,
@@ -260,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_that_has_to_be_looked_at_is_named_whoever_met_the_error() {
+    fn the_source_path_is_returned_whichever_step_failed() {
         let path = Path::new("/data/raft-log.redb");
         let missing = || SourceError::Missing(path.to_owned());
         for error in [
@@ -273,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_inodes_are_not_told_with_bytes() {
+    fn missing_inodes_are_reported_without_byte_counts() {
         let source = std::io::Error::new(std::io::ErrorKind::StorageFull, Exhausted::Inodes);
         let path = PathBuf::from("/data/state-machine.db.aspen-tmp");
         let error = MigrationError::Target(TargetError::Open(OpenError::File { path, source }));
@@ -285,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_full_when_the_copy_is_opened_is_told_with_what_was_needed() {
+    fn a_full_disk_when_the_copy_is_opened_is_reported_with_the_needed_bytes() {
         for code in [ffi::SQLITE_FULL, ffi::SQLITE_IOERR_SHMSIZE] {
             let error = seen(code);
             assert!(matches!(error, MigrationError::DiskFull { .. }), "{error}");

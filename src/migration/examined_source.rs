@@ -1,10 +1,9 @@
-//! The file that is migrated: the very one that was examined, held open until
-//! it is retired, whatever has its name by then.
+//! The file that is migrated. The examined file is held open until it is retired, even if another
+//! file has its name by then.
 //!
-//! Other programs take no notice of our locks: an operator may rename a newer
-//! file over the source, or copy one into it, while it is being migrated. What
-//! is not the file that was examined is never removed, replaced or renamed for
-//! good: before the commit point the migration ends, after it the next start
+//! Other programs ignore our locks: an operator may rename a newer file over the source, or copy
+//! one into it, during the migration. A file other than the examined one is never removed, replaced
+//! or permanently renamed. Before the commit point, the migration ends; after it, the next start
 //! finds two state machines and decides.
 
 use std::io;
@@ -18,7 +17,7 @@ use crate::fs::names;
 use crate::fs::same_file::ExaminedFile;
 use crate::statefile::reader::{Identity, Source, SourceError};
 
-/// A source, by what it is.
+/// A source, identified by its open file and its fingerprint, not only by its path.
 #[derive(Debug)]
 pub struct Original {
     path: PathBuf,
@@ -31,13 +30,13 @@ impl Original {
     /// The file that `source` reads.
     ///
     /// # Errors
-    /// When it cannot be looked at.
+    /// When the file cannot be inspected.
     pub fn of(source: &Source) -> Result<Self, SourceError> {
         let file = source.file().try_clone();
         Self::new(source.path(), file, source.identity())
     }
 
-    /// The file that was opened as `path` and found to be what `identity` says.
+    /// Wraps the file that was opened as `path` and identified as `identity`.
     pub(super) fn new(
         path: &Path,
         file: io::Result<std::fs::File>,
@@ -75,8 +74,8 @@ impl Original {
         found.map_err(|error| read(&self.path, error))
     }
 
-    /// Fails where it is not what it was when it was examined. SQLite's own
-    /// locks see to that for a SQLite file, whose WAL may be checkpointed meanwhile.
+    /// Fails if the content has changed since it was examined. A SQLite file is not checked:
+    /// SQLite's own locks protect it, and its WAL may be checkpointed meanwhile.
     pub(super) fn check_content(&self) -> Result<(), MigrationError> {
         if self.kind == Kind::Sqlite {
             return Ok(());
@@ -90,7 +89,7 @@ impl Original {
         }
     }
 
-    /// Fails where another file has its name, or it is not what it was.
+    /// Fails if another file has its name, or its content has changed.
     pub(super) fn check(&self) -> Result<(), MigrationError> {
         match self.has_its_name()? {
             true => self.check_content(),
@@ -98,8 +97,8 @@ impl Original {
         }
     }
 
-    /// The reason why `error` happened, if it is that somebody wrote to the file
-    /// or, where it is to be `retired`, gave its name away.
+    /// Replaces `error` by its cause, if another program wrote to the file or, if the file is to be
+    /// `retired`, gave its name to another file.
     pub(super) fn explain(&self, error: MigrationError, retired: bool) -> MigrationError {
         let checked = match retired {
             true => self.check(),
@@ -115,23 +114,22 @@ impl Original {
         MigrationError::Replaced(self.path.clone())
     }
 
-    /// Gives the file `new` its name; it then has the name `new`, and loses that.
+    /// Exchanges names with the file `new`, then removes the name `new`, which this file has by then.
     pub(super) fn give_name_to(&self, new: &Path) -> Result<(), MigrationError> {
         if !self.held.replace(&self.path, new)? {
             return Err(self.replaced());
         }
-        // The next start removes what is left now.
+        // If the removal fails, the next start removes the leftover.
         let _ = self.remove(new);
         Ok(())
     }
 
-    /// Takes it out of the way once its copy is published. Where `backup` is
-    /// one, it is removed, else it becomes the backup `becomes`. Answers
-    /// where its bytes are then.
+    /// Retires the source once its copy is published. If there is a `backup`, the source is
+    /// removed; otherwise it is renamed to the backup path that `becomes` returns. Returns the path
+    /// of the backup.
     ///
     /// # Errors
-    /// When another file has its name, which that file keeps, or the file
-    /// system refuses.
+    /// When another file has the source's name (that file keeps it), or the file system refuses.
     pub(super) fn retire(
         &self,
         backup: Option<&Path>,
@@ -141,7 +139,7 @@ impl Original {
         match (self.held.rename(&self.path, &retired), backup) {
             (Ok(true), _) => {}
             (Ok(false), _) => return Err(self.replaced()),
-            // Somebody has removed it: all that is left to do.
+            // Another program has removed the source, so nothing is left to do.
             (Err(error), Some(backup)) if error.io().kind() == io::ErrorKind::NotFound => {
                 return Ok(backup.to_owned());
             }
@@ -158,7 +156,7 @@ impl Original {
             }
             None => {
                 let path = becomes();
-                // What is another user's stays as that user has it.
+                // A file of another user keeps its mode.
                 let _ = self.held.keep_private(&retired);
                 durable::rename_new(&retired, &path)?;
                 path
@@ -168,8 +166,8 @@ impl Original {
         Ok(kept)
     }
 
-    /// Removes `name`, the last one that is not a backup's. A backup by link has
-    /// its mode: legacy nodes let everybody read their files.
+    /// Removes `name`, the file's last name that is not a backup's. First makes a hard-linked
+    /// backup private: it shares the file's mode, and legacy nodes make their files world-readable.
     fn remove(&self, name: &Path) -> Result<(), DurableError> {
         if self.held.names().is_ok_and(|names| names > 1) {
             let _ = self.held.keep_private(name);
@@ -192,7 +190,7 @@ mod tests {
     use crate::statefile::reader::identify;
 
     #[test]
-    fn an_error_is_told_as_it_is_unless_somebody_wrote_to_the_source() {
+    fn an_error_is_returned_unchanged_unless_the_source_was_modified() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("source");
         drop(redb::Database::create(&path).unwrap());
@@ -203,7 +201,7 @@ mod tests {
         assert!(matches!(explained(error()), MigrationError::Source(_)));
         std::fs::write(&path, "of somebody else").unwrap();
         assert!(matches!(explained(error()), MigrationError::Replaced(_)));
-        // Who told it to stop need not know.
+        // A requested stop is still reported as a stop.
         let stopped = explained(MigrationError::Stopped);
         assert!(matches!(stopped, MigrationError::Stopped));
     }

@@ -1,6 +1,6 @@
-//! The steps after the commit point. Each is done again at every start until
-//! it has nothing left to do, and none of them stops a node whose data is
-//! already safe: what fails is reported, loudly, and tried again next time.
+//! The steps after the commit point. Every start repeats each step until it has nothing left to do.
+//! No step stops a node whose data is already safe: a failure is reported prominently, and the next
+//! start tries again.
 
 use std::path::{Path, PathBuf};
 
@@ -22,14 +22,14 @@ use crate::statefile::reader::{hold, identify};
 use super::Options;
 
 /// Retires a source whose copy an earlier run, or `aspen-migrate`, published,
-/// and answers the record with the backup in it.
+/// and returns the record, which then names the backup.
 ///
-/// The backup is recorded before the source goes: afterwards nothing tells an
-/// identical copy from one that is damaged in the middle.
+/// The backup is recorded before the source is removed: afterwards, an identical copy cannot be
+/// distinguished from one that is damaged in the middle.
 ///
 /// # Errors
-/// When another process holds the source, or `control` says to stop. One that cannot be moved is
-/// reported and left: the data in use is whole without it.
+/// When another process holds the source, or `control` says to stop. A source that cannot be moved
+/// is reported and left in place: the data in use is complete without it.
 pub(super) fn retire_source(
     dir: &DataDir,
     mut record: Record,
@@ -41,10 +41,10 @@ pub(super) fn retire_source(
     let original = Original::new(&redb, Ok(file), &identity)?;
     original.check()?;
     if original.fingerprint() != record.source_fingerprint {
-        // It is not the one that the decision was about.
+        // This is not the file that the decision was based on.
         return Err(MigrationError::Replaced(redb));
     }
-    // Whoever renamed the copy may have died before that was durable.
+    // The process that renamed the copy may have died before the rename was durable.
     durable::fsync_parent(&redb)?;
     let found = backup::find(&original, control, &|| control.stopped())?;
     let path = match &found {
@@ -74,7 +74,7 @@ pub(super) fn retire_source(
     Ok(record)
 }
 
-/// Has the record in `database` say that the source lives on as `backup`.
+/// Stores `backup` as the path of the source's backup in the record in `database`.
 pub(super) fn keep_on_record(
     database: &Path,
     record: &mut Record,
@@ -97,7 +97,7 @@ pub(super) fn finish(
 ) -> Record {
     let observer = control.observer;
     let record = with_backup(dir, database, record, control);
-    // A source that is still to become the backup is recorded once it has.
+    // If the source has yet to become the backup, the history is written only after that.
     if record.backup.is_some() || !durable::exists(&dir.redb()) {
         match history::append_once(&dir.history(), &record) {
             Ok(true) => observer.event(&Event::Recorded(&record)),
@@ -116,8 +116,7 @@ pub(super) fn finish(
     record
 }
 
-/// Removes the backups of `source` beyond those to keep; what has the content
-/// that `current` stands for stays.
+/// Removes the surplus backups of `source`. Backups with the fingerprint `current` stay.
 pub(super) fn prune_backups(
     source: &Path,
     current: &str,
@@ -132,8 +131,8 @@ pub(super) fn prune_backups(
     }
 }
 
-/// A record that could not be completed when the source was retired, on a full
-/// disk perhaps, is completed as soon as it can be.
+/// Adds the backup to a record that could not be completed when the source was retired, for example
+/// on a full disk.
 fn with_backup(
     dir: &DataDir,
     database: &Path,

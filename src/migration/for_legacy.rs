@@ -1,16 +1,16 @@
 //! The way back to the legacy release: a state machine and a Raft log that it
 //! opens, with every write since the migration.
 //!
-//! 1. [`Log::beside`]: what the node's own log says: its vote, and whether there
-//!    are writes in it that the state machine lacks. Those would be lost.
+//! 1. [`Log::beside`] reads the node's own log: its vote, and whether it holds writes that the
+//!    state machine lacks. Those writes would be lost.
 //! 2. [`convert`](super::convert::convert) makes the state machine in redb's
 //!    format v2, under a temporary name, and reads it back.
 //! 3. [`publish`] makes the log, which has no entries: it begins after the last
 //!    applied one. The log gets its name first, the state machine second: so if
 //!    the state machine is there, both are whole.
 //!
-//! The same two files may be put on every node of a cluster. All that they hold
-//! of the node that they come from is its vote, which does no harm on another.
+//! The same two files may be put on every node of a cluster. The only node-specific data in them is
+//! the vote, which does no harm on another node.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ use crate::fs::names;
 use crate::statefile::reader::{Source, StopScan};
 use crate::statefile::writer::legacy;
 
-/// What the Raft log beside a state machine says, if there is one.
+/// The data read from the Raft log beside a state machine, if there is such a log.
 #[derive(Debug, Default)]
 pub struct Log {
     vote: Option<Vote>,
@@ -92,7 +92,7 @@ impl Log {
                 records.insert(name.to_owned(), position);
             }
         }
-        // Who applied an entry has followed its leader.
+        // A node that applied an entry has followed the leader of that entry.
         let leader = applied.map(|applied| Vote {
             term: applied.term,
             node_id: applied.node_id,
@@ -112,8 +112,8 @@ pub fn log_of(target: &Path) -> PathBuf {
     durable::parent(target).join(names::RAFT_LOG)
 }
 
-/// Fails if a Raft log, or what is left of one, lies where that of `target` would be. It is not told as
-/// a target that exists: whoever removed it would lose writes.
+/// Fails if a Raft log, or a part of one, exists where the log of `target` would be. The error is
+/// not "target exists": an operator who then removed the file would lose writes.
 ///
 /// # Errors
 /// See above.
@@ -147,7 +147,7 @@ pub fn publish(
     write_log(&path, &records, &converted.source).map_err(|error| error.seen_from(&path, 0))?;
     let published = converted.publish(target, false, control);
     let (_, record, _) = published.inspect_err(|_| {
-        // A log alone is nothing that a node could start on.
+        // A node cannot start on a log without a state machine.
         let _ = durable::remove(&path);
     })?;
     Ok(record)

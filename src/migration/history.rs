@@ -1,5 +1,4 @@
-//! What a migration leaves on record: in the database itself, and as a line
-//! in `migrations.jsonl`.
+//! The record of a migration: in the database itself, and as a line in `migrations.jsonl`.
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -14,8 +13,8 @@ use crate::format::{Kind, rfc3339};
 use crate::fs::durable::{self, DurableError};
 use crate::statefile::reader::{Identity, Metadata};
 
-/// Bytes at the end of the history in which a record is looked for before it
-/// is written again; far more than the longest line.
+/// Bytes at the end of the history that are searched for a record before it is appended; far more
+/// than the longest line.
 const HISTORY_TAIL_BYTES: u64 = 256 << 10;
 
 /// How thoroughly a copy was compared with its source.
@@ -35,13 +34,13 @@ pub enum Verified {
 pub struct Seconds {
     /// Verifying the source's own checksums.
     pub check: f64,
-    /// Waiting for the backup after that; most of it runs beside the check.
+    /// Waiting for the backup to finish; most of the backup runs concurrently with the check.
     pub backup: f64,
     /// Copying.
     pub copy: f64,
     /// Verifying the copy.
     pub verify: f64,
-    /// From the first look to the record.
+    /// From the start of the migration to the creation of the record.
     pub total: f64,
 }
 
@@ -76,7 +75,7 @@ pub struct Record {
     /// The target's path as it was given.
     #[serde(serialize_with = "as_text")]
     pub target: PathBuf,
-    /// Where the source lives on.
+    /// The path of the source's backup.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -98,8 +97,8 @@ pub struct Record {
     pub seconds: Seconds,
 }
 
-/// A path that is not UTF-8 is recorded as far as it is: it must not make the
-/// record, and with it the migration, impossible.
+/// Serializes a path lossily: a path that is not UTF-8 must not make the record, and with it the
+/// migration, fail.
 fn as_text<S: serde::Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&path.display())
 }
@@ -111,7 +110,7 @@ fn some_as_text<S: serde::Serializer>(
     as_text(path.as_deref().unwrap_or(Path::new("")), serializer)
 }
 
-/// Who does it and when it began: the part of a [`Record`] that is known beforehand.
+/// The program and the start time: the part of a [`Record`] that is known beforehand.
 #[derive(Clone, Debug)]
 pub struct Begun {
     at: OffsetDateTime,
@@ -170,11 +169,11 @@ impl Begun {
     }
 }
 
-/// What a [`Record`] tells of the copy itself.
+/// The part of a [`Record`] that describes the copy itself.
 pub struct CopyDetails<'a> {
     /// The source's path.
     pub source: &'a Path,
-    /// What the source is.
+    /// The source's identity.
     pub identity: &'a Identity,
     /// The target's path.
     pub target: &'a Path,
@@ -203,8 +202,8 @@ pub fn engine_name(kind: Kind) -> &'static str {
     }
 }
 
-/// Writes the record into the finished copy, before it is published: into the file itself, whoever
-/// else has it open. The write-ahead log does not get the copy's name.
+/// Writes the record into the finished copy, before it is published. The record must reach the database
+/// file itself, even if another program has it open: the write-ahead log is not renamed with the copy.
 ///
 /// # Errors
 /// When SQLite fails, or another program uses the copy all the time.
@@ -245,8 +244,8 @@ fn json(record: &Record) -> rusqlite::Result<String> {
         .map_err(|error| rusqlite::Error::ToSqlConversionFailure(Box::new(error)))
 }
 
-/// Appends the record to the history, unless it is there: a start that died
-/// in between appends it at the next.
+/// Appends the record to the history, unless it is there already. If a start dies before this, the
+/// next start appends the record.
 ///
 /// # Errors
 /// When the history cannot be read or written.
@@ -287,7 +286,7 @@ fn tail(path: &Path) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Why the history could not be kept.
+/// Why the history could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
     /// It cannot be read.
@@ -336,7 +335,7 @@ mod tests {
         assert_eq!(count(&other).unwrap(), 0);
         store(&connection, &record()).unwrap();
         connection.close().unwrap();
-        // As renaming does, without what stands beside it.
+        // Like the rename, this takes the database without its companions.
         std::fs::copy(&copy, &alone).unwrap();
         assert_eq!(count(&Connection::open(&alone).unwrap()).unwrap(), 1);
     }

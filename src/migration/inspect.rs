@@ -1,7 +1,7 @@
-//! Finds out what is on disk. This changes nothing, and takes no longer the more
-//! data there is. One exception: if a SQLite state machine is to be used, and its
-//! writer was killed in a transaction, SQLite first rolls that transaction back.
-//! Before, nothing in the file can be trusted.
+//! Finds out what is on disk. This changes nothing, and its duration does not depend on the amount
+//! of data. One exception: if a SQLite state machine is to be used, and its writer was killed in a
+//! transaction, SQLite first rolls that transaction back. Before the rollback, nothing in the file
+//! can be trusted.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -26,8 +26,7 @@ pub struct Inventory {
     pub log: Option<Identity>,
     /// Files that an interrupted run of ours left half-made.
     pub leftovers: Vec<PathBuf>,
-    /// What SQLite keeps beside a database (write-ahead log, its index, rollback
-    /// journal) and whose database is gone.
+    /// SQLite companion files (write-ahead log, its index, rollback journal) whose database is gone.
     pub orphans: Vec<PathBuf>,
     /// Whether a restore was begun that has not given the state machine its name.
     pub restoring: bool,
@@ -36,7 +35,7 @@ pub struct Inventory {
 /// A legacy state machine.
 #[derive(Clone, Debug)]
 pub struct RedbFile {
-    /// What it is.
+    /// The file's identity.
     pub identity: Identity,
     /// Whether it shares its blocks with another name, as a backup made by
     /// `migration.backup = "link"` does: it must not be written to.
@@ -52,7 +51,7 @@ pub struct SqliteFile {
     pub backup: bool,
 }
 
-/// Why the directory cannot be judged.
+/// Why the directory cannot be inspected.
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
     /// The legacy state machine or the Raft log is unreadable.
@@ -67,7 +66,7 @@ pub enum InspectError {
     /// A file that has to be replaced is not a regular one of its own in the directory.
     #[error("{} is not a regular file; put the file itself into the data directory, since it is replaced by renaming", .0.display())]
     NotRegular(PathBuf),
-    /// A file cannot be looked at.
+    /// A file cannot be inspected.
     #[error("cannot look at {}", path.display())]
     Stat {
         /// The file.
@@ -77,7 +76,7 @@ pub enum InspectError {
     },
 }
 
-/// Looks at the files that `backend` makes relevant.
+/// Inspects the files that are relevant to `backend`.
 ///
 /// # Errors
 /// When a file is there and cannot be read: missing is not corrupt.
@@ -86,7 +85,7 @@ pub fn inspect(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectErro
     let mark = dir.restoring();
     let data = [dir.sqlite(), dir.redb(), dir.memory_snapshot()];
     match durable::exists(&mark) {
-        // The restore was killed right after its commit point, or somebody has put data in place.
+        // The restore was killed right after its commit point, or an operator has put data in place.
         true if data.iter().any(|path| durable::exists(path)) => inventory.leftovers.push(mark),
         is_there => inventory.restoring = is_there,
     }
@@ -103,18 +102,18 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
         return Ok(inventory);
     }
     inventory.leftovers = present(dir.possible_leftovers())?;
-    if let Some(about) = regular(&dir.redb())? {
+    if let Some(metadata) = regular(&dir.redb())? {
         inventory.redb = Some(RedbFile {
             identity: redb(&dir.redb())?,
-            linked: about.nlink() > 1,
+            linked: metadata.nlink() > 1,
         });
     }
-    // SQLite would only say that it cannot open the database.
+    // Check the companions here: SQLite would only report that it cannot open the database.
     for companion in names::sqlite_companions(&dir.sqlite()) {
         regular(&companion)?;
     }
     if regular(&dir.sqlite())?.is_some() {
-        // Whether it is damaged does not matter to a rollback, which is refused while it is there.
+        // Damage to the database does not matter to a rollback, which is refused while it exists.
         let tolerated = backend == Backend::Redb && inventory.redb.is_some();
         let backup = is_backup(&dir.sqlite())?;
         let is_empty = || match holds_nothing(&dir.sqlite()) {
@@ -122,14 +121,14 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
             found => found,
         };
         if inventory.redb.is_some() && !backup && is_empty()? {
-            // A start has made it before the state machine in redb was put back.
+            // A start created this empty database before the redb state machine was put back.
             let empty = present(names::with_companions(&dir.sqlite()))?;
-            // The database last: a start refuses a write-ahead log without one.
+            // Remove the database last: a start refuses a write-ahead log without a database.
             inventory.leftovers.extend(empty.into_iter().rev());
             return Ok(inventory);
         }
         inventory.sqlite = Some(SqliteFile {
-            // What lies beside a backup is not its own, and must not be read with it.
+            // Companion files beside a backup do not belong to it, and must not be read with it.
             record: match backup {
                 true => None,
                 false => match record(&dir.sqlite(), backend) {
@@ -171,10 +170,10 @@ fn present(paths: impl IntoIterator<Item = PathBuf>) -> Result<Vec<PathBuf>, Ins
     Ok(found)
 }
 
-/// A record that does not parse was made by a later release: the data is
-/// judged without it, as a file that legacy nodes made.
+/// Reads the newest migration record. One that does not parse comes from a later release and is
+/// ignored: the database is then treated like a file that legacy nodes made.
 fn record(path: &Path, backend: Backend) -> Result<Option<Record>, InspectError> {
-    if durable::metadata(path).is_ok_and(|about| about.len() == 0) {
+    if durable::metadata(path).is_ok_and(|metadata| metadata.len() == 0) {
         return Err(OpenError::Empty(path.to_owned()).into());
     }
     let journal = hot_journal(path).map_err(|source| InspectError::Stat {
@@ -194,7 +193,7 @@ fn record(path: &Path, backend: Backend) -> Result<Option<Record>, InspectError>
 /// Whether nothing was ever applied to the state machine `path`.
 fn holds_nothing(path: &Path) -> Result<bool, InspectError> {
     let has_journal = hot_journal(path).is_ok_and(|journal| journal.is_some());
-    if has_journal || durable::metadata(path).is_ok_and(|about| about.len() == 0) {
+    if has_journal || durable::metadata(path).is_ok_and(|metadata| metadata.len() == 0) {
         return Ok(false);
     }
     let database = SqliteReader::open(path)?;
@@ -211,7 +210,7 @@ fn is_backup(path: &Path) -> Result<bool, InspectError> {
 
 fn metadata_if_exists(path: &Path) -> Result<Option<std::fs::Metadata>, InspectError> {
     match durable::metadata(path) {
-        Ok(about) => Ok(Some(about)),
+        Ok(metadata) => Ok(Some(metadata)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(InspectError::Stat {
             path: path.to_owned(),
@@ -222,8 +221,8 @@ fn metadata_if_exists(path: &Path) -> Result<Option<std::fs::Metadata>, InspectE
 
 fn regular(path: &Path) -> Result<Option<std::fs::Metadata>, InspectError> {
     match metadata_if_exists(path)? {
-        Some(about) if !about.is_file() => Err(InspectError::NotRegular(path.to_owned())),
-        about => Ok(about),
+        Some(metadata) if !metadata.is_file() => Err(InspectError::NotRegular(path.to_owned())),
+        metadata => Ok(metadata),
     }
 }
 

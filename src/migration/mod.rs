@@ -4,7 +4,7 @@
 //! that the configuration wants. [`prepare`] does, in this order:
 //!
 //! 1. [`inspect`]: what is there. Reads only.
-//! 2. Remove what an interrupted run left half-made: reserved names only.
+//! 2. Remove the partial files of an interrupted run: reserved names only.
 //! 3. [`plan`]: decide. Pure.
 //! 4. [`take_over_raft_log`]: check a legacy Raft log from end to end. Reads only.
 //! 5. [`convert`](mod@convert): check, back up, copy, verify, into a temporary file.
@@ -13,20 +13,18 @@
 //!    machine before 7 as well as after it.
 //! 7. Publish: rename. **The commit point.** Before it the source is the data,
 //!    after it the copy is.
-//! 8. Retire the source: the durable backup is what is left of it.
+//! 8. Retire the source: only its durable backup remains.
 //! 9. Record: add a line to the history; remove old backups.
 //! 10. Rewrite the configuration.
 //!
-//! Safe to die at any point: before 6 nothing has changed that anybody reads,
-//! and the next start begins again; between 6 and 7 it finds a log that needs
-//! nothing; after 7 the copy itself says from which source it was made, so that
-//! the next start finds 8 to 10 undone and does them. Each of these is a no-op
-//! where it was done. There is no journal file that could disagree with the
+//! Safe to die at any point. Before 6, no file that a node reads has changed, and the next start
+//! begins again. Between 6 and 7, the next start finds a log that needs no work. After 7, the copy
+//! itself records its source, so the next start finds 8 to 10 undone and does them. Each of these
+//! steps is a no-op if it was done. There is no journal file that could disagree with the
 //! directory: reserved names and the record in the copy are the journal.
 //!
-//! All that is likely to fail or to take long comes before 6, for log and state
-//! machine together, so that a start that fails or is stopped has changed
-//! neither; from 6 to 7 nothing stops it.
+//! All work that is likely to fail or to take long comes before 6, for log and state machine together.
+//! So a start that fails or is stopped has changed neither. From 6 to 7, stop requests are ignored.
 //!
 //! Storage opens only what [`Prepared`] names, so that data that should have
 //! been migrated cannot be opened by mistake.
@@ -79,10 +77,10 @@ use crate::statefile::writer;
 
 pub use self::error::{MigrationError, Refused};
 
-/// Bytes that an empty state machine takes at most: redb makes 1.6 MB of it.
+/// Maximum size of an empty state machine; in redb it takes 1.6 MB.
 const EMPTY_BYTES: u64 = 4 << 20;
 
-/// What a start wants.
+/// The options of a start.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The configured backend.
@@ -128,7 +126,7 @@ impl Prepared {
     }
 }
 
-/// Does what the data directory needs before its storage may be opened.
+/// Prepares the data directory so that its storage may be opened.
 ///
 /// # Errors
 /// When a step fails, the decision is to refuse, or `control` says to stop.
@@ -182,8 +180,8 @@ pub fn prepare(
     Ok(prepared)
 }
 
-/// Does steps 5 to 8, or what was decided instead. A log whose state machine is
-/// not converted now is taken over once all else has succeeded.
+/// Does steps 5 to 8, or carries out another decision. If the state machine is not converted now,
+/// the log is taken over after everything else has succeeded.
 fn carry_out(
     decision: Decision,
     dir: &DataDir,
@@ -199,7 +197,7 @@ fn carry_out(
         _ => (None, log),
     };
     let require_room = || log_alone.as_ref().map_or(Ok(()), LegacyLog::require_room);
-    // To retire the source may free the room that the log needs.
+    // Retiring the source may free the space that the log needs.
     if decision != Decision::FinishRetiring {
         require_room()?;
     }
@@ -256,7 +254,7 @@ fn migrate(
     let target = (sqlite, Kind::Sqlite);
     let (converted, control) = convert_beside(redb, target, log, begun, options, control)?;
     let original = Arc::clone(converted.original());
-    // It keeps the lock until the source is out of the way.
+    // `_source` keeps the lock until the source is retired.
     let (_source, mut record, backup) = converted.publish(sqlite, false, &control)?;
     let becomes = || backup::name_for(redb, None, begun.at());
     match original.retire(backup.as_ref().and_then(Backup::still_at), becomes) {
@@ -286,8 +284,8 @@ fn upgrade(
     Ok(())
 }
 
-/// Converts the state machine `redb` into `target`, then takes `log` over: all that is left is to
-/// publish, with a control that no longer stops once the log has changed.
+/// Converts the state machine `redb` into `target`, then takes `log` over. The caller only has to
+/// publish. If the log has changed, the returned control ignores stop requests.
 fn convert_beside<'a>(
     redb: &Path,
     (target, target_kind): (&Path, Kind),
@@ -369,22 +367,22 @@ fn break_hard_link(path: &Path, control: &Control<'_>) -> Result<(), MigrationEr
     break_hard_link_via(path, &names::temporary(path), 0, control)
 }
 
-/// The same, with `temporary` as the name of the copy. Does nothing unless `besides` bytes stay
-/// free.
+/// Replaces a hard-linked file by a copy, which is first named `temporary`. Changes nothing unless
+/// `besides` bytes stay free.
 fn break_hard_link_via(
     path: &Path,
     temporary: &Path,
     besides: u64,
     control: &Control<'_>,
 ) -> Result<(), MigrationError> {
-    let about = durable::metadata(path);
-    let Some(about) = about
+    let metadata = durable::metadata(path);
+    let Some(metadata) = metadata
         .ok()
-        .filter(|about| about.is_file() && about.nlink() > 1)
+        .filter(|metadata| metadata.is_file() && metadata.nlink() > 1)
     else {
         return Ok(());
     };
-    let bytes = about.len().min(512 * about.blocks());
+    let bytes = metadata.len().min(512 * metadata.blocks());
     let free = durable::free_space(durable::parent(path)).ok().flatten();
     let is_short = free.is_some_and(|free| free < bytes + besides);
     let mut done = 0;
@@ -393,7 +391,7 @@ fn break_hard_link_via(
         match control.stopped() {
             true => Err(ErrorKind::Interrupted.into()),
             // A reflink copies everything in one step, and needs no space.
-            false if is_short && done < about.len() => Err(ErrorKind::StorageFull.into()),
+            false if is_short && done < metadata.len() => Err(ErrorKind::StorageFull.into()),
             false => Ok(()),
         }
     });
@@ -401,16 +399,17 @@ fn break_hard_link_via(
         Ok(true) => Ok(()),
         Ok(false) => Err(MigrationError::Replaced(path.to_owned())),
         Err(_) if control.stopped() => Err(MigrationError::Stopped),
-        Err(error) => Err(MigrationError::from(error).seen_from(path, about.len() + besides)),
+        Err(error) => Err(MigrationError::from(error).seen_from(path, metadata.len() + besides)),
     }
 }
 
-/// As [`break_hard_link`], for a SQLite database and its write-ahead log, which fits the copy too. Not while
-/// another program has it open, which would go on with the old file.
+/// As [`break_hard_link`], for a SQLite database and its write-ahead log, which is valid for the
+/// copy too. Does nothing while another program has the database open: that program would keep
+/// using the old file.
 ///
-/// Its other name is no backup of ours. So a node whose disk has no room for a copy serves all the same.
+/// The other link is not one of our backups. So a node whose disk has no room for a copy still serves.
 fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(), MigrationError> {
-    /// What every open connection locks: <https://sqlite.org/src/file/src/os.h>.
+    /// The byte range that every open connection locks: <https://sqlite.org/src/file/src/os.h>.
     const SHARED: (i64, i64) = (0x4000_0002, 510);
     let Ok(file) = durable::open_to_write(database) else {
         return Ok(());
@@ -424,7 +423,7 @@ fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(
         names::sqlite_companions(&temporary),
     );
     // Both or neither: an older database beside the node's newer log would be worth nothing.
-    let besides = RESERVE_BYTES + durable::metadata(&log).map_or(0, |about| about.len());
+    let besides = RESERVE_BYTES + durable::metadata(&log).map_or(0, |metadata| metadata.len());
     let parted = break_hard_link_via(database, &temporary, besides, control)
         .and_then(|()| break_hard_link_via(&log, &temporary_log, 0, control));
     match parted {
@@ -439,7 +438,7 @@ fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(
     }
 }
 
-/// Has `fill` make a file of `bytes` at most, and gives it the name `path`.
+/// Creates a file of at most `bytes` with `fill`, and gives it the name `path`.
 fn make(
     path: &Path,
     bytes: u64,

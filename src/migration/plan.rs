@@ -1,5 +1,5 @@
-//! What to do about what is on disk: a pure function, and the whole of the
-//! decision table. Nothing here touches a file.
+//! Decides what to do with the files on disk: a pure function that holds the whole decision table.
+//! Nothing here touches a file.
 
 use super::inspect::{Inventory, RedbFile, SqliteFile};
 use crate::config::settings::Backend;
@@ -39,8 +39,8 @@ pub enum Refusal {
     MigratedAway,
     /// redb is configured and SQLite was not removed, as a rollback must.
     RollbackUnfinished,
-    /// A write-ahead log, its index or a rollback journal lies where the database
-    /// would go that it would be played into.
+    /// A write-ahead log, its index or a rollback journal exists without its database. SQLite would
+    /// replay it into a new database.
     OrphanedLog,
     /// The SQLite state machine is a backup, which only a restore may begin with.
     BackupInPlace,
@@ -76,7 +76,7 @@ pub fn decide(backend: Backend, inventory: &Inventory) -> Decision {
     }
 }
 
-/// Whether `sqlite` says that it was made from `redb` as it is now.
+/// Whether the record in `sqlite` shows that it was made from `redb` as it is now.
 fn made_from(sqlite: &SqliteFile, redb: &RedbFile) -> bool {
     sqlite
         .record

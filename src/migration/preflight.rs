@@ -1,5 +1,5 @@
-//! Finds what is sure to fail, before a byte is written, and reports all of it
-//! together.
+//! Finds the problems that would certainly make the migration fail, before a byte is written, and
+//! reports them together.
 
 mod problem;
 #[cfg(test)]
@@ -34,13 +34,13 @@ const FILES: u64 = 10;
 /// Whether there is room to spare, or every byte counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Room {
-    /// More than can be needed: backup and integrity check may run side by side.
+    /// More space than the upper bound: backup and integrity check may run concurrently.
     Plenty,
     /// Measure the rows first: [`measured`].
     Tight,
 }
 
-/// What is going to be written.
+/// The writes that a migration plans.
 #[derive(Clone, Copy, Debug)]
 pub struct PlannedWrites<'a> {
     /// The copy's path.
@@ -104,11 +104,11 @@ fn copy_at_most(source_bytes: u64, rows: u64) -> u64 {
     (2 * source_bytes + FIXED_BYTES).saturating_add(rows.saturating_mul(8))
 }
 
-/// Most bytes that backup and copy of `source` can take.
+/// An upper bound for the bytes that the backup and the copy of `source` take.
 #[must_use]
 pub fn upper_bound(source: &Path, backup: Option<BackupKind>) -> u64 {
-    durable::metadata(source).map_or(0, |about| {
-        backup::bytes_of_new(backup, source, &about) + copy_at_most(about.len(), 0)
+    durable::metadata(source).map_or(0, |metadata| {
+        backup::bytes_of_new(backup, source, &metadata) + copy_at_most(metadata.len(), 0)
     })
 }
 
@@ -116,19 +116,19 @@ pub fn upper_bound(source: &Path, backup: Option<BackupKind>) -> u64 {
 pub(super) fn backup_bytes(source: &Source, backup: Option<BackupKind>) -> u64 {
     let (path, fingerprint) = (source.path(), &source.identity().fingerprint);
     match source.file().metadata() {
-        Ok(about) if backup::of(path, fingerprint).is_none() => {
-            backup::bytes_of_new(backup, path, &about)
+        Ok(metadata) if backup::of(path, fingerprint).is_none() => {
+            backup::bytes_of_new(backup, path, &metadata)
         }
         _ => 0,
     }
 }
 
-/// What a dry run on a node that serves has found.
+/// The result of a dry run on a node that serves.
 #[derive(Debug)]
 pub struct Rehearsal {
     /// How many rows there are.
     pub rows: u64,
-    /// What is in the way.
+    /// The problems that would prevent the migration.
     pub problems: Vec<Problem>,
 }
 
@@ -146,12 +146,12 @@ pub fn rehearse<E: From<DurableError>>(
     let mut problems = surroundings(wanted);
     let mut size = CopySize::default();
     scan(&mut |key, value| problems.extend(size.add_row(wanted.kind, key, value)))?;
-    let about = durable::metadata(redb);
-    let backup = about
-        .as_ref()
-        .map_or(0, |about| backup::bytes_of_new(wanted.backup, redb, about));
+    let metadata = durable::metadata(redb);
+    let backup = metadata.as_ref().map_or(0, |metadata| {
+        backup::bytes_of_new(wanted.backup, redb, metadata)
+    });
     // The file also holds the records of idempotent writes. They need at most four times their size.
-    let remembered = about.map_or(0, |about| 4 * about.len().min(idempotency::MAX_BYTES));
+    let remembered = metadata.map_or(0, |metadata| 4 * metadata.len().min(idempotency::MAX_BYTES));
     let needed = backup + size.sqlite() + remembered + FIXED_BYTES + RESERVE_BYTES;
     problems.extend(no_room(
         durable::parent(wanted.target),
@@ -235,7 +235,7 @@ pub(super) fn replaceable(
     Ok(problems)
 }
 
-/// What keeps files from being made, renamed and removed in `dir`.
+/// Finds the problems that prevent creating, renaming and removing files in `dir`.
 fn directory(dir: &Path) -> Vec<Problem> {
     if let Some(why) = obstacles::fixed_inside(dir) {
         let path = dir.to_owned();
@@ -258,7 +258,7 @@ fn fixed(path: &Path, backup: Option<BackupKind>) -> Option<Problem> {
     }
 }
 
-/// Whether the hard link that `migration.backup = "link"` insists on cannot be made.
+/// Returns a problem if the hard link that `migration.backup = "link"` requires cannot be made.
 fn no_link(path: PathBuf) -> Option<Problem> {
     // If the file is unreadable, the code that needs to read the file reports the error.
     let (file, identity) = identify(&path).ok()?;
@@ -291,8 +291,7 @@ fn no_room(
     }))
 }
 
-/// Bytes that can still be written in `dir`, and whether a quota sets the limit; `None` if nobody
-/// knows.
+/// Bytes that can still be written in `dir`, and whether a quota sets the limit; `None` if unknown.
 fn left(dir: &Path) -> Result<Option<(u64, bool)>, DurableError> {
     let on_disk = durable::free_space(dir)?.map(|free| (free, false));
     let in_quota = obstacles::quota_left(dir).map(|left| (left, true));
@@ -320,8 +319,8 @@ pub(super) fn redb_at_most(rows: u64, content: u64) -> u64 {
 const PAGE: u64 = PAGE_BYTES as u64;
 /// The maximum bytes of a row, and of an index entry, that stay in a B-tree page; and the minimum bytes
 /// that stay when the rest goes to overflow pages (<https://sqlite.org/fileformat2.html#b_tree_pages>).
-const MOST_IN_TABLE: u64 = PAGE - 35;
-const MOST_IN_INDEX: u64 = (PAGE - 12) * 64 / 255 - 23;
+const MAX_LOCAL_IN_TABLE: u64 = PAGE - 35;
+const MAX_LOCAL_IN_INDEX: u64 = (PAGE - 12) * 64 / 255 - 23;
 const FEWEST: u64 = (PAGE - 12) * 32 / 255 - 23;
 
 /// Estimates the copy's size by filling pages as SQLite fills them.
@@ -349,14 +348,14 @@ impl CopySize {
         self.content += row;
         let text = |bytes: u64| varint(2 * bytes + 13);
         let columns = 1 + text(key) + text(row - key) + row;
-        let cell = self.place(columns, MOST_IN_TABLE) + varint(self.rows);
+        let cell = self.place(columns, MAX_LOCAL_IN_TABLE) + varint(self.rows);
         if self.pages == 0 || self.used_in_page + cell > PAGE - 8 {
             self.pages += 1;
             self.used_in_page = 0;
         }
         self.used_in_page += cell;
         let columns = 2 + text(key) + key + varint(self.rows);
-        self.index_bytes += self.place(columns, MOST_IN_INDEX);
+        self.index_bytes += self.place(columns, MAX_LOCAL_IN_INDEX);
     }
 
     /// Counts the overflow pages that the payload needs. Returns the bytes that stay in the B-tree
@@ -382,7 +381,7 @@ impl CopySize {
     }
 }
 
-/// Bytes of a number as SQLite writes them, seven bits in each.
+/// The length of `number` as a SQLite varint, which has seven bits per byte.
 fn varint(number: u64) -> u64 {
     u64::from((64 - (number | 1).leading_zeros()).div_ceil(7))
 }

@@ -1,4 +1,4 @@
-//! What the steps report, and how they are told to stop.
+//! The progress that the steps report, and the flag that stops them.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -66,7 +66,7 @@ impl Phase {
         }
     }
 
-    /// What its work is counted in.
+    /// The unit in which its work is counted.
     #[must_use]
     pub fn unit(self) -> Unit {
         match self {
@@ -76,7 +76,7 @@ impl Phase {
         }
     }
 
-    /// How much of the work on its file it is, in percent, from measured runs.
+    /// This phase's share of the work on its file, in percent, from measured runs.
     #[must_use]
     pub fn percent(self) -> f64 {
         match self {
@@ -94,7 +94,7 @@ impl Phase {
         self == self.on_log()
     }
 
-    /// The same part of the work, done to the Raft log.
+    /// The corresponding phase for the Raft log.
     #[must_use]
     pub fn on_log(self) -> Self {
         match self {
@@ -107,7 +107,7 @@ impl Phase {
     }
 }
 
-/// What the work of a phase is counted in.
+/// The unit in which the work of a phase is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
     /// Bytes of a file.
@@ -137,27 +137,27 @@ pub enum Event<'a> {
     ReadInKeyOrder {
         /// The source.
         source: &'a Path,
-        /// Why not in the order of the file.
+        /// Why the rows are not read in file order.
         why: &'a Unsortable,
     },
     /// All rows are in the target, not yet under its name.
     Copied(Digest),
     /// Verification begins, or is left out.
     Verifying(bool),
-    /// A part of the copy agrees with the source.
+    /// A part of the copy matches the source.
     PartVerified(VerifiedPart),
-    /// All that was to be verified agrees.
+    /// All verified parts match the source.
     Verified,
-    /// A backup is durable under its name. It goes again if the migration fails.
+    /// A backup is durable under its name. It is removed again if the migration fails.
     BackupMade {
-        /// What it is a backup of.
+        /// The file that was backed up.
         source: &'a Path,
         /// The backup.
         backup: &'a Path,
     },
-    /// The backup is there to stay.
+    /// The backup is now permanent.
     BackedUp {
-        /// What it is a backup of.
+        /// The file that was backed up.
         source: &'a Path,
         /// The backup.
         backup: &'a Path,
@@ -179,19 +179,19 @@ pub enum Event<'a> {
     Finished(Phase),
     /// Half-made files of an interrupted run are gone.
     LeftoversRemoved(&'a [PathBuf]),
-    /// Files that belong to a SQLite database that is gone: in the way of the next
-    /// one, and of nothing else.
+    /// Companion files of a SQLite database that is gone. They only block the creation of a new
+    /// database.
     CompanionsLeft(&'a [PathBuf]),
-    /// A database keeps its second name: there is no room for a file of its own.
+    /// A database stays hard-linked: there is no room for a copy.
     StaysShared {
         /// The database.
         database: &'a Path,
-        /// How much is missing.
+        /// How much space is missing.
         error: &'a (dyn Error + 'static),
     },
-    /// What is going to be done.
+    /// The decision of this start.
     Decided(&'a Decision),
-    /// The source that the data in use was made from cannot be taken out of the way.
+    /// The source of the data in use cannot be retired.
     NotRetired {
         /// The source.
         source: &'a Path,
@@ -210,13 +210,13 @@ pub enum Event<'a> {
     PruneFailed(&'a (dyn Error + 'static)),
     /// The data directory is empty, though the configuration file records a migration into it.
     DataMissing(&'a Path),
-    /// The configuration file says what was done.
+    /// The configuration file now records the migration.
     ConfigRewritten(&'a Path),
     /// The configuration file could not be rewritten.
     ConfigFailed(&'a RewriteError),
 }
 
-/// What was done to a log.
+/// The result of taking over a Raft log.
 #[derive(Debug)]
 pub struct LogTakenOver {
     /// The log.
@@ -227,7 +227,7 @@ pub struct LogTakenOver {
     pub fingerprint: String,
     /// How many entries it has.
     pub entries: u64,
-    /// From opening it to its name, without what was done to the state machine between.
+    /// Time from opening the log to publishing it, without the work on the state machine in between.
     pub took: Duration,
 }
 
@@ -239,7 +239,7 @@ pub trait Observer: Sync {
     fn work(&self, phase: Phase, done: u64, total: u64);
 }
 
-/// Has the steps that the Raft log shares with the state machine report as its own.
+/// Reports the steps that the Raft log shares with the state machine as phases of the log.
 pub(super) struct OnLog<'a>(pub(super) &'a dyn Observer);
 
 impl Observer for OnLog<'_> {
@@ -272,14 +272,14 @@ impl CopyObserver for &dyn Observer {
 /// The observer and the stop flag, handed to every step.
 #[derive(Clone)]
 pub struct Control<'a> {
-    /// Who listens.
+    /// Receives events and progress.
     pub observer: &'a dyn Observer,
-    /// Set by whoever wants the migration to end early.
+    /// Set to end the migration early.
     pub stop: Arc<AtomicBool>,
 }
 
 impl Control<'_> {
-    /// The same for whoever copies or verifies rows.
+    /// The control for the code that copies or verifies rows.
     pub(super) fn of_copy(&self) -> CopyControl<'_> {
         CopyControl {
             observer: &self.observer,

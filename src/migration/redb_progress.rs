@@ -16,8 +16,8 @@ use crate::threads::{self, SetOnDrop};
 /// How often bytes read by the integrity check are reported.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Locks and opens. A file that was not closed is recovered meanwhile, which
-/// takes as long as the check.
+/// Locks and opens the source. A file that was not closed cleanly is recovered, which takes as long
+/// as the check.
 pub(super) fn open(path: &Path, control: &Control<'_>) -> Result<Source, SourceError> {
     let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
     let watched = ProgressProbe {
@@ -28,7 +28,7 @@ pub(super) fn open(path: &Path, control: &Control<'_>) -> Result<Source, SourceE
     while_watched(watched, control, || locked.open())
 }
 
-/// Verifies the source's own checksums, and that it holds what it should.
+/// Verifies the source's own checksums, and that its content fits the role `holds`.
 pub(super) fn check(
     source: &mut Source,
     holds: FileRole,
@@ -49,14 +49,13 @@ pub(super) fn check(
     Ok(())
 }
 
-/// About what is read until the check is done. The walk reads every page in use
-/// once, and redb twice each time that it recovers or checks a file; of a format-2
-/// file that was closed it reads little. Of what a legacy file takes on disk, half
-/// is in use as a rule.
+/// Estimates the bytes that are read until the check is done. The walk reads every page in use once.
+/// redb reads each twice whenever it recovers or checks a file, but reads little of a format-2 file
+/// that was closed cleanly. Typically, half of a legacy file's size on disk is in use.
 fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
     let on_disk = file
         .metadata()
-        .map_or(identity.length, |about| backup::bytes_needed(&about));
+        .map_or(identity.length, |metadata| backup::bytes_needed(&metadata));
     let passes = match (identity.version, identity.closed_cleanly) {
         (Some(2), true) => 1,
         (Some(2), false) | (_, true) => 3,
@@ -65,7 +64,7 @@ fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
     on_disk / 2 * passes
 }
 
-/// What shows how far a long step is, and what ends it early.
+/// The handles that measure the progress of a long step and interrupt it.
 struct ProgressProbe {
     overlay: Option<Overlay>,
     interrupter: Option<rusqlite::InterruptHandle>,
@@ -91,7 +90,7 @@ fn while_watched<T: Send>(
             while !finished.load(Ordering::Acquire) {
                 if let Some(overlay) = &overlay {
                     let done = overlay.bytes_read();
-                    // What takes longer than expected goes on all the same.
+                    // Reads beyond the estimate still count as progress.
                     control.observer.work(Phase::Check, done, total.max(done));
                 }
                 if let Some(interrupter) = interrupter.as_ref().filter(|_| control.stopped()) {
@@ -101,7 +100,7 @@ fn while_watched<T: Send>(
             }
         })?;
         if let Some(overlay) = &overlay {
-            // Without it the work takes longer, and ends the same.
+            // Read-ahead is optional: without it the work only takes longer.
             let _ = threads::start_in(scope, "read-ahead", || overlay.read_ahead(&finished));
         }
         let result = work();
@@ -134,8 +133,8 @@ mod tests {
         }
     }
 
-    /// A start without progress ends itself. Progress once ended where the expected number
-    /// of bytes was read, so that a large file that took more was never migrated.
+    /// A start that makes no progress aborts. Progress used to end at the expected number of bytes,
+    /// so a large file that needed more reads was never migrated.
     #[test]
     fn what_is_read_beyond_the_expected_number_of_bytes_is_progress() {
         let (observer, file) = (Done::default(), tempfile::tempfile().unwrap());

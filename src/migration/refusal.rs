@@ -1,5 +1,5 @@
-//! What a person is told when a start is refused: both sides, with what is
-//! known of them, and the commands for every way out.
+//! The message for the operator when a start is refused: the known facts about both sides, and the
+//! commands for every solution.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -18,17 +18,17 @@ use crate::fs::names::{self, DataDir};
 use crate::fs::shell;
 use crate::statefile::reader::Source;
 
-/// Copies a file as `cp` does, but neither from nor to what a link leads to: root may do it in a directory
-/// of another user, who may have put one there.
+/// Copies a file as `cp` does, but follows no symbolic link at the source or the target: root may
+/// run it in the directory of another user, who may have put a link there.
 const COPY: &str = "cp -PT --remove-destination";
 
 /// Explains `refusal`. Reads, but changes nothing.
 pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) -> Refused {
     let (redb, sqlite) = (dir.redb(), dir.sqlite());
     let (r, s) = (redb.display(), sqlite.display());
-    // The same for a command line.
+    // Paths for use in a command line.
     let redb_aside = shell::path(&names::unused(names::with_suffix(&redb, ".set-aside")));
-    // With its write-ahead log, which would be played into the next database of that name.
+    // Move the write-ahead log too: SQLite would replay it into the next database of that name.
     let aside = shell::path(&names::unused(dir.path().join("set-aside")));
     let set_sqlite_aside = format!("mkdir {aside} && mv {}* {aside}", shell::path(&sqlite));
     let (in_redb, in_sqlite) = (shell::path(&redb), shell::path(&sqlite));
@@ -106,7 +106,7 @@ fn backup_of(redb: &Path, inventory: &Inventory) -> Option<PathBuf> {
 }
 
 fn unfinished_restore(dir: &DataDir) -> String {
-    // Such a log does nothing but begin the new cluster.
+    // The log of an unfinished restore only begins the new cluster.
     let log = dir.raft_log();
     let begun = [names::raft_log_wal(&log), log, dir.restoring()];
     format!(
@@ -117,7 +117,7 @@ fn unfinished_restore(dir: &DataDir) -> String {
     )
 }
 
-/// What `orphans`, of which there is one at least, are.
+/// Formats "... belong to a database" for `orphans`, which must not be empty.
 fn belonging(orphans: &[PathBuf]) -> String {
     let names: Vec<_> = orphans.iter().map(|o| o.display().to_string()).collect();
     let verb = if orphans.len() == 1 {
@@ -141,7 +141,7 @@ fn migrated_on(inventory: &Inventory) -> String {
 /// A state machine's path, last applied entry and time of the last change.
 fn describe(path: &Path) -> String {
     let changed = durable::metadata(path)
-        .and_then(|about| about.modified())
+        .and_then(|metadata| metadata.modified())
         .map_or_else(
             |_| "at an unknown time".to_owned(),
             |at| {

@@ -1,4 +1,4 @@
-//! What an interrupted run left under the names that only Aspen uses.
+//! Cleans up the files that an interrupted run left under Aspen's reserved names.
 
 use std::path::{Path, PathBuf};
 
@@ -9,19 +9,19 @@ use super::backup;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 
-/// Gives the state machine in redb its name back, if a run died while it took it
-/// out of the way: only then is it known which file that was.
+/// Renames the redb state machine back, if a run died while retiring it: only after that can the
+/// start determine which file it was.
 ///
 /// # Errors
 /// When the file system refuses.
 pub(super) fn put_back(dir: &DataDir) -> Result<(), MigrationError> {
     let (path, retired) = (dir.redb(), names::retired(&dir.redb()));
-    // A link is no source: it stays, and the start says so if that is in the way.
-    if !durable::metadata(&retired).is_ok_and(|about| about.is_file()) {
+    // A symbolic link is not a source: it stays, and the start reports it if it is in the way.
+    if !durable::metadata(&retired).is_ok_and(|metadata| metadata.is_file()) {
         return Ok(());
     }
     match durable::exists(&path) {
-        // There is another by now: this one is kept beside it.
+        // Another file has the name by now: keep this file beside it, as a backup.
         true => durable::rename_new(&retired, &free_name(&path))?,
         false => durable::rename_new(&retired, &path)?,
     }
@@ -54,8 +54,9 @@ fn free_name(path: &Path) -> PathBuf {
     backup::free_name(path, OffsetDateTime::now_utc())
 }
 
-/// A legacy source that had given its name to its copy, and died with a second name: that is its
-/// backup's, which nobody else is to read. The second name of any other file is the operator's.
+/// Makes `path` private if it is a legacy source that its copy replaced and that has a second hard
+/// link. That link is its backup, which other users must not read. A second link of any other file
+/// is the operator's.
 fn leave_private(path: &Path) {
     if let Some((held, identity)) = backup::identify_redb(path)
         && identity.is_legacy()

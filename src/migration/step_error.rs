@@ -22,7 +22,7 @@ pub enum BackupError {
         /// The reason.
         source: io::Error,
     },
-    /// Told to stop.
+    /// A stop was requested.
     #[error("stopped")]
     Stopped,
 }
@@ -39,7 +39,7 @@ impl BackupError {
     }
 }
 
-/// Why a legacy Raft log is not taken over. It is as it was.
+/// Why a legacy Raft log is not taken over. The log is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftLogError {
     /// An entry does not decode.
@@ -52,7 +52,7 @@ pub enum RaftLogError {
         /// What is wrong with it.
         source: RecordError,
     },
-    /// An entry decodes, but not from the bytes that it would be encoded to.
+    /// An entry decodes, but encoding it again gives different bytes.
     #[error("entry {index} of the Raft log {} is encoded as no node does it; {WAY_OUT}", path.display())]
     Foreign {
         /// The log.
@@ -60,7 +60,7 @@ pub enum RaftLogError {
         /// The entry.
         index: u64,
     },
-    /// An entry says that it stands somewhere else.
+    /// An entry's own index differs from the index under which it is stored.
     #[error("entry {index} of the Raft log {} says that it is entry {says}; {WAY_OUT}", path.display())]
     Misplaced {
         /// The log.
@@ -138,7 +138,7 @@ pub enum ForLegacyError {
         /// How many.
         writes: u64,
     },
-    /// The log is gone, and its journal is not.
+    /// The log is missing, but its write-ahead log exists.
     #[error(
         "{} holds the newest writes of a Raft log that is missing; put {} back beside it, start the \
          node once more, stop it, then try again",

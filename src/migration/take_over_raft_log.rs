@@ -9,16 +9,15 @@
 //!    read that back and compare it.
 //! 3. Publish: rename over the log, sync the directory.
 //!
-//! Safe to die at any point: until the rename the log is as it was, and what a
-//! killed run leaves has reserved names or is a backup that the next run finds;
-//! after it the log is in the current format, which the next start leaves
-//! alone. A failure or a stop before the rename removes what this run made.
+//! Safe to die at any point. Until the rename, the log is unchanged, and a killed run leaves only
+//! files with reserved names, or a backup that the next run finds. After the rename, the log is in
+//! the current format, which the next start leaves alone. A failure or a stop before the rename
+//! removes the files that this run made.
 //!
-//! Invariants: the legacy file is never written to, so that a backup that is a
-//! hard link stays what it was; an entry is only ever copied as the bytes that
-//! it had, and only if they mean exactly one entry, at that index, right after
-//! the one before. Where the log begins, and whether it fits the state machine,
-//! is for whoever opens both.
+//! Invariants: the legacy file is never written to, so a hard-linked backup stays unchanged. An
+//! entry is copied byte for byte, and only if its bytes encode exactly one entry, with that index,
+//! right after the previous entry. The code that opens both log and state machine checks where the
+//! log begins, and whether the two fit.
 //!
 //! Not carried over: the table of snapshots, which is derived data and wrong in
 //! every legacy file.
@@ -47,7 +46,7 @@ use crate::statefile::reader::{FileRole, Source, StopScan};
 use crate::statefile::writer::TargetError;
 use crate::statefile::writer::raft_log::{self, LogContents, LogWriter};
 
-/// Fixed part of a log's size: redb makes 1.6 MB of an empty one.
+/// Fixed part of a log's size: an empty log takes 1.6 MB in redb.
 const FIXED_BYTES: u64 = 2 << 20;
 /// Entries between two checks of the stop flag, and two progress reports.
 const ENTRIES_PER_REPORT: u64 = 1_000;
@@ -65,7 +64,7 @@ pub(super) struct LegacyLog {
 /// Does step 1 for the log `path`, which is to be backed up as `backup` says.
 ///
 /// # Errors
-/// When the log is in use, damaged or something else, or `control` says to stop.
+/// When the file is in use, damaged or not a Raft log, or `control` says to stop.
 pub(super) fn examine(
     path: &Path,
     backup: BackupKind,
@@ -120,8 +119,8 @@ fn read(source: &Source, control: &Control<'_>) -> Result<(LogContents, u64), Mi
     Ok((LogContents { entries, records }, bytes))
 }
 
-/// A record as it is carried over: a position is bare where there is one, and
-/// nothing where a legacy node wrote that there is none.
+/// Converts a record for the new log: a position is encoded without an `Option` around it, and is
+/// dropped if a legacy node wrote that there is none.
 fn carried(name: &str, bytes: Vec<u8>) -> Result<Option<Vec<u8>>, RecordError> {
     match name {
         VOTE => Vote::decode(&bytes).map(|_| Some(bytes)),
@@ -210,7 +209,7 @@ impl LegacyLog {
         self.source.path()
     }
 
-    /// Fails where there is no room for them, or the log cannot be replaced.
+    /// Fails if there is no room for the backup and the copy, or the log cannot be replaced.
     pub(super) fn require_room(&self) -> Result<(), MigrationError> {
         refuse(preflight::replaceable(
             self.path(),

@@ -1,5 +1,5 @@
-//! A file that is being made: it has a reserved name until it is complete, and
-//! is gone again, with whatever SQLite put beside it, when it is not published.
+//! A file that is being made. It has a reserved name until it is complete. If it is not published,
+//! it is removed together with its SQLite companions.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -14,7 +14,7 @@ use crate::fs::durable::{self, DurableError};
 use crate::fs::{names, obstacles};
 use crate::statefile::reader::SourceError;
 
-/// A file on its way to a name.
+/// A file that is not published yet.
 pub(super) struct Temporary {
     path: PathBuf,
     /// Held open: it has the lock, and the inode that shall get the name.
@@ -23,7 +23,7 @@ pub(super) struct Temporary {
 }
 
 impl Temporary {
-    /// Makes an empty file beside `target`. What a killed run left there goes first.
+    /// Makes an empty file beside `target`. First removes the leftovers of a killed run.
     pub(super) fn create(target: &Path) -> Result<Self, MigrationError> {
         let path = names::temporary(target);
         if let Ok(existing) = durable::open_to_write(&path) {
@@ -43,8 +43,8 @@ impl Temporary {
         Ok(made)
     }
 
-    /// Tells other tools that this file is no leftover. Again after redb had
-    /// it open, which takes the same lock and gives it back.
+    /// Locks the file, so that other tools do not treat it as a leftover. Call this again after
+    /// redb had the file open: redb takes the same lock and releases it.
     pub(super) fn lock(&self) -> Result<(), MigrationError> {
         lock(&self.file, &self.path)
     }
@@ -59,36 +59,39 @@ impl Temporary {
         &self.file
     }
 
-    /// Root converts a node's data: the copy must belong to the node's user. That is the owner of the
-    /// directory, who has it already; where the directory is root's, it is the owner of the `source`
-    /// in it. For others than root the call fails, and the files are theirs anyway.
+    /// If root converts a node's data, the copy must belong to the node's user. That user is the owner
+    /// of the directory, who owns the copy already. If root owns the directory, that user is the owner
+    /// of the `source` in it. For other users the call fails, and they own the files anyway.
     pub(super) fn give_to_owner_of(&self, path: &Path, source: &File) {
-        let is_roots = self.file.metadata().is_ok_and(|about| about.uid() == 0);
+        let is_roots = self
+            .file
+            .metadata()
+            .is_ok_and(|metadata| metadata.uid() == 0);
         if is_roots
             && durable::is_same_dir(durable::parent(path), durable::parent(&self.path))
-            && let Ok(about) = source.metadata()
+            && let Ok(metadata) = source.metadata()
         {
-            let _ = std::os::unix::fs::fchown(&self.file, Some(about.uid()), Some(about.gid()));
+            let _ =
+                std::os::unix::fs::fchown(&self.file, Some(metadata.uid()), Some(metadata.gid()));
         }
     }
 
-    /// Gives the file its name, after its content has been made durable: that of
-    /// `examined_source`, or else one that nothing may have. Durable after
-    /// [`durable::fsync_parent`].
+    /// Renames the file, whose content must be durable. It replaces `original`, if that is given;
+    /// otherwise `target` must not exist. The rename is durable after [`durable::fsync_parent`].
     pub(super) fn publish(
         &mut self,
         target: &Path,
         original: Option<&Original>,
     ) -> Result<(), MigrationError> {
         if !self.has_its_name() {
-            // Somebody removed it, and may be making another.
+            // Another process removed the file, and may be making a new one.
             return Err(taken(self.path.clone()));
         }
         let kind = Kind::of(&self.file).map_err(|source| SourceError::Read {
             path: self.path.clone(),
             source,
         })?;
-        // Looked at last: it may have come while the file was made.
+        // Checked last: a companion file may have appeared while this file was made.
         if kind == Kind::Sqlite
             && let Some(path) = preflight::in_the_way(target)
         {
@@ -116,8 +119,8 @@ impl Drop for Temporary {
     }
 }
 
-/// The error that something else has the reserved name `path`: a file that another tool is making, or
-/// what only a person can have put there, such as a link.
+/// The error for a reserved name `path` that is in use: by a file that another tool is making, or
+/// by something that only a person can have put there, such as a link.
 fn taken(path: PathBuf) -> MigrationError {
     MigrationError::Source(match durable::require_file(&path) {
         Err(source) if source.kind() == ErrorKind::PermissionDenied => {
@@ -129,14 +132,14 @@ fn taken(path: PathBuf) -> MigrationError {
 
 fn lock(file: &File, path: &Path) -> Result<(), MigrationError> {
     if obstacles::is_on_network_fs(file) {
-        // It would keep SQLite out. `publish` looks whose file it is.
+        // The lock would keep SQLite out. `publish` checks that the file is still ours.
         return Ok(());
     }
     match fs2::FileExt::try_lock_exclusive(file) {
         Err(error) if error.kind() == ErrorKind::WouldBlock => {
             Err(MigrationError::Source(SourceError::InUse(path.to_owned())))
         }
-        // Nor does every file system have locks.
+        // Other errors are ignored: not every file system has locks.
         _ => Ok(()),
     }
 }

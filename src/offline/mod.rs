@@ -41,7 +41,7 @@ pub enum OfflineError {
     /// The conversion failed.
     #[error(transparent)]
     Migration(#[from] MigrationError),
-    /// The target would be in no directory.
+    /// The target's directory does not exist.
     #[error("there is no directory {}; make it (mkdir), or correct the target", .0.display())]
     NoDirectory(PathBuf),
 }
@@ -82,7 +82,7 @@ pub fn stopped_by_signals() -> Arc<AtomicBool> {
     stop
 }
 
-/// Converts as told, and reports on standard output and standard error.
+/// Converts as `arguments` specify, and reports on standard output and standard error.
 #[must_use]
 pub fn run(arguments: &Arguments, stop: Arc<AtomicBool>) -> Exit {
     if let Err(error) = resources::prepare() {
@@ -182,7 +182,7 @@ fn convert_files(
     Ok(record)
 }
 
-/// Looks for whatever would be in the way, and writes nothing.
+/// The dry run: finds the problems that would prevent the conversion, and writes nothing.
 fn rehearse(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
     let log = DataDir::new(durable::parent(request.target)).raft_log();
     let (mut retires, mut besides) = (request.retires.to_vec(), 0);
@@ -208,7 +208,7 @@ fn back_to_legacy(
     request: &Conversion<'_>,
     control: &Control<'_>,
 ) -> Result<Record, MigrationError> {
-    // The log first, before anything takes long.
+    // Check the log first, before the slow steps.
     let source = Source::open(request.source, control.stop.clone())?;
     let applied = source.metadata()?.last_applied;
     drop(source);

@@ -17,7 +17,7 @@ use crate::statefile::copy_control::VerifiedPart;
 use crate::statefile::writer::TargetError;
 use crate::telemetry::{Chain, visible_lines};
 
-/// Fields of a record that say how a migration went, of which a dry run has none.
+/// Fields of a record that describe a completed migration, so a dry run omits them.
 const NOT_IN_A_DRY_RUN: [&str; 4] = ["id", "completed_at", "checksum", "seconds"];
 
 /// In which form results are shown.
@@ -33,7 +33,7 @@ pub(super) struct Output {
     shown: OutputFormat,
     source: PathBuf,
     target: PathBuf,
-    /// The Raft log that is made too, where both are for the legacy release.
+    /// The Raft log that is made in addition, if the target is for the legacy release.
     legacy_log: Option<PathBuf>,
     engines: Mutex<(Kind, Kind)>,
     bar: Mutex<Option<(Phase, ProgressBar)>>,
@@ -66,12 +66,12 @@ impl Output {
         }
     }
 
-    /// Of the source and of the target.
+    /// The engines of the source and of the target.
     fn engines(&self) -> (Kind, Kind) {
         *self.engines.lock()
     }
 
-    /// Prints a line where text is wanted. A reader that has gone is no error.
+    /// Prints a line if the format is text. A closed standard output is not an error.
     fn line(&self, text: &str) {
         self.finish_bar();
         if self.shown == OutputFormat::Text {
@@ -180,7 +180,7 @@ impl Output {
                 "target": self.target.display().to_string(),
             }));
         }
-        // It may name what somebody else wrote into the source.
+        // The error may quote untrusted text from the source.
         let text = visible_lines(&Chain(error).to_string());
         let _ = writeln!(std::io::stderr(), "Error: {text}");
         if let OfflineError::Migration(MigrationError::Target(TargetError::Value { key, .. })) =

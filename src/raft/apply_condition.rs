@@ -1,10 +1,10 @@
-//! What keeps entries from being applied: a full disk, or a lock that another process holds.
+//! Conditions that keep entries from being applied: a full disk, or a lock that another process holds.
 //!
-//! The node waits until either is gone. An error would end it, and nothing is lost by waiting, since
-//! the entries are durable in the log. Writes that come meanwhile are refused before they enter the
-//! log: at once on a full disk, and after [`LOCK_TIME`] because of a lock.
+//! The node waits until the condition ends. An error would stop the node, and waiting loses
+//! nothing, since the entries are durable in the log. Writes that arrive meanwhile are refused
+//! before they enter the log: at once on a full disk, and after [`LOCK_TIME`] because of a lock.
 //!
-//! `stall` notes here, too, whether the disk hangs.
+//! `stall` also records here whether the disk hangs.
 
 use std::fmt;
 use std::io;
@@ -28,7 +28,7 @@ pub(super) const LOCK_TIME: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub(super) struct Lock {
     since: Instant,
-    /// Who holds which lock.
+    /// Describes the lock and its holder.
     what: String,
 }
 
@@ -72,7 +72,7 @@ impl Drop for UnderWay {
     }
 }
 
-/// What the state machine tells the node without openraft.
+/// State that the state machine shares with the node directly, bypassing openraft.
 pub(super) struct ApplyCondition {
     /// Waits for space.
     space: EnospcRetry,
@@ -86,7 +86,7 @@ pub(super) struct ApplyCondition {
     pub(super) started: AtomicBool,
     /// Set while the nodes that are to form a cluster look for each other: none leads yet.
     pub(super) forming_cluster: AtomicBool,
-    /// Set when the node is told to stop: no write waits for a lock any longer.
+    /// Set when the node is asked to stop: no write waits for a lock any longer.
     leaving: AtomicBool,
     /// Set by [`stop`](Self::stop).
     pub(super) stopping: AtomicBool,
@@ -114,12 +114,12 @@ impl ApplyCondition {
         self.space.reason()
     }
 
-    /// What `stall` has seen last.
+    /// The latest observation of `stall`.
     pub(super) fn disk_progress(&self) -> DiskProgress {
         self.disk_progress.borrow().clone()
     }
 
-    /// Notes what `stall` sees.
+    /// Records an observation of `stall`.
     pub(super) fn note(&self, change: impl FnOnce(&mut DiskProgress)) {
         self.disk_progress.send_if_modified(|disk_progress| {
             let before = disk_progress.clone();
@@ -138,13 +138,13 @@ impl ApplyCondition {
             .await;
     }
 
-    /// The stall, if it has lasted so long that nobody waits for the disk any longer.
+    /// The current stall, if it has lasted long enough that requests no longer wait for the disk.
     pub(super) fn long_stall(&self) -> Option<Stall> {
         let stall = self.disk_progress.borrow().stall.clone();
         stall.filter(Stall::is_long)
     }
 
-    /// Returns once there is such a stall.
+    /// Returns once there is a long stall.
     pub(super) async fn long_stalled(&self) -> Stall {
         let mut changes = self.disk_progress.subscribe();
         loop {
@@ -162,7 +162,7 @@ impl ApplyCondition {
         self.lock.borrow().clone()
     }
 
-    /// The same, once writes are not to wait for it any longer.
+    /// The current lock, if writes should no longer wait for it.
     pub(super) fn long_lock(&self) -> Option<Lock> {
         self.lock().filter(|lock| Instant::now() >= self.end(lock))
     }
@@ -175,10 +175,10 @@ impl ApplyCondition {
         }
     }
 
-    /// Has writes that wait for a lock answered now, since the node is about to stop.
+    /// Ends the wait of writes for a lock now, since the node is about to stop.
     pub(super) fn leave(&self) {
         self.leaving.store(true, Ordering::Relaxed);
-        // Those who wait check again.
+        // Wake the waiting tasks, so that they check again.
         self.lock.send_modify(|_| {});
     }
 
@@ -187,7 +187,7 @@ impl ApplyCondition {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    /// Waits until there is no lock. Fails with one that writes do not wait for any longer.
+    /// Waits until there is no lock. Fails with the lock once writes should no longer wait for it.
     pub(super) async fn unlocked(&self) -> Result<(), Lock> {
         if self.lock.borrow().is_none() {
             return Ok(());
@@ -206,7 +206,7 @@ impl ApplyCondition {
         }
     }
 
-    /// Resolves with a lock once nobody waits for it any longer.
+    /// Resolves with a lock once writes no longer wait for it.
     pub(super) async fn long_locked(&self) -> Lock {
         let mut changes = self.lock.subscribe();
         loop {
@@ -224,14 +224,14 @@ impl ApplyCondition {
         mut work: impl FnMut() -> Result<T, StorageError>,
     ) -> io::Result<T> {
         let lacks = |error: &StorageError| error.is_full().then(|| error.exhausted());
-        // Others may wait at the same time, for the same or something else.
+        // Other threads may wait at the same time, for the same reason or another.
         let mut was_locked = None;
         let result = loop {
             match self.space.retry(&mut work, lacks) {
                 Err(error) if self.stopping.load(Ordering::Relaxed) => break Err(error),
                 Err(error) if error.locked().is_some() => {
-                    // It has waited a little already.
-                    let since = *was_locked.get_or_insert_with(|| tell_locked(&error));
+                    // `work` has already waited a little for the lock.
+                    let since = *was_locked.get_or_insert_with(|| log_locked(&error));
                     let what = error.to_string();
                     self.lock.send_replace(Some(Lock { since, what }));
                 }
@@ -240,7 +240,7 @@ impl ApplyCondition {
         };
         if let Some(since) = was_locked {
             self.lock.send_replace(None);
-            tell_unlocked(since.elapsed(), result.is_ok());
+            log_unlocked(since.elapsed(), result.is_ok());
         }
         result.map_err(io::Error::other)
     }
@@ -252,7 +252,7 @@ impl ApplyCondition {
     }
 }
 
-fn tell_locked(error: &StorageError) -> Instant {
+fn log_locked(error: &StorageError) -> Instant {
     tracing::warn!(
         target: "aspen::storage",
         MESSAGE_ID = events::DATABASE_BUSY,
@@ -262,7 +262,7 @@ fn tell_locked(error: &StorageError) -> Instant {
     Instant::now()
 }
 
-fn tell_unlocked(after: Duration, is_done: bool) {
+fn log_unlocked(after: Duration, is_done: bool) {
     let milliseconds = milliseconds(after);
     match is_done {
         true => tracing::info!(
@@ -281,13 +281,13 @@ fn tell_unlocked(after: Duration, is_done: bool) {
 /// Progress of all work that needs the disk.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct DiskProgress {
-    /// Nothing was done for half of the time after which a node has stalled.
+    /// No work completed for half of the stall timeout.
     pub(super) falters: bool,
-    /// The same of the log alone.
+    /// Like `falters`, but for the Raft log alone.
     pub(super) log_falters: bool,
-    /// Nothing was done for all of that time, whatever the reason.
+    /// No work completed for the whole stall timeout, whatever the reason.
     pub(super) hangs: bool,
-    /// What the log and `/health` tell of it, unless the reason is a full disk or a lock.
+    /// The stall that the text log and `/health` report, unless the reason is a full disk or a lock.
     pub(super) stall: Option<Stall>,
     /// Set while no leader is known and this node's votes come too late to elect one.
     pub(super) slow_votes: Option<SlowVotes>,
@@ -312,9 +312,9 @@ impl fmt::Display for SlowVotes {
 /// A disk that keeps this node waiting.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Stall {
-    /// Who waits.
+    /// The component that waits.
     pub(super) part: &'static str,
-    /// For how long, or if it waits no more, for how long it did at most.
+    /// How long it has waited or, if the wait is over, its longest wait.
     pub(super) waited: Duration,
     /// Whether it still waits.
     pub(super) hangs: bool,

@@ -64,7 +64,7 @@ pub(super) fn open_log(
     let is_there = options.disk.is_some() || durable::exists(path);
     if let Some(position) = applied.last_applied.filter(|_| !is_there) {
         orphan = start::orphan(&applied.membership.membership, options, path, &way_out);
-        // Legacy data may be all that an operator has. The node starts with it, but takes no part.
+        // Legacy data may be all that an operator has. The node starts, but takes no part in Raft.
         if let Some(why) = orphan.take_if(|_| applied.cluster.is_some()) {
             return Err(StartError::NoLog(why));
         }
@@ -127,8 +127,7 @@ pub(super) fn open_log(
     })
 }
 
-/// Whether neither the applied membership nor one in the log behind it names
-/// another node.
+/// Whether neither the applied membership nor a later one in the log names another node.
 fn is_alone(log: &Log, applied: &Applied, id: u64) -> Result<bool, StartError> {
     let others = |members: &Membership| network::has_others(members.nodes.keys(), id);
     if others(&applied.membership.membership) {
@@ -181,12 +180,12 @@ fn config(options: &Options, alone: bool) -> Result<Config, StartError> {
         election_timeout_max: milliseconds(VOTERS_LEASE.of(election)),
         // `log_compaction` decides by bytes, which openraft cannot.
         snapshot_policy: SnapshotPolicy::Never,
-        // Steps that wait to be applied: as many as come while a lock keeps a follower from
-        // applying for minutes. With more, openraft would stop acknowledging entries.
+        // Steps that wait to be applied: enough for a follower that a lock keeps from applying for
+        // minutes. If the channel were full, openraft would stop acknowledging entries.
         state_machine_channel_size: Some(1 << 17),
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // `stall` allows it later.
+        // `stall` enables elections later.
         enable_elect: false,
         // A leader that restarts may lack entries that others have and it never made durable. In
         // its old term it would write new entries in their places, and serve reads without them. A
@@ -237,7 +236,7 @@ fn refused(error: impl std::fmt::Display) -> StartError {
     StartError::Raft(error.to_string())
 }
 
-/// What consensus begins with.
+/// The inputs for starting consensus.
 pub(super) struct Beginning {
     pub(super) network: Network,
     pub(super) store: LogStore,
@@ -250,11 +249,11 @@ pub(super) struct Beginning {
 impl Beginning {
     /// Starts consensus, and forms or finds the cluster. Fails if a full disk is in the way.
     pub(super) async fn while_there_is_space(self, gate: &WriteGate) -> Result<Raft, StartError> {
-        // In a task of its own: applying entries again blocks it.
+        // In a task of its own, because replaying entries blocks the task.
         let mut starting = tokio::spawn(self.begin());
         tokio::select! {
             started = &mut starting => started.map_err(refused)?,
-            // No client is served yet, so nobody needs the node to wait for space.
+            // No client is served yet, so the node has no reason to wait for space.
             why = out_of_space(gate) => {
                 gate.condition.stop();
                 starting.abort();
@@ -306,11 +305,11 @@ fn has_no_history(log: &Log) -> bool {
     log.bounds().last.is_none() && log.vote().is_none()
 }
 
-/// Records whose data this is, and has a new cluster elect its leader. Returns whether the data
-/// belongs to a cluster.
+/// Records the node and the cluster that own this data, and makes a new cluster elect its leader.
+/// Returns whether the data belongs to a cluster.
 ///
-/// No peer may reach this node before this has returned: it does not know its cluster yet. A node
-/// that is to join a cluster forms none: the member that adds it tells it the cluster's id.
+/// No peer may reach this node before this function returns: the node does not know its cluster yet. A
+/// node that is to join a cluster forms none: it gets the cluster's id from the member that adds it.
 async fn join(
     opened: &Opened,
     path: &Path,
@@ -337,7 +336,7 @@ async fn join(
                 None => warn_of_missing(&options.members, own, path),
             }
         } else if local.is_provisional() && log.bounds().last.is_some_and(|last| last.index == 0) {
-            // The cluster has not been formed yet. Its members compare these with what they know.
+            // The cluster has not been formed yet. Its members compare these addresses with theirs.
             let members = addresses(membership(raft).await?);
             local.set_members(Some(0), members.clone());
             forming.clone().meet_and_elect(members);
@@ -397,8 +396,8 @@ fn addresses(membership: Membership) -> BTreeMap<u64, String> {
     nodes.map(|(id, node)| (id, node.addr)).collect()
 }
 
-/// Has the only voter lead and apply all of its log before it serves. So clients see after a
-/// restart what they saw before. Returns whether this node is the only voter.
+/// If this node is the only voter, makes it lead and apply its whole log before it serves. So after a
+/// restart, clients see the data that they saw before. Returns whether this node is the only voter.
 async fn lead_if_alone(raft: &Raft, id: u64) -> Result<bool, StartError> {
     let mut changes = raft.metrics();
     let voters = loop {

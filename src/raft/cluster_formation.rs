@@ -16,9 +16,9 @@ use crate::format::record::{LogId, Membership, NodeAddress};
 use crate::fs::durable;
 use crate::telemetry::events;
 
-/// Writes the first entry, the members, and returns them. Each founding node writes its own; that
-/// of the first leader replaces the others. openraft's `initialize` is not used: the node would ask
-/// for votes without a pre-vote, and a member that starts late would depose the leader.
+/// Writes the first entry, the membership, and returns the members. Each founding node writes its own
+/// entry; the first leader's entry replaces the others. openraft's `initialize` is not used: the node
+/// would ask for votes without a pre-vote, and a member that starts late would depose the leader.
 pub(super) async fn form(
     store: &LogStore,
     options: &Options,
@@ -48,7 +48,7 @@ pub(super) async fn form(
     Ok(members)
 }
 
-/// What it takes to form a cluster.
+/// The handles that are needed to form a cluster.
 #[derive(Clone)]
 pub(super) struct Forming {
     pub(super) raft: Raft,
@@ -57,8 +57,8 @@ pub(super) struct Forming {
 }
 
 impl Forming {
-    /// Has the nodes that are to form a cluster elect their first leader, unless one is of another
-    /// cluster. Then this node takes no part.
+    /// Contacts the founding nodes and starts the first election. If one of them belongs to another
+    /// cluster, bars this node instead.
     pub(super) fn meet_and_elect(self, members: BTreeMap<u64, String>) {
         self.condition
             .forming_cluster
@@ -72,16 +72,16 @@ impl Forming {
                 .forming_cluster
                 .store(false, Ordering::Relaxed);
             if barred.is_none() {
-                // With a pre-vote, which fails if the others have a leader. A node that stops needs
-                // none.
+                // With a pre-vote, which fails if the others have a leader. A node that is stopping
+                // needs no election.
                 let _ = self.raft.trigger().elect(true).await;
             }
         });
     }
 }
 
-/// Warns a node that is alone if its configuration names other members: it was started before they
-/// were named, or they were never added.
+/// Logs a warning if this node is the only member but its configuration names others: it was
+/// started before they were named, or they were never added.
 pub(super) fn warn_of_missing(members: &BTreeMap<u64, String>, own: u64, log: &Path) {
     let others = members.keys().filter(|id| **id != own);
     let others: Vec<_> = others.map(u64::to_string).collect();
@@ -99,8 +99,8 @@ pub(super) fn warn_of_missing(members: &BTreeMap<u64, String>, own: u64, log: &P
     );
 }
 
-/// Warns a node on which an operator has founded a cluster if a node that its configuration names
-/// is of another one: that may be the old cluster, or a new one that was formed by mistake.
+/// Logs an error: an operator founded a cluster on this node, but a node in its configuration belongs
+/// to another cluster. That may be the old cluster, or a new one that was formed by mistake.
 pub(super) fn warn_of_other_cluster(own: u64, other: u64) {
     tracing::error!(
         MESSAGE_ID = events::MEMBERS_MISSING,

@@ -1,12 +1,12 @@
 //! The cluster's id.
 //!
-//! Nodes that form a cluster find each other by an id that is made of its members. A second cluster
-//! of the same members would have the same one. So the first leader draws a random id, and writes
-//! it into the log. From then on it is in every state machine, snapshot and backup, and tells this
-//! cluster from all others. A cluster of an older release keeps the id that it has.
+//! Nodes that form a cluster find each other by an id that is derived from the members. A second
+//! cluster with the same members would have the same id. So the first leader draws a random id, and
+//! writes it into the log. From then on the id is in every state machine, snapshot and backup, and
+//! distinguishes this cluster from all others. A cluster of an older release keeps its id.
 //!
-//! A node that is alone writes the id before it serves, if nothing else was ever written. On data of
-//! an older release it writes nothing by itself, and does so when the cluster gets a second member.
+//! A single node writes the id before it serves, if nothing else was ever written. On data of an
+//! older release, it writes the id only when the cluster gets a second member.
 //!
 //! A leader proposes an id only after it has applied an entry of its own term: then it knows all
 //! earlier proposals. If there are two nevertheless, the first one counts everywhere.
@@ -39,8 +39,8 @@ pub(super) async fn name(raft: &Raft, local: &Local) -> Result<(), StartError> {
     written.map(drop)
 }
 
-/// Has this node learn the cluster's id, and propose one if it leads and there is none. A node that
-/// is alone has nobody to agree with.
+/// Waits for the cluster's id and records it. Proposes an id if this node leads and there is none.
+/// Does nothing while the cluster has only one member.
 pub(super) async fn agree(
     raft: Raft,
     peers: Peers,

@@ -100,7 +100,7 @@ impl ComparisonState {
                 }
                 _ => (HeldData::NotThere, Duration::ZERO),
             };
-            // Nobody else sets it.
+            // Only this task sets the slot.
             let _ = slot.set(read);
         });
         let task = task.abort_handle();

@@ -1,9 +1,9 @@
-//! Digests of what this node holds, now or at one entry of the log.
+//! Digests of this node's data, now or at a given log entry.
 //!
-//! Two nodes can be compared only where both have applied the same entries. While a cluster is
-//! written to they never stand at the same entry when they are asked. So each is told the entry
-//! ahead of time: it applies up to there, and the entries after it wait until the state machine has
-//! a view of this moment, which takes milliseconds. The view is then read while applying goes on.
+//! Two nodes can be compared only when both have applied the same entries. Under write load they
+//! are never at the same entry when they are asked. So each node is given the entry in advance and
+//! applies up to it. Later entries wait until the state machine has opened a view of that state,
+//! which takes milliseconds. The view is then read while applying continues.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,14 +19,14 @@ use crate::storage::{StateDigests, StateMachine, StorageError};
 
 /// How long a node may take to apply the entry that it is asked about.
 const REACH_TIME: Duration = Duration::from_secs(10);
-/// If nothing is applied for so long, nobody writes any more, and the entry does not come.
+/// If nothing is applied for this long, writes have stopped, and the entry will not come.
 const STILL_TIME: Duration = Duration::from_millis(500);
-/// How often the node checks whether it has.
+/// How often the node checks whether it has applied the entry.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// How long entries wait for a view at most. Writes wait as long.
+/// The longest time that entries, and therefore writes, wait for a view.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
-/// The entries after which nothing is applied for the moment.
+/// The log indexes after which applying pauses.
 pub(super) struct Barrier(watch::Sender<Vec<u64>>);
 
 impl Default for Barrier {
@@ -35,7 +35,7 @@ impl Default for Barrier {
     }
 }
 
-/// Takes a barrier away when it is dropped.
+/// Removes a barrier when it is dropped.
 struct Raised {
     barrier: Arc<Barrier>,
     at: u64,
@@ -71,8 +71,8 @@ impl Barrier {
         }
         let mut raised = self.0.subscribe();
         if timeout(HOLD_TIME, raised.wait_for(may)).await.is_err() {
-            // Later entries must not wait for this view as well. It is noticed that the view came
-            // too late.
+            // Later entries must not wait for this view as well. `Digests::at` detects that the
+            // view came too late.
             self.0
                 .send_modify(|raised| raised.retain(|at| index <= *at));
         }
@@ -94,7 +94,7 @@ impl Digests {
         }
     }
 
-    /// Whoever applies entries has to pass it.
+    /// The barrier that entries must pass before they are applied.
     pub(super) fn barrier(&self) -> Arc<Barrier> {
         Arc::clone(&self.barrier)
     }
@@ -105,14 +105,14 @@ impl Digests {
         applied.ok().and_then(|applied| applied.last_applied)
     }
 
-    /// The digests of what is held now. Reading stops when nobody waits for them any more.
+    /// The digests of the current data. Reading stops when the future is dropped.
     pub(super) async fn now(&self) -> Result<Result<StateDigests, StorageError>, JoinError> {
         let computed = self.compute(None).await?;
         Ok(computed.map(|(held, _)| held))
     }
 
-    /// The digests of what is held at the entry `index`, and how long reading it took; `None` if
-    /// this node has applied more already, or does not get there soon.
+    /// The digests of the data at the entry `index`, and how long reading took; `None` if this node
+    /// has applied more already, or does not reach that entry soon.
     pub(super) async fn at(
         &self,
         index: u64,
@@ -161,7 +161,7 @@ impl Digests {
     }
 }
 
-/// Says when it is dropped that an answer is no longer waited for.
+/// Sets the cancellation flag when it is dropped.
 struct CancelOnDrop(Arc<AtomicBool>);
 
 impl Drop for CancelOnDrop {

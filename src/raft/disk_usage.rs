@@ -16,7 +16,7 @@ use crate::storage::{Sizes, StateMachine};
 /// wait for a second.
 pub(super) const ANSWER_TIME: Duration = Duration::from_millis(100);
 
-/// What takes how much.
+/// The sizes of the node's files, and the free space.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskUsage {
     pub(super) state_machine: Sizes,
@@ -45,7 +45,7 @@ impl DiskUsageReader {
         self.state_machine.backend()
     }
 
-    /// What the disk said last.
+    /// The last known values.
     pub(super) fn last(&self) -> DiskUsage {
         *self.last.lock()
     }
@@ -62,7 +62,7 @@ impl DiskUsageReader {
             };
             *last.lock() = usage;
         });
-        // An answer that comes too late is for the next caller.
+        // A late answer is stored for the next caller.
         let _ = timeout(ANSWER_TIME, asked).await;
     }
 }

@@ -1,20 +1,20 @@
-//! How long nodes wait for each other, in parts of `raft.election_timeout_ms`.
+//! How long nodes wait for each other, as fractions of `raft.election_timeout_ms`.
 //!
-//! A voter that has heard of its leader elects no other for [`VOTERS_LEASE`]. Then it waits for a
-//! random time before it asks for votes, from [`SHORTEST_WAIT`] to as long as the lease (openraft
-//! takes one number for both). So a leader may be silent for 1.1 election timeouts. It is replaced
-//! after 1.4 of them and a round of votes at the latest, or after 2.1 if two nodes ask at once and
-//! neither wins.
+//! A voter that has heard from its leader elects no other for [`VOTERS_LEASE`]. Then it waits for a
+//! random time before it asks for votes: at least [`SHORTEST_WAIT`], at most the length of the
+//! lease (openraft has one setting for the lease and this maximum). So a leader may be silent for
+//! 1.1 election timeouts. It is replaced after at most 1.4 timeouts and a round of votes, or after
+//! 2.1 if two nodes ask at once and neither wins.
 //!
-//! After a restart a voter does not know when it last heard of a leader: it waits for a whole lease
-//! (`vote_lease`).
+//! After a restart a voter does not know when it last heard from a leader: it waits for a whole
+//! lease (`vote_lease`).
 //!
 //! Three heartbeats fit into an election timeout. So the shortest wait is longer than a heartbeat,
 //! which openraft requires.
 
 use std::time::Duration;
 
-/// So many hundredths of the election timeout.
+/// A percentage of the election timeout.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Share(u32);
 
@@ -24,15 +24,15 @@ impl Share {
     }
 }
 
-/// How long a voter that has heard of its leader elects no other, and how long a leader
-/// leads that hears of no majority.
+/// How long a voter that has heard from its leader elects no other, and how long a leader keeps
+/// leading without an answer from a majority.
 pub(super) const VOTERS_LEASE: Share = Share(70);
 
-/// The shortest time that a voter waits after its lease before it wants to lead.
+/// The shortest time that a voter waits after its lease before it starts an election.
 pub(super) const SHORTEST_WAIT: Share = Share(40);
 
-/// How old the answers of a majority may be on which a leader reads by its lease: less than
-/// half of [`VOTERS_LEASE`], which is the margin for clocks that run at different rates.
+/// The maximum age of a majority's answers for a lease read. It is less than half of
+/// [`VOTERS_LEASE`], as a margin for clocks that run at different rates.
 pub(super) const READERS_LEASE: Share = Share(33);
 
 /// The shortest time between heartbeats. openraft waits for an answer only until the next

@@ -1,11 +1,11 @@
 //! How leadership is handed over.
 //!
-//! The leader tells the voters who shall lead. From then on it takes no writes and sends no
-//! heartbeats. Its successor asks for votes as soon as it has all of the leader's entries, and
+//! The leader announces its successor to the voters. From then on it accepts no writes and sends no
+//! heartbeats. The successor asks for votes as soon as it has all of the leader's entries, and
 //! commits them. The old leader applies them as a follower, and answers their clients.
 //!
 //! If the successor fails at that moment, the others elect a leader after the usual time, as if the
-//! old one had failed. The cluster comes back by itself from every state.
+//! old one had failed. The cluster recovers by itself from every state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,26 +21,26 @@ use super::network::{Local, Peers};
 use super::types::{Types, to_log_id};
 use crate::format::peer::{Answer, Call, Refusal};
 
-/// Entries that a voter may lack and still count as caught up: under load some
-/// are always on their way, and these take less than an election.
+/// How many entries a voter may lack and still count as caught up. Under load some are always in
+/// flight, and replicating this many takes less time than an election.
 pub(super) const FEW_ENTRIES: u64 = 1_000;
 
-/// Election timeouts that a voter may be silent and still count as reachable:
-/// it answers several heartbeats in one.
+/// For how many election timeouts a voter may be silent and still count as reachable. It answers
+/// several heartbeats in one timeout.
 const MOST_SILENCE: u32 = 1;
 
-/// Election timeouts that a transfer may take: for the election that is asked for, and one that
-/// comes by itself if that fails. Each takes less than two.
+/// How many election timeouts a transfer may take: enough for the requested election, and for a
+/// regular one if that fails. Each election takes less than two timeouts.
 const TRANSFER_ELECTIONS: u32 = 4;
 
 /// The longest that a transfer may take, however long the election timeout is.
-const MOST_TRANSFER: Duration = Duration::from_secs(8);
+const MAX_TRANSFER_TIME: Duration = Duration::from_secs(8);
 
-/// How long until the next check whether somebody can lead.
+/// How long until the next check for a successor.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A leader that has had no majority for so many election timeouts leads nobody: by then the others
-/// have elected another, if they can.
+/// After this many election timeouts without a majority, a leader no longer counts as leader: by
+/// then the others have elected another, if they can.
 const ALONE_ELECTIONS: u32 = 2;
 
 /// Whether this node is in the leader state. It may have lost its majority: see [`alone`].
@@ -56,20 +56,20 @@ pub(super) fn leads_and_knows_all(metrics: &RaftMetrics<Types>) -> bool {
     metrics.state == ServerState::Leader && knows_all
 }
 
-/// How long this node, which was elected, has heard of no majority; `None` while it leads.
+/// How long this leader has not heard from a majority; `None` if it has a majority or is no leader.
 pub(super) fn alone(metrics: &RaftMetrics<Types>, election: Duration) -> Option<Duration> {
     let mut voters = metrics.membership_config.membership().voter_ids();
     if metrics.state != ServerState::Leader || voters.all(|id| id == metrics.id) {
         return None;
     }
     let majority = metrics.last_quorum_acked.map(|at| at.elapsed());
-    // Before the first majority, this node has last heard of itself when it was elected.
+    // Until a majority first answers, use this node's own heartbeat time: the time of its election.
     let silence = majority.or_else(|| silence(metrics, metrics.id));
     silence.filter(|silence| *silence > ALONE_ELECTIONS * election)
 }
 
-/// Who leads, as far as this node can say. A leader that was silent for `ALONE_ELECTIONS` does not
-/// count, nor does this node if it has heard of no majority for as long.
+/// The leader, as far as this node knows. A leader that was silent for `ALONE_ELECTIONS` does not
+/// count, nor does this node if it has not heard from a majority for as long.
 pub(super) fn known_leader(
     metrics: &RaftMetrics<Types>,
     local: &Local,
@@ -87,21 +87,21 @@ pub(super) fn known_leader(
 
 /// How long a transfer may take.
 pub(super) fn transfer_time(election: Duration) -> Duration {
-    (TRANSFER_ELECTIONS * election).min(MOST_TRANSFER)
+    (TRANSFER_ELECTIONS * election).min(MAX_TRANSFER_TIME)
 }
 
-/// How long ago a member was last heard of, as the leader knows it.
+/// How long ago the leader last heard from a member.
 pub(super) fn silence(metrics: &RaftMetrics<Types>, id: u64) -> Option<Duration> {
     let heard = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
     heard.map(|at| at.elapsed())
 }
 
-/// Whether a member counts as reachable that was last heard of so long ago; not if it never was.
+/// Whether a member counts as reachable after this `silence`; false if it has never answered.
 pub(super) fn is_reachable(silence: Option<Duration>, election: Duration) -> bool {
     silence.is_some_and(|silence| silence <= MOST_SILENCE * election)
 }
 
-/// What keeps a member from taking part, as the leader knows it; `None` if nothing does.
+/// Why the leader considers a member unreachable or behind; `None` if it is neither.
 pub(super) fn unfit(metrics: &RaftMetrics<Types>, id: u64, election: Duration) -> Option<String> {
     match silence(metrics, id) {
         Some(silence) if silence <= MOST_SILENCE * election => {}
@@ -120,8 +120,8 @@ pub(super) fn unfit(metrics: &RaftMetrics<Types>, id: u64, election: Duration) -
     (lag > FEW_ENTRIES).then(|| format!("node {id} lacks {lag} entries"))
 }
 
-/// The successor: `to`, or the voter that has most entries, but none in `silent`, which were asked
-/// and did not answer. [`Refusal::NotYet`] if nobody can lead now.
+/// The successor: `to`, or else the voter with the most entries. Excludes the nodes in `silent`,
+/// which were asked and did not answer. [`Refusal::NotYet`] if no voter can lead now.
 fn heir(
     metrics: &RaftMetrics<Types>,
     to: Option<u64>,
@@ -163,8 +163,8 @@ fn heir(
     })
 }
 
-/// Waits until there is a successor: a new leader has heard of no voter yet.
-async fn wait_for_heir(
+/// Waits until there is a successor: a new leader has not heard from any voter yet.
+async fn wait_for_successor(
     raft: &Raft,
     peers: &Peers,
     to: Option<u64>,
@@ -180,12 +180,13 @@ async fn wait_for_heir(
             return Ok((metrics.id, metrics));
         }
         match heir(&metrics, to, &silent, election) {
-            // It may have died since it was last heard of: then nobody would lead for a while.
+            // The successor may have died since its last answer. Then there would be no leader for
+            // a while.
             Ok(heir) if !answers(peers, &metrics, heir, election).await => {
                 silent.insert(heir);
             }
             Ok(heir) => return Ok((heir, metrics)),
-            Err(Refusal::NotYet(why)) if began.elapsed() >= election.min(MOST_TRANSFER) => {
+            Err(Refusal::NotYet(why)) if began.elapsed() >= election.min(MAX_TRANSFER_TIME) => {
                 return Err(Refusal::Refused(why));
             }
             Err(Refusal::NotYet(_)) => sleep(PAUSE).await,
@@ -201,8 +202,8 @@ async fn answers(peers: &Peers, metrics: &RaftMetrics<Types>, id: u64, election:
     !able(peers, asked, election / 2).await.is_empty()
 }
 
-/// Those of these nodes that say within `time_limit` that their disk takes writes, and whether
-/// they could lead.
+/// The nodes that report within `time_limit` that their disk accepts writes, each with whether it
+/// could lead.
 async fn able(peers: &Peers, nodes: Vec<(u64, String)>, time_limit: Duration) -> Vec<(u64, bool)> {
     let asked = nodes.iter().map(|(id, address)| async move {
         let link = peers.link(*id, address, time_limit).await?;
@@ -217,8 +218,8 @@ async fn able(peers: &Peers, nodes: Vec<(u64, String)>, time_limit: Duration) ->
     able.collect()
 }
 
-/// Asks another voter to lead, if those whose disks take writes are a majority without this node.
-/// Returns whether it asked one, without waiting: if that fails, the others elect a leader.
+/// Asks another voter to lead, if the other voters whose disks accept writes are a majority.
+/// Returns whether it asked one, without waiting: if the transfer fails, the others elect a leader.
 pub(super) async fn give_way(raft: &Raft, peers: &Peers, election: Duration) -> bool {
     let metrics = raft.metrics().borrow_watched().clone();
     let membership = metrics.membership_config.membership();
@@ -244,7 +245,7 @@ pub(super) async fn give_way(raft: &Raft, peers: &Peers, election: Duration) -> 
     raft.trigger().transfer_leader(heir).await.is_ok()
 }
 
-/// Hands leadership over, and returns once this node knows who leads instead.
+/// Hands leadership over, and returns once this node knows the new leader.
 ///
 /// Waits for an election timeout at most for a voter that is not reachable or has not caught up.
 pub(super) async fn hand_over(
@@ -253,7 +254,7 @@ pub(super) async fn hand_over(
     to: Option<u64>,
     election: Duration,
 ) -> Result<Leadership, Refusal> {
-    let (heir, metrics) = wait_for_heir(raft, peers, to, election).await?;
+    let (heir, metrics) = wait_for_successor(raft, peers, to, election).await?;
     let (me, term) = (metrics.id, metrics.current_term);
     if heir == me {
         return Ok(Leadership { leader: me, term });
@@ -277,7 +278,7 @@ pub(super) async fn hand_over(
     Ok(led)
 }
 
-/// Who leads in a later term than `term`; `None` when the node stops.
+/// Waits for a leader in a later term than `term`; `None` when the node stops.
 async fn other_leader(raft: &Raft, term: u64) -> Option<Leadership> {
     // These metrics change last: a status that is asked for afterwards shows the new leader, too.
     let mut changes = raft.metrics();

@@ -1,6 +1,6 @@
-//! Decides when the log is shortened. What counts is its bytes, because they fill the disk, and not
-//! the number of its entries. openraft's own policy is off. openraft still checks every purge: an
-//! entry stays if no snapshot covers it, or if it is being sent to a peer.
+//! Decides when the log is purged. The size in bytes counts, not the number of entries, because
+//! bytes fill the disk. openraft's own policy is off. openraft still checks every purge: an entry
+//! stays if no snapshot covers it, or if it is being sent to a peer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,23 +17,23 @@ use super::start::StartError;
 use super::types::Types;
 use crate::storage::log::Log;
 
-/// How often the log's size is looked at.
+/// How often the log's size is checked.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// A snapshot that is not there after so long is asked for again.
+/// A snapshot that is not complete after this time is requested again.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 
-/// Purging begins when the log exceeds what it shall keep by one part in so many. So each purge is
-/// worth its cost.
+/// Purging begins when the log exceeds the size to keep by `1 / SLACK` of that size. So each purge
+/// is worth its cost.
 const SLACK: u64 = 4;
 
-/// How many times as much stays while a member gets a snapshot, which may take minutes. The member
-/// then needs the entries that were written meanwhile. Without them it would get another snapshot,
-/// and never catch up. A disk that fills up does not hold as much.
+/// Multiplies the size to keep while a member receives a snapshot, which may take minutes. The
+/// member then needs the entries that were written meanwhile. Without them it would get another
+/// snapshot, and never catch up. The factor does not apply if disk space is low.
 const WHILE_SENDING: u64 = 4;
 
-/// Starts looking after the log. A state machine in memory is made again from the whole log at the
-/// next start, so nothing may be purged.
+/// Starts the compaction task. An in-memory state machine is rebuilt from the whole log at the next
+/// start, so its log is never purged.
 pub(super) fn start(
     raft: &Raft,
     log: &Log,
@@ -62,7 +62,7 @@ pub(super) fn start(
     task.abort_handle()
 }
 
-/// Purges what lies before the last `keep` bytes, once that is worthwhile.
+/// Purges the entries before the last `keep` bytes, once that is worthwhile.
 async fn shorten(raft: &Raft, log: &Log, keep: u64) {
     let first = log.bounds().last_purged.map_or(0, |id| id.index + 1);
     if log.index_for_last(keep + keep / SLACK) <= first {
@@ -71,7 +71,7 @@ async fn shorten(raft: &Raft, log: &Log, keep: u64) {
     let Some(upto) = log.index_for_last(keep).checked_sub(1) else {
         return;
     };
-    // What fails here is tried again at the next tick, or ends the node anyway.
+    // A failure here is retried at the next tick, or stops the node anyway.
     if snapshot_up_to(raft, Some(upto)).await.is_ok() {
         let covered = raft.metrics().borrow_watched().snapshot;
         let upto = covered.index().map_or(upto, |covered| covered.min(upto));
@@ -106,7 +106,7 @@ pub(super) async fn forget_old_cluster(
 ) -> Result<(), StartError> {
     let applied = raft.metrics().borrow_watched().last_applied.index();
     let purged = log.bounds().last_purged.map(|purged| purged.index);
-    // A `new-cluster` that was cut off has named an entry that is not there.
+    // An interrupted `new-cluster` may have recorded an entry that it did not write.
     if applied < Some(founded) || purged >= Some(founded) {
         return Ok(());
     }

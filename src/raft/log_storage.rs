@@ -1,12 +1,12 @@
 //! openraft's view of the Raft log: it translates types and decides nothing, with one exception.
 //!
-//! openraft stops while a vote is saved, and its documentation wants the vote to be durable by
-//! then. With a disk that hangs, a node would not hear of a leader that the others elect meanwhile,
-//! nor tell its own state. So only a vote for this node itself waits until it is durable, because
-//! it counts at once. A vote for another node counts when that node gets it, and answers to other
-//! nodes wait until it is durable ([`Votes`]). openraft then takes all that was written before the
-//! vote for durable, too. That is true by the time of the answers, because the log is written in
-//! order.
+//! openraft blocks while a vote is saved, and its documentation requires the vote to be durable
+//! afterwards. With a hung disk, a node would neither learn of a leader that the others elect
+//! meanwhile, nor report its own state. So `save_vote` waits only for a vote for this node itself,
+//! because that vote counts at once. A vote for another node counts when that node receives it, and
+//! answers to other nodes wait until the vote is durable ([`Votes`]). openraft then assumes that
+//! all writes before the vote are durable, too. That is true by the time of the answers, because
+//! the log is written in order.
 
 use std::fmt::Debug;
 use std::io;
@@ -31,7 +31,7 @@ use crate::telemetry::events;
 /// that a heartbeat never waits long behind it.
 const MAX_MESSAGE_BYTES: u64 = 2 << 20;
 
-/// Entries of so many bytes are soon decoded, if they are in memory.
+/// Entries up to this total size are decoded quickly, if they are in memory.
 const SMALL_BYTES: u64 = 1 << 20;
 
 /// The log as openraft sees it.
@@ -59,12 +59,12 @@ impl LogStore {
         }
     }
 
-    /// Which votes are not durable yet, now and later.
+    /// A handle that tracks the votes that are not durable yet.
     pub(super) fn votes(&self) -> Votes {
         self.votes.clone()
     }
 
-    /// How far the log is durable, now and later.
+    /// Watches how far the log is durable.
     pub(super) fn durable(&self) -> watch::Receiver<Durable> {
         self.durable.subscribe()
     }
@@ -105,7 +105,7 @@ impl LogStore {
         ask(
             &self.log,
             Box::new(move |result| {
-                // Nobody waits any more when the node is stopping.
+                // The receiver is gone when the node is stopping.
                 let _ = done.send(result);
             }),
         );
@@ -254,7 +254,7 @@ mod tests {
     use crate::format::entry::Vote;
     use crate::storage::log::{Disk, DiskFile, Hand};
 
-    /// A disk that hangs until it is told to write.
+    /// A disk that hangs until `answer` is called.
     #[derive(Default)]
     struct Hanging(Mutex<Vec<Hand>>);
 
@@ -283,8 +283,8 @@ mod tests {
         }
     }
 
-    /// A node whose disk hung did nothing else while it saved a vote for another one: it told
-    /// nothing of itself, and did not hear who led.
+    /// Regression: a node with a hung disk blocked while it saved a vote for another node. It did
+    /// not report its state, and did not learn of the new leader.
     #[tokio::test]
     async fn a_vote_for_another_node_keeps_answers_back_and_nothing_else_until_it_is_durable() {
         let (dir, disk) = (tempfile::tempdir().unwrap(), Arc::new(Hanging::default()));
@@ -304,7 +304,7 @@ mod tests {
         assert!(votes.durable().now_or_never().is_none());
         disk.answer();
         assert!(votes.durable().now_or_never().is_some());
-        // Its own counts as soon as it is saved.
+        // A vote for this node itself counts at once, so saving it waits for the disk.
         assert!(store.save_vote(&vote(1)).now_or_never().is_none());
     }
 }

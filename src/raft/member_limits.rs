@@ -1,7 +1,7 @@
 //! How many members a cluster may have.
 
-/// Most voters: with more, a write waits for more disks than it is worth.
+/// The maximum number of voters: with more, a write waits for more disks than it is worth.
 pub const MAX_VOTERS: usize = 5;
 
-/// Most members: each voter's replacement can be there before the voter goes.
+/// The maximum number of members: each voter's replacement can join before the voter leaves.
 pub(super) const MAX_MEMBERS: usize = 2 * MAX_VOTERS;

@@ -1,11 +1,10 @@
-//! How members come and go. All of it happens on the leader, one change at a time.
+//! Membership changes. They run on the leader, one at a time.
 //!
-//! A node begins as a learner, which gets all entries and has no vote. It becomes
-//! a voter when it has caught up, so that no write ever waits for a voter that
-//! has to be filled first. Voters change by joint consensus: for a moment a
-//! majority of the old and one of the new set have to agree.
+//! A node begins as a learner, which gets all entries and has no vote. It becomes a voter when it has
+//! caught up, so that no write ever waits for a voter that is far behind. Voters change by joint
+//! consensus: for a moment, a majority of the old set and a majority of the new set have to agree.
 //!
-//! A change names the state that is wanted. It may be asked for again: what is done stays done.
+//! A change names the desired state. It is idempotent: a repeated request skips the completed steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,11 +24,11 @@ use super::{Member, REQUEST_TIME};
 use crate::format::peer::{MemberState, Refusal};
 use crate::telemetry::milliseconds;
 
-/// How long a change waits for a learner to catch up before it says how far that is.
+/// How long a change waits for a learner to catch up before it reports the learner's progress.
 const CATCH_UP_TIME: Duration = Duration::from_secs(8);
 
-/// Election timeouts that a change waits for silent voters before it is refused: a new leader has
-/// heard of nobody yet.
+/// How many election timeouts a change waits for silent voters before it is refused: a new leader
+/// has not heard from any voter yet.
 const SILENT_ELECTIONS: u32 = 2;
 
 /// How long until the next check.
@@ -37,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 type Metrics = RaftMetrics<Types>;
 
-/// What the leader knows now.
+/// The current metrics, if this node is the leader.
 fn leading(raft: &Raft) -> Result<Metrics, Refusal> {
     let metrics = raft.metrics().borrow_watched().clone();
     match metrics.state {
@@ -63,7 +62,7 @@ pub(super) fn moves_itself(raft: &Raft, id: u64, peer: &str) -> bool {
     id == metrics.id && voters(&metrics).len() > 1 && known.is_some_and(|node| node.addr != peer)
 }
 
-/// The members, as the leader knows them. A leader that has lost its majority is none.
+/// The members, as the leader knows them. A leader that has lost its majority answers `NotLeader`.
 pub(super) fn members(raft: &Raft, election: Duration) -> Result<(u64, Vec<MemberState>), Refusal> {
     let metrics = leading(raft)?;
     match leadership_transfer::alone(&metrics, election) {
@@ -115,7 +114,7 @@ pub(super) fn with_reachable(
     members.collect()
 }
 
-/// Why a set of voters could not decide anything now; none if it could.
+/// Why these voters could not form a quorum now; `None` if they could.
 fn undecided(metrics: &Metrics, voters: &BTreeSet<u64>, election: Duration) -> Option<String> {
     let others = voters.iter().filter(|id| **id != metrics.id);
     let unfit: Vec<_> = others
@@ -132,7 +131,7 @@ fn undecided(metrics: &Metrics, voters: &BTreeSet<u64>, election: Duration) -> O
     })
 }
 
-/// Waits until these voters could decide, and refuses the change if that takes too long.
+/// Waits until these voters could form a quorum, and refuses the change if that takes too long.
 async fn decidable(raft: &Raft, voters: &BTreeSet<u64>, election: Duration) -> Result<(), Refusal> {
     let began = Instant::now();
     loop {
@@ -257,7 +256,7 @@ async fn caught_up(raft: &Raft, id: u64, election: Duration) -> Result<(), Refus
     }
 }
 
-/// Removes node `id`. A leader hands over first, and another removes it.
+/// Removes node `id`. If that is the leader, it hands over first, and the next leader removes it.
 pub(super) async fn remove_member(
     raft: &Raft,
     peers: &Peers,
@@ -305,7 +304,7 @@ pub(super) async fn complete_change(raft: &Raft) -> Result<(), Refusal> {
     }
 }
 
-/// Changes the membership, and returns once that is committed, and the metrics tell it.
+/// Changes the membership, and returns once the change is committed and the metrics show it.
 async fn change(raft: &Raft, change: ChangeMembers<u64, BasicNode>) -> Result<(), Refusal> {
     let changed = timeout(REQUEST_TIME, raft.change_membership(change, false)).await;
     let error = match changed {

@@ -1,4 +1,4 @@
-//! What is done whenever the membership changes, on every node.
+//! Reacts to membership changes, on every node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use super::{cluster_id, raise_feature_level};
 use crate::storage::StateMachine;
 use crate::telemetry::events;
 
-/// How long until a node that could not be met is tried again.
+/// The pause before a failed handshake with a member is retried.
 const INTRODUCTION_PAUSE: Duration = Duration::from_secs(2);
 
-/// How long until a change that was left halfway is completed at another try.
+/// The pause between attempts to complete an interrupted membership change.
 const COMPLETE_RETRY: Duration = Duration::from_secs(1);
 
 /// Starts [`keep`] on a task of its own, and has the cluster agree on its id and feature level.
@@ -45,8 +45,8 @@ pub(super) fn start(
     tokio::spawn(async { tokio::join!(kept, named, raised) }).abort_handle()
 }
 
-/// Tells the network of each new membership, warns when this node is removed, and completes a
-/// change that a leader left halfway.
+/// Passes each new membership to the network layer, warns when this node is removed, and completes
+/// a change that a leader left halfway.
 async fn keep(raft: Raft, peers: Peers, leader: LeaderClient) {
     let mut changes = raft.server_metrics();
     let mut was_member = false;
@@ -70,18 +70,18 @@ async fn keep(raft: Raft, peers: Peers, leader: LeaderClient) {
         was_member = is_member;
         let at = stored.log_id().as_ref().map(|id| id.index());
         introductions.with(&peers, &members);
-        // Before the first entry, this node knows no better than its configuration.
+        // Before the first entry, this node keeps the members from its configuration.
         if at.is_some() {
             peers.local().set_members(at, members);
         }
         if metrics.state == ServerState::Leader {
-            // It is the leader itself: a majority has elected it.
+            // This node is the leader: a majority has elected it.
             peers.local().hear_leader();
             let is_halfway = stored.membership().get_joint_config().len() > 1;
             if is_halfway && metrics.committed_membership_config == metrics.membership_config {
                 leader.complete_change().await;
-                // A new leader cannot do it before a majority has answered, and may hear of no
-                // change then.
+                // A new leader cannot complete the change before a majority has answered, and that
+                // answer may not change these metrics.
                 match timeout(COMPLETE_RETRY, changes.changed()).await {
                     Ok(Err(_)) => return,
                     _ => continue,
@@ -94,9 +94,9 @@ async fn keep(raft: Raft, peers: Peers, leader: LeaderClient) {
     }
 }
 
-/// Meets all members, once in each process. Else one could lose its disk, come back as an older
-/// copy, or be of another cluster with the same members, and a node that has never met it would not
-/// notice. Followers have no other reason to meet.
+/// Does a handshake with every member, once in each process. Otherwise a member could lose its disk,
+/// come back as an older copy, or belong to another cluster with the same members, and a node without
+/// an earlier handshake would not notice. Followers have no other reason to connect to each other.
 #[derive(Default)]
 struct Introductions {
     members: BTreeMap<u64, String>,

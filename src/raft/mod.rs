@@ -8,17 +8,17 @@
 //!   `snapshot_files`: copies of the state machine for them.
 //! - `apply_condition`: what keeps entries from being applied. `stall`: detects a hung disk and
 //!   gives up leadership. `disk_usage`: sizes and free space.
-//! - `digests`: one number for all data at an entry. `periodic_comparison`: whether all members hold
-//!   the same. `comparison_state`: this node's digests for that, and the last result.
+//! - `digests`: one number for all data at an entry. `periodic_comparison`: whether all members
+//!   hold the same data. `comparison_state`: this node's digests for that, and the last result.
 //! - `start`: what is checked before consensus starts. `begin_consensus`: the cluster that it then
 //!   forms (`cluster_formation`) or finds. `new_cluster`: a cluster that begins with old data.
 //!   `cluster_id`, `raise_feature_level`: what a cluster agrees on by itself.
 //! - `election_timing`: how long nodes wait before they elect another leader. `vote_lease`: keeps a
 //!   leader's lease valid while a voter restarts. `votes`: votes that are being saved.
 //!   `leadership_transfer`: how leadership is handed over.
-//! - `members`: how members come and go. `member_limits`: how many there may be.
-//!   `membership_watcher`: what each node does when that changes. `report_cluster_changes`: logs changes
-//!   of members and leader.
+//! - `members`: membership changes. `member_limits`: how many members there may be.
+//!   `membership_watcher`: what each node does after a change. `report_cluster_changes`: logs
+//!   changes of members and leader.
 //! - `node`: the node's handle, with `options` and `error`. `log_compaction`: when the log is
 //!   shortened.
 //!
@@ -117,8 +117,8 @@ pub enum Consistency {
     /// It sees every write that was answered before it began, on any node: a
     /// majority confirms the leader for it.
     Linearizable,
-    /// The same, confirmed by what a majority has told the leader in the last third of an election
-    /// timeout. The module comment of `client` says how far this relies on clocks.
+    /// Like `Linearizable`, but confirmed by answers that a majority has sent the leader in the last
+    /// third of an election timeout. The module comment of `client` says how far this relies on clocks.
     Lease,
     /// It sees every write that was committed at least this long before the read began.
     Bounded(Duration),
@@ -133,12 +133,12 @@ pub struct Written {
     pub index: u64,
     /// What it did: [`Outcome::Done`], [`Outcome::Conflict`] or [`Outcome::LargeConflict`].
     pub outcome: Outcome,
-    /// Whether an idempotent write is repeated here: index and outcome are those of the first time.
+    /// Whether this repeats an idempotent write: index and outcome are those of the first execution.
     pub replayed: bool,
 }
 
 impl Written {
-    /// What the entry at `index` has done.
+    /// The result of the entry at `index`, from its outcome.
     fn of(index: u64, outcome: Outcome) -> Result<Self, RequestError> {
         let (index, outcome, replayed) = match outcome {
             Outcome::ReplayedDone { index, deleted } => (index, Outcome::Done { deleted }, true),
@@ -157,7 +157,7 @@ impl Written {
     }
 }
 
-/// Who leads.
+/// A leader and its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
     /// Its id.
@@ -190,7 +190,7 @@ impl WriteGate {
         format!("on node {}, {what}", self.id)
     }
 
-    /// Why no write is taken at the moment.
+    /// Why writes are refused for lack of disk space, if they are.
     fn full(&self) -> Option<String> {
         let low = || self.space.check().err().map(|full| full.to_string());
         self.waits_for_space()
@@ -203,7 +203,7 @@ impl WriteGate {
         self.condition.lock().map(|lock| self.with_node_id(lock))
     }
 
-    /// How the disk keeps this node waiting, if it does or did a moment ago.
+    /// Describes the disk stall, if there is one or was one a moment ago.
     fn stalled(&self) -> Option<String> {
         let disk_progress = self.condition.disk_progress();
         let slow_votes = disk_progress.slow_votes.map(|slow| self.with_node_id(slow));
@@ -240,12 +240,12 @@ impl WriteGate {
         answers && self.waits_for_space().is_none() && self.space.is_ample()
     }
 
-    /// Whether its disk takes what a leader sends.
+    /// Whether this node's disk can store the entries that a leader sends.
     fn can_follow(&self) -> bool {
         !self.condition.disk_progress().log_falters && self.full().is_none()
     }
 
-    /// What waits for space at the moment.
+    /// Describes the operation that waits for disk space, if there is one.
     fn waits_for_space(&self) -> Option<String> {
         let full = self.log.stalled().or_else(|| self.condition.full());
         full.or_else(mapped_files::waits_for_room)
@@ -283,7 +283,7 @@ pub struct Member {
     pub voter: bool,
     /// How many entries of the leader's log it does not have yet; `None` where unknown.
     pub lag: Option<u64>,
-    /// Milliseconds since the leader last had an answer of it; `None` if never, or where unknown.
+    /// Milliseconds since its last answer to the leader; `None` if it never answered, or if unknown.
     pub last_heard_ms: Option<u64>,
     /// Whether that was within an election timeout; `None` where unknown.
     pub reachable: Option<bool>,
@@ -291,7 +291,7 @@ pub struct Member {
     pub protocol: Option<u32>,
 }
 
-/// What a member says of itself when it is asked.
+/// The state that a member reports on request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberReport {
     /// The member runs, in this condition.
@@ -309,7 +309,7 @@ pub struct Members {
     pub members: Vec<Member>,
 }
 
-/// All that an operator asks about consensus and storage.
+/// The state of consensus and storage, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// This node's id.
@@ -351,17 +351,17 @@ pub struct Status {
     pub quorum_age_ms: Option<u64>,
     /// The engine.
     pub backend: &'static str,
-    /// What the state machine takes.
+    /// The sizes of the state machine.
     pub sizes: Sizes,
-    /// What the log takes, in bytes.
+    /// The size of the log, in bytes.
     pub log_bytes: u64,
     /// The file system of the data directory; `None` where it cannot be asked.
     pub disk: Option<Free>,
-    /// Why no write is taken at the moment, if so.
+    /// Why writes are refused for lack of disk space, if they are.
     pub full: Option<String>,
     /// Which lock of another process keeps entries from being applied, if so, and for how long.
     pub locked: Option<String>,
-    /// How the disk keeps this node waiting, if it does or did a moment ago.
+    /// Describes the disk stall, if there is one or was one a moment ago.
     pub stalled: Option<String>,
     /// Which members hold different data, as far as they have been compared.
     pub difference: Option<String>,

@@ -23,16 +23,16 @@ use super::state_machine::SnapshotData;
 use super::types::{RaftLeaderId, Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::format::peer::{Answer, Call, Candidacy, Transferred};
 
-/// The least time for connecting to a peer: a heartbeat's own may be shorter.
-const LEAST_TIME: Duration = Duration::from_millis(500);
+/// The minimum timeout for connecting to a peer: a heartbeat's own timeout may be shorter.
+const MIN_CONNECT_TIME: Duration = Duration::from_millis(500);
 
-/// Makes what reaches a peer.
+/// Creates openraft's clients for peers.
 pub(super) struct Network {
     pub(super) peers: Peers,
     pub(super) snapshot_files: Arc<SnapshotFiles>,
 }
 
-/// One use of a peer.
+/// One of openraft's clients for a peer.
 pub(super) struct Peer {
     id: u64,
     address: String,
@@ -55,7 +55,7 @@ impl RaftNetworkFactory<Types> for Network {
 
 impl Peer {
     async fn link(&self, option: &RPCOption) -> Result<Link, RPCError<Types>> {
-        let time_limit = option.soft_ttl().max(LEAST_TIME);
+        let time_limit = option.soft_ttl().max(MIN_CONNECT_TIME);
         let link = self.peers.link(self.id, &self.address, time_limit).await;
         link.map_err(rpc_error)
     }
@@ -108,7 +108,7 @@ impl Peer {
 impl RaftNetworkV2<Types> for Peer {
     type SnapshotData = SnapshotData;
 
-    /// Consensus streams; this is a stream of one.
+    /// openraft streams appends; this sends a stream with a single append.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
@@ -134,15 +134,15 @@ impl RaftNetworkV2<Types> for Peer {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         async move {
-            // Before connecting, because openraft waits in here after a failure. Else a peer that
-            // refuses connections would be asked again and again without a pause.
+            // Read the input before connecting, because openraft's backoff after a failure happens in
+            // this call. Otherwise a peer that refuses connections would be retried without a pause.
             let mut input = input;
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
             let link = self.link(&option).await?;
             let input = stream::iter([first]).chain(input);
-            let time_limit = option.soft_ttl().max(LEAST_TIME);
+            let time_limit = option.soft_ttl().max(MIN_CONNECT_TIME);
             Ok(network::stream_append(
                 self.peers.clone(),
                 link,
@@ -178,7 +178,7 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let sending = async {
-            // For a member that is away, a copy would be made again and again.
+            // Connect first: otherwise a copy would be made again and again for an unreachable member.
             self.link(&option).await.map_err(StreamingError::from)?;
             let (sending, began) = (self.snapshot_files.sending(), Instant::now());
             let copy = self.snapshot_files.make().await;
@@ -189,7 +189,7 @@ impl RaftNetworkV2<Types> for Peer {
             let to = (self.id, self.address.as_str());
             let sent = network::send_snapshot(&self.peers, to, to_vote(&vote), copy).await;
             let vote = sent.map_err(|error| StreamingError::from(rpc_error(error)))?;
-            // It now catches up with what was written meanwhile.
+            // The member now catches up with the entries that were written meanwhile.
             tokio::spawn(async move {
                 sleep(began.elapsed()).await;
                 drop(sending);

@@ -18,16 +18,16 @@ use crate::format::record::{LogId, Membership, NodeAddress};
 use crate::fs::durable;
 use crate::storage::log::{Log, LogError};
 
-/// Entries that found a cluster.
+/// The number of entries that found a cluster.
 const FOUNDING: u64 = 2;
 
-/// Key of the mark that says that the log began with the founding, in its metadata table.
+/// The key, in the log's metadata table, of the mark that the log began with the founding.
 const FOUNDED: &str = "founded";
 
 /// Key of the [`Recovery`], as JSON, in the log's metadata table.
 const RECOVERY: &str = "recovery";
 
-/// How a cluster began that goes on with the data of another one: what is kept on record.
+/// The record of how a cluster was founded on the data of another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
     /// `restore` or `new-cluster`.
@@ -44,18 +44,18 @@ pub struct Recovery {
     pub from: String,
     /// The id of the new cluster.
     pub cluster_id: String,
-    /// What may be missing, for people.
+    /// Which data may be missing, as text for people.
     pub missing: String,
 }
 
-/// The id of a cluster that begins, drawn at random.
+/// A random id for a new cluster.
 #[must_use]
 pub fn new_cluster_id() -> String {
     start::random_id()
 }
 
 /// How the cluster of this log began, if it has the data of another one. A record that does not
-/// parse is of a later release.
+/// parse comes from a later release, and is ignored.
 pub(super) fn recovery(log: &Log) -> Result<Option<Recovery>, LogError> {
     let record = log.meta(RECOVERY)?;
     Ok(record.and_then(|json| serde_json::from_slice(&json).ok()))
@@ -73,7 +73,7 @@ pub enum NewClusterError {
     /// The record cannot be written down.
     #[error("the record of the recovery cannot be encoded")]
     Record(#[from] serde_json::Error),
-    /// The log did not take the entry.
+    /// The log did not accept the entry.
     #[error("the Raft log cannot be written")]
     Write(#[source] std::io::Error),
 }
@@ -102,7 +102,7 @@ pub struct NewCluster {
     pub at: LogId,
 }
 
-/// What a log says of its node.
+/// The node that a log belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Owner {
     /// The node and its cluster, once they are recorded.
@@ -111,7 +111,7 @@ pub struct Owner {
     pub only_founded: bool,
 }
 
-/// Whose log it is.
+/// Reads which node a log belongs to.
 ///
 /// # Errors
 /// When it cannot be opened or read.
@@ -123,7 +123,7 @@ pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
     let entries = index(bounds.last) - index(bounds.last_purged);
     let is_founding = match opened.meta(FOUNDED)? {
         Some(_) => entries <= FOUNDING,
-        // Whoever made it was killed before the mark.
+        // The process that created the log was killed before it wrote the mark.
         None => entries == 0 && identity.is_none(),
     };
     // A node that has run knows a leader.
@@ -140,7 +140,7 @@ pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
 /// new one begins after `applied`, the last entry of the state machine.
 ///
 /// # Errors
-/// When the log cannot be opened or written. What it held is then still there.
+/// When the log cannot be opened or written. Its earlier contents are then still there.
 pub fn found_cluster(
     log: &Path,
     applied: Option<LogId>,
@@ -207,7 +207,7 @@ pub fn found_cluster(
 fn wait(operation: impl FnOnce(crate::storage::log::Done)) -> Result<(), NewClusterError> {
     let (sender, receiver) = mpsc::channel();
     operation(Box::new(move |done| {
-        // Who waits is there until it has heard.
+        // The receiver lives until it has the result.
         let _ = sender.send(done);
     }));
     let done = receiver.recv().unwrap_or_else(|_| {

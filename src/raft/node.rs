@@ -99,8 +99,8 @@ impl Node {
         let machine = machine(dir, &state_machine, &store, &gate, &comparison)?;
         let snapshot_files = Arc::new(SnapshotFiles::new(&state_machine, dir.copy()));
         let peers = begin_consensus::peers(&options, &opened, dir.raft_log()).await?;
-        let has_company = options.join || network::has_others(options.members.keys(), options.id);
-        let listener = match has_company {
+        let has_peers = options.join || network::has_others(options.members.keys(), options.id);
+        let listener = match has_peers {
             true => Some(peers.local().listen(options.peer_listen).await?),
             false => None,
         };
@@ -162,7 +162,7 @@ impl Node {
     /// Writes; answered once it is durable on a majority and applied.
     ///
     /// # Errors
-    /// See [`RequestError`]: which of them say that nothing was done.
+    /// See [`RequestError`], which says for each error whether nothing was done.
     pub async fn write(&self, request: Request) -> Result<Written, RequestError> {
         self.0.leader.write(request, LEADER_TIME).await
     }
@@ -224,7 +224,7 @@ impl Node {
     /// # Errors
     /// When this node is no member, the state machine fails or the disk is full.
     pub async fn backup(&self) -> Result<BackupFile, RequestError> {
-        // The copy may hold nothing, or old data, and somebody would keep it as the newest good
+        // The copy may be empty or hold old data, and an operator would keep it as the newest good
         // backup.
         if let Some(why) = self.0.leader.no_member() {
             return Err(RequestError::NoMember(why));
@@ -242,8 +242,7 @@ impl Node {
         })
     }
 
-    /// Computes the digests of what this node holds, while serving. Stops when nobody waits for
-    /// them.
+    /// Computes the digests of this node's data, while serving. Stops when the future is dropped.
     ///
     /// # Errors
     /// When the state machine fails.
@@ -254,8 +253,8 @@ impl Node {
             .map_err(unanswered)
     }
 
-    /// The same at the entry `index`, so that nodes can be compared while the cluster is written
-    /// to; `None` if this node has applied more already, or does not get there soon.
+    /// Computes the digests at the entry `index`, so that nodes can be compared under write load;
+    /// `None` if this node has applied more already, or does not reach that entry soon.
     ///
     /// # Errors
     /// When the state machine fails.
@@ -269,7 +268,7 @@ impl Node {
     /// Whether linearizable requests are served now.
     ///
     /// # Errors
-    /// Why not.
+    /// The reason why they are not served.
     pub async fn ready(&self) -> Result<(), RequestError> {
         if let Some(why) = self.0.gate.stalled() {
             return Err(RequestError::Stalled(why));
@@ -285,7 +284,7 @@ impl Node {
         applied.ok().and_then(|applied| applied.last_applied)
     }
 
-    /// The state of this node. What it tells of the disk is what that [last](Self::ask_disk) said.
+    /// The state of this node. The disk figures are those of the [last](Self::ask_disk) query.
     #[must_use]
     pub fn status(&self) -> Status {
         let node = &self.0;
@@ -358,13 +357,13 @@ impl Node {
         }
     }
 
-    /// Which data this node has, and which process it is.
+    /// This node's incarnation and session.
     #[cfg(test)]
     pub(super) fn process(&self) -> crate::format::peer::Process {
         self.0.peers.local().process()
     }
 
-    /// Whether this node has met node `id`, a member, as the process that it is now.
+    /// Whether this node has recorded member `id`, and knows its current process, that of `other`.
     #[cfg(test)]
     pub(super) fn has_met(&self, id: u64, other: &Self) -> bool {
         let local = self.0.peers.local();
@@ -389,16 +388,16 @@ impl Node {
             if let Ok(Err(_)) = timeout(Duration::ZERO, metrics.changed()).await {
                 return "consensus has panicked; the log messages have the reason".to_owned();
             }
-            // The metrics change several times a write, so this looks now and then.
+            // The metrics change several times per write, so this polls instead of waiting for changes.
             tokio::time::sleep(FAILURE_POLL_INTERVAL).await;
         }
     }
 
-    /// Takes over another secret for other nodes, or reads their certificates again. Connections
-    /// that these would refuse are closed, once requests that are under way are answered.
+    /// Loads another cluster secret, or reads the certificates for peers again. Connections that
+    /// these would refuse are closed, once the requests in flight are answered.
     ///
     /// # Errors
-    /// When a file cannot be used; what is in use stays.
+    /// When a file cannot be used; the current secret or certificates stay in use.
     pub fn renew(&self, protection: &Protection) -> Result<(), TlsError> {
         network::warn_of(protection, &self.0.peers.local().renew(protection)?);
         Ok(())
@@ -417,7 +416,7 @@ impl Node {
     }
 }
 
-/// The gate of writes. It asks the disk for its space.
+/// Creates the write gate, which queries the free disk space.
 async fn gate(dir: &DataDir, opened: &Opened, id: u64) -> Result<Arc<WriteGate>, StartError> {
     let (log, dir) = (opened.log.clone(), dir.path().to_owned());
     let gate = blocking(move || WriteGate::new(id, &log, &dir)).await;
@@ -444,7 +443,7 @@ fn machine(
     })
 }
 
-/// Opens and checks the log on a thread where that may take its time.
+/// Opens and checks the log on a thread that may block.
 async fn open(
     dir: &DataDir,
     state_machine: &Arc<dyn StateMachine>,

@@ -1,4 +1,4 @@
-//! What a node is told at its start.
+//! The options with which a node starts.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use super::transport::Transport;
 use crate::config::settings::Protection;
 use crate::storage::log::Disk;
 
-/// What a node is told at its start.
+/// The options with which a node starts.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Its id.
@@ -24,9 +24,9 @@ pub struct Options {
     pub protection: Option<Protection>,
     /// How long a leader may be silent. `election_timing` derives the other times from it.
     pub election_timeout: Duration,
-    /// How often a leader shows itself.
+    /// How often a leader sends heartbeats.
     pub heartbeat: Duration,
-    /// How often members compare what they hold, at most; zero for never.
+    /// The minimum interval between comparisons of the members' data; zero for never.
     pub compare: Duration,
     /// Bytes of applied entries that stay in the log, for peers that are behind
     /// and for a state machine that is restored from a backup.
@@ -35,6 +35,6 @@ pub struct Options {
     pub readers: usize,
     /// How other nodes are reached.
     pub transport: Arc<dyn Transport>,
-    /// What the log is written to in place of its file, in a simulation.
+    /// The disk that the log uses in place of its file, in a simulation.
     pub disk: Option<Arc<dyn Disk>>,
 }

@@ -21,24 +21,24 @@ use super::leadership_transfer::is_leader;
 use super::network::Peers;
 use crate::format::peer::{Answer, Call, Comparison, HeldData};
 
-/// For each second that a node reads its data, so many pass until the next comparison.
+/// The pause until the next comparison is at least this many times the time spent reading the data.
 const REST: u32 = 20;
 /// Earlier comparisons are not known after a start. The first one comes after this time at the
 /// latest, so that a cluster whose nodes are restarted every day is compared, too.
 const FIRST: Duration = Duration::from_secs(60 * 60);
 /// How often a node that does not lead checks whether it has become the leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Members are asked about the entry that the cluster reaches after this time: all have been asked
-/// by then.
+/// Members are asked about the entry that the cluster is expected to reach after this time. By then
+/// all members have received the request.
 const LEAD_TIME: Duration = Duration::from_millis(250);
-/// How often members are asked whether they have read their data: at first, and at most.
+/// The first and the longest interval at which members are polled for their digests.
 const POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
-/// How long a member may take to answer. Its reading is not waited for.
+/// How long a member may take to answer. It answers without waiting until it has read its data.
 const CALL_TIME: Duration = Duration::from_secs(5);
-/// How often another entry is tried, because a member was not at the one before.
+/// How many entries are tried if a member is not at the requested entry.
 const ATTEMPTS: usize = 5;
 
-/// Has the members compared at most once an `interval`, whenever this node leads.
+/// Starts a task that compares the members at most once per `interval`, whenever this node leads.
 pub(super) fn start(
     raft: &Raft,
     peers: &Peers,
@@ -87,7 +87,7 @@ impl Comparing {
         }
     }
 
-    /// The other members and where they are.
+    /// The other members and their addresses.
     fn others(&self) -> Vec<(u64, String)> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -96,8 +96,8 @@ impl Comparing {
         others.map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
-    /// Which members hold the same; `None` if that is not known. They all agree only if all have
-    /// answered: a member that does not answer may be the one that differs.
+    /// Which members hold the same data; `None` if that is not known. They all agree only if all
+    /// have answered: a member that does not answer may be the one that differs.
     async fn compare(&self) -> Option<Comparison> {
         if self.others().is_empty() {
             return None;
@@ -107,7 +107,8 @@ impl Comparing {
             sleep(LEAD_TIME).await;
             let now = self.last_applied();
             let at = now + (now - before);
-            // The last attempt takes the members that are there: one may always be far behind.
+            // The last attempt compares only the members that reach the entry: one may always be
+            // far behind.
             if let Some(held) = self.all_at(at, attempt < ATTEMPTS).await {
                 let groups = groups(held);
                 let compared = groups.iter().map(Vec::len).sum::<usize>();
@@ -124,8 +125,8 @@ impl Comparing {
         applied.map_or(0, |id| id.index)
     }
 
-    /// What each member holds at entry `at`, this node included; with `all`, `None` if one is not
-    /// there.
+    /// The digests of each member at entry `at`, this node included. With `all`, returns `None` if
+    /// a member is not at that entry.
     async fn all_at(&self, at: u64, all: bool) -> Option<Vec<(u64, HeldData)>> {
         let own = self.raft.server_metrics().borrow_watched().id;
         let mut reading = self.others();
@@ -143,7 +144,8 @@ impl Comparing {
                 }
             });
             let answers = join_all(asked).await;
-            // Who does not answer is left out. Who has answered would read all again if asked.
+            // A member that does not answer is left out. A member that has sent its digests is not
+            // asked again, because it would read all its data again.
             for (member, answer) in std::mem::take(&mut reading).into_iter().zip(answers) {
                 match answer {
                     Some(HeldData::Reading) => reading.push(member),
@@ -168,7 +170,7 @@ impl Comparing {
         link.call(call, CALL_TIME).await.ok()
     }
 
-    /// Tells all members, this node included.
+    /// Sends the result to all members, this node included.
     async fn tell(&self, found: Comparison) {
         let call = &Call::Compared(found.clone());
         let others = self.others();
@@ -181,7 +183,7 @@ impl Comparing {
     }
 }
 
-/// The nodes that hold the same, the largest group last.
+/// Groups the nodes that hold the same data, the largest group last.
 fn groups(held: Vec<(u64, HeldData)>) -> Vec<Vec<u64>> {
     let mut by_content = BTreeMap::<_, Vec<u64>>::new();
     for (id, held) in held {

@@ -1,12 +1,11 @@
 //! Raises the cluster's feature level once every member, learners too, reads a higher one
 //! (`format::versions`).
 //!
-//! The leader has talked to each member, and knows the release of the process that answered last. A
-//! member that goes back to an older release at this very moment is refused from then on, and says
-//! so.
+//! The leader has connected to each member, and knows the release of the process that answered
+//! last. A member that is downgraded at this very moment is refused from then on, and reports that.
 //!
-//! A member that is gone for good keeps the level as it is until an operator removes it. So the
-//! leader names those for which the cluster waits.
+//! A member that is permanently gone blocks the raise until an operator removes it. So the leader
+//! logs the members that the cluster waits for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +23,7 @@ use crate::format::versions;
 use crate::storage::StateMachine;
 use crate::telemetry::events;
 
-/// How long until the members' releases are looked at again.
+/// How long until the members' releases are checked again.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// How long the cluster waits for the same members before the log names them.
@@ -42,7 +41,7 @@ pub(super) fn waits_for(local: &Local, members: &RaftMembers) -> Vec<u64> {
     behind.map(|(id, _)| id).collect()
 }
 
-/// Returns once the cluster is at the level of this release: it cannot go further with this node.
+/// Returns once the cluster is at the level of this release, the highest that this node allows.
 pub(super) async fn raise(
     raft: Raft,
     peers: Peers,

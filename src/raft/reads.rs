@@ -1,9 +1,9 @@
-//! Groups reads: all that wait are confirmed by one round of ReadIndex and served by one read
-//! transaction, so that many clients cost little more than one. A read joins only a round that
-//! begins after it arrived. That makes it linearizable.
+//! Groups reads: one round of ReadIndex confirms all waiting reads, and one read transaction serves
+//! them. So many clients cost little more than one. A read joins only a round that begins after it
+//! arrived. That makes it linearizable.
 //!
-//! Each kind of read has rounds of its own: one that waits for a leader, or for an entry
-//! to be applied, keeps no stale read waiting.
+//! Each kind of read has its own rounds. So a round that waits for a leader, or for an entry to be
+//! applied, does not delay stale reads.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ struct PendingRead {
     answer: oneshot::Sender<ReadResult>,
 }
 
-/// What is read, and who notices if that hangs.
+/// The state machine to read from, and the condition that tracks whether a read hangs.
 #[derive(Clone)]
 struct Store {
     state_machine: Arc<dyn StateMachine>,
@@ -100,7 +100,7 @@ async fn serve(
         let Ok(permit) = Arc::clone(&rounds).acquire_owned().await else {
             return;
         };
-        // Reads that have arrived meanwhile join, and those whose requests arrive just now.
+        // Reads that have arrived meanwhile join the round, as do requests that are arriving right now.
         yield_now().await;
         while round.len() < MAX_ROUND
             && let Ok(next) = queue.try_recv()
@@ -124,14 +124,14 @@ async fn serve(
     }
 }
 
-/// Reads on a thread that may wait for the disk, and answers from here: to wake
-/// many tasks from another thread costs more than to read for them.
+/// Reads on a blocking thread, and answers from this task: waking many tasks from another thread
+/// costs more than the reads themselves.
 async fn answer(store: &Store, waiting: Vec<PendingRead>) {
     let (mut keys, mut answers): (Vec<_>, Vec<_>) = waiting
         .into_iter()
         .map(|read| (read.key, read.answer))
         .unzip();
-    // Long values are read one after the other: each is on its way before the next is in memory.
+    // Long values are read one after the other: each is sent before the next is in memory.
     while !answers.is_empty() {
         let state_machine = Arc::clone(&store.state_machine);
         let _under_way = store.condition.reading.begin();
@@ -162,7 +162,7 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
     }
 }
 
-/// Tells the log why the state machine failed, and the client that it did.
+/// Logs why the state machine failed, and returns the error for the client.
 pub(super) fn failed(error: StorageError) -> RequestError {
     if matches!(error, StorageError::Closed) {
         return RequestError::Stopping;

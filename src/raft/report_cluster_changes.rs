@@ -1,5 +1,5 @@
-//! Writes to the text log who leads and who is a member, whenever that changes. So every node can
-//! tell who led when.
+//! Logs every change of the leader or the members. So the text log of every node shows which node
+//! led when.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
                 "This node, {id}, was elected in term {term} and leads nobody: it has heard of no majority for {:.1} s",
                 silence.as_secs_f64()
             ),
-            // If another node leads now, `LastLogged::leader` tells that.
+            // If another node leads now, `LastLogged::leader` logs that.
             None if was_alone && leads => tracing::info!(
                 target: "aspen::raft",
                 MESSAGE_ID = events::MAJORITY_REGAINED,
@@ -228,7 +228,7 @@ mod tests {
     use crate::telemetry::tests::text_of;
 
     #[test]
-    fn leaders_are_told_once_each_term_and_their_loss_too() {
+    fn leaders_are_logged_once_each_term_and_their_loss_too() {
         let lines = text_of("info", || {
             let mut logged = LastLogged::default();
             for (term, leader) in [
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_told_when_they_come_change_and_go() {
+    fn members_are_logged_when_added_changed_or_removed() {
         let role = |address: &str, votes| (address.to_owned(), votes);
         let lines = text_of("info", || {
             let mut logged = LastLogged::default();

@@ -12,17 +12,17 @@ use crate::format::sqlite;
 use crate::fs::durable;
 use crate::storage::{Applied, StateMachine, StorageError};
 
-/// A copy, as a file without a name: it is gone when this is dropped.
+/// A copy in an unlinked file: the file is gone when this value is dropped.
 pub(super) struct SnapshotFile {
-    /// The SQLite database, at its beginning.
+    /// The SQLite database, positioned at its start.
     pub(super) file: DropInBackground<File>,
-    /// Bytes of it.
+    /// The length of the file in bytes.
     pub(super) length: u64,
-    /// How far it is.
+    /// The applied state that the copy contains.
     pub(super) applied: Applied,
 }
 
-/// Makes copies, one at a time: they share a name while they are made.
+/// Makes copies one at a time, because all copies use the same path while they are made.
 pub(super) struct SnapshotFiles {
     state_machine: Arc<dyn StateMachine>,
     path: Arc<Mutex<PathBuf>>,
@@ -44,7 +44,7 @@ impl SnapshotFiles {
         Arc::clone(&self.sent)
     }
 
-    /// Whether a peer gets one.
+    /// Whether a snapshot is being sent to a peer.
     pub(super) fn is_sending(&self) -> bool {
         Arc::strong_count(&self.sent) > 1
     }
@@ -54,7 +54,8 @@ impl SnapshotFiles {
         self.make_with(|_| Ok(())).await
     }
 
-    /// Makes a copy for an operator while serving: one that no node takes for its own state.
+    /// Makes a copy for an operator while serving. It is marked, so that no node uses it as its own
+    /// state.
     pub(super) async fn make_backup(&self) -> Result<SnapshotFile, StorageError> {
         self.make_with(sqlite::backup::mark).await
     }
@@ -65,7 +66,7 @@ impl SnapshotFiles {
     ) -> Result<SnapshotFile, StorageError> {
         let path = Arc::clone(&self.path).lock_owned().await;
         let machine = Arc::clone(&self.state_machine);
-        // The thread keeps the name locked, even if nobody waits for it any more.
+        // The thread keeps the path locked, even if the caller no longer waits for the result.
         let making = OPERATORS.run(move || copy(machine.as_ref(), &path, mark));
         making.await.unwrap_or(Err(StorageError::Closed))
     }
@@ -83,9 +84,9 @@ fn copy(
             path: path.to_owned(),
             source,
         });
-        marked.map(|about| (applied, about.len()))
+        marked.map(|metadata| (applied, metadata.len()))
     });
-    // Without a name, it is gone when the last handle to it is closed.
+    // An unlinked file is gone when its last handle is closed.
     durable::remove(path)?;
     let (applied, length) = copied?;
     Ok(SnapshotFile {

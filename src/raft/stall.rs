@@ -1,18 +1,18 @@
-//! A disk that hangs, or takes seconds for a sync: it is noticed, and another node leads.
+//! Detects a disk that hangs or takes seconds for a sync, so that another node can lead.
 //!
-//! Log, state machine and reads count what they are asked for and what is done. If one of them does
-//! nothing for an election timeout though something is asked for, this node has *stalled*. To find
-//! that out costs nothing, and it covers every reason: a disk that hangs, a full one, a lock of
-//! another process.
+//! The log, the state machine and reads each count requested and completed operations. If one of
+//! them completes nothing for an election timeout while work is pending, this node has *stalled*.
+//! The check costs nothing, and it covers every cause: a disk that hangs, a full disk, a lock held
+//! by another process.
 //!
 //! - A leader that has stalled, or whose disk is nearly full, hands leadership over if another
-//!   voter could lead, and those whose disks take writes are a majority without it. It asks them
-//!   first, so that leadership does not go to and fro where all disks are slow or full. Otherwise
-//!   it leads on.
+//!   voter could lead, and the voters whose disks accept writes are a majority without the leader.
+//!   The leader asks them first, so that leadership does not move back and forth when all disks are
+//!   slow or full. Otherwise it remains the leader.
 //! - A stalled node does not stand for election: it could not make its own vote durable.
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for [`CALM`]
 //!   election timeouts: a disk that takes seconds for each sync is one stall. Full disks and locks
-//!   are logged where they are met (`apply_condition`).
+//!   are logged where they are detected (`apply_condition`).
 //! - Shorter syncs can still be too slow for an election (`votes`). That is reported, too.
 
 use std::cmp::max_by_key;
@@ -34,12 +34,12 @@ use super::votes::Votes;
 use crate::storage::Work;
 use crate::telemetry::events;
 
-/// The shortest time without progress that counts, however short the election timeout is:
-/// sound disks take a tenth of a second for a sync now and then.
-const LEAST: Duration = Duration::from_millis(500);
+/// The minimum stall timeout, however short the election timeout is: even healthy disks sometimes
+/// take a tenth of a second for a sync.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many times progress is checked within the stall timeout.
 const POLLS_PER_TIMEOUT: u32 = 10;
-/// A stall is over after so many of these times without another one.
+/// A stall is over after this many stall timeouts in which nothing hangs.
 const CALM: u32 = 3;
 
 /// One part of the node, and for how long it has done nothing.
@@ -58,7 +58,7 @@ impl ProgressTracker {
         }
     }
 
-    /// Notes a poll. `passed` is the time since the one before.
+    /// Records a poll. `passed` is the time since the previous poll.
     fn advance(&mut self, work: Work, passed: Duration) {
         let waits = work.asked > work.done && work.done == self.done;
         self.idle = if waits {
@@ -84,7 +84,7 @@ struct Watch {
 pub(super) struct StallMonitor(AbortHandle);
 
 impl StallMonitor {
-    /// Ends it. After that, it does not have the node stand for election again.
+    /// Ends the task. After this returns, the task cannot enable elections on this node again.
     pub(super) async fn end(&self) {
         self.0.abort();
         while !self.0.is_finished() {
@@ -115,7 +115,7 @@ pub(super) fn watch(
 
 impl Watch {
     async fn run(self) {
-        let longest = self.election.max(LEAST);
+        let longest = self.election.max(MIN_STALL_TIMEOUT);
         let interval = longest / POLLS_PER_TIMEOUT;
         let stands_from = self.vote_lease.stands_from(self.election);
         let mut log = ProgressTracker::new("the Raft log");
@@ -126,7 +126,7 @@ impl Watch {
         loop {
             sleep(interval).await;
             let now = Instant::now();
-            // The time in which this process stood still does not count.
+            // Time during which this process was suspended does not count.
             let passed = (now - last_poll).min(2 * interval);
             last_poll = now;
             let condition = &self.gate.condition;
@@ -141,7 +141,7 @@ impl Watch {
                 hung = Some(now);
             }
             let is_over = hung.is_none_or(|last| now - last > CALM * longest);
-            self.tell(part, idle, hangs, is_over);
+            self.report_stall(part, idle, hangs, is_over);
             self.report_slow_votes();
             condition.note(|disk_progress| {
                 disk_progress.falters = idle >= longest / 2;
@@ -167,7 +167,7 @@ impl Watch {
         }
     }
 
-    /// Notes whether slow votes keep the cluster without a leader, and logs when that begins.
+    /// Records whether slow votes keep the cluster without a leader, and logs when that begins.
     fn report_slow_votes(&self) {
         let leader = self.raft.server_metrics().borrow_watched().current_leader;
         let took = self.votes.too_slow(self.election);
@@ -184,13 +184,13 @@ impl Watch {
         condition.note(|disk_progress| disk_progress.slow_votes = slow);
     }
 
-    /// Notes a stall, and tells when it begins and ends.
-    fn tell(&self, part: &'static str, idle: Duration, hangs: bool, is_over: bool) {
+    /// Records a stall, and logs when it begins and ends.
+    fn report_stall(&self, part: &'static str, idle: Duration, hangs: bool, is_over: bool) {
         let condition = &self.gate.condition;
         let before = condition.disk_progress().stall;
         let stall = match (&before, hangs) {
             (None, false) => return,
-            // A full disk and a lock are logged where they are met.
+            // A full disk and a lock are logged where they are detected.
             (None, true) if self.gate.waits_for_space().is_some() || condition.lock().is_some() => {
                 return;
             }
@@ -237,12 +237,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_has_something_to_do_and_does_none_of_it_is_kept_waiting() {
+    fn a_part_is_idle_only_if_it_has_pending_work_and_makes_no_progress() {
         let step = Duration::from_millis(100);
         let mut worker = ProgressTracker::new("the Raft log");
         for (asked, done, waits) in [
             (0, 0, 0),
-            // What is done at each look does not wait, however much there is.
+            // A part that makes progress between polls is not idle, however much work is pending.
             (5, 1, 0),
             (9, 2, 0),
             (9, 2, 1),

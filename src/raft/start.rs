@@ -1,6 +1,6 @@
-//! What is checked before consensus starts: that this data is this node's, and that log and state
-//! machine belong together. `identity_records`: what the log records of its node. `state_matches_log`:
-//! whether the state machine holds what the log says.
+//! Checks before consensus starts: the data must belong to this node, and log and state machine
+//! must belong together. `identity_records`: what the log records about its node.
+//! `state_matches_log`: whether the state machine contains the last writes of the log.
 
 pub(super) mod identity_records;
 pub(super) mod state_matches_log;
@@ -22,7 +22,7 @@ use crate::storage::log::{Bounds, LogError};
 use crate::storage::{Applied, StorageError};
 use crate::threads::NoThread;
 
-/// What to do with a node whose data is of no use, in a cluster that serves.
+/// Advice for a node whose data is unusable while the rest of its cluster serves.
 const NEW_MEMBER: &str = "If other nodes serve, start a node with an empty data directory and a new id as a \
                           new member";
 
@@ -76,12 +76,12 @@ pub enum StartError {
     NoMember {
         /// The configured id.
         configured: u64,
-        /// The members, for people.
+        /// The members, formatted for the message.
         members: String,
         /// The data directory.
         path: PathBuf,
     },
-    /// The cluster that this node is to form does not know it.
+    /// The initial members do not include this node.
     #[error(
         "node.id is {configured}, but cluster.initial_members names the nodes {members}; give all \
          nodes that form the cluster the same members, this one among them, or set \
@@ -90,10 +90,10 @@ pub enum StartError {
     NotInitial {
         /// The configured id.
         configured: u64,
-        /// The members, for people.
+        /// The members, formatted for the message.
         members: String,
     },
-    /// The nodes that are to be of one cluster are of two.
+    /// Nodes that are configured as one cluster belong to two different clusters.
     #[error(
         "this data is of a cluster of node {own} alone, and cluster.initial_members names node {other}, \
          which is of another one: both would answer, with different data. To go on with this data, \
@@ -106,7 +106,7 @@ pub enum StartError {
         /// The other one.
         other: u64,
     },
-    /// A cluster of so many voters is not formed.
+    /// The initial members exceed the maximum number of voters.
     #[error(
         "cluster.initial_members names {found} nodes, and a cluster has {MAX_VOTERS} voters at \
          most; form it with fewer, and add the others as learners with cluster.join = true and \
@@ -119,7 +119,7 @@ pub enum StartError {
     /// A state machine of several nodes that came without its log.
     #[error("{0}")]
     NoLog(String),
-    /// A state machine of another cluster than the log.
+    /// The state machine and the log belong to different clusters.
     #[error(
         "the state machine is of cluster {found}, and the Raft log {} of cluster {recorded}: a \
          backup begins a cluster of its own, it joins none. Put this node's own state machine back. \
@@ -133,7 +133,7 @@ pub enum StartError {
         recorded: String,
         /// The log.
         log: PathBuf,
-        /// The commands that do so.
+        /// The commands that begin a new cluster with this state machine.
         restore: String,
     },
     /// The recorded identity does not decode.
@@ -167,10 +167,10 @@ pub enum StartError {
     /// There is no space for what a start has to write.
     #[error("the node cannot start: {0}; free some space (df -h) and start it again")]
     Full(String),
-    /// There is no thread that could apply entries.
+    /// The thread that applies entries cannot be started.
     #[error(transparent)]
     Thread(#[from] NoThread),
-    /// openraft refuses.
+    /// openraft refuses to start.
     #[error("consensus does not start: {0}")]
     Raft(String),
 }
@@ -217,7 +217,7 @@ pub(super) fn check_identity(
     }
 }
 
-/// Refuses to adopt data whose members are all others.
+/// Refuses to adopt data whose membership does not include this node.
 pub(super) fn check_member(
     membership: &Membership,
     configured: u64,
@@ -234,8 +234,8 @@ pub(super) fn check_member(
     })
 }
 
-/// Why a state machine without its log takes no part in a cluster: what this node had promised to
-/// others is gone with the log. `None` if it is alone.
+/// Returns why a state machine without its log cannot take part in a cluster: this node's promises
+/// to other nodes were lost with the log. `None` if the node is alone.
 pub(super) fn orphan(
     membership: &Membership,
     options: &Options,
@@ -260,7 +260,7 @@ pub(super) fn orphan(
     })
 }
 
-/// Refuses a state machine that is of another cluster than the log, such as a backup.
+/// Refuses a state machine that belongs to a different cluster than the log, such as a backup.
 pub(super) fn check_cluster(
     recorded: Option<&Identity>,
     applied: &Applied,
@@ -283,8 +283,8 @@ pub(super) fn check_cluster(
     })
 }
 
-/// The commands by which a new cluster begins with the state machine beside `log`. They move nothing
-/// before the restore has succeeded: in the place of its data, the next start would begin with nothing.
+/// The commands that begin a new cluster with the state machine beside `log`. They move nothing
+/// until the restore has succeeded: otherwise the next start could find no data and begin empty.
 pub(super) fn restore_command(log: &Path, backend: &str, options: &Options) -> String {
     let dir = log.parent().unwrap_or(Path::new("."));
     let beside = |suffix| names::unused(names::with_suffix(dir, suffix));
@@ -294,7 +294,7 @@ pub(super) fn restore_command(log: &Path, backend: &str, options: &Options) -> S
         "redb" => names::STATE_MACHINE_REDB,
         _ => names::MEMORY_SNAPSHOT,
     };
-    // Where others reach it, if that is known. It may listen on all addresses.
+    // The address at which peers reach this node, if known. The listen address may be a wildcard.
     let listen = options.peer_listen.to_string();
     let mut known = options
         .members
@@ -317,8 +317,8 @@ pub(super) fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-/// The id with which nodes that start with the same members find each other, before they have
-/// agreed on one; a node alone takes its own.
+/// The provisional cluster id, by which nodes with the same initial members find each other until
+/// they have agreed on an id. A single node gets a random id.
 pub(super) fn cluster_id(members: &BTreeMap<u64, String>) -> String {
     if members.len() == 1 {
         return random_id();
@@ -340,7 +340,7 @@ pub(super) struct LogAndState<'a> {
     pub(super) applied: &'a Applied,
     /// What the log holds.
     pub(super) bounds: Bounds,
-    /// The log's own position at the state machine's index, if it has that entry.
+    /// The id of the log entry at the state machine's last applied index, if the log has that entry.
     pub(super) at_applied: Option<LogId>,
     /// The snapshot that was installed last, after which the log begins anew.
     pub(super) installing: Option<LogId>,
@@ -350,8 +350,8 @@ pub(super) struct LogAndState<'a> {
     pub(super) restore: &'a dyn Fn() -> String,
 }
 
-/// Whether log and state machine can be of one node: what was applied is in the
-/// log or was purged from it, and what was not applied is still there.
+/// Checks that log and state machine can belong to one node: every applied entry is in the log or
+/// was purged from it, and no unapplied entry was purged.
 pub(super) fn check(pair: &LogAndState<'_>) -> Result<(), StartError> {
     let Bounds { last_purged, last } = pair.bounds;
     let log = pair.log.display();
@@ -383,14 +383,14 @@ pub(super) fn check(pair: &LogAndState<'_>) -> Result<(), StartError> {
             "the state machine has applied up to {}, but the log {log} was purged up to {purged}: \
              the entries between are gone. {}",
             at(applied),
-            instead_of_older(pair)
+            advice_for_older_state(pair)
         )));
     }
     Ok(())
 }
 
-/// What takes the place of a state machine that is older than the log reaches back.
-fn instead_of_older(pair: &LogAndState<'_>) -> String {
+/// Advice on how to replace a state machine that is older than the log's purge point.
+fn advice_for_older_state(pair: &LogAndState<'_>) -> String {
     let newer = match pair.backend {
         "memory" => {
             "A state machine in memory begins with memory-snapshot.db, which is missing or older: set \

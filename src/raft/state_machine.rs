@@ -1,15 +1,14 @@
 //! openraft's view of the state machine.
 //!
-//! Snapshots: a persistent state machine is its own snapshot. "Building" one
-//! makes durable what was applied, so that the log up to there may be purged;
-//! no copy is made until somebody needs it, and then it is made as of that
-//! moment ([`SnapshotData::Live`]). Copying a database of gigabytes every so
-//! many entries, only to have the right to shorten the log, would cost more
-//! than all writes together.
+//! Snapshots: a persistent state machine is its own snapshot. "Building" a snapshot makes the
+//! applied entries durable, so that the log may be purged up to there. A copy is made only when one
+//! is needed, and it contains the state at that moment ([`SnapshotData::Live`]). Copying a database
+//! of gigabytes at regular intervals, only to be allowed to shorten the log, would cost more than
+//! all writes together.
 //!
-//! An entry is applied only when it is durable in this node's own log, too. A
-//! majority may consist of others. Without this rule, the state machine could be
-//! ahead of the log after a crash, and the next start would refuse it.
+//! An entry is applied only when it is also durable in this node's own log: the majority that
+//! committed it may consist of other nodes. Without this rule, the state machine could be ahead of
+//! the log after a crash, and the next start would refuse it.
 //!
 //! Entries are applied by a thread of their own, which may wait for the disk or for a
 //! lock; see `apply_condition`. Reads go on meanwhile.
@@ -40,19 +39,19 @@ use crate::storage::log::Log;
 use crate::storage::{Applied, StateMachine};
 use crate::telemetry::counters;
 
-/// How often it is checked whether the node stops, while an entry is not durable.
+/// How often to check whether the node is stopping, while waiting for an entry to become durable.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Entries applied in one transaction at most: bounds how long a transaction
 /// takes and what it holds in memory.
 const MAX_BATCH_ENTRIES: usize = 4096;
-/// The same for the bytes of their keys and values.
+/// Maximum bytes of keys and values in one transaction, for the same reasons.
 const MAX_BATCH_BYTES: usize = 4 << 20;
 
-/// A snapshot on its way.
+/// The data of a snapshot that is being transferred.
 pub(crate) enum SnapshotData {
-    /// What a state machine holds when the snapshot is sent: at least what its
-    /// description says.
+    /// The content of a state machine at the time the snapshot is sent. It is at least as new as
+    /// the snapshot's metadata says.
     Live(Arc<dyn StateMachine>),
     /// A complete copy, received from a peer.
     Received(PathBuf),
@@ -126,7 +125,7 @@ impl Machine {
                 .first()
                 .is_none_or(|first| first.log_id.index != next)
             {
-                // openraft says what is missing.
+                // openraft will report the missing entries.
                 return Ok(());
             }
             self.apply_entries(entries).await?;
@@ -160,7 +159,7 @@ impl Machine {
         }
         let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
         let applied_to = Arc::clone(&machine);
-        // From here on, only the disk, a lock or the thread can keep them waiting.
+        // From here on, only the disk, a lock or the worker thread can delay the entries.
         let _under_way = condition.applying.begin();
         let applied = self
             .worker
@@ -173,15 +172,15 @@ impl Machine {
     }
 }
 
-/// What is durable of `machine`, described for openraft; `None` while it is empty.
+/// Persists `machine`, and returns its snapshot metadata for openraft; `None` while it is empty.
 fn durable(machine: &dyn StateMachine, condition: &ApplyCondition) -> io::Result<Option<Meta>> {
-    // First of all: what is applied now is durable afterwards.
+    // Read this first: everything that is applied now is durable after `persist`.
     let applied = machine.applied().map_err(io::Error::other)?;
     condition.retry_while_blocked(|| machine.persist())?;
     described(&applied)
 }
 
-/// What was applied, described for openraft; `None` where nothing was.
+/// The snapshot metadata of `applied` for openraft; `None` if nothing was applied.
 fn described(applied: &Applied) -> io::Result<Option<Meta>> {
     match applied.last_applied {
         Some(_) => meta(applied).map(Some),
@@ -249,8 +248,8 @@ impl RaftStateMachine<Types> for Machine {
         }
     }
 
-    /// A snapshot was received and checked in `network/snapshot.rs`. The engine exchanges its data
-    /// for it, SQLite in `src/storage/sqlite/snapshot.rs`.
+    /// The snapshot was received and checked in `network/snapshot.rs`. The engine replaces its data
+    /// with the snapshot; for SQLite, see `src/storage/sqlite/snapshot.rs`.
     async fn install_snapshot(&mut self, meta: &Meta, data: SnapshotData) -> io::Result<()> {
         let (copy, log) = (self.copy.clone(), self.log.clone());
         let position = meta.last_log_id.as_ref().map(to_log_id);
@@ -263,8 +262,8 @@ impl RaftStateMachine<Types> for Machine {
                     copy
                 }
             };
-            // Until the log is purged up to there, it may end before the state
-            // machine; after a crash the next start has to know why.
+            // Until the log is purged up to the snapshot, the log may be behind the state machine.
+            // After a crash, the next start has to know why.
             if let Some(position) = position {
                 identity_records::record_installing(&log, position).map_err(io::Error::other)?;
             }
@@ -278,9 +277,9 @@ impl RaftStateMachine<Types> for Machine {
     async fn get_current_snapshot(
         &mut self,
     ) -> io::Result<Option<Snapshot<RaftLeaderId, u64, openraft::BasicNode, SnapshotData>>> {
-        // openraft asks while it starts, before and after entries are applied again, and may purge
-        // the log up to there. So what is applied becomes durable first. Later it asks between two
-        // batches of entries, for a member that lacks them. Then a slow disk must not delay writes.
+        // openraft calls this at startup, before and after the replay, and may purge the log up to the
+        // result. So the applied entries are made durable first. Later calls come between two batches
+        // of entries, for a member that lacks entries. Then a slow disk must not delay writes.
         let meta = match self.condition.started.load(Ordering::Relaxed) {
             false => self.blocking(durable).await?,
             true => described(&self.state_machine.applied().map_err(io::Error::other)?)?,

@@ -1,5 +1,4 @@
-//! The way to other nodes, below what they say to each other: TCP, unless a test
-//! puts something else in its place.
+//! The transport below the peer protocol: TCP, unless a test replaces it.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -34,16 +33,16 @@ pub trait Transport: Debug + Send + Sync {
     /// Listens.
     ///
     /// # Errors
-    /// When the address cannot be had.
+    /// When the address cannot be bound.
     fn listen(&self, on: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
 }
 
-/// How long a name server is waited for where the answer before will do: a fraction of the time in
-/// which nodes connect.
+/// How long to wait for a name server if an earlier answer is available: a fraction of the connect
+/// timeout.
 const LOOK_UP_TIME: Duration = Duration::from_millis(500);
 
-/// Where each name led to last. Nodes that have found each other once find each other again while no
-/// name server answers. Whoever has the address by then has to prove which node it is.
+/// The last addresses that each name resolved to. With them, nodes can reconnect while no name
+/// server answers. The host that has the address by then must still prove which node it is.
 static LAST_KNOWN: Mutex<BTreeMap<String, Vec<SocketAddr>>> = Mutex::new(BTreeMap::new());
 
 /// The addresses of `host`, which has a port. Only a name has to be looked up.
@@ -69,22 +68,22 @@ async fn resolve_by(
     }
 }
 
-/// What is known of a name that is looked up: nothing yet, or what came of it.
+/// The state of a lookup: `None` while it is pending, then its result.
 type Found = Option<Result<Vec<SocketAddr>, Arc<io::Error>>>;
 
-/// The names that are looked up now.
+/// The lookups in progress, by name.
 static LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<Found>>> = Mutex::new(BTreeMap::new());
 
-/// Has `ask` look up a name, on a thread that may wait. Each name is looked up once at a time, and all
-/// who ask for it wait for that. A connection is tried again long before a name server is given up: the
-/// name of one node would soon take every thread, and no other node could be reached.
+/// Resolves a name with `ask`, on a thread that may block. Only one lookup per name runs at a time,
+/// and all callers wait for it. A connection is retried long before a lookup times out. So without
+/// this limit, one node's name would soon occupy every thread, and no other node could be reached.
 async fn look_up(
     host: &str,
     ask: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
 ) -> io::Result<Vec<SocketAddr>> {
     let mut found = {
         let mut lookups = LOOKUPS.lock();
-        // Without a sender, its runtime has ended.
+        // If the sender is gone, the runtime of that lookup has ended.
         let under_way = lookups
             .get(host)
             .filter(|found| found.has_changed().is_ok());
@@ -114,19 +113,19 @@ async fn answer(
     let asked = NAMES.run(move || ask(&name)).await;
     let found = asked.unwrap_or_else(|error| Err(io::Error::other(error)));
     if let Ok(found) = &found {
-        // Also where nobody waits any more.
+        // Cache the result even if no caller waits for it any more.
         LAST_KNOWN.lock().insert(host.clone(), found.clone());
     }
     LOOKUPS.lock().remove(&host);
     sender.send_replace(Some(found.map_err(Arc::new)));
 }
 
-/// Takes connections.
+/// Accepts connections.
 pub trait Listener: Send + Sync {
-    /// The next connection and where it comes from; may be dropped at any time.
+    /// Returns the next connection and its remote address. The future may be dropped at any time.
     ///
     /// # Errors
-    /// When the system cannot take another one at the moment.
+    /// When the system cannot accept another connection at the moment.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Connection>, SocketAddr)>>;
 }
 
@@ -174,9 +173,9 @@ mod tests {
 
     use super::*;
 
-    /// A connection that had broken could not be made anew for as long as the name server was away.
+    /// Regression test: a broken connection could not be reopened while the name server was down.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_name_that_was_found_leads_there_while_no_name_server_answers() {
+    async fn a_name_resolves_to_its_last_address_while_no_name_server_answers() {
         const HOST: &str = "node-1.example:7000";
         let [first, moved] = ["127.0.0.8:7000", "127.0.0.9:7000"].map(|at| at.parse().unwrap());
         let away = |_: &str| Err(io::ErrorKind::TimedOut.into());
@@ -203,8 +202,8 @@ mod tests {
         assert!(resolve("localhost").await.is_err());
     }
 
-    /// Whoever was tried again and again under a name without an answer kept all others from being
-    /// reached by theirs.
+    /// Regression test: repeated lookups of a name that got no answer blocked the lookups of all
+    /// other names.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_name_without_an_answer_takes_one_thread_however_often_it_is_asked_for() {
         static ASKED: AtomicU32 = AtomicU32::new(0);
@@ -217,7 +216,7 @@ mod tests {
             }
             Err(io::Error::other("no answer"))
         };
-        // More than there are threads for names.
+        // More lookups than there are resolver threads.
         let tries = join_all((0..20).map(|_| look_up("silent:7000", silent)));
         let other = async {
             let found = look_up("other:7000", move |_| Ok(vec![there]));

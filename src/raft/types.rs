@@ -1,9 +1,9 @@
 //! The types that consensus runs on, and how they map to the records on disk.
 //!
-//! openraft's defaults for ids, votes and leader ids (`leader_id_adv`) are what
-//! legacy nodes had, so the two sides hold the same fields; the golden bytes in
-//! [`format::entry`](crate::format::entry) pin the records, and the tests below
-//! that openraft's own encoding of these types is the same.
+//! Legacy nodes used openraft's defaults for ids, votes and leader ids (`leader_id_adv`), so
+//! openraft's types and the records have the same fields. The golden bytes in
+//! [`format::entry`](crate::format::entry) pin the records. The tests below check that openraft's
+//! own encoding of these types is the same.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,10 +1,10 @@
-//! What this node had promised before it was started.
+//! The vote lease that this node may have granted before it was started.
 //!
-//! A voter that has heard of its leader elects no other for [`VOTERS_LEASE`], and the leader
-//! answers reads by that. openraft keeps this promise in memory only. A node that was killed and
-//! came back at once would elect another leader, while the old one still reads by its answer. So a
-//! node that has ever voted neither votes nor wants to lead until the longest promise that it can
-//! have made is over, unless the leader itself has it lead.
+//! A voter that has heard from its leader elects no other node for [`VOTERS_LEASE`], and the leader
+//! relies on this promise to answer reads. openraft keeps the promise in memory only. A node that
+//! was killed and restarted at once could elect another leader while the old leader still relies on
+//! the promise. So a node that has ever voted neither votes nor stands for election until the
+//! longest possible lease has expired, unless the leader itself transfers leadership to it.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use tokio::time::Instant;
 use super::election_timing::{SHORTEST_WAIT, VOTERS_LEASE};
 use crate::storage::log::Log;
 
-/// Until when the node is bound; never, if it has not promised anything.
+/// The time until which the node is bound by the lease; `None` if it has promised nothing.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VoteLease(Option<Instant>);
 
 impl VoteLease {
-    /// What a node with this log may have promised before this start. One that is alone has
-    /// promised nothing.
+    /// The lease that a node with this log may have granted before this start. A node that is alone
+    /// has granted none.
     pub(super) fn of(log: &Log, alone: bool, election: Duration) -> Self {
         let has_voted = log.vote().is_some() && !alone;
         Self(has_voted.then(|| Instant::now() + VOTERS_LEASE.of(election)))
@@ -30,7 +30,7 @@ impl VoteLease {
         self.0.is_some_and(|end| Instant::now() < end)
     }
 
-    /// From when on the node stands for election; at once, if it is not bound.
+    /// The earliest time at which the node stands for election; `None` (at once) if it is not bound.
     pub(super) fn stands_from(self, election: Duration) -> Option<Instant> {
         // Nodes that were started together must not all ask for votes at once.
         let pause = SHORTEST_WAIT.of(election).mul_f64(rand::random());

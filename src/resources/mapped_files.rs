@@ -1,4 +1,4 @@
-//! SIGBUS: a page of a mapped file cannot be had. `wait_for_page` waits for it.
+//! Handles SIGBUS: a page of a mapped file is unavailable. `wait_for_page` waits for the page.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -10,9 +10,9 @@ use signal_hook::consts::SIGTERM;
 
 use crate::exit::Exit;
 
-/// Has a thread that writes to a mapped file wait until there is room.
+/// Installs the handler that makes a thread that writes to a mapped file wait for space.
 pub(super) fn handle_sigbus() {
-    // The handler must not be the one to make it.
+    // The signal handler must not be the one that initializes this static.
     LazyLock::force(&TERMINATED);
     let handler = SigHandler::SigAction(wait_for_page);
     let action = SigAction::new(handler, SaFlags::SA_ONSTACK, SigSet::empty());
@@ -20,14 +20,14 @@ pub(super) fn handle_sigbus() {
     let _ = unsafe { sigaction(Signal::SIGBUS, &action) };
 }
 
-/// Has SIGTERM end what waits for room in a mapped file, ten seconds later. Called by whoever
-/// handles that signal: from now on it does not end the process by itself.
+/// Makes SIGTERM end a wait for space in a mapped file, ten seconds later. The caller must handle
+/// SIGTERM itself: after this call, the signal no longer ends the process by default.
 pub fn end_waits_on_sigterm() {
-    // Without it, SIGKILL ends the wait.
+    // If the registration fails, SIGKILL ends the wait.
     let _ = signal_hook::flag::register(SIGTERM, Arc::clone(&TERMINATED));
 }
 
-/// What waits for room in a mapped file, if anything does.
+/// A status message, if a write to a mapped file is waiting for space.
 #[must_use]
 pub fn waits_for_room() -> Option<String> {
     (WAITING.load(Ordering::Relaxed) > 0).then(|| {
@@ -44,16 +44,16 @@ static TERMINATED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 /// Bytes of a page, or a part of one where the machine's are larger.
 const SMALLEST_PAGE: usize = 4096;
 
-/// Handles SIGBUS: a page of a mapped file cannot be had.
+/// Handles SIGBUS: a page of a mapped file is unavailable.
 ///
-/// SQLite's readers and writers, those of other programs too, share the index of the write-ahead
-/// log as a mapped file. A file system that writes each page to a new place, such as btrfs, may
-/// need room whenever a page of it is written again, long after the file got its length. There
-/// is no operation that could fail: the thread tries again until there is room, and nothing else
-/// waits for it but what has to. Once the process is told to end, it has ten more seconds.
+/// SQLite's readers and writers, including those of other programs, share the index of the
+/// write-ahead log as a mapped file. A copy-on-write file system, such as btrfs, may need space
+/// whenever a page of that file is rewritten, long after the file got its length. No operation can
+/// return this error. So the thread retries until there is space, and only work that depends on
+/// this thread waits with it. After SIGTERM, the thread retries for ten more seconds.
 ///
 /// A page that cannot even be read is another matter: the file was cut short, or the disk fails.
-extern "C" fn wait_for_page(_: c_int, about: *mut libc::siginfo_t, _: *mut c_void) {
+extern "C" fn wait_for_page(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
     static PAUSE: libc::timespec = libc::timespec {
         tv_sec: 0,
         tv_nsec: 200_000_000,
@@ -61,9 +61,9 @@ extern "C" fn wait_for_page(_: c_int, about: *mut libc::siginfo_t, _: *mut c_voi
     const PAUSES_AFTER_TERM: u32 = 50;
     let errno = Errno::last_raw();
     // SAFETY: the kernel hands over a valid `siginfo_t`, which has an address for this signal.
-    let address = unsafe { (*about).si_addr() } as usize;
+    let address = unsafe { (*info).si_addr() } as usize;
     let page = (address & !(SMALLEST_PAGE - 1)) as *mut c_void;
-    // SAFETY: `madvise` with the two that are asked for has pages loaded, and changes none.
+    // SAFETY: with the two advice values used here, `madvise` only loads pages and changes none.
     let can = |advice| unsafe { libc::madvise(page, SMALLEST_PAGE, advice) == 0 };
     let (mut reported, mut after_term) = (false, 0);
     while !can(libc::MADV_POPULATE_WRITE) {

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 /// Where systemd mounts control groups, and containers have them.
 const GROUPS: &str = "/sys/fs/cgroup";
 
-/// Bytes that this process and the files that it reads may take together: those
-/// of the machine, or the least that a control group above it has.
+/// Bytes of memory available to this process and the files that it reads, together: the machine's
+/// memory, or the lowest limit of a control group above the process.
 #[must_use]
 pub fn total() -> u64 {
     #[cfg(debug_assertions)]
@@ -25,14 +25,13 @@ pub fn total() -> u64 {
     limit(Path::new(GROUPS), &groups).map_or(machine, |limit| limit.min(machine))
 }
 
-/// Whether the kernel can hold so many bytes of a file, with room for what else is read and
-/// written meanwhile.
+/// Whether the kernel can cache `bytes` bytes of a file, with room left for other reads and writes.
 #[must_use]
 pub fn can_hold(bytes: u64) -> bool {
     bytes <= total() / 2
 }
 
-/// The least limit of the groups that are listed in `groups`, and of all above them.
+/// The lowest limit of the control groups listed in `groups` and of their ancestors.
 fn limit(mounted: &Path, groups: &str) -> Option<u64> {
     let of = |line: &str| {
         let mut parts = line.splitn(3, ':').skip(1);
@@ -54,7 +53,7 @@ fn limit(mounted: &Path, groups: &str) -> Option<u64> {
     groups.lines().filter_map(of).min()
 }
 
-/// A file of the kernel's.
+/// Reads a file that the kernel provides.
 #[allow(clippy::disallowed_methods)] // no one else can put a link there
 fn read(path: &Path) -> Option<String> {
     let mut text = String::new();
@@ -70,7 +69,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Files below a directory of their own, and what they hold.
+    /// Creates a temporary directory with these files, each given as path and content.
     fn mounted(files: &[(&str, &str)]) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         for (path, text) in files {

@@ -1,4 +1,4 @@
-//! Why a node ended other than by being told to.
+//! Why a node ended without a request to stop.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use crate::storage::StorageError;
 use crate::telemetry::{TelemetryError, events};
 use crate::threads::NoThread;
 
-/// Why a node ended other than by being told to.
+/// Why a node ended without a request to stop.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NodeError {
     #[error(transparent)]
@@ -92,7 +92,7 @@ impl NodeError {
         }
     }
 
-    /// The file that a migration ended at, where it is known.
+    /// The file at which a migration failed, if known.
     pub(super) fn source_path(&self) -> Option<&Path> {
         match self {
             Self::Migration(error) => error.source_path(),

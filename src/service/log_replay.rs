@@ -1,5 +1,5 @@
-//! After a crash, entries of the log are applied again. This tells the service manager so, when
-//! there is progress and never by the clock.
+//! After a crash, entries of the log are applied again. This module reports that to the service
+//! manager, only when there is progress and never merely because time has passed.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use super::start_watchdog::StartWatchdog;
 use crate::notify::Notify;
 use crate::storage::StateMachine;
 
-/// How often to look.
+/// How often progress is checked.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Looks whether entries of the log are being applied.
+/// Checks whether entries of the log are being applied.
 pub(super) struct Replay {
     notify: Notify,
     watchdog: StartWatchdog,

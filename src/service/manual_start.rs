@@ -1,8 +1,8 @@
 //! A node that is started by hand on the configuration of a service.
 //!
-//! The service manager names the service's data directory. In a shell nobody does. So somebody who starts
-//! the node there, perhaps to see why the service fails, would get an empty node on the service's address,
-//! which looks healthy.
+//! The service manager sets the service's data directory, but a shell does not. So an operator who
+//! starts the node in a shell, perhaps to see why the service fails, would get an empty node that
+//! listens on the service's address and looks healthy.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use crate::fs::names::DataDir;
 /// Where the units keep their data.
 const STATE: &str = "/var/lib";
 
-/// Fails if this node would begin with nothing although the service with the same configuration has data.
+/// Fails if this node would start empty although the service with the same configuration has data.
 pub(super) fn require_data_of_service(loaded: &Loaded) -> Result<(), NodeError> {
     let file = loaded.file.as_deref();
     let service = file.and_then(|file| {

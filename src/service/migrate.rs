@@ -1,4 +1,4 @@
-//! Step 4 of a start: the migration, on a thread of its own. Other nodes can ask how far it is.
+//! Step 4 of a start: the migration, on a thread of its own. Other nodes can query its progress.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,7 +17,7 @@ use crate::raft::{self, MigrationProgress};
 use crate::threads;
 
 impl Lifecycle {
-    /// Migrates on a thread of its own; `None` when it was told to stop.
+    /// Migrates on a thread of its own; `None` if a stop was requested.
     pub(super) async fn prepare(
         &mut self,
         locked: &Arc<LockedDir>,

@@ -1,4 +1,4 @@
-//! What the log tells of a migration, beside how far it is.
+//! Logs the events of a migration, other than its progress.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -32,7 +32,7 @@ fn data_missing(config: &Path, dir: &Path) {
     );
 }
 
-/// Logs what changes no number of the progress. `dir` is the data directory.
+/// Logs an event that does not affect the progress. `dir` is the data directory.
 pub(super) fn log(event: &Event<'_>, dir: &Path) {
     match event {
         Event::LeftoversRemoved(paths) => tracing::info!(
@@ -49,7 +49,7 @@ pub(super) fn log(event: &Event<'_>, dir: &Path) {
             MESSAGE_ID = events::MIGRATION_BACKUP,
             ASPEN_SOURCE = %source.display(),
             ASPEN_BACKUP = %backup.display(),
-            ASPEN_BYTES = crate::fs::durable::metadata(backup).map_or(0, |about| about.len()),
+            ASPEN_BYTES = crate::fs::durable::metadata(backup).map_or(0, |metadata| metadata.len()),
             "The backup is {}",
             backup.display()
         ),
@@ -105,7 +105,7 @@ pub(super) fn log(event: &Event<'_>, dir: &Path) {
             target: "aspen::migration",
             MESSAGE_ID = events::CONFIG_NOT_REWRITTEN,
             ASPEN_CONFIG = %error.path.display(),
-            // Last, so that nothing but TOML is copied.
+            // The TOML comes last, so that the operator copies nothing else with it.
             "{}. Write this into it by hand:\n\n{}",
             Chain(*error), error.by_hand
         ),

@@ -5,14 +5,14 @@
 //! 3. Bind the HTTP listener; from here on health answers 503 with progress.
 //! 4. Migrate what has to be migrated.
 //! 5. Open storage.
-//! 6. `READY=1`.
+//! 7. Until a signal to stop: reload on SIGHUP, ping the watchdog.
 //! 7. Until a signal to stop: reload on SIGHUP, keep the watchdog content.
 //! 8. `STOPPING=1`, hand leadership over, finish requests, close storage, exit 0.
 //!
-//! A signal to stop during 4 stops the migration; everything is then as it was found and the exit
-//! is clean. A signal before 6 ends the process within 2 s, whatever it is waiting for. The event
-//! loop never blocks: migration and storage work happen on other threads, so that the watchdog
-//! tells a hang from work. From 1 to 6 the start's own watchdog looks for progress
+//! A signal to stop during step 4 stops the migration; the data is then unchanged and the exit is
+//! clean. A signal before step 6 ends the process within 2 s, whatever it is waiting for. The event
+//! loop never blocks: migration and storage work happen on other threads, so that the watchdog can
+//! distinguish a hang from work. From step 1 to 6 the start's own watchdog checks for progress
 //! (`start_watchdog`).
 
 mod arguments;
@@ -59,19 +59,18 @@ use crate::storage::{self, StateMachine, StorageError};
 use crate::telemetry::{self, Chain, LogOptions, TelemetryError, events};
 use crate::threads;
 
-/// Threads that a node has at the same time beside those of the event loop: for
-/// signals, the log, its file, entries, checkpoints, and to wait for the disk; as
-/// many in a migration.
+/// Threads that a node runs at the same time in addition to those of the event loop: for signals, the
+/// log, its file, entries, checkpoints, and to wait for the disk. A migration needs the same number.
 const OTHER_THREADS: usize = 9;
 
 /// Name and version, for records.
 const PROGRAM: &str = concat!("aspen-node ", env!("CARGO_PKG_VERSION"));
 
-/// Runs a node until it is told to stop, and says how the process shall exit.
+/// Runs a node until a stop is requested, and returns the exit code.
 #[must_use]
 pub fn run(arguments: &Arguments) -> Exit {
     let notify = Notify::from_env();
-    // Also where this thread panics.
+    // Flushes the log even if this thread panics.
     let _flush = telemetry::FlushOnDrop;
     let exit = start(arguments, &notify).unwrap_or_else(|(error, exit)| {
         // There is no log yet: standard error has to do.
@@ -83,7 +82,7 @@ pub fn run(arguments: &Arguments) -> Exit {
     exit
 }
 
-/// Why there is not even a log, and the exit code that fits.
+/// An error from before logging is set up, and its exit code.
 type EarlyFailure = (Box<dyn std::error::Error>, Exit);
 
 /// Steps 1 to 8; fails only where there is no log yet.
@@ -102,7 +101,7 @@ fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
         let doubts = doubts.iter().chain(of_peers.iter().flatten());
         let doubts = doubts.map(|doubt| format!("# Warning: {doubt}\n"));
         let report = loaded.report() + &doubts.collect::<String>();
-        // A reader that has gone is no error.
+        // It is not an error if the reader has closed the pipe.
         let _ = std::io::stdout().write_all(report.as_bytes());
         return Ok(Exit::Ok);
     }
@@ -197,7 +196,7 @@ impl Lifecycle {
             .build()
             .map_err(system("start the event loop"))?;
         let result = runtime.block_on(self.live(&locked, signals));
-        // A client that keeps its connection must not keep the process.
+        // A client that keeps its connection open must not keep the process alive.
         runtime.shutdown_timeout(Duration::from_secs(1));
         result
     }
@@ -241,7 +240,7 @@ impl Lifecycle {
             self.shared.clone(),
             self.configured.access.clone(),
             async {
-                // Either told to drain, or the sender is gone: both mean stop.
+                // A drain request and a dropped sender both mean stop.
                 let _ = draining.await;
             },
         ));
@@ -331,8 +330,8 @@ impl Lifecycle {
         Ok(Some(node))
     }
 
-    /// Starts consensus, which applies again what a crash took from the state machine; `None` after
-    /// a signal to stop.
+    /// Starts consensus, which replays the entries that the state machine lost in a crash. Returns
+    /// `None` after a signal to stop.
     async fn join(
         &mut self,
         dir: &DataDir,
@@ -364,7 +363,7 @@ impl Lifecycle {
             return Ok(Some(node));
         }
         let closed = blocking(move || state_machine.close()).await;
-        // Why it did not start says more than why its files did not close.
+        // An error of the start is more informative than an error from closing the files.
         joined?;
         closed.map_err(|_| NodeError::Bug)??;
         Ok(None)
@@ -401,7 +400,7 @@ impl Lifecycle {
         self.notify.stopping("Stopping");
     }
 
-    /// Has the configuration read again, beside whatever the node does.
+    /// Reloads the configuration in the background.
     fn reload(&self) {
         let configured = Arc::clone(&self.configured);
         tokio::spawn(blocking(move || configured.reload(None)));
@@ -412,9 +411,8 @@ fn system(operation: &'static str) -> impl Fn(std::io::Error) -> NodeError {
     move |source| NodeError::System { operation, source }
 }
 
-/// Threads of the event loop: half the processors. The log, the state machine
-/// and the kernel's network need the other half, and threads that look for work
-/// take time from those that have some.
+/// Threads of the event loop: half the processors. The log, the state machine and the kernel's
+/// network stack need the other half, and idle threads that poll for work take time from busy ones.
 fn workers() -> usize {
     std::thread::available_parallelism().map_or(1, |processors| processors.get().div_ceil(2))
 }

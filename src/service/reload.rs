@@ -1,5 +1,5 @@
-//! What a running node takes over from a newer configuration. All of this reads files, so it must
-//! not run on the event loop.
+//! Applies a newer configuration to a running node. All of this reads files, so it must not run on
+//! the event loop.
 
 use std::time::SystemTime;
 
@@ -13,20 +13,20 @@ use crate::http::Access;
 use crate::raft::Node;
 use crate::telemetry::{self, Chain, counters, events};
 
-/// What the process was started with, and what follows its configuration.
+/// The arguments and configuration of the start, and the components that a reload updates.
 pub(super) struct Configured {
     pub(super) arguments: Arguments,
     pub(super) loaded: Loaded,
     pub(super) access: Access,
     pub(super) log: telemetry::Handle,
-    /// Whether the file has ever set anything. Held during a reload, so that the newest
-    /// configuration is the last that is taken over.
+    /// Whether the file has ever set a value. Locked during a reload, so that the newest
+    /// configuration is applied last.
     pub(super) file_had_values: Mutex<bool>,
 }
 
 impl Configured {
-    /// Takes over what can be changed while the node runs, and says what cannot. What was wrong, if
-    /// anything, is logged and returned.
+    /// Applies the settings that can change while the node runs, and logs those that need a
+    /// restart. Errors are logged and returned.
     pub(super) fn reload(&self, node: Option<&Node>) -> Vec<String> {
         let mut file_had_values = self.file_had_values.lock();
         self.reopen_log();
@@ -57,7 +57,7 @@ impl Configured {
         let (old, new) = (&self.loaded.settings, &loaded.settings);
         let mut waiting = old.changes_that_need_a_restart(new);
         if node.is_none() && old.cluster != new.cluster && !waiting.contains(&"[cluster]") {
-            // A node that is still starting takes its secret and certificates from the old ones.
+            // A node that is still starting uses the secret and certificates of the old settings.
             waiting.push("[cluster]");
         }
         let rest = match waiting.is_empty() {
@@ -73,8 +73,9 @@ impl Configured {
         of_clients.into_iter().chain(of_nodes).collect()
     }
 
-    /// The configuration as it is now, or why it cannot be used. If the file of the start is gone,
-    /// it is being edited, or this is a mistake: defaults in its place would take its tokens away.
+    /// Loads the current configuration, or returns why it cannot be used. If the file used at the
+    /// start is gone, it is being edited or was removed by mistake. Falling back to the defaults
+    /// would remove its tokens.
     fn newer(&self, file_had_values: &mut bool) -> Result<Loaded, String> {
         let newer = self.arguments.load();
         let newer = newer.map_err(|error| Chain(&error).to_string())?;
@@ -95,7 +96,7 @@ impl Configured {
         }
     }
 
-    /// Writes to the file that has the log's name now, after a rotation.
+    /// Reopens the log file by its name, after a rotation.
     pub(super) fn reopen_log(&self) {
         if let Err(error) = self.log.reopen_file() {
             tracing::warn!(
@@ -113,8 +114,8 @@ impl Configured {
         }
     }
 
-    /// Takes over the certificate, tokens and limits, if nothing else of `[http]` has changed. What
-    /// was wrong, if anything.
+    /// Applies the new certificate, tokens and limits, if nothing else in `[http]` has changed.
+    /// Returns the error message, if any.
     fn reload_tls_and_auth(&self, newer: &Http) -> Option<String> {
         if self.loaded.settings.http.needs_a_restart_for(newer) {
             return None;
@@ -136,8 +137,8 @@ impl Configured {
         }
     }
 
-    /// Takes over newer certificates for other nodes, or another secret. To change from one to the
-    /// other needs a restart. Returns what was wrong, if anything.
+    /// Applies new peer certificates or a new secret. Switching between certificates and a secret
+    /// needs a restart. Returns the error message, if any.
     fn renew_protection(&self, node: &Node, newer: &Cluster) -> Option<String> {
         let (own, newer) = (
             self.loaded.settings.cluster.protection()?,
@@ -164,7 +165,7 @@ impl Configured {
     }
 }
 
-/// Tells of certificates in use that have come near their end while the node ran.
+/// Warns about certificates in use that have come close to expiry while the node ran.
 pub(super) fn warn_of_ends(settings: &Settings) {
     let (http, peers) = (settings.http.tls(), settings.cluster.tls());
     let own = http.map(|(path, _)| (path.to_owned(), counters::CERTIFICATE_EXPIRY.get()));

@@ -1,4 +1,4 @@
-//! Step 7 of a node's life: it serves until it is told to stop.
+//! Step 7 of a node's life: it serves until a stop is requested.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::fs::lock::LockedDir;
 use crate::raft::Node;
 use crate::telemetry::{self, events};
 
-/// How often the node checks whether the data directory is still there: this long may
-/// writes go on into files that somebody has removed.
+/// How often the node checks whether the data directory still exists. Writes to removed files can
+/// continue for at most this long.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often messages are sent again that the service manager had no room for.
+/// How often to resend messages that did not fit into the service manager's queue.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// How often the node checks whether certificates expire soon.
@@ -46,7 +46,7 @@ impl Lifecycle {
         let mut alive = interval(watchdog.unwrap_or(Duration::from_secs(3600)));
         let mut days = interval_at(Instant::now() + DAY, DAY);
         let mut retries = interval(RETRY);
-        // A process that stood still for a day does not make up for it.
+        // A process that was suspended for a day does not catch up on the missed ticks.
         for ticks in [&mut alive, &mut retries] {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
@@ -80,8 +80,8 @@ impl Lifecycle {
         }
     }
 
-    /// As [`reload`](Self::reload), and tells the service manager. What was wrong stays in the
-    /// status until a reload succeeds: people look there for it.
+    /// Like [`reload`](Self::reload), and also notifies the service manager. Errors stay in the
+    /// status until a reload succeeds, because operators look for them there.
     fn reload_serving(&self, node: &Node, ready: &str) {
         self.notify.reloading("Reloading");
         let (configured, node) = (Arc::clone(&self.configured), node.clone());
@@ -103,7 +103,7 @@ impl Lifecycle {
 }
 
 /// Resolves when the data directory, or a file in use, has gone. If the disk hangs, only this
-/// waits.
+/// future waits.
 async fn taken_away(locked: &Arc<LockedDir>) -> NodeError {
     let mut polls = interval(LOCK_POLL_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);

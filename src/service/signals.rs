@@ -12,7 +12,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use crate::exit::Exit;
 use crate::threads;
 
-/// What somebody asks of the process.
+/// The request that a signal makes of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Signal {
     /// Stop cleanly; the name of the signal.
@@ -21,11 +21,11 @@ pub(super) enum Signal {
     Reload,
 }
 
-/// Has SIGHUP wait until the node listens for it, on this thread and all that it starts. SIGUSR1 and
-/// SIGUSR2 wait for ever: they mean something to other servers, and would end this one.
+/// Blocks SIGHUP until the node listens for it, on this thread and all threads that it starts.
+/// SIGUSR1 and SIGUSR2 stay blocked: they have a meaning for other servers, but would end this one.
 pub fn hold_signals() {
     let held = [Received::SIGHUP, Received::SIGUSR1, Received::SIGUSR2];
-    // Where this is refused, they end the process as they would without.
+    // If blocking fails, these signals keep their default action and end the process.
     let _ = SigSet::from_iter(held).thread_block();
 }
 
@@ -38,13 +38,13 @@ pub(super) struct Signals {
 impl Signals {
     /// From now on SIGTERM, SIGINT and SIGHUP no longer end the process by themselves.
     ///
-    /// A start that is told to stop has [`threads::STOP_WITHIN`] for it, then the
-    /// process ends with exit code 0, whatever the event loop, a library or the disk
-    /// is doing: a start may be killed at any moment without losing anything. Nothing
-    /// is logged then, because that may be what hangs.
+    /// After a signal to stop, a node that is still starting has [`threads::STOP_WITHIN`] to stop.
+    /// Then the process ends with exit code 0, whatever the event loop, a library or the disk is
+    /// doing: a start may be killed at any moment without losing anything. Nothing is logged then,
+    /// because logging may be what hangs.
     pub(super) fn listen() -> io::Result<Self> {
         let mut signals = Listener::new([SIGTERM, SIGINT, SIGHUP])?;
-        // One that has come since `hold_signals` is received now.
+        // A SIGHUP that has been pending since `hold_signals` is delivered now.
         SigSet::from(Received::SIGHUP).thread_unblock()?;
         let (sender, received) = unbounded_channel();
         let serving = Arc::new(AtomicBool::new(false));
@@ -56,7 +56,7 @@ impl Signals {
                     SIGINT => Signal::Stop("SIGINT"),
                     _ => Signal::Stop("SIGTERM"),
                 };
-                // Where nobody listens any more, the process is about to end.
+                // If the receiver is gone, the process is about to end.
                 let _ = sender.send(signal);
                 if matches!(signal, Signal::Stop(_)) && !serves.load(Ordering::Relaxed) {
                     threads::end_process_unless(&serves, Exit::Ok);
@@ -66,7 +66,7 @@ impl Signals {
         Ok(Self { received, serving })
     }
 
-    /// The node serves: from now on a stop takes the time that requests need.
+    /// Marks the node as serving: from now on a stop takes as long as the requests need.
     pub(super) fn serving(&self) {
         self.serving.store(true, Ordering::Relaxed);
     }

@@ -1,11 +1,11 @@
 //! The start's own watchdog: a start that makes no progress ends itself, and names the step.
 //!
-//! systemd has a timeout for starts, but `systemctl daemon-reload` forgets what extended it, and
-//! then kills a migration that is well. So the unit sets none, and a hang is caught here: by a
-//! thread that depends on nothing but counters, whatever the event loop, the disk or the log does.
+//! systemd has a start timeout, but `systemctl daemon-reload` discards its extensions, and systemd
+//! then kills a healthy migration. So the unit sets no timeout, and a thread here detects a hang.
+//! That thread depends only on counters, not on the event loop, the disk or the log.
 //!
-//! Progress is what a step reports, and what the process has read from the disk or written: redb
-//! may read a whole file, for longer than the limit, before it says a word.
+//! Both a report from a step and disk I/O of the process count as progress: redb may read a whole
+//! file, for longer than the limit, before it reports anything.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,11 +21,11 @@ use crate::threads::{self, NoThread};
 
 /// How long a start may go without progress.
 const LIMIT: Duration = Duration::from_secs(5 * 60);
-/// How many checks there are within that time. The looks are counted, not the time: a process or a
-/// machine that was suspended has made no progress, and does not hang.
+/// The number of checks within that time. Checks are counted instead of elapsed time: a process or
+/// a machine that was suspended has made no progress, but does not hang.
 const POLLS_PER_TIMEOUT: u32 = 300;
-/// After each progress the service manager is asked to wait for so long, where it has a timeout:
-/// longer than the slowest single step, a sync of what is left in memory, on a slow disk.
+/// After each progress report, the service manager is asked to extend its timeout, if any, by this
+/// much. It is longer than the slowest single step: syncing the data left in memory to a slow disk.
 const EXTENSION: Duration = Duration::from_secs(120);
 
 /// Clones watch over the same start.
@@ -56,7 +56,7 @@ impl StartWatchdog {
     /// Watches from now on.
     ///
     /// # Errors
-    /// When the system has no thread to give.
+    /// When the thread cannot be started.
     pub(super) fn start(notify: &Notify) -> Result<Self, NoThread> {
         let start = Arc::new(Start {
             notify: notify.clone(),
@@ -75,8 +75,7 @@ impl StartWatchdog {
         self.0.progress.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// There was progress in a step that takes long. To be called for what has been done, never
-    /// from a timer.
+    /// Reports progress in a long step. Call it for completed work, never from a timer.
     pub(super) fn progress(&self, step: &'static str) {
         self.step(step);
         self.0.notify.extend_timeout(EXTENSION);
@@ -124,8 +123,8 @@ impl Start {
     }
 }
 
-/// What this process has read from disks and written to files. What hangs does not count, nor do a
-/// few pages of the program that are read again.
+/// Megabytes that this process has read from disks and written to files. I/O that hangs does not
+/// count, nor do a few pages of the program that are read again.
 fn megabytes_moved() -> u64 {
     let io = Process::myself().and_then(|process| process.io());
     io.map_or(0, |io| (io.read_bytes + io.write_bytes) >> 20)

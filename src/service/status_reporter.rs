@@ -18,10 +18,11 @@ use crate::migration::progress::{Event, Observer, Phase, Unit};
 use crate::notify::Notify;
 use crate::telemetry::{events, milliseconds};
 
-/// How often progress is told.
+/// How often progress is reported.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// From how many percent on it is told how long the rest takes: before, it is a guess at a guess.
-const TELLING_PERCENT: f64 = 5.0;
+/// The progress, in percent, from which the remaining time is reported. Earlier estimates are
+/// unreliable.
+const MIN_ESTIMATE_PERCENT: f64 = 5.0;
 
 #[derive(Clone, Copy)]
 struct PhaseProgress {
@@ -35,10 +36,10 @@ struct PhaseProgress {
 struct State {
     work: BTreeMap<Phase, PhaseProgress>,
     reported: Option<Instant>,
-    /// Bytes of the files that are worked on; 0 for one that is not.
+    /// Sizes in bytes of the files that are migrated; 0 for a file that is not.
     redb_bytes: u64,
     log_bytes: u64,
-    /// The same files, for people.
+    /// The same files, as shown to operators.
     files: Vec<http::KeptFile>,
 }
 
@@ -53,7 +54,7 @@ impl State {
         }
     }
 
-    /// Notes that a phase is under way, unless it is known.
+    /// Records that a phase has begun, unless that is already recorded.
     fn begins(&mut self, phase: Phase, total: u64) {
         self.work.entry(phase).or_insert(PhaseProgress {
             done: 0,
@@ -105,7 +106,7 @@ impl State {
         Phase::ALL.into_iter().filter(is_part).map(step).collect()
     }
 
-    /// How far all of it is, in percent, each file weighted by its size.
+    /// The overall progress in percent, with each file weighted by its size.
     fn percent(&self) -> f64 {
         #[allow(clippy::cast_precision_loss)] // a percentage needs no more
         let of_log = self.log_bytes as f64 / (self.log_bytes + self.redb_bytes).max(1) as f64;
@@ -120,7 +121,7 @@ impl State {
     }
 }
 
-/// Listens to one start.
+/// Observes the migration during one start.
 pub(super) struct Reporter {
     notify: Notify,
     watchdog: StartWatchdog,
@@ -163,7 +164,7 @@ impl Reporter {
         self.state().phase()
     }
 
-    /// The migration was told to stop.
+    /// Logs that the migration was stopped on request.
     pub(super) fn interrupted(&self) {
         let source = match self.state().redb_bytes {
             0 => &self.log,
@@ -179,7 +180,7 @@ impl Reporter {
         );
     }
 
-    /// Storage may be opened.
+    /// Logs the migration, if this start completed one. Storage may be opened now.
     pub(super) fn completed(&self, prepared: &Prepared) {
         let Some(record) = prepared.record.as_ref().filter(|_| prepared.migrated_now) else {
             return;
@@ -206,7 +207,7 @@ impl Reporter {
     }
 
     fn began_migrating(&self) {
-        let bytes = durable::metadata(&self.redb).map_or(0, |about| about.len());
+        let bytes = durable::metadata(&self.redb).map_or(0, |metadata| metadata.len());
         let mut state = self.state();
         state.redb_bytes = bytes;
         state.keeps(&self.redb, bytes);
@@ -247,7 +248,7 @@ impl Reporter {
         self.watchdog.progress("inspect");
     }
 
-    /// Tells everyone how far it is.
+    /// Reports the progress to `/health`, the service manager and the watchdog.
     fn tell(&self, state: &State) {
         let Some((&phase, work)) = state
             .work
@@ -261,7 +262,7 @@ impl Reporter {
         // 0 to 99 after the clamp
         let percent = state.percent().clamp(0.0, 99.0) as u8;
         let in_all = seconds_left(self.began.elapsed(), state.percent());
-        // Quick steps before this one say nothing of a slow one.
+        // Fast earlier steps do not predict the duration of a slow one.
         let in_step = seconds_left(work.since.elapsed(), 100.0 * fraction(work));
         self.shared.set(http::Phase::Migrating(http::Progress {
             phase: phase.name(),
@@ -303,11 +304,11 @@ fn name(path: &Path) -> String {
     name.to_string_lossy().into_owned()
 }
 
-/// About how long the rest takes, where `percent` took so long.
+/// Estimates the remaining seconds, given that `percent` of the work needed the time `took`.
 fn seconds_left(took: Duration, percent: f64) -> Option<u64> {
     let rest = took.as_secs_f64() * (100.0 - percent) / percent;
     let rest = Duration::try_from_secs_f64(rest).ok();
-    rest.filter(|_| percent >= TELLING_PERCENT)
+    rest.filter(|_| percent >= MIN_ESTIMATE_PERCENT)
         .map(|rest| rest.as_secs())
 }
 
@@ -366,10 +367,10 @@ impl Observer for Reporter {
                     }
                 }
             }
-            // Known before there is progress in it, of which there may never be any.
+            // Record the phase now: it may never report any progress.
             Event::Copying => self.state().begins(Phase::Copy, 0),
             Event::ReadInKeyOrder { .. } => {
-                // The second time it begins, what it does again is progress too.
+                // The copy restarts. Reset the phase, so that the repeated work counts as progress.
                 self.state().work.remove(&Phase::Copy);
                 log(event, &self.dir);
             }
@@ -387,7 +388,7 @@ impl Observer for Reporter {
         let Some(work) = state.work.get_mut(&phase) else {
             return;
         };
-        // Only what moves is progress: a hang must not look alive.
+        // Only an increase counts as progress: a hang must not look alive.
         let moved = done > work.done;
         (work.done, work.total) = (work.done.max(done), total);
         if moved && state.reported.is_none_or(|last| now - last >= INTERVAL) {
@@ -402,13 +403,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rest_is_told_once_there_is_enough_to_go_by() {
+    fn the_remaining_time_is_estimated_only_after_enough_progress() {
         let took = Duration::from_secs(60);
         assert_eq!(seconds_left(took, 0.0), None);
         assert_eq!(seconds_left(took, 4.9), None);
         assert_eq!(seconds_left(took, 20.0), Some(240));
         assert_eq!(seconds_left(took, 100.0), Some(0));
-        // Fractions add up to a little more.
+        // The sum of the fractions can be slightly above 100.
         assert_eq!(seconds_left(took, 100.1), None);
     }
 }

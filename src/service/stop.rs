@@ -12,11 +12,11 @@ use crate::telemetry::events;
 /// How long requests under way may take once the node stops.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
 
-/// How long closing the files may take, the last checkpoint included: with all else less than the
-/// service manager waits.
+/// How long closing the files may take, including the last checkpoint. The whole stop must take
+/// less time than the service manager waits.
 const CLOSE_TIME: Duration = Duration::from_secs(60);
 
-/// Stops `node`; `drain` has the server take no more requests.
+/// Stops `node`. Dropping `drain` makes the server accept no more requests.
 pub(super) async fn stop(
     node: Node,
     drain: oneshot::Sender<()>,

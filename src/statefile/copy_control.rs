@@ -1,4 +1,4 @@
-//! Who is told how far a copy is, and who may stop it.
+//! Progress reporting and cancellation for a copy.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +33,7 @@ pub trait CopyObserver: Sync {
     fn verified(&self, part: VerifiedPart);
 }
 
-/// For copies that nobody watches.
+/// For copies without progress reporting.
 struct NoObserver;
 
 impl CopyObserver for NoObserver {
@@ -44,14 +44,14 @@ impl CopyObserver for NoObserver {
 
 /// The observer and the stop flag.
 pub struct CopyControl<'a> {
-    /// Who listens.
+    /// Receives the progress reports.
     pub observer: &'a dyn CopyObserver,
-    /// Set by whoever wants the copy to end early.
+    /// Set to end the copy early.
     pub stop: Arc<AtomicBool>,
 }
 
 impl CopyControl<'_> {
-    /// For a copy that nobody watches, such as a snapshot that is made while the node serves.
+    /// For a copy without an observer, such as a snapshot that is made while the node serves.
     #[must_use]
     pub fn unwatched(stop: &Arc<AtomicBool>) -> CopyControl<'static> {
         CopyControl {

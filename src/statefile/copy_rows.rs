@@ -1,5 +1,4 @@
-//! Streaming rows from a source to whatever takes them: first the pairs, then
-//! the idempotent writes.
+//! Streams rows from a source to a consumer: first the pairs, then the idempotent writes.
 //!
 //! One thread reads, and the caller's thread writes. The number of batches between the threads is
 //! bounded, so that memory does not grow with the data. Used batches return to the reader, so that the
@@ -19,7 +18,7 @@ use crate::threads;
 const BATCH_BYTES: usize = 256 << 10;
 /// Batches under way at once.
 const BATCHES: usize = 4;
-/// Most keys that a sampled verification compares (the guide's number).
+/// Maximum number of keys that a sampled verification compares (the guide's number).
 pub const SAMPLE_KEYS: u64 = 100;
 
 /// What a batch holds.
@@ -112,7 +111,7 @@ pub struct SampledRow {
     pub value: Option<String>,
 }
 
-/// Streams all rows of `source` into `write`, and tells what was read.
+/// Streams all rows of `source` into `write`, and returns a summary of what was read.
 ///
 /// # Errors
 /// The source's error if it failed, else that of `write`.
@@ -137,8 +136,8 @@ pub fn stream<T, E: From<SourceError> + Send>(
     stream_rows(scan, rows, control, write)
 }
 
-/// Streams what `scan` hands over into `write`: all rows in key order, then all
-/// idempotent writes in the order of the log.
+/// Streams the output of `scan` into `write`: all rows in key order, then all idempotent writes in
+/// the order of the log.
 pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
     scan: impl FnOnce(&mut RowSender<'_>) -> Result<(), E> + Send,
     rows: u64,

@@ -31,7 +31,7 @@ type Page = [u8; 4096];
 
 /// Most bytes that recovery may keep in memory. Recovery writes the header and
 /// the allocator's bitmaps, under 1/2,000 of the file: 64 MiB would be enough
-/// for more than 100 GB. Past it, an error is better than an exhausted machine.
+/// for more than 100 GB. Beyond the limit, an error is better than running out of memory.
 const MAX_WRITTEN_BYTES: u64 = 64 << 20;
 
 /// Bytes that the kernel is asked to read ahead at a time.
@@ -47,7 +47,7 @@ struct Inner {
     stop: Arc<AtomicBool>,
     bytes_read: AtomicU64,
     largest_read: AtomicU64,
-    /// Where pages are, while children are read ahead.
+    /// The page layout of the file; `Some` only while children are read ahead.
     layout: RwLock<Option<Layout>>,
     written: RwLock<Written>,
 }
@@ -81,7 +81,7 @@ impl Overlay {
         })))
     }
 
-    /// Bytes read so far; grows as redb works, which makes it progress.
+    /// Bytes read so far. The number grows as redb works, so it serves as a measure of progress.
     #[must_use]
     pub fn bytes_read(&self) -> u64 {
         self.0.bytes_read.load(Ordering::Relaxed)
@@ -103,7 +103,7 @@ impl Overlay {
     /// Reads what redb would read.
     ///
     /// # Errors
-    /// When told to stop, when the range lies outside, or when the source cannot be read.
+    /// When a stop was requested, the range is out of bounds, or the source cannot be read.
     pub fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if self.0.stop.load(Ordering::Relaxed) {
             return Err(io::Error::other("stopped"));
@@ -135,17 +135,17 @@ impl Overlay {
     #[must_use]
     pub fn fits_into_memory(&self) -> bool {
         use std::os::unix::fs::MetadataExt as _;
-        let about = self.0.source.metadata();
-        about.is_ok_and(|about| memory::can_hold(about.blocks() * 512))
+        let metadata = self.0.source.metadata();
+        metadata.is_ok_and(|metadata| memory::can_hold(metadata.blocks() * 512))
     }
 
-    /// Whether the kernel shall read all children of a branch at once, when the branch is read. That
-    /// is for a walk over a whole tree that is larger than memory: a disk reads many pages at once
-    /// several times as fast as one after the other.
+    /// Sets whether the kernel reads all children of a branch page ahead when the branch is read.
+    /// This helps a walk over a whole tree that is larger than memory: a disk reads many pages at
+    /// once several times faster than one after the other.
     pub fn read_children_ahead(&self, wanted: bool) {
         let header = wanted.then(|| Header::read(&self.0.source).ok()).flatten();
         if header.is_some() {
-            // What lies around a page is gone again before a walk in key order comes back for it.
+            // Neighbouring pages would be evicted before a walk in key order needs them.
             durable::read_no_more_than_asked(&self.0.source);
         }
         *self.0.layout.write() = header.map(|header| header.layout());
@@ -166,10 +166,10 @@ impl Overlay {
         Ok(())
     }
 
-    /// Has the kernel read the source from end to end into its cache, until
-    /// `enough`. redb visits pages in key order, which on disk is no order at
-    /// all: from a cold cache this makes the check many times faster. Left out
-    /// where the source would not fit into memory and only drive itself out.
+    /// Makes the kernel read the whole source sequentially into its cache, until `enough` is set.
+    /// redb visits pages in key order, which is random order on disk: with a cold cache, this makes
+    /// the check many times faster. Skipped if the source does not fit into memory, because it
+    /// would only evict its own pages.
     pub fn read_ahead(&self, enough: &AtomicBool) {
         let length = self.length();
         if !self.fits_into_memory() {
@@ -390,7 +390,7 @@ mod tests {
         let pages = MAX_WRITTEN_BYTES / PAGE;
         (0..pages).for_each(|page| write(page).unwrap());
         assert!(write(pages).unwrap_err().to_string().contains("more than"));
-        // What is there already can change again.
+        // A page that is already in memory can still be changed.
         write(0).unwrap();
     }
 }

@@ -5,10 +5,10 @@ use crate::format::entry::{Change, Entry, Idempotent, Outcome, Payload};
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::format::record::{self, LogId, RecordError, StoredMembership};
 
-/// The pairs of an engine inside its open transaction: what was set earlier in
-/// the same transaction is seen.
+/// The pairs of an engine inside its open transaction. Reads see earlier writes of the same
+/// transaction.
 pub(super) trait Rows {
-    /// How the engine fails.
+    /// The engine's error type.
     type Error;
     fn get(&mut self, key: &str) -> Result<Option<String>, Self::Error>;
     fn set(&mut self, key: &str, value: &str) -> Result<(), Self::Error>;
@@ -16,9 +16,9 @@ pub(super) trait Rows {
     fn delete(&mut self, key: &str) -> Result<bool, Self::Error>;
 }
 
-/// What idempotent writes did, inside the same transaction.
+/// The records of idempotent writes, inside the same transaction.
 pub(super) trait Remembered: Rows {
-    /// The entry that applied a client's key, and what came of it.
+    /// The index of the entry that applied a client's key, and the record of its outcome.
     fn recall(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
     /// The first in the order of the log.
     fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
@@ -47,7 +47,7 @@ pub(super) fn apply<R: Remembered>(
     outcomes.collect()
 }
 
-/// Applies a request unless its key is remembered; then nothing is done again.
+/// Applies a request, unless its key is remembered: a repeated request changes nothing.
 fn once<R: Remembered>(
     rows: &mut R,
     index: u64,
@@ -118,7 +118,7 @@ fn set_all<R: Rows>(rows: &mut R, pairs: &[(String, String)]) -> Result<(), R::E
         .try_for_each(|(key, value)| rows.set(key, value))
 }
 
-/// How far a batch of entries takes a state machine.
+/// The changes that a batch of entries makes to a state machine's metadata.
 pub(super) struct Advance {
     last: LogId,
     membership: Option<StoredMembership>,
@@ -127,7 +127,7 @@ pub(super) struct Advance {
 }
 
 impl Advance {
-    /// How far `entries` take a state machine that is at `applied`; `None` without entries.
+    /// The changes that `entries` make to a state machine that is at `applied`; `None` without entries.
     pub(super) fn by(entries: &[Entry], applied: &Applied) -> Option<Self> {
         let membership = entries.iter().rev().find_map(|entry| match &entry.payload {
             Payload::Membership(membership) => Some(StoredMembership {

@@ -10,8 +10,8 @@ use crate::format::record::LogId;
 /// Rows between two checks whether to stop: a millisecond, if they are small.
 const ROWS_PER_STOP_CHECK: u64 = 1000;
 
-/// Takes the rows of one view: all pairs in key order, and all idempotent
-/// writes in the order of the log.
+/// Digests the rows of one view: all pairs in key order, and all idempotent writes in the order of
+/// the log.
 pub(super) struct Digesting<'a> {
     stops: [&'a AtomicBool; 2],
     rows: u64,
@@ -20,7 +20,7 @@ pub(super) struct Digesting<'a> {
     idempotency: Digester,
 }
 
-/// Told to stop.
+/// A stop was requested.
 pub(super) struct Stopped;
 
 impl<'a> Digesting<'a> {

@@ -5,8 +5,8 @@
 //! space. A node that accepted writes until the last block was used could do none of it. So a part
 //! of the disk is reserved.
 //!
-//! Asking a file system that hangs for its free space blocks too. So one thread asks, and everybody
-//! else uses its last answer.
+//! A query for free space blocks if the file system hangs. So one thread makes the queries, and all
+//! other threads use its last result.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,17 +19,17 @@ use crate::telemetry::events;
 use crate::telemetry::log_limit::RateLimit;
 use crate::threads::{self, NoThread};
 
-/// Most bytes that stay free: some seconds of writing at full speed into log
-/// and state machine, more than requests in flight can add.
+/// Maximum size of the reserve: some seconds of writing at full speed into log and state machine,
+/// more than requests in flight can add.
 pub const RESERVE_BYTES: u64 = 64 << 20;
-/// Of a small file system one part in so many is reserved: 5 %, as ext4 does.
+/// On a small file system, the reserve is its size divided by this: 5 %, as in ext4.
 pub const RESERVE_PART: u64 = 20;
-/// How often it is checked: what is written between two polls is a small part of the reserve.
+/// How often free space is checked. The writes between two polls use a small part of the reserve.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Shortest time between two messages that writes are refused, or taken again.
+/// Shortest time between two messages that writes are refused, or accepted again.
 const TELL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Too little space to take a write.
+/// Too little space to accept a write.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the disk is nearly full: {free} bytes are free in {}, {needed} must stay free; free some (df -h), \
@@ -52,7 +52,7 @@ pub struct Free {
     pub free: u64,
     /// What must stay free: with less, writes are refused.
     pub reserved: u64,
-    /// In all.
+    /// The total size.
     pub size: u64,
 }
 
@@ -60,7 +60,7 @@ pub struct Free {
 #[derive(Debug)]
 pub struct Space {
     dir: PathBuf,
-    /// What was found last; `None` where the file system cannot be asked.
+    /// The last result; `None` if the file system cannot be queried.
     seen: Mutex<Option<Free>>,
     messages: Mutex<Messages>,
 }
@@ -69,15 +69,15 @@ pub struct Space {
 #[derive(Debug)]
 struct Messages {
     limit: RateLimit,
-    /// Whether the last message said that they are refused.
+    /// Whether the last message said that writes are refused.
     says_full: bool,
 }
 
 impl Space {
-    /// Checks `dir` now, and then ten times a second as long as somebody holds the returned value.
+    /// Checks `dir` now, and then ten times a second until the returned value is dropped.
     ///
     /// # Errors
-    /// When the system has no thread to give.
+    /// When the thread cannot be started.
     pub fn watch(dir: &Path) -> Result<Arc<Self>, NoThread> {
         let space = Arc::new(Self {
             dir: dir.to_owned(),
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_looked_at_again_by_itself() {
+    fn a_full_disk_is_checked_again_automatically() {
         let dir = tempfile::tempdir().unwrap();
         let space = Space::watch(dir.path()).unwrap();
         let full = Free {

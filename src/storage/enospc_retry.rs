@@ -1,14 +1,15 @@
-//! Treats a full disk as a slow one: what fails for lack of space is repeated until it succeeds.
+//! Treats a full disk as a slow one: an operation that lacks space is retried until it succeeds.
 //!
-//! The Raft log does so below redb, which refuses every operation after one failed write. It would
-//! have to be closed and repaired, on a disk that has no room for that. So redb never sees the error,
-//! and reads go on. There is one exception: while a quota keeps the file from growing, redb blocks
-//! reads of it. Only the threads that write wait, and only when they write to a file or extend it.
+//! The Raft log retries below redb, because redb refuses every operation after one failed write.
+//! redb would have to be closed and repaired, on a disk that has no space for that. So redb never
+//! sees the error, and reads continue. There is one exception: while a quota keeps the file from
+//! growing, redb blocks reads of it. Only the threads that write wait, and only when they write to
+//! a file or extend it.
 //!
-//! Applying does so too: an error would end the node, and nothing is lost by waiting.
+//! Applying entries also retries: an error would end the node, and nothing is lost by waiting.
 //!
-//! Every other error is final, above all that of an fsync: afterwards nobody knows what is on the
-//! disk, and a second fsync may succeed without having written it.
+//! Every other error is final, above all a failed fsync: afterwards the content of the disk is
+//! unknown, and a second fsync may succeed without having written the data.
 
 use std::error::Error;
 use std::thread::ThreadId;
@@ -19,15 +20,15 @@ use parking_lot::{Condvar, Mutex};
 use crate::resources::Exhausted;
 use crate::telemetry::{Chain, events};
 
-/// Pause between two tries on a full disk: too short to be noticed by whoever frees space.
+/// Pause between two attempts on a full disk: too short for an operator who frees space to notice.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What the threads that wait and those who ask about it share.
+/// State shared by the threads that wait for space and the threads that query the wait.
 #[derive(Debug)]
 pub(crate) struct EnospcRetry {
-    /// What does not happen while there is no space.
+    /// Log text: the work that stops while there is no space.
     stops: &'static str,
-    /// What happens again then.
+    /// Log text: the work that resumes when there is space again.
     goes_on: &'static str,
     state: Mutex<State>,
     changed: Condvar,
@@ -35,11 +36,11 @@ pub(crate) struct EnospcRetry {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The threads that wait for space, and all others get the error; `None` if all wait.
+    /// The threads that wait for space; all other threads get the error. `None` if all threads wait.
     threads: Option<Vec<ThreadId>>,
-    /// Nobody waits any more.
+    /// Waiting has ended: no thread waits any more.
     over: bool,
-    /// Why somebody waits at the moment.
+    /// Why a thread is waiting at the moment.
     reason: Option<String>,
 }
 
@@ -51,7 +52,7 @@ impl EnospcRetry {
         Self::new(stops, goes_on, threads)
     }
 
-    /// For whoever applies entries.
+    /// For the threads that apply entries.
     pub(crate) fn of_applying() -> Self {
         Self::new("No entry is applied", "entries are applied", None)
     }
@@ -68,26 +69,26 @@ impl EnospcRetry {
         }
     }
 
-    /// Lets the thread that calls this wait from now on.
+    /// From now on, the calling thread waits for space.
     pub(super) fn begin(&self) {
         let mut state = self.state.lock();
         let threads = state.threads.get_or_insert_default();
         threads.push(std::thread::current().id());
     }
 
-    /// Ends all waiting: what cannot be written then fails.
+    /// Ends all waiting: a write that lacks space then fails.
     pub(crate) fn end(&self) {
         self.state.lock().over = true;
         self.changed.notify_all();
     }
 
-    /// Why somebody waits, if so.
+    /// Why a thread is waiting, if one is.
     pub(crate) fn reason(&self) -> Option<String> {
         self.state.lock().reason.clone()
     }
 
-    /// Does `work` until it succeeds, or fails for another reason than space. `lacks` tells what an
-    /// error says there is no room in.
+    /// Repeats `work` until it succeeds, or fails for a reason other than space. `lacks` returns
+    /// the kind of space that an error reports as exhausted.
     pub(crate) fn retry<T, E: Error + 'static>(
         &self,
         mut work: impl FnMut() -> Result<T, E>,
@@ -123,7 +124,7 @@ impl EnospcRetry {
         if state.over || !state.threads.as_ref().is_none_or(waits) {
             return false;
         }
-        // Another thread that waited, and has what it needs, may have taken the reason away.
+        // Another thread that waited and then succeeded may have cleared the reason.
         if !again || state.reason.is_none() {
             let reason = format!("{why}; {}: {}", why.cure(), Chain(error));
             if !again {
@@ -143,7 +144,7 @@ mod tests {
 
     use super::*;
 
-    /// The node said that all was well, and kept the lead, while it could apply nothing.
+    /// Regression test: the node reported no problem, and stayed leader, while it could apply nothing.
     #[test]
     fn the_reason_stays_for_as_long_as_anybody_waits() {
         let space = EnospcRetry::of_applying();
@@ -153,7 +154,7 @@ mod tests {
             tries += 1;
             waits.push(space.reason().is_some());
             if tries == 2 {
-                // Meanwhile somebody else waits, and needs less.
+                // Meanwhile another caller waits, and needs less space.
                 let mut others = vec![Ok(()), full()];
                 space.retry(|| others.pop().unwrap(), Exhausted::of)?;
                 assert_eq!(space.reason(), None);

@@ -21,7 +21,7 @@ pub enum StorageError {
     /// SQLite fails.
     #[error("cannot {operation} {}", path.display())]
     Sqlite {
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
         /// The database.
         path: PathBuf,
@@ -36,11 +36,11 @@ pub enum StorageError {
     Locked {
         /// The database.
         path: PathBuf,
-        /// Who holds it, as far as this process can find out.
+        /// The process that holds the lock, as far as this process can find out.
         holder: String,
     },
-    /// Something has the database open that keeps the write-ahead log from being emptied, or the file
-    /// from being exchanged.
+    /// A user of the database keeps the write-ahead log from being emptied, or the file from being
+    /// exchanged.
     #[error(
         "{} cannot be checkpointed or exchanged while {holder} reads an old state of it, writes to it, or \
          has just opened it: wait for that to end, or end it, then try again",
@@ -49,7 +49,7 @@ pub enum StorageError {
     Pinned {
         /// The database.
         path: PathBuf,
-        /// Who holds it, as far as this process can find out.
+        /// The user of the database, as far as this process can find out.
         holder: String,
     },
     /// redb does not open.
@@ -96,7 +96,7 @@ pub enum StorageError {
     /// A file operation fails.
     #[error(transparent)]
     Durable(#[from] DurableError),
-    /// A snapshot, or the database under a digest, cannot be read or is damaged.
+    /// A snapshot, or the database whose digest is computed, cannot be read or is damaged.
     #[error(transparent)]
     Source(#[from] SourceError),
     /// A snapshot that holds more than a state machine.
@@ -138,7 +138,7 @@ impl StorageError {
         of_io.unwrap_or_else(Exhausted::last_of_sqlite)
     }
 
-    /// Whether only room is missing: the same operation may succeed later.
+    /// Whether the only cause is a lack of space: the same operation may succeed later.
     #[must_use]
     pub fn is_full(&self) -> bool {
         match self {
@@ -158,7 +158,7 @@ impl StorageError {
         }
     }
 
-    /// The database, if only a lock on it is in the way: the same operation may succeed later.
+    /// The database's path, if the only cause is a lock on it: the same operation may succeed later.
     #[must_use]
     pub fn locked(&self) -> Option<&Path> {
         match self {
@@ -173,7 +173,7 @@ impl StorageError {
         match self {
             Self::Open(error) => error.exit(),
             Self::OpenRedb { source, .. } | Self::Redb { source, .. } => in_place::exit(source),
-            // As with a lost lock: a start might find nothing, and begin anew.
+            // As with a lost lock: a restart might find no data, and start empty.
             Self::Replaced(_) => Exit::NoInput,
             Self::Sqlite { .. } => Exit::Io,
             Self::File { source, .. } => Exit::of_io(source),
@@ -187,7 +187,7 @@ impl StorageError {
     }
 }
 
-/// Whether redb failed for want of room.
+/// Whether redb failed for lack of space.
 pub(super) fn is_full_redb(error: &::redb::Error) -> bool {
     matches!(error, ::redb::Error::Io(error) if durable::is_full(error))
 }

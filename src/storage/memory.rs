@@ -1,12 +1,12 @@
 //! A state machine that lives as long as its process.
 //!
-//! What it applies is never durable, and [`persist`](StateMachine::persist) says so: the node never
-//! shortens the log, and a start applies all of it again. But after a snapshot from another node
-//! the log begins anew. So the file of that snapshot is kept, and a start begins with it.
+//! Applied entries are never durable, and [`persist`](StateMachine::persist) reports that: the node
+//! never shortens the log, and a start applies all of it again. But after a snapshot from another
+//! node the log begins anew. So the file of that snapshot is kept, and a start loads it first.
 //!
-//! A snapshot shares the map by reference. The first apply that finds it still being written copies
-//! the map: two pointers for each pair, not the pairs. For a million pairs that is about 50 MB and
-//! a tenth of a second.
+//! A snapshot shares the map by reference. The first apply while the snapshot is still being
+//! written copies the map: two pointers for each pair, not the pairs. For a million pairs that is
+//! about 50 MB and a tenth of a second.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -33,24 +33,24 @@ use crate::statefile::reader::{Metadata, StopScan};
 
 type Pairs = BTreeMap<Arc<str>, Arc<str>>;
 
-/// All that entries change.
+/// The data that entries change.
 #[derive(Clone, Default)]
 struct Data {
     pairs: Pairs,
     /// Idempotent writes, by the index of their entries.
     remembered: BTreeMap<u64, (Arc<str>, IdempotencyRecord)>,
-    /// Where to find them by the client's key.
+    /// The index of each idempotent write, by the client's key.
     by_key: BTreeMap<Arc<str>, u64>,
 }
 
-/// Holds what the last snapshot held, or nothing, until entries are applied.
+/// Starts with the content of the last snapshot, or empty, until entries are applied.
 pub(super) struct Memory {
-    /// Where the snapshot is that was installed last.
+    /// The path of the snapshot that was installed last.
     snapshot: PathBuf,
     /// That file, if there is one.
     file: Mutex<Option<ExaminedFile>>,
     state: RwLock<State>,
-    /// What `state` says of it, a moment later: nobody who asks for this waits for an apply.
+    /// A copy of `state.applied`, updated a moment later, so that its readers do not wait for an apply.
     applied: RwLock<Applied>,
     stop: Arc<AtomicBool>,
 }
@@ -149,7 +149,7 @@ fn of_entry(
     (*index, record.clone())
 }
 
-/// The file at `path`, to be known again.
+/// Opens the file at `path`, so that it can be recognized later.
 fn examined(path: &Path) -> Result<ExaminedFile, StorageError> {
     let file = durable::open(path).and_then(ExaminedFile::new);
     file.map_err(|source| StorageError::File {
@@ -158,7 +158,7 @@ fn examined(path: &Path) -> Result<ExaminedFile, StorageError> {
     })
 }
 
-/// All that the snapshot at `from` holds.
+/// Loads the whole snapshot at `from`.
 fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<State, StorageError> {
     let (source, metadata) = snapshot_file::check(from, stop)?;
     let mut data = Data::default();
@@ -278,12 +278,12 @@ impl StateMachine for Memory {
         Ok(digesting.finish(applied.last_applied))
     }
 
-    /// The rename is the commit point: what is in memory follows it.
+    /// The rename is the commit point: the state in memory is replaced after it.
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         let state = load(from, &self.stop)?;
         let new = examined(from)?;
         durable::fsync(new.file(), from)?;
-        // SQLite would replay them into the new file.
+        // SQLite would replay leftover companions into the new file.
         for companion in names::sqlite_companions(&self.snapshot) {
             durable::remove(&companion)?;
         }
@@ -301,7 +301,7 @@ impl StateMachine for Memory {
         let applied = state.applied.clone();
         let old = std::mem::replace(&mut *self.write(), state);
         self.applied.write().clone_from(&applied);
-        // Not under the lock: it may hold millions of pairs.
+        // Dropped outside the lock: the old state may hold millions of pairs.
         drop(old);
         Ok(applied)
     }

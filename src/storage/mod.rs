@@ -1,20 +1,19 @@
-//! What the node keeps: the Raft log ([`log`]) and the state machine behind it,
-//! which is SQLite, legacy redb, or memory.
+//! The node's storage: the Raft log ([`log`]) and the state machine behind it, which is SQLite,
+//! legacy redb, or memory.
 //!
-//! [`open`] takes what [`migration::prepare`](crate::migration::prepare)
-//! returned and nothing else, so that data which should have been migrated
-//! cannot be opened by mistake.
+//! [`open`] accepts only the result of [`migration::prepare`](crate::migration::prepare), so that
+//! data which should have been migrated cannot be opened by mistake.
 //!
-//! Who promises what:
+//! Guarantees:
 //!
 //! - The log is durable before an entry counts as appended. The state machine on disk may lag
-//!   behind, but is never torn: rows and `last_applied` change in one transaction. What a crash
-//!   takes back is applied again from the log.
+//!   behind, but is never torn: rows and `last_applied` change in one transaction. Changes that a
+//!   crash undoes are applied again from the log.
 //! - So the log may be purged only up to what [`StateMachine::persist`] has
 //!   returned.
-//! - Applying never fails because of what a request says: limits were enforced before it entered
-//!   the log. It fails only because of the disk or another process's lock, and then nothing of the
-//!   batch was applied.
+//! - Applying never fails because of a request's content: limits were enforced before the request
+//!   entered the log. Applying fails only because of the disk or another process's lock, and then
+//!   nothing of the batch was applied.
 
 pub mod disk_reserve;
 pub mod log;
@@ -44,7 +43,7 @@ use crate::fs::durable::{self, DurableError};
 use crate::fs::names;
 use crate::migration::{Prepared, Storage};
 
-/// How far a state machine is.
+/// How far a state machine has applied the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     /// The last applied entry; `None` before the first.
@@ -60,13 +59,13 @@ pub struct Applied {
 /// Which pairs a page shall hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Range {
-    /// What their keys begin with; empty for all.
+    /// The prefix of the keys; empty for all keys.
     pub prefix: String,
     /// The key after which the page begins, exclusive; it need not exist.
     pub after: Option<String>,
-    /// The most pairs; there are more where the last key is too long to be named.
+    /// The maximum number of pairs; exceeded if the last key is too long to be sent in a request.
     pub limit: usize,
-    /// The most bytes of keys and values together; a page holds at least one pair.
+    /// The maximum bytes of keys and values together; a page holds at least one pair.
     pub max_bytes: usize,
 }
 
@@ -108,7 +107,7 @@ pub struct Checkpoint {
     pub database_bytes_after: u64,
 }
 
-/// What the files of a state machine take, in bytes.
+/// The sizes of a state machine's files, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sizes {
     /// The database; 0 for memory.
@@ -117,7 +116,7 @@ pub struct Sizes {
     pub wal: Option<u64>,
 }
 
-/// Work that is done in the order in which it is asked for, counted since the start.
+/// Progress of work that is done in the order of its requests, counted since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Work {
     /// How much was asked for.
@@ -132,8 +131,8 @@ pub trait StateMachine: Send + Sync {
     /// The engine's name, as in the configuration.
     fn backend(&self) -> &'static str;
 
-    /// The values of keys, in one consistent view, in the order of the keys. Once the values have
-    /// 1 MiB, the list ends: the caller asks again for the other keys.
+    /// The values of keys, in one consistent view, in the order of the keys. The list ends once the
+    /// values total 1 MiB: the caller asks again for the other keys.
     ///
     /// # Errors
     /// When the file cannot be read.
@@ -145,7 +144,7 @@ pub trait StateMachine: Send + Sync {
     /// When the file cannot be read.
     fn scan(&self, range: &Range) -> Result<Page, StorageError>;
 
-    /// How far it is.
+    /// How far the state machine has applied the log.
     ///
     /// # Errors
     /// When the file cannot be read or a record is damaged.
@@ -155,11 +154,12 @@ pub trait StateMachine: Send + Sync {
     /// position inside it. Reads that begin afterwards see them.
     ///
     /// # Errors
-    /// When the disk fails, is full ([`StorageError::is_full`]) or somebody else's lock is in
-    /// the way ([`StorageError::locked`]); nothing was applied.
+    /// When the disk fails, is full ([`StorageError::is_full`]) or another process holds a lock
+    /// ([`StorageError::locked`]); nothing was applied.
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError>;
 
-    /// What is left to do after [`apply`](Self::apply), and before the next. No client waits for it.
+    /// Does the remaining work after one [`apply`](Self::apply), before the next. No client waits
+    /// for it.
     fn finish_apply(&self) {}
 
     /// How long to wait before the next [`apply`](Self::apply), so that a write-ahead log that
@@ -168,25 +168,24 @@ pub trait StateMachine: Send + Sync {
         Duration::ZERO
     }
 
-    /// Makes what was applied before the call durable, and returns the last entry that certainly
-    /// is. Applying goes on meanwhile.
+    /// Makes the entries that were applied before the call durable, and returns the last entry that
+    /// is certainly durable. Applying continues meanwhile.
     ///
     /// # Errors
     /// When the disk fails or is full.
     fn persist(&self) -> Result<Option<LogId>, StorageError>;
 
-    /// Writes a consistent copy into the empty file at `to`, as a closed SQLite
-    /// database, whatever the engine. Reading and applying go on meanwhile.
-    /// Not fsynced. Returns how far the copy is.
+    /// Writes a consistent copy into the empty file at `to`, as a closed SQLite database, whatever
+    /// the engine. Reading and applying continue meanwhile. The file is not fsynced. Returns the
+    /// applied state of the copy.
     ///
     /// # Errors
     /// When the disk fails or is full; the file is then to be removed.
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError>;
 
-    /// Computes the digests of one consistent view, in bounded memory, and holds
-    /// on to that view no longer than it takes to read all of it once. Reading and
-    /// applying go on meanwhile. `viewed` is called once it has that view: what is applied
-    /// afterwards is not in it.
+    /// Computes the digests of one consistent view, in bounded memory, and holds that view only as
+    /// long as it takes to read all of it once. Reading and applying continue meanwhile. `viewed`
+    /// is called once the view is taken: entries that are applied afterwards are not in the view.
     ///
     /// # Errors
     /// When the file cannot be read; [`StorageError::Closed`] once `stop` is true.
@@ -211,11 +210,11 @@ pub trait StateMachine: Send + Sync {
     /// When the disk fails, or readers hold on to the log for too long.
     fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError>;
 
-    /// What its files take now.
+    /// The current sizes of its files.
     fn sizes(&self) -> Sizes;
 
-    /// Writes what is only in memory or in a write-ahead log to its place and
-    /// closes the file. Reads fail afterwards.
+    /// Writes data that is only in memory or in a write-ahead log to its final place, and closes
+    /// the file. Reads fail afterwards.
     ///
     /// # Errors
     /// When the file cannot be written; nothing durable is lost by it.
@@ -234,8 +233,8 @@ pub fn open(prepared: &Prepared, pool_size: u32) -> Result<Arc<dyn StateMachine>
     })
 }
 
-/// How far the snapshot at `from` is, as the file itself says; its rows are
-/// checked when it is installed.
+/// The applied state that the snapshot at `from` records in its metadata. Its rows are checked only
+/// when it is installed.
 ///
 /// # Errors
 /// When it is no state machine, or cannot be read.

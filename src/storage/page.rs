@@ -5,13 +5,13 @@ use std::ops::Bound;
 use super::{Page, Range};
 use crate::format::limits::MAX_KEY_BYTES;
 
-/// The longest page, however long its keys are.
+/// A page ends once it exceeds this size, however long its keys are.
 const MOST_BYTES: usize = 8 << 20;
 
-/// Once so many bytes of values are read, the others wait.
+/// A read stops after this many bytes of values; the other keys need another call.
 pub(super) const VALUES_BYTES: usize = 1 << 20;
 
-/// The values of the first of `keys`, until they have [`VALUES_BYTES`].
+/// The values of the leading `keys`, until they total [`VALUES_BYTES`].
 pub(super) fn values<E>(
     keys: &[String],
     mut get: impl FnMut(&str) -> Result<Option<String>, E>,
@@ -53,7 +53,7 @@ impl<'a> Collector<'a> {
         }
     }
 
-    /// Takes the next row; false when no further one is wanted.
+    /// Offers the next row to the page. Returns false when the scan should stop.
     pub(super) fn offer(&mut self, key: &str, value: &str) -> bool {
         if !key.starts_with(&self.range.prefix) {
             return false;

@@ -39,8 +39,8 @@ pub(super) fn check(
     Ok((source, metadata))
 }
 
-/// If its schema is wrong, the error has to ask for a correction on the node that sent it, not
-/// here.
+/// Opens a snapshot. If its schema is wrong, the error must ask for a correction on the node that
+/// sent the snapshot, not on this node.
 fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, StorageError> {
     Source::open(from, Arc::clone(stop)).map_err(|error| match error {
         SourceError::SqliteOpen(OpenError::Foreign { found, .. }) => {
@@ -50,7 +50,7 @@ fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, StorageError> {
     })
 }
 
-/// What a snapshot says of itself.
+/// The applied state that a snapshot records in its metadata.
 pub(super) fn inspect(from: &Path) -> Result<Applied, StorageError> {
     let source = open(from, &Arc::default())?;
     Ok(Applied::from(&source.metadata()?))
@@ -80,16 +80,16 @@ pub(super) fn without_log(path: &Path) -> Result<(), StorageError> {
     })
 }
 
-/// Sets the journal mode without locks, shared memory or syncs: nobody else knows the file.
+/// Sets the journal mode without locks, shared memory or syncs: the file has no other user.
 fn journal(path: &Path, mode: &str) -> rusqlite::Result<()> {
     let connection = alone(path)?;
     connection.pragma_update(None, "journal_mode", mode)?;
     connection.close().map_err(|(_, error)| error)
 }
 
-/// Opens a file that nobody else knows, and that may be lost in a crash.
+/// Opens a file that has no other user, and that may be lost in a crash.
 pub(super) fn alone(path: &Path) -> rusqlite::Result<Connection> {
-    /// Pages are passed on, not kept.
+    /// A small cache: pages only pass through it.
     const CACHE_KIB: i64 = 1024;
     let connection = sqlite::connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;

@@ -26,7 +26,7 @@ pub static BACKUPS: DurationHistogram = DurationHistogram::new();
 pub static BACKUPS_FAILED: Count = Count::new();
 /// When a backup of this node was last verified and kept, in seconds since 1970; 0 if never.
 pub static LAST_BACKUP: Count = Count::new();
-/// How often this node learnt of another leader than before, itself included.
+/// How often this node learnt of a new leader, itself included.
 pub static LEADER_CHANGES: Count = Count::new();
 /// Log lines that an output did not accept.
 pub static LOG_LINES_LOST: Count = Count::new();
@@ -38,7 +38,7 @@ pub static CONNECTION_LIMIT: Count = Count::new();
 pub static HANDSHAKES_FAILED: Count = Count::new();
 /// When the certificate that clients see expires, in seconds since 1970; 0 if there is no certificate.
 pub static CERTIFICATE_EXPIRY: Count = Count::new();
-/// The same value for the certificate that other nodes see.
+/// When the certificate that other nodes see expires, in the same form.
 pub static PEER_CERTIFICATE_ENDS: Count = Count::new();
 
 /// Upper bounds of the buckets, in nanoseconds: from a read in memory to
@@ -108,7 +108,7 @@ impl Drop for CountGuard {
     }
 }
 
-/// How long something took, each time: a histogram.
+/// A histogram of durations.
 #[derive(Debug)]
 pub struct DurationHistogram {
     /// One count per bucket. A time belongs to the first bound that is greater than or equal to the
@@ -122,7 +122,7 @@ pub struct DurationHistogram {
 pub struct Histogram {
     /// All times together, in seconds.
     pub sum: f64,
-    /// How often.
+    /// The number of recorded times.
     pub count: u64,
     /// Each bucket's upper bound in seconds, with the number of times that were above the previous
     /// bound and at most this bound. The last bound is infinite.

@@ -1,11 +1,10 @@
 //! The events that an operator may want to find, each with its own 128-bit
 //! `MESSAGE_ID` that never changes.
 //!
-//! `journalctl MESSAGE_ID=...` finds them, `journalctl -x` explains them with
-//! the text in `systemd/aspen.catalog`, whose `@FIELD@` references are filled
-//! from the fields of the event. So whoever emits an event gives it its
-//! constant and the fields listed beside it, and says everything in the message
-//! too, because text output shows neither:
+//! `journalctl MESSAGE_ID=...` finds them, `journalctl -x` explains them with the text in
+//! `systemd/aspen.catalog`, whose `@FIELD@` references are filled from the fields of the event. So
+//! code that emits an event passes the event's constant and the fields listed beside it. The
+//! message must repeat all information, because text output shows neither the id nor these fields:
 //!
 //! ```
 //! use aspen::telemetry::events;
@@ -44,7 +43,7 @@ macro_rules! events {
         $(#[doc = concat!("Fields: `", stringify!($first), "`" $(, ", `", stringify!($field), "`")*, ".")])?
         pub const $name: &str = $id;)*
 
-        /// Every event in this module, in the order in which a start meets them.
+        /// Every event in this module, in the order in which they occur during a start.
         pub const ALL: &[Event] = &[$(Event {
             name: stringify!($name),
             id: $id,
@@ -56,19 +55,19 @@ macro_rules! events {
 events! {
     /// The daemon has its settings and begins to start.
     NODE_STARTING = "f01604491e4247c6bc0832d1c2df1732" [ASPEN_VERSION, ASPEN_NODE_ID, ASPEN_DATA_DIR];
-    /// The configuration file and the environment or command line disagree; which of them won.
+    /// The configuration file and the environment or command line disagree; says which takes effect.
     CONFIG_CONTRADICTION = "5013be15716e4e74b0f00b5323f79060" [ASPEN_SETTING, ASPEN_CONFIG];
     /// The log file cannot be opened or written.
     LOG_FILE_UNAVAILABLE = "66253629e5ca4e0f9aac63e69b4d4b93" [ASPEN_LOG_FILE];
     /// An output accepted no log lines for so long that some were lost.
     LOG_LINES_LOST = "8fedf93cf6b4452392bc676482451c11" [ASPEN_COUNT];
-    /// The certificate has expired or soon will, or its key is not kept well.
+    /// The certificate has expired or soon will, or its key is not well protected.
     CERTIFICATE_DOUBTFUL = "7efd73bf94e641beb3fc6fc97455ccc1" [ASPEN_CERTIFICATE];
     /// A start made no progress for too long, and has ended itself.
     START_HUNG = "142a774517c641349a9fe682cbb35169" [ASPEN_PHASE, ASPEN_EXIT];
     /// Another process holds the data directory.
     DATA_DIR_LOCKED = "50cb105b368640b093c0670ce845cd77" [ASPEN_DATA_DIR];
-    /// What is on disk and what is configured leave a choice that only a person can make.
+    /// The data on disk and the configuration leave a choice that only an operator can make.
     START_REFUSED = "74bea29056334eed98e23015e36ab527" [ASPEN_DATA_DIR, ASPEN_EXIT];
     /// The node runs on the legacy redb backend.
     BACKEND_DEPRECATED = "abd69cb35e12499bb81964bd3e0d13f3" [ASPEN_SOURCE];
@@ -78,7 +77,7 @@ events! {
     MIGRATION_PHASE = "39f425fd0afd43c8a83e27be4b74c522" [ASPEN_PHASE, ASPEN_KEYS, ASPEN_BYTES, ASPEN_DURATION_MS];
     /// The source has a durable backup.
     MIGRATION_BACKUP = "8f8decaa1f1b4c1c9194f2ebfcaf2ba3" [ASPEN_SOURCE, ASPEN_BACKUP, ASPEN_BYTES];
-    /// A damage of the source that touches no row was mended in memory.
+    /// Damage to the source that affects no row was repaired in memory.
     SOURCE_REBUILT = "840f927ed7c547b78616c66525f801a9" [ASPEN_SOURCE];
     /// The source of a migration is damaged.
     SOURCE_DAMAGED = "f6c616980dad4fbea332c4172ce46d8a" [ASPEN_SOURCE];
@@ -94,11 +93,11 @@ events! {
     MIGRATION_FAILED = "0354f15b63ac4fc498fac7ca82b88893" [ASPEN_SOURCE, ASPEN_PHASE, ASPEN_EXIT];
     /// A migration was stopped on request; the source is as it was.
     MIGRATION_INTERRUPTED = "e8cf0f607520428c893324924c516790" [ASPEN_SOURCE, ASPEN_PHASE];
-    /// What an interrupted migration left half-made was removed.
+    /// The incomplete files of an interrupted migration were removed.
     LEFTOVERS_REMOVED = "822c68d497bf4ee08486dc9566ae752a" [ASPEN_DATA_DIR, ASPEN_COUNT];
-    /// What SQLite keeps beside a database lies there without it, and the node does not use SQLite.
+    /// SQLite companions exist without their database, and the node does not use SQLite.
     COMPANIONS_LEFT = "aaf53aa6996b466397b7f59d9c8c6048" [ASPEN_DATA_DIR, ASPEN_COUNT];
-    /// The database has a second name, and there is no room for a copy that has one alone.
+    /// The database has a second hard link, and there is no space for an unshared copy.
     DATABASE_SHARED = "e01938bcfa8241b09f5cc420601a457d" [ASPEN_PATH];
     /// The data directory is empty, and the configuration says that data was migrated into it.
     DATA_MISSING = "e0730435117842de96f1f3f9f271806c" [ASPEN_DATA_DIR, ASPEN_CONFIG];
@@ -122,7 +121,7 @@ events! {
     NODE_READY = "9eb8feee0a7b48d8ae512242dc0bb760" [ASPEN_STORAGE, ASPEN_HTTP_LISTEN, ASPEN_DURATION_MS];
     /// This node leads.
     LEADERSHIP_GAINED = "f86b6cfb52074a08b6369eb0391d7aa6" [ASPEN_LEADER, ASPEN_TERM];
-    /// This node leads no more; the leader is absent where none is known.
+    /// This node is no longer the leader; the leader field is absent if no leader is known.
     LEADERSHIP_LOST = "f93c6b27f5cd4bf7bd272558e6a1b554" [ASPEN_LEADER, ASPEN_TERM];
     /// A leader that stops could not hand over in time; the others elect one.
     LEADERSHIP_NOT_HANDED_OVER = "2fc67c89d9114f0a9a4216a60521c874" [ASPEN_TERM];
@@ -130,9 +129,9 @@ events! {
     LEADER_CHANGED = "41598a18c3d94d1681a6fcf268550a5a" [ASPEN_LEADER, ASPEN_TERM];
     /// There was a leader and none is known any more.
     LEADER_UNKNOWN = "a8c9d2c8cb6d43fcbe0418355070ef10" [ASPEN_TERM];
-    /// This node was elected and has lost its majority: it leads nobody.
+    /// This node was elected and has lost its majority.
     MAJORITY_LOST = "94de8d27d9214a6494802b681c844cbd" [ASPEN_TERM];
-    /// It has one again, and still leads.
+    /// This node has a majority again, and still leads.
     MAJORITY_REGAINED = "a7ce9756d7c64dae91d4cf5a09f327c8" [ASPEN_TERM];
     /// A member has come to the cluster.
     MEMBER_ADDED = "6ed13e0749a84e4086d8ce0242d24316" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS, ASPEN_VOTER];
@@ -140,7 +139,7 @@ events! {
     MEMBER_CHANGED = "c96913fa8d2b418b99f04dc7e6f88abe" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS, ASPEN_VOTER];
     /// A member has left the cluster.
     MEMBER_REMOVED = "1deb9519c8424b5ab43585df39f5d7f5" [ASPEN_MEMBER];
-    /// The cluster writes what older releases cannot read.
+    /// The cluster now writes entries that older releases cannot read.
     FEATURE_LEVEL_RAISED = "0c5d2f8e8f3b4f0f9ad47b7f4be1c6a2" [ASPEN_FEATURE_LEVEL];
     /// This node is a member of its cluster no more.
     NODE_REMOVED = "ef01b85ad54249e384781dc204d50caf" [ASPEN_MEMBER];
@@ -148,15 +147,15 @@ events! {
     NODE_BARRED = "3f04b424ac964df08a13e04d04ecf6f9" [ASPEN_MEMBER];
     /// This node is alone, and its configuration names other members.
     MEMBERS_MISSING = "8c59440b26cf4f0ba91f4100f4ec3fa3" [ASPEN_MEMBER];
-    /// A member lacks entries that it has confirmed to this leader; it is talked to no more.
+    /// A member lacks entries that it has confirmed to this leader; nothing more is sent to it.
     MEMBER_FORGOT = "f146021f22c443d09aa08a4b1c04143e" [ASPEN_MEMBER];
-    /// Another node is reached, at first or again.
+    /// Another node is reachable, for the first time or again.
     PEER_CONNECTED = "74a571d8c84c487c93bcc57c68f654c1" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS];
     /// Another node cannot be reached.
     PEER_UNREACHABLE = "d7e8d43dac5444fdb6938c71be6a41e9" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS];
-    /// Somebody at the address for other nodes was refused.
+    /// A connection to the address for other nodes was refused.
     PEER_REFUSED = "26750f6ee1d540d88f85a672d17b541b" [ASPEN_PEER_ADDRESS];
-    /// Another node of the cluster sent what this one does not understand.
+    /// Another node of the cluster sent a message that this node does not understand.
     PEER_MISUNDERSTOOD = "49af2173851a49268cf139d75f614568" [ASPEN_MEMBER];
     /// The address for other nodes cannot be listened on.
     PEER_LISTENER_FAILED = "8451a43e765443d28ec71f99069b4fa5" [ASPEN_PEER_ADDRESS];
@@ -164,21 +163,21 @@ events! {
     SNAPSHOT_SENT = "b44f4aa190764dfb986197fcca56bf47" [ASPEN_MEMBER, ASPEN_BYTES, ASPEN_DURATION_MS];
     /// This node has got the whole state from its leader.
     SNAPSHOT_INSTALLED = "32944e9a77aa4f49ab6b5c2e9c6c908f" [ASPEN_MEMBER, ASPEN_BYTES, ASPEN_DURATION_MS];
-    /// A snapshot could not be sent or taken.
+    /// A snapshot could not be sent or received.
     SNAPSHOT_FAILED = "c53ca6cd691b47a48bb0097d29209b08" [ASPEN_MEMBER];
     /// Members hold different data at one entry of the log.
     MEMBERS_DIFFER = "9206e631a8654472bca6632885d4ec07" [ASPEN_INDEX];
-    /// Members that did not hold the same do again.
+    /// Members whose data differed hold the same data again.
     MEMBERS_AGREE = "877dc1250aaf4c7c84fc21baa2a41990" [ASPEN_INDEX];
-    /// The disk is full, or nearly: no write is taken, or those under way wait.
+    /// The disk is full, or nearly: new writes are refused, or running writes wait.
     DISK_FULL = "a31e75aae67c4cf285f26c1e1da72802" [];
     /// There is space again after the disk was full.
     DISK_RECOVERED = "773a5050f01546dfbc7dce017fdb6188" [];
     /// The disk does not answer, or takes seconds for a sync; another node leads if one can.
     DISK_STALLED = "06febe6ed0acbd1327e2e4d31c4d71f3" [ASPEN_DATA_DIR];
-    /// It answers as it should again.
+    /// The disk responds normally again.
     DISK_ANSWERS = "d9f73b15991bbd0a4c1894e19e865503" [ASPEN_DATA_DIR];
-    /// The write-ahead log went into the database; routine ones are added up.
+    /// The write-ahead log was checkpointed; routine checkpoints are reported as totals.
     WAL_CHECKPOINT = "e8d50e25128147e495f54a9ee757d080" [ASPEN_PAGES, ASPEN_WAL_BYTES, ASPEN_DURATION_MS];
     /// The write-ahead log grows, because something reads an old state, or cannot be checkpointed.
     WAL_LARGE = "fefce159299040448f1b24ef1de781d5" [ASPEN_PATH, ASPEN_WAL_BYTES];
@@ -188,19 +187,19 @@ events! {
     STORAGE_FAILED = "ce2cbeb69e7c47de81eab237efeaa740" [];
     /// Another process holds the database's write lock.
     DATABASE_BUSY = "cfa5afcff1934fb9b710ab658c899a0b" [ASPEN_PATH];
-    /// That process has let go of the lock.
+    /// The other process has released the database's write lock.
     DATABASE_FREE = "936f15801df94db08891629f6f6f22de" [ASPEN_DURATION_MS];
-    /// A backup was sent to its end.
+    /// A backup was sent completely.
     BACKUP_SENT = "20d64adb0cf24001bd855b2bea0329f2" [ASPEN_BYTES, ASPEN_LAST_APPLIED, ASPEN_DURATION_MS];
     /// A backup broke off, or could not be made.
     BACKUP_FAILED = "b0f6255d25fe4f2eac93600bd6292436" [];
-    /// Clients open more connections than the node takes.
+    /// Clients open more connections than the node accepts.
     CONNECTIONS_EXHAUSTED = "03bd4cf4adbf45c0917d86d52acc7495" [ASPEN_CONNECTIONS];
     /// The system lets the node accept no connection.
     DESCRIPTORS_EXHAUSTED = "47c17823400e46418ae468b593021541" [];
-    /// A newer certificate could not be taken over.
+    /// A newer certificate could not be put into use.
     CERTIFICATE_KEPT = "6dcbb9c0cd4f4927b60281e307d4eeba" [ASPEN_CERTIFICATE];
-    /// What can be reloaded was; the message says what needs a restart.
+    /// The reloadable settings were reloaded; the message names those that need a restart.
     RELOADED = "99249c65a6d649959c5ef097fd54c85b" [ASPEN_CONFIG];
     /// The configuration was to be reloaded and is wrong.
     NOT_RELOADED = "37107dc11bf84280a9af98e5019689a4" [ASPEN_CONFIG];

@@ -1,5 +1,5 @@
-//! The log file beside the main output: lines appended, opened again after
-//! rotation, and never in the way of the node.
+//! The log file beside the main output. Lines are appended, the file is reopened after rotation,
+//! and it never blocks the node.
 //!
 //! A line that cannot be written is lost, and counted: a disk that is full must
 //! stop neither the node nor its main log. When writing works again the file
@@ -58,7 +58,7 @@ impl TextLogFile {
         Ok(())
     }
 
-    /// Appends one line; the error is that of the first line lost in a row.
+    /// Appends one line. Of consecutive failures, only the first returns an error.
     fn append(&self, line: &[u8]) -> io::Result<()> {
         let mut state = self.state.lock();
         let State { file, lost, torn } = &mut *state;
@@ -85,11 +85,11 @@ impl TextLogFile {
         if first { result } else { Ok(()) }
     }
 
-    /// Appends one line, or says that it cannot.
+    /// Appends one line, or logs a warning if that fails.
     pub(super) fn write(&self, line: &[u8]) {
         if let Err(error) = self.append(line) {
-            // This event comes back here and is lost like the line before it,
-            // silently, since that one was the first.
+            // This warning is also written to this file, and is lost too. That causes no further
+            // warning, because only the first failure returns an error.
             tracing::warn!(
                 target: "aspen::telemetry",
                 MESSAGE_ID = events::LOG_FILE_UNAVAILABLE,
@@ -101,7 +101,7 @@ impl TextLogFile {
     }
 }
 
-/// Writes as much as can be written, and says how much that was.
+/// Writes as many bytes as possible, and returns their number.
 fn write_all(file: &mut File, bytes: &[u8]) -> (usize, io::Result<()>) {
     let mut written = 0;
     while written < bytes.len() {

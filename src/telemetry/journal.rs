@@ -1,8 +1,8 @@
-//! The journal as the place for the log: when, and in which shape.
+//! Logging to the journal: when it is used, and in which format.
 //!
-//! `tracing-journald` makes the entries. It sends where the event happens, and sending waits while
-//! the journal's queue is full: a `systemd-journald` that stands still would stop the node. So an
-//! event is kept as it was, and the thread that waits for the journal gives it to that layer.
+//! `tracing-journald` builds the entries. It sends them on the thread that emits the event, and
+//! sending blocks while the journal's queue is full: a stalled `systemd-journald` would stop the
+//! node. So each event is captured, and the journal's output thread passes it to that layer.
 
 use std::fmt;
 use std::io;
@@ -19,8 +19,8 @@ use super::queue::Queue;
 
 /// Where the journal listens.
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// Most fields that an event can have.
-const MOST_FIELDS: usize = 32;
+/// The maximum number of fields in an event.
+const MAX_FIELDS: usize = 32;
 
 /// Whether standard error is the stream that systemd connected to the journal.
 ///
@@ -40,13 +40,13 @@ fn names(stream: &str, device: u64, inode: u64) -> bool {
         .is_some_and(|(d, i)| d.parse() == Ok(device) && i.parse() == Ok(inode))
 }
 
-/// Whether somebody listens, whatever waits to be read there.
+/// Checks that the journal listens on its socket, even if its queue is full.
 pub(super) fn find() -> io::Result<()> {
     UnixDatagram::unbound()?.connect(SOCKET)
 }
 
-/// Whether an entry may arrive there. Without a free descriptor, that cannot be found out, and the
-/// entry may say just that.
+/// Whether the journal may be listening. Without a free descriptor that cannot be checked, so the
+/// answer is yes: the entry may report exactly that shortage.
 fn may_listen() -> bool {
     let Ok(socket) = UnixDatagram::unbound() else {
         return true;
@@ -54,10 +54,10 @@ fn may_listen() -> bool {
     socket.connect(SOCKET).is_ok()
 }
 
-/// A subscriber of its own and no dispatcher, which would have a say in what is logged.
+/// A separate subscriber without a dispatcher: a dispatcher would affect which events are logged.
 type Entries = Layered<tracing_journald::Layer, Registry>;
 
-/// Waits while the journal's queue is full, as each entry does.
+/// Connects to the journal. Blocks while the journal's queue is full, as sending an entry does.
 ///
 /// Field names get no prefix: `MESSAGE_ID` works only under its own name, and `ASPEN_` is prefix
 /// enough. `SYSLOG_IDENTIFIER` is the name of the program.
@@ -93,7 +93,7 @@ impl<S: Subscriber> Layer<S> for ToJournal {
         let (kept, entries) = (CapturedEvent::of(event), Arc::clone(&self.entries));
         self.queue.push_work(kept.bytes(), move || {
             match connect_once(&entries) {
-                // `tracing-journald` does not tell that nobody listens.
+                // `tracing-journald` does not report that the journal is not listening.
                 Some(entries) if may_listen() => {
                     kept.emit_to(entries);
                     true
@@ -104,7 +104,7 @@ impl<S: Subscriber> Layer<S> for ToJournal {
     }
 }
 
-/// A journal that is being started anew is there for the next entry.
+/// Connects on first use. If the journal is restarting, the next entry tries again.
 fn connect_once(entries: &OnceLock<Entries>) -> Option<&Entries> {
     if entries.get().is_none() {
         let _ = entries.set(connect().ok()?);
@@ -128,7 +128,7 @@ impl CapturedEvent {
         kept
     }
 
-    /// What it takes in memory, about.
+    /// The approximate size in memory.
     fn bytes(&self) -> usize {
         let values = self.values.iter().map(|(_, value)| value.len());
         size_of::<Self>() + values.sum::<usize>()
@@ -138,7 +138,7 @@ impl CapturedEvent {
         let Some((first, _)) = self.values.first() else {
             return;
         };
-        let mut values: [(&Field, Option<&dyn Value>); MOST_FIELDS] = [(first, None); MOST_FIELDS];
+        let mut values: [(&Field, Option<&dyn Value>); MAX_FIELDS] = [(first, None); MAX_FIELDS];
         for (place, (field, value)) in values.iter_mut().zip(&self.values) {
             *place = (field, Some(value as &dyn Value));
         }

@@ -14,7 +14,7 @@ pub(crate) const FEW: usize = 8;
 /// The maximum number of remembered subjects: unknown hosts can connect from any address.
 pub(crate) const MOST_SUBJECTS: usize = 256;
 
-/// Allows one line in each interval, and counts those that it holds back.
+/// Allows one line in each interval, and counts the lines that it suppresses.
 #[derive(Debug)]
 pub(crate) struct RateLimit {
     interval: Duration,

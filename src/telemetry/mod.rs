@@ -1,9 +1,8 @@
 //! The text log: to the journal with fields, or to standard error as text or
 //! JSON, and also to a file if one is configured. In this module it is just "the log".
 //!
-//! [`init`] is called once, when the settings are known; from then on everything
-//! is logged that the macros of `tracing` are called with. For what an operator
-//! may want to find there are [`events`].
+//! [`init`] is called once, when the settings are known; from then on the macros of `tracing` write
+//! to the log. [`events`] lists the events that an operator may want to find.
 //!
 //! Logging never fails, never waits and never stops the node: each output has a
 //! thread that waits for it (`queue`). A line that cannot be written is lost and
@@ -43,11 +42,11 @@ use tracing_subscriber::layer::{Layer, Layered, SubscriberExt};
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 use tracing_subscriber::{Registry, fmt as lines, reload};
 
-/// How long the end of a process waits at most for those who read its log, and whoever opens the
-/// log file for its disk: a reader that lives needs a fraction of it.
-const OUTPUT_TIME: Duration = Duration::from_secs(1);
+/// The longest wait for the log's readers when the process ends, and for the disk when the log file
+/// is opened. A responsive reader needs a fraction of this time.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The ways out of this process.
+/// The queues of this process's log outputs.
 static OUTPUTS: OnceLock<Vec<Queue>> = OnceLock::new();
 
 /// What is logged, and where to.
@@ -64,7 +63,7 @@ pub struct LogOptions<'a> {
 /// Why the log cannot be set up or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// The filter means nothing.
+    /// The filter is invalid.
     #[error(transparent)]
     Filter(#[from] FilterError),
     /// The log file could not be opened again.
@@ -99,7 +98,7 @@ impl TelemetryError {
     }
 }
 
-/// A time as logs, settings and answers have it: in whole milliseconds.
+/// A duration in whole milliseconds, the unit of logs, settings and answers.
 #[must_use]
 pub fn milliseconds(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
@@ -130,15 +129,14 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// When the filter means nothing; the one before stays.
+    /// When the filter is invalid; the previous filter stays.
     pub fn set_filter(&self, filter: &str) -> Result<(), TelemetryError> {
         let filter = log_filter::parse(filter)?;
         self.filter.reload(filter).map_err(TelemetryError::Reload)
     }
 
-    /// Opens the log file under its name, after it has been rotated or what was
-    /// wrong with it has been cured. Does nothing where none is configured.
-    /// Waits for its disk, for a second at most.
+    /// Reopens the log file by name, after it has been rotated or a problem with it has been fixed.
+    /// Does nothing if no file is configured. Waits for the disk for a second at most.
     ///
     /// # Errors
     ///
@@ -150,11 +148,11 @@ impl Handle {
         let (done, opened) = channel();
         let opening = Arc::clone(file);
         queue.run(move || {
-            // Nobody waits any more where the disk took too long.
+            // The receiver is gone if the disk took too long.
             let _ = done.send(opening.reopen());
         });
         let hangs = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "its disk hangs"));
-        let opened = opened.recv_timeout(OUTPUT_TIME).unwrap_or_else(hangs);
+        let opened = opened.recv_timeout(OUTPUT_TIMEOUT).unwrap_or_else(hangs);
         opened.map_err(|source| TelemetryError::File {
             path: file.path().to_owned(),
             source,
@@ -168,19 +166,19 @@ pub fn is_set_up() -> bool {
     OUTPUTS.get().is_some()
 }
 
-/// Waits until all that was logged has arrived, but not for long. Whoever ends the process calls
-/// this before, or its last words may be missing.
+/// Waits, for a limited time, until all logged lines are written. Call this before the process
+/// ends, or its last lines may be missing.
 pub fn flush() {
-    let end = Instant::now() + OUTPUT_TIME;
+    let end = Instant::now() + OUTPUT_TIMEOUT;
     for output in OUTPUTS.get().into_iter().flatten() {
         output.flush(end);
     }
 }
 
-/// The same before something is reported as done, because its log lines may be looked for then. An
-/// output that stands still is waited for once.
+/// Like `flush`, but waits only once for a stalled output. Call this before an operation is
+/// reported as done, because its log lines may be searched for then.
 pub fn flush_unless_stuck() {
-    let end = Instant::now() + OUTPUT_TIME;
+    let end = Instant::now() + OUTPUT_TIMEOUT;
     for output in OUTPUTS.get().into_iter().flatten() {
         output.flush_unless_stuck(end);
     }
@@ -196,9 +194,9 @@ impl Drop for FlushOnDrop {
     }
 }
 
-/// Prints the error that ends a process without a log to standard error, and does not wait long for
-/// a reader. In the journal each line has its priority, as in `sd-daemon(3)`. What others put into the
-/// error, such as a node that `aspenctl` asked, does not reach the terminal as it is.
+/// Prints the fatal error of a process that has no log to standard error, and does not wait long for a
+/// reader. In the journal each line has its priority, as in `sd-daemon(3)`. Control characters are
+/// escaped: the error may hold text from elsewhere, such as a node that `aspenctl` asked.
 pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
     let priority = if journal::is_stderr() { "<3>" } else { "" };
     let text = format!("{program}: {}", Chain(error));
@@ -215,8 +213,8 @@ pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
         }
     };
     match threads::start("log", print) {
-        Ok(_) => drop(printed.recv_timeout(OUTPUT_TIME)),
-        // What cannot be had may be what failed.
+        Ok(_) => drop(printed.recv_timeout(OUTPUT_TIMEOUT)),
+        // A lack of threads may be the very error to print.
         Err(_) => drop(io::stderr().write_all(text.as_bytes())),
     }
 }
@@ -229,7 +227,7 @@ pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
 ///
 /// # Errors
 ///
-/// When the filter means nothing, the process has a log already, or the system has no threads to give.
+/// When the filter is invalid, the process has a log already, or the system cannot start a thread.
 pub fn init(options: &LogOptions<'_>) -> Result<Handle, TelemetryError> {
     let filter = log_filter::parse(options.filter)?;
     let (main, unreachable) = main_output(options.format, journal::is_stderr, journal::find);
@@ -238,9 +236,9 @@ pub fn init(options: &LogOptions<'_>) -> Result<Handle, TelemetryError> {
     let opened = handle.reopen_file();
     subscriber.try_init().map_err(TelemetryError::Init)?;
     let file_queue = handle.file.as_ref().map(|(_, queue)| queue.clone());
-    // In this order, because what is wrong with the file is logged to the main output.
+    // The file comes first, because its errors are logged to the main output.
     let outputs = file_queue.into_iter().chain([main_queue]).collect();
-    // The first, as the subscriber is.
+    // This is the first call: otherwise `try_init` would have failed.
     let _ = OUTPUTS.set(outputs);
     panics::tell_by(log_panic);
 
@@ -262,7 +260,7 @@ pub fn init(options: &LogOptions<'_>) -> Result<Handle, TelemetryError> {
     Ok(handle)
 }
 
-/// Standard error would have the thread that panics wait for its reader.
+/// Logs a panic. A direct write to standard error could block the panicking thread on its reader.
 fn log_panic(panic: &PanicHookInfo<'_>) {
     let backtrace = Backtrace::capture();
     let backtrace = match backtrace.status() {
@@ -294,7 +292,7 @@ fn assemble(
         let written = Arc::clone(&file);
         let queue = Queue::start("the log file", "log-file", move |line| {
             written.write(line);
-            // It counts and tells by itself what is missing from it.
+            // The file counts and reports its lost lines itself.
             true
         })?;
         Ok((file, queue))
@@ -311,7 +309,7 @@ fn assemble(
     Ok((subscriber, handle))
 }
 
-/// Where the log goes first of all, and in which shape.
+/// The main output of the log, and its format.
 #[derive(Debug)]
 enum Main {
     Journal,
@@ -319,7 +317,7 @@ enum Main {
     Json,
 }
 
-/// The main output, and why it is not the journal although it should be.
+/// Chooses the main output. Also returns the error if the journal is wanted but unreachable.
 fn main_output(
     format: LogFormat,
     stderr_is_journal: impl FnOnce() -> bool,
@@ -365,14 +363,14 @@ fn start(main: Main) -> Result<(Output, Queue), NoThread> {
     })
 }
 
-/// Colours only for a person, and only one who has not said no (<https://no-color.org>).
+/// Colours only on a terminal, and only if the user has not opted out (<https://no-color.org>).
 fn stderr_has_colours() -> bool {
     let declined = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     io::stderr().is_terminal() && !declined
 }
 
-/// Lines of text. Errors of the writer are dropped: `tracing-subscriber` would
-/// report them on standard error, and panic where that is what failed.
+/// Lines of text. Errors of the writer are dropped: `tracing-subscriber` would report them on
+/// standard error, and panic if standard error itself has failed.
 fn text_output<W>(writer: W, colours: bool) -> Output
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,

@@ -18,7 +18,7 @@ use parking_lot::{Condvar, Mutex};
 use super::{counters, events};
 use crate::threads::{self, NoThread};
 
-/// Most bytes that wait for one output: some 20,000 lines.
+/// The maximum bytes queued for one output: about 20,000 lines.
 const MOST_BYTES: usize = 4 << 20;
 
 /// The queue of one output; clones share the queue. Its thread lives as long as the process.
@@ -27,7 +27,7 @@ pub(super) struct Queue(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// What the output is called.
+    /// The name of the output in messages.
     output: &'static str,
     state: Mutex<State>,
     /// Signals that the queue has an item.
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_logs_does_not_wait_for_an_output_that_takes_nothing() {
+    fn logging_does_not_wait_for_a_blocked_output() {
         let (go_on, stuck) = channel::<()>();
         let (written, lines) = channel();
         let queue = Queue::start("the test", "test", move |line| {
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_an_output_refuses_are_counted_and_told_once_it_accepts_one() {
+    fn lines_that_an_output_refuses_are_counted_and_reported_once_it_accepts_one() {
         let (written, lines) = channel();
         let queue = Queue::start("the test", "test", move |line| {
             let accepts = line != b"refused";

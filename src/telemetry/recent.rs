@@ -9,7 +9,7 @@ use tracing_subscriber::layer::{Context, Layer};
 
 use super::text;
 
-/// Most events that are kept.
+/// The maximum number of events that are kept.
 const MOST: usize = 12;
 
 static RECENT: Mutex<VecDeque<RecentEvent>> = Mutex::new(VecDeque::new());
@@ -19,7 +19,7 @@ static RECENT: Mutex<VecDeque<RecentEvent>> = Mutex::new(VecDeque::new());
 pub struct RecentEvent {
     /// When.
     pub at: SystemTime,
-    /// How bad it is.
+    /// Its severity.
     pub level: Level,
     /// The log message, without its fields.
     pub message: String,

@@ -70,8 +70,7 @@ impl<'writer> FormatFields<'writer> for Text {
     }
 }
 
-/// The line that [`Text`] would make of an event of our own, for a place from
-/// which no event can be emitted.
+/// Formats a line as [`Text`] would format one of Aspen's events, for code that cannot emit an event.
 pub(super) fn line(at: Level, target: &str, message: &str) -> String {
     let mut text = String::new();
     let mut writer = Writer::new(&mut text);
@@ -125,7 +124,7 @@ struct EventText {
 
 impl EventText {
     fn record(&mut self, field: &Field, value: fmt::Arguments<'_>) {
-        // A `Debug` that fails has written what it could.
+        // Errors are ignored: a `Debug` that fails has written what it could.
         match field.name() {
             "message" => {
                 let _ = Escaped(&mut self.message).write_fmt(value);
@@ -168,8 +167,8 @@ impl Visit for EventText {
     }
 }
 
-/// `text` on one line, without what a terminal obeys: such characters are shown as a program would
-/// write them, `\n` for the end of a line.
+/// Returns `text` on one line, without characters that control a terminal: these are escaped as in
+/// source code, for example `\n` for a line break.
 #[must_use]
 pub fn visible(text: &str) -> String {
     let mut shown = String::new();
@@ -178,13 +177,13 @@ pub fn visible(text: &str) -> String {
     shown
 }
 
-/// The same, but the ends of lines stay.
+/// Like `visible`, but keeps line breaks.
 #[must_use]
 pub fn visible_lines(text: &str) -> String {
     text.split('\n').map(visible).collect::<Vec<_>>().join("\n")
 }
 
-/// Writes to a string what can stand in one line.
+/// Writes to a string, and escapes the characters that are not safe within one line.
 struct Escaped<'a>(&'a mut String);
 
 impl Write for Escaped<'_> {

@@ -1,10 +1,9 @@
 //! Writes the result of a migration into the text of the configuration file: sets
 //! `cluster.storage_backend` and the table `[cluster.migrated]`. A pure function.
 //!
-//! `toml_edit` parses and says where everything is; the change is then spliced
-//! into the text at those places. Its own printer is not used, since it groups
-//! dotted keys that the operator wrote apart, and turns CRLF into LF: spliced,
-//! every other byte stays by construction.
+//! `toml_edit` parses the text and gives the position of every item; the change is then spliced into
+//! the text at those positions. The printer of `toml_edit` is not used: it groups dotted keys that the
+//! operator wrote apart, and turns CRLF into LF. Splicing keeps every other byte by construction.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +17,7 @@ const BACKEND: &str = "storage_backend";
 const MIGRATED: &str = "migrated";
 /// The key that a record has only if something was ever applied.
 const LAST_APPLIED: &str = "last_applied";
-/// What `cluster` and the record begin with where they have to be begun.
+/// The first lines of `cluster` and of the record, for when these tables have to be created.
 const CLUSTER_HEADER: &[&str] = &["[cluster]"];
 const RECORD_HEADER: &[&str] = &[
     "# Written by aspen-node after it migrated this node's data.",
@@ -29,7 +28,7 @@ const RECORD_HEADER: &[&str] = &[
 type Row = (&'static str, Value);
 
 fn record(migrated: &Migrated) -> Vec<Row> {
-    // A count beyond TOML's integers is beyond any disk.
+    // No disk can hold a count that exceeds TOML's integers.
     let number = |n: u64| Value::from(i64::try_from(n).unwrap_or(i64::MAX));
     let mut rows = vec![
         ("from", migrated.from.name().into()),
@@ -56,7 +55,7 @@ fn line((key, value): &Row) -> String {
     format!("{key} = {value}")
 }
 
-/// What a person should write instead.
+/// The lines that an operator should add by hand if the rewrite fails.
 pub(super) fn by_hand(migrated: &Migrated) -> String {
     let mut lines = vec![
         format!("[{CLUSTER}]"),
@@ -74,10 +73,10 @@ pub(super) fn has_record(text: &str) -> bool {
     parse(text).ok().and_then(cluster).is_some()
 }
 
-/// The text that says that the node was migrated; the same text if it does already.
+/// Returns `text` with the migration recorded; unchanged if it has the record already.
 ///
 /// # Errors
-/// When `text` is no TOML, or says `cluster` in a form that cannot be extended.
+/// When `text` is not valid TOML, or has `cluster` in a form that cannot be extended.
 pub(super) fn edit(text: &str, migrated: &Migrated) -> Result<String, Failure> {
     let document = parse(text)?;
     let cluster = Form::of(document.get(CLUSTER), CLUSTER)?;
@@ -122,7 +121,7 @@ enum Form<'a> {
     Implied(&'a Table),
     /// With a header, which ends at the offset.
     Header(&'a Table, usize),
-    /// As the front of dotted keys.
+    /// As the prefix of dotted keys.
     Dotted(&'a Table),
     /// Between braces, the first of which is at the offset.
     Inline(&'a InlineTable, usize),
@@ -156,7 +155,7 @@ struct Edits<'a> {
     text: &'a str,
     line_end: &'static str,
     splices: Vec<(Range<usize>, String)>,
-    /// Lines to follow the text.
+    /// Lines to append to the text.
     tail: Vec<String>,
 }
 
@@ -171,8 +170,8 @@ impl<'a> Edits<'a> {
         }
     }
 
-    /// Gives the keys of a table these values; `header` has the lines that it begins
-    /// with where it has to be begun.
+    /// Sets the keys of a table to these values. If the table has to be created, it begins with the
+    /// lines of `header`.
     fn set(&mut self, form: &Form<'_>, header: &[&str], rows: &[Row]) -> Result<(), Failure> {
         let mut missing = Vec::new();
         for row in rows {
@@ -202,7 +201,7 @@ impl<'a> Edits<'a> {
         Ok(())
     }
 
-    /// A new table at the end of the file, where nothing can come into its way.
+    /// Appends a new table at the end of the file, where it cannot interfere with other lines.
     fn begin(&mut self, header: &[&str], lines: Vec<String>) {
         let text = self.text.trim_start_matches('\u{feff}');
         let apart = text.is_empty() || text.ends_with("\n\n") || text.ends_with("\n\r\n");
@@ -227,7 +226,7 @@ impl<'a> Edits<'a> {
         }
     }
 
-    /// Before the first of the table's keys, written as that is.
+    /// Inserts `lines` before the table's first key, with the same dotted prefix.
     fn insert_dotted(&mut self, table: &dyn TableLike, lines: &[String]) -> Result<(), Failure> {
         let first = table
             .iter()
@@ -297,7 +296,7 @@ impl<'a> Edits<'a> {
     }
 }
 
-/// Whether two values mean the same, of the kinds that a record holds.
+/// Whether two values are equal. Handles only the types that a record holds.
 fn same(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::String(a), Value::String(b)) => a.value() == b.value(),
@@ -311,8 +310,8 @@ fn same(a: &Value, b: &Value) -> bool {
     }
 }
 
-/// The last look before the file is replaced: the new text says what it should,
-/// and of everything else exactly what the old one said.
+/// The last check before the file is replaced: the new text has the backend and the record, and all
+/// other values are exactly as in the old text.
 pub(super) fn check(old: &str, new: &str, migrated: &Migrated) -> Result<(), Failure> {
     let form = |key| Failure::Form { key };
     let (old_document, new_document) = (parse(old)?, parse(new).map_err(|_| form(CLUSTER))?);
@@ -339,7 +338,7 @@ pub(super) fn check(old: &str, new: &str, migrated: &Migrated) -> Result<(), Fai
     }
 }
 
-/// Every value as it is written, by its path; not those that a rewrite is about.
+/// The text of every value by its path, except the values that a rewrite changes.
 fn leaves<'a>(text: &'a str, document: &Document<&str>) -> BTreeMap<Vec<String>, &'a str> {
     let mut found = BTreeMap::new();
     collect(text, document.as_item(), &mut Vec::new(), &mut found);

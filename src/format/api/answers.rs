@@ -1,4 +1,4 @@
-//! What nodes answer.
+//! The response bodies of nodes.
 
 use std::borrow::Cow;
 
@@ -268,7 +268,7 @@ impl Status {
 }
 
 impl Member {
-    /// What it is to the cluster, as `membership` of its own `/status` has it.
+    /// `voter` or `learner`, as in `membership` of the member's own `/status`.
     pub(crate) fn membership(&self) -> &'static str {
         if self.voter { "voter" } else { "learner" }
     }

@@ -1,5 +1,5 @@
-//! What clients send. Nodes read it strictly: a slip in `expect` must not turn into an
-//! unconditional write.
+//! The request bodies of clients. Nodes parse them strictly: a typo in `expect` must not turn into
+//! an unconditional write.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -54,8 +54,8 @@ pub(crate) struct ReadBatch {
     pub(crate) delete: First<String>,
 }
 
-/// As many items of a list as a batch may have. The others are only counted: a body has room for
-/// millions of empty keys, which take ten times as much in memory.
+/// The first items of a list, up to the limit of a batch. The others are only counted: a body has
+/// room for millions of empty keys, which need ten times as much space in memory.
 pub(crate) struct First<T> {
     pub(crate) items: Vec<T>,
     pub(crate) others: usize,
@@ -116,7 +116,7 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<T> {
     serde_json::from_slice(bytes).map(|Object(body)| body)
 }
 
-/// Tells a field that is null from one that is not there.
+/// Distinguishes a null field from a missing one.
 fn given<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<String>>, D::Error> {
     Option::deserialize(from).map(Some)
 }
@@ -153,7 +153,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for First<T> {
     }
 }
 
-/// A struct that is written as an object: serde takes an array of its fields too.
+/// A struct that must be written as an object. By default, serde also accepts an array of its fields.
 pub(crate) struct Object<T>(pub(crate) T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {

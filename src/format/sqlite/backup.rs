@@ -1,13 +1,13 @@
 //! The mark of a backup that was made of a running node.
 //!
-//! A backup is a complete state machine. If somebody puts it in the place of `state-machine.db`, a
-//! node must not use it: the Raft log beside it does not go on from there, and SQLite would replay
-//! an old write-ahead log into it. So a backup says what it is, in the header's application id
-//! (<https://sqlite.org/fileformat2.html#application_id>), which nothing else uses: a start refuses
-//! it, and a restore makes a file without it.
+//! A backup is a complete state machine. If an operator puts it in place of `state-machine.db`, a node
+//! must not use it: the Raft log beside it does not continue from that state, and SQLite would replay
+//! an old write-ahead log into it. So a backup has a mark in the header's application id
+//! (<https://sqlite.org/fileformat2.html#application_id>), which nothing else uses. A starting node
+//! refuses a marked file, and a restore makes a file without the mark.
 //!
-//! SQLite has no checksums: where a byte of a value changes on the disk, it reads another value. So
-//! whoever keeps a backup also writes into it [what it holds](Contents).
+//! SQLite has no checksums: if a byte of a value changes on the disk, SQLite returns a different value.
+//! So the program that saves a backup also writes [a summary of the contents](Contents) into it.
 
 use std::fs::File;
 use std::io;
@@ -19,13 +19,13 @@ use serde::{Deserialize, Serialize};
 
 use super::OpenError;
 
-/// The application id of a backup, and where in a database it is.
+/// The application id of a backup, and its offset in a database file.
 const APPLICATION_ID: [u8; 4] = *b"AspB";
 const APPLICATION_ID_OFFSET: u64 = 68;
 /// Key of the [`Contents`] in the metadata table.
 const CONTENTS_KEY: &str = "backup_contents";
 
-/// Marks the database in `file`, which nobody has open.
+/// Marks the database in `file`. No connection may have it open.
 ///
 /// # Errors
 /// When it cannot be written.
@@ -33,10 +33,10 @@ pub fn mark(file: &File) -> io::Result<()> {
     file.write_all_at(&APPLICATION_ID, APPLICATION_ID_OFFSET)
 }
 
-/// Whether the database in `file` is a backup, whatever lies beside it.
+/// Whether the database in `file` is a backup, regardless of its companion files.
 ///
 /// # Errors
-/// When it cannot be read. One that is too short to have a mark has none.
+/// When it cannot be read. A file that is too short for a mark counts as unmarked.
 pub fn is_marked(file: &File) -> io::Result<bool> {
     let mut found = [0; APPLICATION_ID.len()];
     match file.read_exact_at(&mut found, APPLICATION_ID_OFFSET) {
@@ -46,26 +46,26 @@ pub fn is_marked(file: &File) -> io::Result<bool> {
     }
 }
 
-/// What a backup held when it was made.
+/// A summary of a backup's contents at the time it was made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
-    /// When that was, RFC 3339, UTC.
+    /// When the backup was made, RFC 3339, UTC.
     pub made_at: String,
     /// How many keys.
     pub keys: u64,
     /// XXH3-128 of all rows.
     pub checksum: String,
-    /// The same of what is remembered of idempotent writes.
+    /// XXH3-128 of the records of idempotent writes.
     pub idempotency_checksum: String,
-    /// The same of the metadata, without this record.
+    /// XXH3-128 of the metadata, without this record.
     pub metadata_checksum: String,
-    /// The cluster's id, as the node reported it: that of a node alone on data of an older release is
-    /// not in the state machine.
+    /// The cluster's id, as the node reported it. A single node that runs on data of an older release
+    /// does not have the id in its state machine.
     #[serde(default)]
     pub cluster_id: Option<String>,
 }
 
-/// Writes into the backup at `path`, which nobody has open, what it holds.
+/// Writes `contents` into the backup at `path`. No connection may have the backup open.
 ///
 /// # Errors
 /// When it cannot be written.
@@ -87,7 +87,8 @@ pub fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError>
     })
 }
 
-/// Takes out of the metadata what a backup held. What a later release wrote may not be understood.
+/// Removes the summary of a backup from the metadata and returns it. A summary that a later release
+/// wrote may fail to decode.
 pub fn take_contents(
     records: &mut std::collections::BTreeMap<String, Vec<u8>>,
 ) -> Option<Contents> {

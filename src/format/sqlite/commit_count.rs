@@ -1,22 +1,21 @@
-//! Which write-ahead log belongs to a database.
+//! Checks whether a write-ahead log belongs to a database.
 //!
-//! SQLite plays any whole log into the database that lies beside it. Where somebody has put an older
-//! copy of one of the two back, old and new pages are mixed, and most of the time nothing notices. So
-//! the states of a database are told apart by the entries that its commits have applied: the count
-//! only grows. The first commit of each log notes the count, as the database has it before, in a field
-//! of the header that SQLite keeps for applications (`user_version`,
-//! <https://sqlite.org/fileformat2.html>). A checkpoint copies the log's pages from there on. So the
-//! count in the database alone is never lower than that at the beginning of its log, and never higher
-//! than that of both together.
+//! SQLite replays any intact log into the database beside it. If an older copy of one of the two files
+//! was put back, old and new pages are mixed, usually without any error. So a count identifies each
+//! state of a database: the number of entries that its commits have applied. The count only grows. The
+//! first commit of each log records the count from before that commit, in a field of the header that
+//! SQLite keeps for applications (`user_version`, <https://sqlite.org/fileformat2.html>). A checkpoint
+//! copies the log's pages from there on. So the count in the database alone is never lower than the
+//! count at the beginning of its log, and never higher than the count of database and log together.
 //!
-//! The header is on the first page, and SQLite writes the pages of a commit in their order. So the note
-//! is at a known place of the log. It has no commit of its own: a log with nothing else would not tell
-//! how far it leads. Later commits leave the field as it is, since each would have to write that page,
-//! too.
+//! The header is on the first page, and SQLite writes the pages of a commit in their order. So the
+//! recorded count is at a known offset in the log. It has no commit of its own: a log with only that
+//! commit would not show how far the log extends. Later commits leave the field unchanged, since each
+//! of them would have to write the first page, too.
 //!
-//! The first page may carry an older note, or none (0), where another program or a release before 0.2
-//! began the log. Then less is known of that log, and nothing is wrong. The same holds after a first
-//! commit that was larger than the page cache: it begins with other pages.
+//! The first page may hold an older count, or none (0), if another program or a release before 0.2
+//! began the log. Then less is known about that log, which is not an error. The same is true if the
+//! first commit was larger than the page cache: such a commit begins with other pages.
 
 use std::fs::File;
 use std::io;
@@ -33,7 +32,7 @@ const OFFSET: usize = 60;
 /// (<https://sqlite.org/fileformat2.html#wal_file_format>).
 const HEADERS: usize = 32 + 24;
 
-/// The count that is noted at the beginning of a log; `None` if there is none.
+/// The count that is recorded at the beginning of a log; `None` if there is none.
 ///
 /// # Errors
 /// When it cannot be read.
@@ -47,7 +46,7 @@ pub fn at_beginning(log: &File) -> io::Result<Option<u32>> {
         let bytes = bytes.get(at..).and_then(<[u8]>::first_chunk::<4>);
         bytes.map_or(0, |bytes| u32::from_be_bytes(*bytes))
     };
-    // Of this log, and not left of an older one; and the first page.
+    // The frame must belong to this log, not be left over from an older one, and must hold page 1.
     let is_of_log = bytes[16..24] == bytes[40..48];
     let noted = (is_of_log && number(32) == 1).then(|| number(HEADERS + OFFSET));
     Ok(noted.filter(|count| *count != 0))
@@ -69,7 +68,7 @@ pub fn seen_by(connection: &Connection) -> rusqlite::Result<u32> {
         .flatten()
         .map(|last| last.index.wrapping_add(1));
     let applied = u32::try_from(next.unwrap_or(0) & u64::from(u32::MAX)).unwrap_or(0);
-    // The field never goes back, whoever wrote it.
+    // The field never decreases, whichever program wrote it.
     let noted = connection.query_row("PRAGMA user_version", [], |row| row.get::<_, i32>(0))?;
     let noted = noted.cast_unsigned();
     Ok(match noted != 0 && is_upto(applied, noted) {
@@ -78,7 +77,7 @@ pub fn seen_by(connection: &Connection) -> rusqlite::Result<u32> {
     })
 }
 
-/// Notes the count, in the transaction that is open and has changed nothing yet.
+/// Records the count in the open transaction, which must not have changed anything yet.
 ///
 /// # Errors
 /// When SQLite cannot read or write it.
@@ -87,8 +86,8 @@ pub fn note(connection: &Connection) -> rusqlite::Result<()> {
     connection.pragma_update(None, "user_version", count.cast_signed())
 }
 
-/// Whether a log that begins with one count goes on from a database that has another, and together
-/// they have a third.
+/// Whether a log continues a database. The arguments are the counts at the beginning of the log, in the
+/// database alone, and in the database with its log.
 #[must_use]
 pub fn belong_together(at_beginning: Option<u32>, in_database: u32, with_log: u32) -> bool {
     is_upto(in_database, with_log)
@@ -96,7 +95,7 @@ pub fn belong_together(at_beginning: Option<u32>, in_database: u32, with_log: u3
             .is_none_or(|beginning| in_database == with_log || is_upto(beginning, in_database))
 }
 
-/// Whether `b` is not lower than `a`. The count begins anew after 2^32 entries.
+/// Whether `b` is not lower than `a`. The count wraps around after 2^32 entries.
 fn is_upto(a: u32, b: u32) -> bool {
     b.wrapping_sub(a) <= u32::MAX / 2
 }

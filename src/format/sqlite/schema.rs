@@ -1,11 +1,10 @@
 //! What a state machine in SQLite may contain.
 //!
-//! A trigger changes values that were confirmed, a view or a virtual table
-//! can stand under the name of a table of ours, and an unknown table holds data
-//! that a copy would leave behind. So the schema of a file that comes in is
-//! compared with the statements that make the tables, word by word: whatever
-//! else a definition can say (checks, defaults, collations, generated columns)
-//! is one word too many. What `ANALYZE` writes is derived, and allowed.
+//! A trigger changes values that were confirmed, a view or a virtual table can have the name of one of
+//! Aspen's tables, and an unknown table holds data that a copy would leave behind. So the schema of an
+//! incoming file is compared with the statements that make the tables, word by word: any addition to a
+//! definition (checks, defaults, collations, generated columns) is refused. The tables that `ANALYZE`
+//! writes hold derived data and are allowed.
 
 use std::path::Path;
 
@@ -20,15 +19,15 @@ use crate::fs::shell;
 /// The tables of all releases.
 const OURS: [&str; 5] = [KV, META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY];
 
-/// Tables that SQLite makes by itself: the statistics of `ANALYZE`, and the
-/// counters that are left of a table with `AUTOINCREMENT` and cannot be dropped.
-const SQLITES: &str = "\
+/// Tables that SQLite makes by itself: the statistics of `ANALYZE`, and the counters that a table with
+/// `AUTOINCREMENT` leaves behind, which cannot be dropped.
+const SQLITE_TABLES: &str = "\
 CREATE TABLE sqlite_stat1(tbl,idx,stat);
 CREATE TABLE sqlite_stat4(tbl,idx,neq,nlt,ndlt,sample);
 CREATE TABLE sqlite_sequence(name,seq);";
 
-/// Most characters of a statement that may be one of ours. What others wrote may be long, and its
-/// words take many times as much memory.
+/// Maximum characters of a statement that may be Aspen's. A foreign statement may be long, and its
+/// tokens take many times as much memory as its text.
 const MOST_CHARACTERS: usize = 4096;
 
 /// A row of `sqlite_schema`.
@@ -44,7 +43,7 @@ struct Object {
 impl Object {
     fn is_known(&self, known: &[Vec<String>]) -> bool {
         match &self.sql {
-            // It belongs to a constraint, and the table's own statement says which those are.
+            // The index belongs to a constraint, and the table's own statement defines the constraints.
             None => {
                 let name = format!("sqlite_autoindex_{}_", self.table);
                 self.kind == "index"
@@ -62,8 +61,8 @@ impl Object {
         }
     }
 
-    /// Whether the file is a state machine once this is dropped. Not if its name has a control
-    /// character: the command that is printed could not be pasted into a shell.
+    /// Whether the file is still a state machine after this object is dropped. False if the object's
+    /// name has a control character: the command that is printed could not be pasted into a shell.
     fn is_removable(&self) -> bool {
         let is_ours = OURS
             .iter()
@@ -81,17 +80,16 @@ impl Object {
     fn drop(&self) -> String {
         let name = self.name.replace('"', "\"\"");
         match self.kind.as_str() {
-            // The tables behind a virtual one go with it.
+            // Dropping a virtual table also drops its shadow tables.
             "table" => format!("DROP TABLE IF EXISTS \"{name}\""),
             kind => format!("DROP {} \"{name}\"", kind.to_uppercase()),
         }
     }
 }
 
-/// The words and signs of a statement, in lower case, since SQLite ignores case. The
-/// quotes that SQLite puts around the name of a renamed table are dropped. `IF NOT
-/// EXISTS` and comments need no care: SQLite does not keep the former, and no release
-/// wrote the latter.
+/// The tokens of a statement, in lower case, since SQLite ignores case. The quotes that SQLite puts
+/// around the name of a renamed table are dropped. `IF NOT EXISTS` and comments need no care: SQLite
+/// does not keep the former, and no release wrote the latter.
 fn words(sql: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
@@ -122,7 +120,7 @@ fn words(sql: &str) -> Vec<String> {
 
 /// The statements of all tables that may be there.
 fn known() -> Vec<Vec<String>> {
-    [SCHEMA, MIGRATIONS_SCHEMA, IDEMPOTENCY_SCHEMA, SQLITES]
+    [SCHEMA, MIGRATIONS_SCHEMA, IDEMPOTENCY_SCHEMA, SQLITE_TABLES]
         .iter()
         .flat_map(|statements| statements.split(';'))
         .map(|statement| words(&statement.replace("IF NOT EXISTS", "")))
@@ -169,8 +167,8 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     foreign(found, remove(&unknown, path))
 }
 
-/// Drops what no release wrote, as far as it can be dropped. Only for a copy that belongs
-/// to this process.
+/// Drops the objects that no release wrote, where that is possible. Only for a copy that belongs to
+/// this process.
 ///
 /// # Errors
 /// When SQLite fails.
@@ -185,8 +183,8 @@ pub fn strip(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// What no release wrote, in an order in which it can be dropped. What SQLite drops
-/// together with its table or view is left out.
+/// The objects that no release wrote, in an order in which they can be dropped. Objects that SQLite
+/// drops together with their table or view are left out.
 fn unknown(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
     let known = known();
     let mut unknown = objects(connection)?;
@@ -278,7 +276,7 @@ mod tests {
             "(key TEXT \"PRIMARY\" KEY, value TEXT NOT NULL)",
             "(key TEXT PRIMARY KEY, value TEXT)",
             "(value TEXT PRIMARY KEY, key TEXT NOT NULL)",
-            // Its words are ours, but it could be of any length.
+            // The tokens match, but such a statement could have any length.
             &format!("(key TEXT PRIMARY KEY,{:5000}value TEXT NOT NULL)", ""),
         ];
         for definition in definitions {
@@ -322,7 +320,7 @@ mod tests {
             let has_data = refused.contains("copy what you need of it");
             assert_eq!(has_data, added.contains("TABLE"), "{refused}");
             let (_, command) = refused.split_once("remove it: ").unwrap();
-            // The shell's own words, and what it would hand to SQLite.
+            // A real shell splits the command into the arguments that it would pass to SQLite.
             let arguments = command.strip_prefix("sqlite3 ").unwrap();
             let script = format!("printf '%s\\n' {arguments}");
             let output = Command::new("sh").args(["-c", &script]).output().unwrap();

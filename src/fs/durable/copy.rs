@@ -1,4 +1,4 @@
-//! Copying a file's content, and having the kernel write it along the way.
+//! Copies a file's content, and makes the kernel write it back during the copy.
 
 use std::fs::File;
 use std::io;
@@ -12,11 +12,11 @@ use nix::libc;
 use super::direct::Direct;
 use super::{Result, context, crash_point, reflink};
 
-/// Bytes copied between two looks at cancellation, two progress reports and
-/// two hints to the kernel to start writing: large enough to cost nothing,
-/// small enough that a stop or a final fsync never waits long.
+/// Bytes copied between two cancellation checks, two progress reports and two hints to the kernel to
+/// start writing: large enough to cost nothing, small enough that a stop or a final fsync never waits
+/// long.
 pub const COPY_CHUNK: u64 = 8 << 20;
-/// Bytes of a hole that are looked at together.
+/// Bytes of a hole that are checked at once.
 const HOLE_BYTES: usize = 1 << 20;
 static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
 /// The most that the kernel reads ahead for one request: the default of a disk's `read_ahead_kb`.
@@ -91,23 +91,24 @@ fn copy_data(
     Ok(())
 }
 
-/// The next stretch of data at or after `at`; empty where there is only a hole, or only a hole so far.
+/// The next range of data at or after `at`. It is empty if only a hole follows, or if the part that was
+/// checked is a hole.
 ///
-/// A hole is read, which costs no disk: file systems have told of holes where a program had just
-/// written (ZFS has done so for years), and whoever believed them made copies full of zeros. But it takes
-/// time, and so no more than [`COPY_CHUNK`] is read at once.
+/// Holes are read, which needs no disk I/O: file systems have reported holes where a program had just
+/// written (ZFS has done so for years), and programs that trusted them made copies full of zeros. But
+/// reading takes time, so no more than [`COPY_CHUNK`] is read at once.
 fn next_data(file: &File, at: u64, length: u64) -> io::Result<(u64, u64)> {
-    let (start, end) = told_data(file, at, length)?;
+    let (start, end) = reported_data(file, at, length)?;
     let seen = start.min(at + COPY_CHUNK);
-    Ok(match not_zero(file, at, seen)? {
+    Ok(match first_nonzero(file, at, seen)? {
         Some(found) => (found, seen),
         None if seen < start => (seen, seen),
         None => (start, end),
     })
 }
 
-/// The first piece between two offsets that has anything else than zeros.
-fn not_zero(file: &File, mut at: u64, end: u64) -> io::Result<Option<u64>> {
+/// The offset of the first piece between `at` and `end` that has a non-zero byte.
+fn first_nonzero(file: &File, mut at: u64, end: u64) -> io::Result<Option<u64>> {
     let mut piece = Vec::new();
     while at < end {
         let length = (end - at).min(HOLE_BYTES as u64);
@@ -121,8 +122,8 @@ fn not_zero(file: &File, mut at: u64, end: u64) -> io::Result<Option<u64>> {
     Ok(None)
 }
 
-/// The same as the file system tells it.
-fn told_data(file: &File, at: u64, length: u64) -> io::Result<(u64, u64)> {
+/// The next range of data at or after `at`, as the file system reports it.
+fn reported_data(file: &File, at: u64, length: u64) -> io::Result<(u64, u64)> {
     use nix::unistd::{Whence, lseek};
     let seek = |position: u64, whence| -> io::Result<u64> {
         let position = i64::try_from(position).map_err(io::Error::other)?;
@@ -153,7 +154,7 @@ fn copy_range(from: &File, to: &File, at: u64, length: u64) -> io::Result<()> {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(copied) => at += copied as u64,
             Err(nix::Error::EINTR) => {}
-            // Across file systems or kinds of them: through memory.
+            // Between different file systems or file system types: copy through a buffer.
             Err(
                 nix::Error::EXDEV
                 | nix::Error::EINVAL
@@ -180,7 +181,7 @@ pub fn start_writeback(file: &File, offset: u64, length: u64) {
 /// As [`start_writeback`], and waits until the range is written. It is durable only after an fsync.
 ///
 /// # Errors
-/// When the disk has failed or is full. A later fsync of `file` does not tell that again.
+/// When the disk has failed or is full. A later fsync of `file` does not report that error again.
 pub fn write_back(file: &File, offset: u64, length: u64) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
@@ -189,14 +190,14 @@ pub fn write_back(file: &File, offset: u64, length: u64) -> io::Result<()> {
         Err(error @ (nix::Error::EIO | nix::Error::ENOSPC | nix::Error::EDQUOT)) => {
             Err(error.into())
         }
-        // Not every file system knows how.
+        // Not every file system supports this call.
         _ => Ok(()),
     }
 }
 
-/// Has the kernel write a growing file to the disk piece by piece, and drop it from memory. Where
-/// memory is short, the written data would otherwise displace data that is still needed, and the
-/// writer would have to wait for the disk all at once.
+/// Makes the kernel write a growing file to the disk piece by piece, and drop it from memory. Where
+/// memory is short, the written data would otherwise displace data that is still needed, and the writer
+/// would have to wait for the disk all at once.
 #[derive(Debug)]
 pub struct WriteBehind {
     kept: u64,
@@ -212,8 +213,8 @@ impl WriteBehind {
         Self { kept, begun, gone }
     }
 
-    /// Begins to write what lies before byte `end`, which must not change any more, and waits for
-    /// what earlier calls began.
+    /// Starts the writeback of the data before byte `end`, which must not change any more. Waits for
+    /// the writeback that earlier calls started.
     pub fn reach(&mut self, file: &File, end: u64) {
         if end < self.begun + COPY_CHUNK {
             return;
@@ -221,7 +222,8 @@ impl WriteBehind {
         start_writeback(file, self.begun, end - self.begun);
         let start = self.gone.max(self.kept);
         if start < self.begun {
-            // What the file holds is verified, and synced by another descriptor.
+            // The error can be ignored: the file's content is verified, and synced through another
+            // descriptor.
             let _ = write_back(file, start, self.begun - start);
             forget(file, start, self.begun - start);
         }
@@ -234,7 +236,7 @@ pub fn read_no_more_than_asked(file: &File) {
     advise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM);
 }
 
-/// Has the kernel begin to read a range, without waiting. A hint, as above.
+/// Asks the kernel to start reading a range, without waiting. A hint, as above.
 pub fn read_ahead(file: impl AsFd, offset: u64, length: u64) {
     let end = offset.saturating_add(length);
     let mut at = offset;
@@ -256,22 +258,22 @@ pub fn forget(file: &File, offset: u64, length: u64) {
     );
 }
 
-/// Has the kernel read all of the file `path` from the disk again. After a failed sync it still
-/// shows what has not reached the disk.
+/// Makes the kernel read the whole file `path` from the disk again. After a failed sync, the page cache
+/// still holds data that has not reached the disk.
 pub fn drop_page_cache(path: &Path) {
     if let Ok(file) = super::open(path) {
         forget(&file, 0, 0);
     }
 }
 
-/// The same for a file that is read at once, and fits into memory: in sequence, which takes less
-/// time than page by page.
+/// Like `drop_page_cache`, for a file that is about to be read and fits into memory. Also reads the
+/// file ahead in sequence, which is faster than reading it page by page.
 pub fn read_again(path: &Path) {
     if let Ok(file) = super::open(path) {
         forget(&file, 0, 0);
-        let (mut at, length) = (0, file.metadata().map_or(0, |about| about.len()));
+        let (mut at, length) = (0, file.metadata().map_or(0, |metadata| metadata.len()));
         // Holes would take memory, too.
-        while let Ok((start, end)) = told_data(&file, at, length)
+        while let Ok((start, end)) = reported_data(&file, at, length)
             && start < end
         {
             read_ahead(&file, start, end - start);
@@ -280,17 +282,17 @@ pub fn read_again(path: &Path) {
     }
 }
 
-/// Whether `file` has so many bytes of data, or more, as the file system tells it. The blocks that it
-/// counts for a file do not say so for some seconds after a program has written it (ZFS).
+/// Whether `file` has at least `bytes` bytes of data, as the file system reports it. The file's block
+/// count is out of date for some seconds after a write (ZFS).
 #[must_use]
 pub fn has_data(file: &File, bytes: u64) -> bool {
-    let length = file.metadata().map_or(0, |about| about.len());
+    let length = file.metadata().map_or(0, |metadata| metadata.len());
     let (mut at, mut found) = (0, 0);
     while found < bytes {
-        match told_data(file, at, length) {
+        match reported_data(file, at, length) {
             Ok((start, end)) if start < end => (at, found) = (end, found + end - start),
             Ok(_) => return false,
-            // Nobody knows.
+            // Unknown: assume that there is data.
             Err(_) => return true,
         }
     }
@@ -322,13 +324,13 @@ mod tests {
         const MIB: u64 = 1 << 20;
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(b"data", 3 * MIB + 5).unwrap();
-        assert_eq!(not_zero(&file, 0, 3 * MIB).unwrap(), None);
-        assert_eq!(not_zero(&file, 0, 3 * MIB + 9).unwrap(), Some(3 * MIB));
+        assert_eq!(first_nonzero(&file, 0, 3 * MIB).unwrap(), None);
+        assert_eq!(first_nonzero(&file, 0, 3 * MIB + 9).unwrap(), Some(3 * MIB));
         let (found, _) = next_data(&file, 0, 3 * MIB + 9).unwrap();
         assert!(found <= 3 * MIB + 5, "{found}");
     }
 
-    /// A copy can be stopped at any time, and tells how far it is.
+    /// A copy can be stopped at any time, and reports its progress.
     #[test]
     fn a_hole_is_not_read_all_at_once() {
         const LENGTH: u64 = 1 << 40;
@@ -365,7 +367,7 @@ mod tests {
     fn a_long_hole_is_passed_chunk_by_chunk() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4 * COPY_CHUNK).unwrap();
-        // Not every file system tells of holes.
+        // Not every file system reports holes.
         if !has_data(&file, 1) {
             let next = next_data(&file, COPY_CHUNK, 4 * COPY_CHUNK).unwrap();
             assert_eq!(next, (2 * COPY_CHUNK, 2 * COPY_CHUNK));
@@ -375,7 +377,7 @@ mod tests {
     #[test]
     fn a_search_for_data_that_fails_is_an_error() {
         let (pipe, _) = nix::unistd::pipe().unwrap();
-        let error = told_data(&pipe.into(), 0, 1).unwrap_err();
+        let error = reported_data(&pipe.into(), 0, 1).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::ESPIPE));
     }
 }

@@ -1,4 +1,4 @@
-//! Opening and looking at what is there already. Nothing here is durable by itself.
+//! Opens and inspects existing files. Nothing here is durable by itself.
 
 use std::ffi::OsString;
 use std::fs::{File, Metadata};
@@ -15,7 +15,7 @@ use crate::fs::directory::{self, Entry};
 /// Opens a regular file for reading. A symbolic link is refused.
 ///
 /// # Errors
-/// When it is missing, forbidden, or something else than a regular file.
+/// When it is missing, inaccessible, or not a regular file.
 pub fn open(path: &Path) -> io::Result<File> {
     Entry::of(path)?.open(OFlag::O_RDONLY)
 }
@@ -36,19 +36,19 @@ pub fn open_to_append(path: &Path, mode: u32) -> io::Result<File> {
     Entry::of(path)?.open_or_create(OFlag::O_WRONLY | OFlag::O_APPEND, mode)
 }
 
-/// Metadata of what has the name `path`. A symbolic link is not followed.
+/// Metadata of the directory entry `path`. A symbolic link is not followed.
 ///
 /// # Errors
-/// When nothing has it, or it cannot be looked at.
+/// When the entry does not exist, or its metadata cannot be read.
 pub fn metadata(path: &Path) -> io::Result<Metadata> {
     Entry::of(path)?.metadata()
 }
 
-/// Fails unless `path` is a regular file, and names what a link leads to. To be called before a
+/// Fails unless `path` is a regular file. For a link, the error names its target. Call this before a
 /// library opens the file, whose own error would say less.
 ///
 /// # Errors
-/// When it is something else, is missing, or cannot be looked at.
+/// When it is not a regular file, is missing, or its metadata cannot be read.
 pub fn require_file(path: &Path) -> io::Result<Metadata> {
     Entry::of(path)?.require_file()
 }
@@ -57,7 +57,7 @@ pub fn require_file(path: &Path) -> io::Result<Metadata> {
 /// contain links, to another disk for example.
 ///
 /// # Errors
-/// When nothing is there, or something else.
+/// When it is missing or is not a directory.
 pub fn require_dir(path: &Path) -> io::Result<()> {
     directory::open_directory(path).map(drop)
 }
@@ -72,8 +72,10 @@ pub fn is_dir(path: &Path) -> bool {
 #[must_use]
 pub fn is_same_dir(a: &Path, b: &Path) -> bool {
     let inode = |path| {
-        let about = directory::open_directory(path).and_then(|dir| dir.metadata());
-        about.map(|about| (about.dev(), about.ino())).ok()
+        let metadata = directory::open_directory(path).and_then(|dir| dir.metadata());
+        metadata
+            .map(|metadata| (metadata.dev(), metadata.ino()))
+            .ok()
     };
     inode(a).is_some_and(|a| inode(b) == Some(a))
 }
@@ -87,23 +89,23 @@ pub fn resolved_dir(dir: &Path) -> io::Result<PathBuf> {
     dir.canonicalize()
 }
 
-/// Follows the links of a path from the command line or the configuration. Root follows only links
-/// that belong to root: others may have been put there to have root read or change another file.
-/// The file need not exist.
+/// Follows the links of a path from the command line or the configuration. Root follows only links that
+/// belong to root: others may have been put there to make root read or change another file. The file
+/// need not exist.
 ///
 /// # Errors
 /// When a link is another user's, or there are too many.
 pub fn follow(path: &Path) -> io::Result<PathBuf> {
-    const MOST_LINKS: u32 = 40;
+    const MAX_LINKS: u32 = 40;
     let mut path = path.to_owned();
-    for _ in 0..MOST_LINKS {
+    for _ in 0..MAX_LINKS {
         let entry = Entry::of(&path)?;
-        let about = match entry.metadata() {
-            Ok(about) if about.is_symlink() => about,
+        let metadata = match entry.metadata() {
+            Ok(metadata) if metadata.is_symlink() => metadata,
             _ => return Ok(path),
         };
-        if nix::unistd::geteuid().is_root() && about.uid() != 0 {
-            return Err(entry.others_link_refused(about.uid()));
+        if nix::unistd::geteuid().is_root() && metadata.uid() != 0 {
+            return Err(entry.others_link_refused(metadata.uid()));
         }
         if is_descriptor(&path) {
             return Ok(path);
@@ -118,47 +120,47 @@ fn is_descriptor(path: &Path) -> bool {
     path.starts_with("/proc") || path.starts_with("/dev/fd")
 }
 
-/// Reads at most `most` bytes of a file that the command line names, its links followed as by
+/// Reads at most `max_bytes` bytes of a file that the command line names, its links followed as by
 /// [`follow`]. It may be a descriptor that this process was given, such as the shell's `<(...)`, or
 /// another pipe, which is waited for.
 ///
 /// # Errors
 /// As [`follow`], or when it cannot be read.
 #[allow(clippy::disallowed_methods)] // only the kernel can open a descriptor by name
-pub fn read_given(path: &Path, most: u64) -> io::Result<Vec<u8>> {
+pub fn read_given(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let path = follow(path)?;
     if is_descriptor(&path) {
-        return read(File::open(&path)?, most);
+        return read(File::open(&path)?, max_bytes);
     }
     let entry = Entry::of(&path)?;
     match entry.metadata()?.file_type().is_fifo() {
-        true => read(File::open(&path)?, most),
-        false => read(entry.open_any(OFlag::O_RDONLY)?, most),
+        true => read(File::open(&path)?, max_bytes),
+        false => read(entry.open_any(OFlag::O_RDONLY)?, max_bytes),
     }
 }
 
-/// Reads at most `most` bytes of a file that the configuration names, its links followed: what renews
-/// certificates makes such links.
+/// Reads at most `max_bytes` bytes of a file that the configuration names, its links followed: tools
+/// that renew certificates make such links.
 ///
-/// The configuration may belong to the node's own user, and root reads it, too. So nothing else than
-/// a regular file is even opened: that may be enough for a device to act.
+/// The configuration may belong to the node's own user, and root reads it, too. So only a regular file
+/// is opened: merely opening a device can have side effects.
 ///
 /// # Errors
 /// When it is something else, is missing, or cannot be read.
 #[allow(clippy::disallowed_methods)] // the links are followed on purpose
-pub fn read_configured(path: &Path, most: u64) -> io::Result<Vec<u8>> {
+pub fn read_configured(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let path = path.canonicalize()?;
     let entry = Entry::of(&path)?;
     if !entry.metadata()?.is_file() {
         let what = "it is not a regular file";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
     }
-    read(entry.open(OFlag::O_RDONLY)?, most)
+    read(entry.open(OFlag::O_RDONLY)?, max_bytes)
 }
 
-fn read(file: File, most: u64) -> io::Result<Vec<u8>> {
+fn read(file: File, max_bytes: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    file.take(most).read_to_end(&mut bytes)?;
+    file.take(max_bytes).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -176,7 +178,7 @@ pub fn open_log(path: &Path, mode: u32) -> io::Result<File> {
     }
 }
 
-/// Whether anything has the name `path`, be it a link that leads nowhere.
+/// Whether `path` exists. A dangling link counts, too.
 #[must_use]
 pub fn exists(path: &Path) -> bool {
     metadata(path).is_ok()
@@ -193,7 +195,7 @@ pub fn list(dir: &Path) -> io::Result<Vec<OsString>> {
 /// Whether the name `path` still leads to this open file, by device and inode.
 ///
 /// # Errors
-/// When either cannot be looked at. That nothing has the name is no error.
+/// When the metadata of either cannot be read. A missing `path` is not an error.
 pub fn is_name_of(path: &Path, file: &File) -> io::Result<bool> {
     let file = file.metadata()?;
     match metadata(path) {

@@ -3,9 +3,9 @@
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
 
-/// Gives the empty file `to` all that `from` has, without moving any data. False,
-/// with nothing done, where the file system cannot (it takes btrfs, XFS, bcachefs).
-/// Not durable before [`super::fsync`].
+/// Clones the content of `from` into the empty file `to`, without moving any data. Does nothing and
+/// returns false if the file system cannot do that (btrfs, XFS and bcachefs can). Not durable before
+/// [`super::fsync`].
 #[must_use]
 pub fn reflink(from: &File, to: &File) -> bool {
     nix::ioctl_write_int!(ficlone, 0x94, 9);

@@ -1,4 +1,4 @@
-//! `/admin/members`: who belongs to the cluster.
+//! `/admin/members`: the members of the cluster.
 
 use axum::extract::{Path, Request, State};
 use axum::http::{StatusCode, Uri};

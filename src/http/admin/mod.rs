@@ -1,4 +1,4 @@
-//! `/admin`: what operators have the node and the cluster do.
+//! `/admin`: operators' commands for the node and the cluster.
 
 pub(super) mod members;
 pub(super) mod migration;

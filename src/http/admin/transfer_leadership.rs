@@ -1,4 +1,4 @@
-//! `/admin/leader`: who leads.
+//! `/admin/leader`: transfers leadership.
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;

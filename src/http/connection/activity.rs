@@ -1,4 +1,4 @@
-//! What is going on in a connection, and until when the client has to do what.
+//! The state of a connection, and the client's deadlines.
 
 use std::io;
 use std::task::Poll;
@@ -30,7 +30,7 @@ pub(super) enum MissedDeadline {
     Else,
 }
 
-/// What is going on, and since when.
+/// The state of a connection, and when that state began.
 #[derive(Debug)]
 pub(super) struct Activity {
     pub(super) stage: Stage,
@@ -39,9 +39,9 @@ pub(super) struct Activity {
     pub(super) upload: Option<Instant>,
     /// The route got an error, because the rest of the body did not come.
     pub(super) expired: bool,
-    /// Since when the client reads nothing, if so.
+    /// When the client stopped reading, if it has stopped.
     blocked: Option<Instant>,
-    /// Until when the client has to take all answers that wait for it in memory.
+    /// The deadline for the client to read all answers that wait for it in memory.
     due: Option<Instant>,
     /// Part of a request has not been read.
     pub(super) unread: bool,
@@ -64,7 +64,7 @@ impl Activity {
         (self.stage, self.since) = (stage, Instant::now());
     }
 
-    /// Bytes have come.
+    /// Records that bytes have arrived.
     pub(super) fn received(&mut self) {
         if self.stage == Stage::Idle {
             self.enter(Stage::Head);
@@ -80,7 +80,7 @@ impl Activity {
         (self.upload, self.expired, self.unread) = (None, false, !whole);
     }
 
-    /// How a write went.
+    /// Records the result of a write.
     pub(super) fn sent<T>(&mut self, polled: &Poll<T>) {
         match polled {
             Poll::Ready(_) => self.blocked = None,
@@ -90,14 +90,14 @@ impl Activity {
         }
     }
 
-    /// So many bytes more wait for the client in memory.
+    /// Extends the deadline, because `bytes` more bytes wait for the client in memory.
     pub(super) fn hold(&mut self, bytes: usize, times: &Timeouts) {
         let mebibytes = u32::try_from(bytes.div_ceil(1 << 20)).unwrap_or(u32::MAX);
         let begins = self.due.unwrap_or_else(|| Instant::now() + times.stall);
         self.due = Some(begins + times.mebibyte.saturating_mul(mebibytes));
     }
 
-    /// How a flush went. hyper begins it when it has no bytes left.
+    /// Records the result of a flush. hyper flushes when it has no bytes left.
     pub(super) fn flushed<T>(&mut self, polled: &Poll<T>) {
         self.sent(polled);
         if polled.is_ready() {
@@ -105,7 +105,8 @@ impl Activity {
         }
     }
 
-    /// How a write of an answer went. hyper is done with a body before the client has all of it.
+    /// Records the result of writing a part of an answer. hyper is done with a body before the client
+    /// has all of it.
     pub(super) fn wrote(&mut self, polled: &Poll<io::Result<usize>>) {
         self.sent(polled);
         if self.stage == Stage::Idle && polled.is_ready() {
@@ -113,12 +114,12 @@ impl Activity {
         }
     }
 
-    /// Whether what has come is no more than a part of a head.
+    /// Whether the client has sent only a part of a head.
     pub(super) fn half_sent(&self) -> bool {
         self.stage == Stage::Head && self.unread
     }
 
-    /// The next deadline, and for what.
+    /// The next deadline and its kind.
     pub(super) fn deadline(
         &self,
         times: &Timeouts,
@@ -149,7 +150,7 @@ impl Activity {
         if self.expired || owed == MissedDeadline::Else {
             return false;
         }
-        // The route hears of it when it is polled next, which is now.
+        // The route gets the error when it is polled next, which is now.
         (self.expired, self.upload) = (true, Some(Instant::now()));
         true
     }

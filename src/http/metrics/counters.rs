@@ -1,4 +1,4 @@
-//! What all parts of the process have counted and timed (`telemetry::counters`).
+//! The process-wide counters and durations (`telemetry::counters`).
 
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
@@ -92,9 +92,9 @@ pub(super) fn registry() -> Registry {
 fn http(http: &mut Registry) {
     let open = ConstGauge::new(counters::CONNECTIONS.get());
     http.register("connections", "Connections that are open", open);
-    let most = ConstGauge::new(counters::CONNECTION_LIMIT.get());
+    let limit = ConstGauge::new(counters::CONNECTION_LIMIT.get());
     let help = "Connections that there may be; 0 before the first";
-    http.register("connections_limit", help, most);
+    http.register("connections_limit", help, limit);
     let failed = ConstCounter::new(counters::HANDSHAKES_FAILED.get());
     let help = "TLS handshakes with clients that failed";
     http.register("tls_handshake_failures", help, failed);

@@ -10,7 +10,7 @@ pub(super) const OPEN_METRICS: HeaderValue =
 pub(super) const TEXT: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// Whether a client names OpenMetrics among what it accepts; Prometheus does.
+/// Whether the `Accept` header names OpenMetrics, as that of Prometheus does.
 pub(super) fn wants_open_metrics(accept: GetAll<'_, HeaderValue>) -> bool {
     let named = |value: &HeaderValue| {
         let value = value.to_str().unwrap_or_default().to_ascii_lowercase();
@@ -19,7 +19,7 @@ pub(super) fn wants_open_metrics(accept: GetAll<'_, HeaderValue>) -> bool {
     accept.iter().any(named)
 }
 
-/// OpenMetrics as Prometheus' own text.
+/// Converts OpenMetrics to the text format of Prometheus.
 pub(super) fn to_text(open: &str) -> String {
     let mut text = String::with_capacity(open.len());
     let mut help = "";

@@ -9,7 +9,7 @@ use prometheus_client::metrics::{MetricType, TypedMetric};
 
 use crate::telemetry::counters::DurationHistogram;
 
-/// DurationHistogram that are shown in seconds, whoever owns them.
+/// Exports an owned or borrowed `DurationHistogram` in seconds.
 #[derive(Clone, Debug)]
 pub(super) struct Timed<T>(pub(super) T);
 

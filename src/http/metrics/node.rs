@@ -1,4 +1,4 @@
-//! What the node knows of itself, as it is now. What is not known is left out.
+//! The current state of the node. Unknown values are left out.
 
 use std::sync::atomic::AtomicU64;
 
@@ -20,7 +20,7 @@ const ROLES: [&str; 5] = ["leader", "follower", "candidate", "learner", "stopped
 /// Gauges that differ in one label.
 type Labelled = Family<[(&'static str, String); 1], Gauge>;
 
-/// The same, in seconds.
+/// Gauges of seconds that differ in one label.
 type Seconds = Family<[(&'static str, String); 1], Gauge<f64, AtomicU64>>;
 
 pub(super) fn registry(shared: &AppState, status: Option<&Status>) -> Registry {
@@ -87,7 +87,7 @@ fn migrated(aspen: &mut Registry, record: &Record) {
         );
         last.register_with_unit(name, help, Unit::Seconds, end);
     }
-    let about = Info::new([
+    let info = Info::new([
         ("from", record.from.clone()),
         ("to", record.to.clone()),
         ("program", record.program.clone()),
@@ -95,7 +95,7 @@ fn migrated(aspen: &mut Registry, record: &Record) {
     aspen.register(
         "last_migration",
         "The migration that made the state machine",
-        about,
+        info,
     );
 }
 
@@ -173,7 +173,7 @@ fn members(raft: &mut Registry, status: &Status) {
     raft.register_with_unit("member_last_heard", help, Unit::Seconds, heard);
 }
 
-/// What lies on the disk.
+/// Metrics of the storage and the disk.
 fn storage(aspen: &mut Registry, status: &Status) {
     let engine = Info::new([("backend", status.backend)]);
     aspen.register("storage", "The engine of the state machine", engine);

@@ -1,4 +1,4 @@
-//! What the kernel knows of the process, under the names that every exporter has.
+//! The kernel's statistics of this process, under the names that every exporter uses.
 
 use procfs::WithCurrentSystemInfo as _;
 use procfs::process::Process;
@@ -32,10 +32,10 @@ pub(super) fn registry() -> Registry {
         all.register("open_fds", "Open file descriptors", open);
     }
     if let Ok(limits) = process.limits()
-        && let procfs::process::LimitValue::Value(most) = limits.max_open_files.soft_limit
+        && let procfs::process::LimitValue::Value(limit) = limits.max_open_files.soft_limit
     {
         let help = "File descriptors that there may be";
-        all.register("max_fds", help, ConstGauge::new(most));
+        all.register("max_fds", help, ConstGauge::new(limit));
     }
     registry
 }

@@ -1,4 +1,4 @@
-//! How many of the latest requests failed. Whoever opens the status page when something goes wrong
+//! How many of the latest requests failed. An operator who opens the status page during an incident
 //! has no earlier sample of the counters to compare with.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -6,15 +6,15 @@ use std::time::Instant;
 
 use crate::format::api::answers::RecentRequests;
 
-/// Seconds that are counted together.
+/// Length of a step, in seconds.
 const STEP: u64 = 10;
-/// So many of them are remembered: five minutes.
+/// Number of steps that are kept: five minutes.
 const STEPS: usize = 30;
 
 /// The requests of the last minutes.
 pub(super) struct RequestWindow {
     began: Instant,
-    /// Each step has the place of its number modulo [`STEPS`].
+    /// A ring buffer: a step's index is its number modulo [`STEPS`].
     steps: [TimeSlot; STEPS],
 }
 
@@ -40,7 +40,7 @@ impl RequestWindow {
         self.count_at(self.now(), failed);
     }
 
-    /// All that are remembered.
+    /// The totals of all steps in the window.
     pub(super) fn all(&self) -> RecentRequests {
         self.all_at(self.now())
     }
@@ -54,8 +54,8 @@ impl RequestWindow {
         let Some(step) = self.steps.get(place(now)) else {
             return;
         };
-        // One of those who come first clears the place. It may forget what others count in that
-        // moment, which costs less than a lock.
+        // One of the first threads in a new step resets the slot. Counts that other threads add at
+        // that moment may be lost, which costs less than a lock.
         if step.number.load(Relaxed) != now && step.number.swap(now, Relaxed) != now {
             step.total.store(0, Relaxed);
             step.failed.store(0, Relaxed);
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_older_than_the_time_is_forgotten() {
+    fn requests_older_than_the_window_are_forgotten() {
         let recent = RequestWindow::default();
         let all = |now| {
             let all = recent.all_at(now);
@@ -101,7 +101,7 @@ mod tests {
         }
         assert_eq!((all(7), all(29)), ((3, 1), (3, 1)));
         assert_eq!((all(30), all(36), all(37)), ((1, 1), (1, 1), (0, 0)));
-        // The place of step 7.
+        // Step 37 reuses the slot of step 7.
         recent.count_at(37, false);
         assert_eq!(all(37), (1, 0));
         assert_eq!(recent.all().seconds, 300);

@@ -16,11 +16,11 @@ use super::recent::RequestWindow;
 use crate::format::api::answers::RecentRequests;
 use crate::telemetry::counters::DurationHistogram;
 
-/// The methods that are told apart; anything else is `other`.
+/// The methods that have a label value of their own; any other method is `other`.
 const METHODS: [&str; 6] = ["GET", "HEAD", "POST", "PUT", "DELETE", "other"];
-/// The lowest and highest status that is told apart.
+/// The range of statuses that have a counter.
 const STATUSES: std::ops::RangeInclusive<u16> = 200..=511;
-/// What the routes of keys begin with.
+/// The common prefix of the key routes.
 const KEYS: &str = "/api/kv";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -38,14 +38,14 @@ struct RequestLabels {
 
 type Seconds = Family<RequestLabels, Timed<Arc<DurationHistogram>>>;
 
-/// All that is counted.
+/// All request metrics.
 pub(in crate::http) struct Metrics {
     pub(super) registry: Registry,
     requests: Family<Answered, Counter>,
     seconds: Seconds,
     write_seconds: Timed<Arc<DurationHistogram>>,
     pub(super) in_flight: Gauge,
-    /// Those to [`KEYS`].
+    /// Recent requests to routes under [`KEYS`].
     recent: Arc<RequestWindow>,
 }
 
@@ -126,7 +126,7 @@ struct OfMethod {
 }
 
 impl Series {
-    /// Counts an answer. `method` is what [`index`] made of the request's.
+    /// Counts an answer. `method` is the [`index`] of the request's method.
     pub(in crate::http) fn answered(&self, method: usize, status: StatusCode, time: Duration) {
         let Some(series) = self.methods.get(method) else {
             return;
@@ -154,7 +154,7 @@ impl Series {
     }
 }
 
-/// The place of a method's series.
+/// The index of a method's series.
 pub(in crate::http) fn index(method: &Method) -> usize {
     match *method {
         Method::GET => 0,

@@ -1,4 +1,4 @@
-//! What keeps a migration from being done, in words for the operator.
+//! Problems that prevent a migration, with messages for the operator.
 
 use std::path::PathBuf;
 
@@ -49,16 +49,16 @@ pub enum Problem {
     },
     /// This user may not write to the directory.
     NotWritable(PathBuf),
-    /// Nobody may write to the directory's file system.
+    /// The directory's file system is read-only.
     ReadOnly(PathBuf),
-    /// A file that is going to be renamed or removed, or the directory of one, keeps its names.
+    /// A file cannot be renamed or removed as planned, because of the file itself or of its directory.
     Fixed {
         /// The file or directory.
         path: PathBuf,
         /// Why.
         why: Fixed,
     },
-    /// A file can get no second name, which is what its backup is to be.
+    /// The backup must be a hard link, but the file cannot be linked.
     NoLink {
         /// The file.
         path: PathBuf,
@@ -69,9 +69,9 @@ pub enum Problem {
     NoSharedMemory(PathBuf),
     /// The process may start no more threads.
     NoThread,
-    /// What SQLite keeps beside a database lies where the copy's would.
+    /// A SQLite companion file exists where the copy's companion would be.
     InTheWay(PathBuf),
-    /// A row is larger than SQLite takes.
+    /// A row is larger than SQLite accepts.
     HugeRow {
         /// Its position in key order, from 1.
         number: u64,
@@ -158,7 +158,7 @@ impl std::fmt::Display for Problem {
     }
 }
 
-/// Why a file is fixed, and what to do about it.
+/// Why a file cannot be renamed or removed, and what to do about it.
 fn reason(why: Fixed) -> &'static str {
     match why {
         Fixed::Mount => {
@@ -180,7 +180,7 @@ fn reason(why: Fixed) -> &'static str {
 impl std::error::Error for Problems {}
 
 impl Problems {
-    /// The exit code of the first problem that no restart cures, else of the first.
+    /// The exit code of the first problem that a restart cannot solve, or else of the first problem.
     #[must_use]
     pub fn exit(&self) -> Exit {
         let mut all = self.0.iter().map(Problem::exit);
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn problems_are_told_one_after_another_and_what_no_restart_cures_decides_the_exit_code() {
+    fn problems_are_listed_in_order_and_a_permanent_one_decides_the_exit_code() {
         let [a, b] = ["/a", "/b"].map(|path| Problem::NotWritable(path.into()));
         let one_after_another = format!("{}; {}", Problems(vec![a]), Problems(vec![b]));
         let both = ["/a", "/b"].map(|path| Problem::NotWritable(path.into()));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_insists_on_a_hard_link_that_cannot_be_made_reads_which_setting_to_change() {
+    fn the_message_for_an_impossible_hard_link_names_the_setting_to_change() {
         let (path, why) = ("/data/file".into(), "Operation not permitted".to_owned());
         let problem = Problem::NoLink { path, why };
         let message = problem.to_string();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_moved_is_told_with_its_cure() {
+    fn a_file_that_cannot_be_moved_is_reported_with_its_remedy() {
         for (why, cure) in [
             (Fixed::Mount, "mount the whole data directory"),
             (Fixed::Immutable, "chattr -i"),
@@ -239,8 +239,8 @@ mod tests {
             (Fixed::Refused, "chown"),
         ] {
             let path = "/data/file".into();
-            let told = Problem::Fixed { path, why }.to_string();
-            assert!(told.contains(cure), "{told}");
+            let message = Problem::Fixed { path, why }.to_string();
+            assert!(message.contains(cure), "{message}");
         }
     }
 }

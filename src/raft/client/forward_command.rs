@@ -10,11 +10,11 @@ use crate::format::peer::{Answer, Call, Command, CommandOutcome, Refusal};
 use crate::raft::{CommandError, leadership_transfer, members};
 use crate::telemetry::Chain;
 
-/// How long the leader may take for a command: longer than any takes there.
+/// Timeout for a forwarded command: longer than any command takes on the leader.
 const COMMAND_TIME: Duration = Duration::from_secs(25);
 
 impl LeaderClient {
-    /// Has the leader carry out a command. If there is none, waits for one for `time_limit`.
+    /// Has the leader carry out a command. If there is no leader, waits up to `time_limit` for one.
     pub(in crate::raft) async fn command(
         &self,
         command: Command,
@@ -46,7 +46,7 @@ impl LeaderClient {
         }
     }
 
-    /// A command on this node, if it leads.
+    /// Carries out a command on this node, if it leads.
     pub(in crate::raft) async fn carry_out(
         &self,
         command: Command,
@@ -80,9 +80,9 @@ impl LeaderClient {
         }
     }
 
-    /// Refuses to add a node under the id of an earlier one that had other data, or if that is not
-    /// known yet: members that met the earlier one would never let it in, and wait for it. A leader
-    /// cannot ask this about itself: it hands leadership over, and the next leader asks.
+    /// Refuses to add a node under the id of an earlier node that had other data, or while that is not
+    /// known yet: members that knew the earlier node would never admit the new one, and would wait for
+    /// it. A leader cannot check itself: it hands leadership over, and the next leader checks.
     async fn check_data(&self, id: u64, peer: &str) -> Result<(), Refusal> {
         if members::moves_itself(&self.raft, id, peer) {
             leadership_transfer::hand_over(&self.raft, &self.peers, None, self.election).await?;
@@ -114,9 +114,9 @@ impl LeaderClient {
         self.changing.try_lock().map_err(busy)
     }
 
-    /// Ends a change of members that another leader left halfway.
+    /// Completes a membership change that another leader left unfinished.
     pub(in crate::raft) async fn complete_change(&self) {
-        // If the lock is taken, the change under way ends the old one first.
+        // If the lock is taken, the change under way completes the old one first.
         if let Ok(_changing) = self.begin_change()
             && let Err(refusal) = members::complete_change(&self.raft).await
         {

@@ -1,21 +1,21 @@
 //! Requests to the leader, whether that is this node or another.
 //!
-//! `write_batcher` groups writes. A write is tried again only if nothing was done for certain, or
-//! if it is idempotent. The caller decides for how long.
+//! `write_batcher` groups writes. A write is retried only if it certainly had no effect, or if it
+//! is idempotent. The caller sets the time limit.
 //!
 //! The leader confirms reads (`read_index`), in one of two ways. *Majority* (ReadIndex): a majority
 //! has answered the leader since the read began. This relies on no clock. *Lease*: a majority has
 //! answered it within the last third of the election timeout. These voters elect no other leader for
 //! twice that time, even after a restart (`vote_lease`). This relies on two things: the rates of two
-//! monotonic clocks never differ by a factor of two, and no machine is suspended and goes on with its
-//! clock behind. A leader that hands over serves no read by its lease.
+//! monotonic clocks never differ by a factor of two, and no machine resumes from a suspend with its
+//! clock behind. A leader serves no lease reads during a leadership transfer.
 //!
-//! The only member of a cluster confirms nothing: it answers a write after it has applied it, and
-//! nobody else answers. So its reads do not wait for a write that a lock or a full disk holds up.
+//! The only member of a cluster needs no confirmation: it answers a write after it has applied it, and
+//! no other node answers. So its reads do not wait for a write that a lock or a full disk blocks.
 //!
-//! A stale read with a bound needs no leader if the data here is recent enough. The node remembers
-//! when the last round *began* that a majority confirmed and whose index is applied here: all that
-//! was committed before that is applied, too. Only this node's own monotonic clock matters.
+//! A read with bounded staleness needs no leader if the local data is recent enough. The node remembers
+//! the *start* time of the last round that a majority confirmed and whose index is applied here. Every
+//! entry committed before that time is applied, too. Only this node's monotonic clock matters.
 
 mod forward_command;
 mod read_index;
@@ -42,7 +42,7 @@ use crate::format::peer::Answer;
 use crate::format::record::LogId;
 use crate::format::write_result::WriteResult;
 
-/// How long to wait before asking again who leads, when nothing has changed.
+/// How long to wait before checking the leader again, if nothing has changed.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// How a read is confirmed; see above.
@@ -54,7 +54,7 @@ pub(super) enum Confirmation {
     Lease,
 }
 
-/// The way to the leader; a cheap handle.
+/// Sends requests to the leader; a cheap handle.
 #[derive(Clone)]
 pub(super) struct LeaderClient {
     raft: Raft,
@@ -65,15 +65,15 @@ pub(super) struct LeaderClient {
     election: Duration,
     /// Has a receiver for each message of forwarded writes that is under way.
     foreign: Arc<watch::Sender<()>>,
-    /// Held while members change.
+    /// Held during a membership change.
     changing: Arc<tokio::sync::Mutex<()>>,
-    /// When the last round that a majority confirmed and that is applied here began.
+    /// The start time of the last round that a majority confirmed and whose index is applied here.
     recent: Arc<Mutex<Option<Instant>>>,
     /// How long the majority took to confirm the last read on this node as their leader.
     round_trip: Arc<Mutex<Duration>>,
 }
 
-/// Who leads and can be asked, as far as this node knows.
+/// The leader, if this node knows it and its address.
 enum KnownLeader {
     Nobody,
     Me,
@@ -94,7 +94,8 @@ impl LeaderClient {
             recent: Arc::default(),
             round_trip: Arc::default(),
         };
-        // It ends when the last handle is dropped, so its own handle must not keep the queue open.
+        // The task ends when the last handle is dropped, so its own handle must not keep the queue
+        // open.
         let sending = Self {
             queue: mpsc::unbounded_channel().0,
             ..leader.clone()
@@ -119,8 +120,8 @@ impl LeaderClient {
             let result = match self.refuses() {
                 // Refused at once: the writes before it in the queue may wait for the disk.
                 Some(result) => Ok(result),
-                // A copy for each try would keep the event loop busy while it has a leader to
-                // elect.
+                // Cloning the request for each attempt would keep the event loop busy during the
+                // election.
                 None if matches!(self.known(), KnownLeader::Nobody) => Ok(WriteResult::NotLeader),
                 None => {
                     let (result, reply) = oneshot::channel();
@@ -182,7 +183,7 @@ impl LeaderClient {
         }
     }
 
-    /// Whether this node is the only member, and has applied all that any other node has seen.
+    /// Whether this node is the only member, and has applied every entry that another node has seen.
     fn has_all_alone(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -196,7 +197,8 @@ impl LeaderClient {
         *self.recent.lock()
     }
 
-    /// A majority has confirmed the round that began at `began`, and its index is applied here.
+    /// Records that a majority confirmed the round that began at `began`, and its index is applied
+    /// here.
     fn note(&self, began: Instant) {
         let mut recent = self.recent.lock();
         // Rounds may overtake each other.
@@ -240,8 +242,8 @@ impl LeaderClient {
         }
     }
 
-    /// What others are told of this node's disk. If the node is about to stop, nobody is to count
-    /// on it.
+    /// The state of this node's disk, as reported to peers. A node that is about to stop reports
+    /// that it can neither write nor lead.
     pub(super) fn disk(&self) -> Answer {
         let stays = !self.gate.condition.is_leaving();
         Answer::Disk {
@@ -250,8 +252,8 @@ impl LeaderClient {
         }
     }
 
-    /// Returns once another node leads and the disk hangs here: writes that this node took may
-    /// still happen, but it will not know that soon.
+    /// Returns once another node leads and the local disk hangs. Writes that this node accepted may
+    /// still be committed, but this node will not learn of that soon.
     async fn fell_behind(&self) {
         let id = self.gate.id;
         self.deposed(id).await;
@@ -291,7 +293,7 @@ impl LeaderClient {
         }
     }
 
-    /// Why this node has no leader, and waiting does not help; `None` if it is a member.
+    /// Why this node is not an active member, so that waiting for a leader is useless; `None` if it is.
     pub(in crate::raft) fn no_member(&self) -> Option<String> {
         let local = self.peers.local();
         if let Some(why) = local.barred() {
@@ -305,7 +307,7 @@ impl LeaderClient {
             (stored.log_id().is_some(), known)
         };
         let why = match (joined, known && !local.is_removed()) {
-            // It has a cluster, whose leader brings it the first entry.
+            // This node has a cluster, whose leader will send it the first entry.
             (false, _) if !local.joins() => return None,
             (false, _) => "this node waits to be added to a cluster with `aspenctl members add`",
             (true, false) => "this node was removed from the cluster; ask a member of it",
@@ -314,7 +316,7 @@ impl LeaderClient {
         Some(why.to_owned())
     }
 
-    /// Why nothing was done: there is no leader, or there cannot be one.
+    /// The error for a request that found no leader: the cluster has none, or this node is no member.
     fn nobody(&self) -> RequestError {
         self.no_member()
             .map_or(RequestError::NoLeader, RequestError::NoMember)
@@ -330,8 +332,8 @@ impl LeaderClient {
         }
     }
 
-    /// A connection to node `id`; `None` if that stops leading before there is one. Then nothing
-    /// was sent, and the next leader can be asked.
+    /// A connection to node `id`; `None` if that node loses leadership before it is connected. Then
+    /// nothing was sent, and the next leader can be asked.
     async fn reach(&self, id: u64, address: &str) -> Option<Result<Link, PeerError>> {
         tokio::select! {
             biased;
@@ -340,12 +342,12 @@ impl LeaderClient {
         }
     }
 
-    /// Waits for a change of what is known about the leader, or a little while.
+    /// Waits until the known leader may have changed, or for a short time.
     async fn change(&self, time_limit: Duration) -> Result<(), RequestError> {
         let mut metrics = self.raft.server_metrics();
         // Changes from before this call do not count.
         let _ = metrics.changed().now_or_never();
-        // Not for long: perhaps only the other node was wrong about who leads.
+        // The wait is short: perhaps only the other node was wrong about the leader.
         match timeout(PAUSE.min(time_limit), metrics.changed()).await {
             Ok(Err(_)) => Err(RequestError::Stopping),
             Ok(Ok(())) | Err(_) => Ok(()),

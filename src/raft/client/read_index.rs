@@ -1,23 +1,23 @@
 //! Which entry has to be applied before a read (ReadIndex).
 //!
-//! It is the last one that the leader knows to be committed, provided that no later leader had been
-//! elected when the read began. The leader relies on what a majority of the voters has told since
-//! then, in one of three ways:
+//! It is the last entry that the leader knows to be committed, provided that no later leader had
+//! been elected when the read began. The leader checks this with answers that a majority of the
+//! voters has sent since then, in one of three ways:
 //!
-//! - *Heartbeats.* openraft has one at a time on its way to each voter. So a read that comes while
-//!   one is under way waits for up to two round trips.
-//! - *Votes, without a question.* A follower that wants to read says which vote it gave last. In a
-//!   cluster of three, it and the leader are a majority, and nobody else is asked.
-//! - *Votes, when asked for.* If no heartbeat has done it within [`HEAD_START`], the leader asks the
-//!   other voters which vote they gave last. If the last read took longer than that, it asks at once.
-//!   Any number of such questions may be under way.
+//! - *Heartbeats.* openraft has at most one in flight to each voter. So a read that arrives while
+//!   one is in flight waits for up to two round trips.
+//! - *Piggybacked votes.* A follower sends its last vote with its read request. In a cluster of
+//!   three, that follower and the leader are a majority, so no other node is asked.
+//! - *Queried votes.* If heartbeats have not confirmed the read within [`HEAD_START`], the leader
+//!   asks the other voters for their last vote. If the last read took longer than that, it asks at
+//!   once. Any number of such queries may be in flight.
 //!
 //! **Why votes are enough.** Assume that a later leader had been elected when the read began. Then a
-//! majority had voted for it. Two majorities have a voter in common, so one of those that tell now
-//! which vote they gave last had voted for it. Votes only grow, and none leaves a node before it is
-//! saved (`log_storage`). So that voter names the later leader, or one after it. If none of a
-//! majority does, there was no later leader. Whatever was committed when the read began was then
-//! committed by this leader or an earlier one, and the index covers that. No clock matters.
+//! majority had voted for it. Two majorities have a voter in common, so one of the voters that now
+//! report their last vote had voted for it. Votes only grow, and no vote leaves a node before it is
+//! saved (`log_storage`). So that voter names the later leader, or one after it. If no voter in a
+//! majority does, there was no later leader. Every entry that was committed when the read began was
+//! then committed by this leader or an earlier one, and the index covers it. No clock matters.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,8 +37,8 @@ use crate::raft::network::{CONNECT_TIME, Link};
 use crate::raft::types::{to_log_id, to_vote};
 use crate::raft::{REQUEST_TIME, RequestError};
 
-/// How long a read on the leader waits for a heartbeat to be answered before the voters are asked:
-/// longer than that takes in one building, and a small part of a long way.
+/// How long a read on the leader waits for a heartbeat's answer before the voters are queried:
+/// longer than a round trip within one building, and a small part of a long-distance one.
 const HEAD_START: Duration = Duration::from_millis(5);
 
 /// What a leader knows when a read has begun.
@@ -81,7 +81,7 @@ impl LeaderClient {
                 *self.round_trip.lock() = began.elapsed();
                 confirmed
             }
-            // Where the answers are too old, the leader asks for new ones.
+            // If the answers are too old for the lease, the leader asks for new ones.
             Confirmation::Lease => {
                 let lease = Some(READERS_LEASE.of(self.election));
                 self.by_heartbeats(LinearizerOption::new(lease, true)).await
@@ -89,7 +89,8 @@ impl LeaderClient {
         }
     }
 
-    /// The same for node `from`, which said after its read had begun that it gave `vote` last.
+    /// The read index for a read on node `from`. That node reported `vote` as its last vote after
+    /// the read had begun.
     pub(in crate::raft) async fn read_index_for(
         &self,
         from: u64,
@@ -117,7 +118,7 @@ impl LeaderClient {
         }
     }
 
-    /// `None` if too few voters can be asked, or tell of no later leader.
+    /// The read index, confirmed by votes; `None` if no majority answers that it knows no later leader.
     async fn by_votes(&self) -> Option<LogId> {
         let is_near = *self.round_trip.lock() < HEAD_START;
         if is_near {
@@ -139,8 +140,8 @@ impl LeaderClient {
         Some(leading.upto)
     }
 
-    /// `None` if this node does not lead, or has not heard of a majority for a while: then heartbeats
-    /// decide.
+    /// `None` if this node does not lead, or has not heard from a majority for a while: then
+    /// heartbeats decide.
     async fn leading(&self) -> Option<Leading> {
         let upto = self.by_heartbeats(ReadPolicy::LeaseRead.into());
         let state = self.raft.with_raft_state(|state| {
@@ -152,13 +153,13 @@ impl LeaderClient {
         });
         let (upto, state) = tokio::join!(upto, state);
         let (upto, (vote, voters)) = (upto.ok()??, state.ok()?);
-        // Between these two answers, a later leader may have brought other voters, who have never
-        // voted. Only this leader's own voters can tell that there was no later one.
+        // Between these two answers, a later leader may have added voters that have never voted.
+        // Only this leader's own voters can confirm that there was no later leader.
         let is_same = (vote.term, vote.node_id) == (upto.term, upto.node_id);
         is_same.then_some(Leading { upto, voters })
     }
 
-    /// Asks node `id`, the leader.
+    /// Asks node `id`, the leader, for the read index.
     pub(super) async fn ask_read_index(
         &self,
         id: u64,
@@ -181,7 +182,7 @@ impl LeaderClient {
         let answered = tokio::select! {
             biased;
             answered = asked => answered,
-            // The next leader can tell as well.
+            // The next leader can answer as well.
             () = self.deposed(id) => return Ok(None),
         };
         match answered {
@@ -191,7 +192,7 @@ impl LeaderClient {
                 Ok(None)
             }
             Ok(_) => Ok(None),
-            // Nothing was changed by asking: it may be asked again.
+            // The request changes nothing, so it may be retried.
             Err(error) => {
                 tracing::debug!("No read index: {error}");
                 Ok(None)
@@ -200,15 +201,15 @@ impl LeaderClient {
     }
 }
 
-/// A voter's id, and the vote that it gave last; `None` if it does not tell.
+/// A voter's id and its last vote; `None` if the voter does not report it.
 type VoteQuery = JoinHandle<Option<(u64, Option<Vote>)>>;
 
-/// Asks a voter which vote it gave last, unless it is of an older release or has many such questions
-/// to answer.
+/// Asks a voter for its last vote, unless it runs an older release or has too many such queries
+/// pending.
 fn ask_vote(link: Link) -> Option<VoteQuery> {
     let place = link.question().filter(|_| link.protocol() >= TELLS_VOTES)?;
-    // A task of its own, which goes on when the read needs this answer no more: a peer closes a
-    // connection on which many requests are taken back.
+    // A separate task, which continues when the read no longer needs the answer: a peer closes a
+    // connection on which many requests are cancelled.
     Some(tokio::spawn(async move {
         let answer = link.call(&Call::LastVote, REQUEST_TIME).await;
         drop(place);
@@ -255,7 +256,7 @@ mod tests {
 
     /// One term can have two leaders, the later of which has the greater id.
     #[test]
-    fn who_has_voted_for_a_later_leader_does_not_agree() {
+    fn a_voter_that_voted_for_a_later_leader_does_not_agree() {
         let agrees = |term, node_id| {
             let vote = Vote {
                 term,

@@ -1,5 +1,5 @@
-//! Groups writes: all that wait go to the leader in one message, and those that arrive meanwhile in
-//! the next.
+//! Groups writes: all waiting writes go to the leader in one message. Writes that arrive meanwhile
+//! go in the next message.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,8 +23,8 @@ const MAX_BATCH: usize = 256;
 /// A message with this many bytes of keys and values takes no further write.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Messages with writes that may be under way at once: each waits for an fsync
-/// of the leader and one of a follower, and the log gathers them once more.
+/// How many messages with writes may be in flight at once. Each waits for one fsync on the leader
+/// and one on a follower, and the log batches their writes again.
 const MAX_UNDER_WAY: usize = 8;
 
 /// A write that waits to be sent.
@@ -33,11 +33,11 @@ pub(super) struct PendingWrite {
     pub(super) result: oneshot::Sender<WriteResult>,
 }
 
-/// Who waits for the result of a write.
+/// Returns the result of a write to its caller.
 struct Responder {
-    /// `None` once told.
+    /// `None` once the result is sent.
     result: Option<oneshot::Sender<WriteResult>>,
-    /// Whether the write happens once, however often it is asked for.
+    /// Whether the write is idempotent.
     once: bool,
 }
 
@@ -60,8 +60,8 @@ impl LeaderClient {
         self.propose_all(requests).await
     }
 
-    /// Writes what only a leader may, if this node leads; the state machine shows the result. Never
-    /// forwarded: another leader would refuse it, and all else in the message.
+    /// Proposes a request that only a leader may make, if this node leads; the state machine shows the
+    /// result. Never forwarded: another leader would refuse it, and the rest of its message too.
     pub(in crate::raft) async fn propose_as_leader(&self, request: Request) {
         self.propose_all(vec![request]).await;
     }
@@ -69,8 +69,8 @@ impl LeaderClient {
     /// Writes on this node, if it leads; never forwarded.
     async fn propose_all(&self, requests: Vec<Request>) -> Vec<WriteResult> {
         let count = requests.len();
-        // Nothing has entered the log yet, so a short lock is waited for, unless another node leads
-        // meanwhile.
+        // Nothing has entered the log yet, so wait for a short lock to end, unless another node
+        // becomes the leader meanwhile.
         tokio::select! {
             biased;
             _ = self.gate.condition.unlocked() => {}
@@ -107,12 +107,12 @@ impl LeaderClient {
         results
     }
 
-    /// Sends what waits to whoever leads by then.
+    /// Sends the queued writes in batches, each to the current leader.
     pub(super) async fn forward(self, mut waiting: mpsc::UnboundedReceiver<PendingWrite>) {
         let places = Arc::new(Semaphore::new(MAX_UNDER_WAY));
         let mut taken = Vec::new();
         loop {
-            // First the place, then the writes: what arrives meanwhile joins.
+            // Acquire the permit first, so that writes that arrive meanwhile join the batch.
             let Ok(place) = Arc::clone(&places).acquire_owned().await else {
                 return;
             };
@@ -129,7 +129,7 @@ impl LeaderClient {
                     taken.push(next);
                 }
             }
-            // Who was told that a write is unconfirmed does not expect it any more.
+            // Drop writes whose callers have given up and reported them as unconfirmed.
             taken.retain(|waiting| !waiting.result.is_closed());
             if taken.is_empty() {
                 continue;

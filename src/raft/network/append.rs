@@ -34,13 +34,13 @@ type Results<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Type
 
 /// The peer's answers.
 enum Answers {
-    /// The peer has not taken the stream yet; appends may be on their way all the same.
+    /// The peer has not accepted the stream yet; appends may already be in flight.
     Awaited(BoxFuture<'static, Result<Streaming<Bytes>, PeerError>>),
     Open(Box<Streaming<Bytes>>),
 }
 
 impl Answers {
-    /// The next one. It may be dropped and called again, but not after an error.
+    /// The next answer. Cancel-safe, but must not be called again after an error.
     async fn next(&mut self, link: &Link) -> Result<Option<Bytes>, PeerError> {
         loop {
             match self {
@@ -71,7 +71,7 @@ struct AppendSender<S> {
     answers: Answers,
     pending: VecDeque<Pending>,
     bytes: usize,
-    /// When there was last nothing pending, or an answer.
+    /// The time of the last answer, or the last time at which no append was pending.
     progress: Instant,
 }
 
@@ -160,10 +160,11 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         Ok(())
     }
 
-    /// Whether the next append ends at the same entry: it has no entries, and only tells what is
-    /// committed. Then only its own answer is passed on. openraft takes an answer for one to all
-    /// appends that end there, also to later ones. It would count a lease from the last of them.
-    /// But the follower may have counted its own from the first, and elected another leader since.
+    /// Whether the next append ends at the same entry: it has no entries, and only carries the
+    /// commit index. Then only the answer to that later append is passed on. openraft treats an
+    /// answer as the answer to all appends that end at that entry, including later ones, and would
+    /// start the lease from the last of them. But the follower may have started its own lease from
+    /// the first, and elected another leader since.
     fn is_repeated(&self, upto: Option<&Id>) -> bool {
         let next = self.pending.front();
         next.is_some_and(|next| next.last == upto.map(to_log_id))
@@ -210,7 +211,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
     }
 }
 
-/// The next append, once there is place for it. What is not taken stays in the input.
+/// The next append, once the channel has room for it. Until then the append stays in the input.
 async fn next_append<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin>(
     input: &mut Option<(S, mpsc::Sender<Bytes>)>,
 ) -> Option<(AppendEntriesRequest<Types>, mpsc::OwnedPermit<Bytes>)> {
@@ -219,7 +220,7 @@ async fn next_append<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin>(
     Some((input.next().await?, place))
 }
 
-/// The follower's end: what the stream of messages from node `from` does here.
+/// The follower's end: handles the stream of appends from node `from`, and returns the answers.
 pub(in crate::raft) fn receive(
     raft: &Raft,
     local: &Arc<Local>,
@@ -232,7 +233,7 @@ pub(in crate::raft) fn receive(
     let appends = stream::unfold(messages, move |mut messages| {
         let (noticed, raft, local) = (Arc::clone(&noticed), asked.clone(), Arc::clone(&local));
         async move {
-            // A connection that broke ends the stream as one that was closed does.
+            // A broken connection ends the stream in the same way as a closed one.
             let message = messages.message().await.ok()??;
             match understand(&raft, &local, &message, from) {
                 Ok(append) => {

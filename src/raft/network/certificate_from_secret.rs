@@ -14,9 +14,9 @@ use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use crate::certificate::OwnCertificate;
 use crate::config::settings::Secret;
 
-/// What the key that is derived from the secret is for (RFC 5869, `info`).
+/// The purpose of the key that is derived from the secret (RFC 5869, `info`).
 const AUTHORITY_OF_SECRET: &[u8] = b"aspen: authority for the certificates of nodes";
-/// An Ed25519 private key in PKCS #8 is this and its 32 bytes (RFC 8410, 7).
+/// An Ed25519 private key in PKCS #8 is this prefix, followed by the key's 32 bytes (RFC 8410, 7).
 const ED25519_KEY: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
@@ -68,7 +68,7 @@ fn authority(
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519)?;
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    // Two secrets are two authorities, so that each is looked for by its name.
+    // Authorities are looked up by name, so each secret's authority gets a different name.
     let name: String = key
         .public_key_raw()
         .iter()

@@ -15,8 +15,8 @@ use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Status, Streaming};
 
-/// Most bytes of one message. Requests over 8 MiB do not enter the log, but
-/// legacy nodes had no such limit. They could not send more than this either.
+/// The maximum size of one message. Requests over 8 MiB do not enter the log, but legacy nodes had
+/// no such limit. They could not send more than this either.
 pub(in crate::raft) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// The flow-control window of HTTP/2, per stream and per connection.

@@ -1,14 +1,14 @@
 //! The handshake: the first messages on a connection, sent inside TLS (`tls`).
 //!
-//! 1. The node that connects says [`Hello`]: its cluster, its id, whom it wants to reach, and which
-//!    process it is.
+//! 1. The connecting node sends [`Hello`]: its cluster, its id, the node that it wants to reach,
+//!    and which process it is.
 //! 2. The node that listens checks that against the certificate and what it knows, and answers with
 //!    a [`Verdict`]. Requests may follow.
 //!
 //! An unknown process on known data may be a restart, or a second process on a copy. So the
-//! listening node asks at the node's address who is there, and has the new process say hello again.
-//! If both answer, they run at once, and both are barred. If only the new process answers, but its
-//! data is an older copy, it is barred.
+//! listening node asks which process answers at that node's address, and makes the new process
+//! repeat its hello. If two processes answer, they run at the same time, and both are barred. If
+//! only the new process answers, but its data is an older copy, it is barred.
 //!
 //! Each message is its length as `u16`, little-endian, and JSON.
 
@@ -26,9 +26,9 @@ use crate::format::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
 use crate::format::versions;
 use crate::raft::transport::Connection;
 
-/// Most bytes of a message: reasons are cut to fit.
+/// The maximum size of a message: reasons are truncated to fit.
 const MAX_BYTES: u16 = 4096;
-/// Most characters of a reason.
+/// The maximum number of characters in a reason.
 const MAX_REASON: usize = 400;
 /// The timeout for the TCP connection: less than `CONNECT_TIME`.
 const REACH_TIME: Duration = Duration::from_millis(1800);
@@ -54,13 +54,13 @@ pub(in crate::raft) enum HandshakeError {
     /// The other end refuses.
     #[error("refused: {0}")]
     Refused(String),
-    /// The same, because the other end is of another cluster.
+    /// The other end refuses because it belongs to another cluster.
     #[error("refused: {0}")]
     OtherCluster(String),
     /// The other end is not up yet. This text is logged, so it omits the remaining time.
     #[error("it migrates its data ({} %)", .0.percent)]
     Migrating(MigrationProgress),
-    /// The other end is refused.
+    /// This node refuses the other end.
     #[error("{0}")]
     Unfit(String),
 }
@@ -78,7 +78,7 @@ impl HandshakeError {
     }
 }
 
-/// Who is at the other end of a connection.
+/// The result of a handshake: the peer's process and the protocol version.
 #[derive(Debug)]
 pub(in crate::raft) struct Agreed {
     pub(in crate::raft) process: Process,
@@ -100,7 +100,7 @@ pub(in crate::raft) async fn connect(
     connected.map_err(HandshakeError::Connect)
 }
 
-/// The handshake on the side that connects. Returns who listens.
+/// The connecting side of the handshake. Returns the listening process and the protocol version.
 pub(in crate::raft) async fn ask<S>(
     stream: &mut S,
     local: &Local,
@@ -184,7 +184,7 @@ fn refused(reason: &str) -> HandshakeError {
     HandshakeError::Refused(cut(reason))
 }
 
-/// What another node says, made fit for the text log.
+/// Sanitizes a peer's text for the text log: removes control characters, and truncates it.
 pub(in crate::raft) fn cut(text: &str) -> String {
     let visible = text.chars().filter(|c| !c.is_control());
     visible.take(MAX_REASON).collect()

@@ -1,4 +1,4 @@
-//! What a node asks the nodes with which it forms a cluster.
+//! Handshakes with the initial members, the nodes with which this node forms a cluster.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::link::Peers;
 use crate::format::peer::Purpose;
 
 impl Peers {
-    /// One of these nodes that belongs to another cluster, if one that answers does.
+    /// The id of one of these nodes that answers and belongs to another cluster, if there is one.
     pub(in crate::raft) async fn elsewhere(&self, members: &BTreeMap<u64, String>) -> Option<u64> {
         let others = members.keys().filter(|id| **id != self.local().id());
         let asked = others.map(|id| async move {
@@ -21,8 +21,8 @@ impl Peers {
         join_all(asked).await.into_iter().flatten().next()
     }
 
-    /// Meets the nodes with which this one is to form a cluster, if they answer. Returns why this
-    /// node must not form it, if one of them belongs to another cluster.
+    /// Does a handshake with each initial member that answers. Returns why this node must not form
+    /// the cluster, if one of them belongs to another cluster.
     pub(in crate::raft) async fn meet_founders(
         &self,
         members: &BTreeMap<u64, String>,

@@ -1,8 +1,8 @@
-//! Connections to other nodes. All requests to a node share one, except snapshots. A broken one is
-//! made again.
+//! Connections to other nodes. All requests to a node share one connection, except snapshots. A
+//! broken connection is reopened.
 //!
-//! Whoever needs a connection while it is made waits for the same attempt. The attempt goes on even
-//! if nobody waits any more: to connect may take longer than a heartbeat may wait.
+//! Concurrent callers wait for the same connection attempt. The attempt continues even if no caller
+//! waits any more: connecting may take longer than a heartbeat may wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,11 +31,11 @@ use crate::format::record::LogId;
 use crate::raft::transport::Connection;
 use crate::telemetry::{Chain, events};
 
-/// Questions about votes that a peer may leave unanswered. Many more would keep appends from it.
-const MOST_QUESTIONS: usize = 64;
+/// The maximum number of pending vote queries to a peer. Many more would block appends to it.
+const MAX_VOTE_QUERIES: usize = 64;
 
-/// How long requests that are under way may go on with a node that would not be let in any more.
-const LAST_ANSWERS: Duration = Duration::from_secs(2);
+/// How long requests in flight may continue with a node that would now be refused.
+const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// A connection to a peer; a cheap handle.
 #[derive(Clone)]
@@ -43,7 +43,7 @@ pub(in crate::raft) struct Link {
     id: u64,
     http: Http2,
     protocol: u32,
-    /// One place for each question about votes.
+    /// One permit for each pending vote query.
     questions: Arc<Semaphore>,
 }
 
@@ -78,7 +78,7 @@ impl Link {
         answers.map_err(|status| self.lost(status))
     }
 
-    /// A place for a question about votes, if there is one.
+    /// A permit for a vote query, if one is free.
     pub(in crate::raft) fn question(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.questions).try_acquire_owned().ok()
     }
@@ -87,8 +87,8 @@ impl Link {
         self.id
     }
 
-    /// The version of the peer protocol that both ends speak. What is new in one is sent only to who
-    /// speaks it: see `docs/compatibility.md`.
+    /// The version of the peer protocol that both ends speak. Messages that are new in a version
+    /// are sent only to peers that speak it: see `docs/compatibility.md`.
     pub(in crate::raft) fn protocol(&self) -> u32 {
         self.protocol
     }
@@ -125,7 +125,7 @@ struct Inner {
     addresses: BTreeMap<u64, String>,
     slots: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Slot>>>>,
     reachability: Reachability,
-    /// Followers that lack what they have confirmed.
+    /// Followers that lack entries that they have confirmed.
     forgot: Mutex<BTreeSet<u64>>,
     confirmed: Confirmed,
 }
@@ -149,7 +149,7 @@ struct Open {
 }
 
 impl Peers {
-    /// `addresses` win over those that are stored in the membership.
+    /// `addresses` override the addresses that are stored in the membership.
     pub(in crate::raft) fn new(local: Arc<Local>, addresses: BTreeMap<u64, String>) -> Self {
         Self(Arc::new(Inner {
             local,
@@ -230,17 +230,17 @@ impl Peers {
         slot.usable(&self.address(id, ""))
     }
 
-    /// Node `id` holds the log up to `upto`, as it says to the leader with this vote.
+    /// Records that node `id` has confirmed the log up to `upto` to the leader with this vote.
     pub(super) fn confirmed(&self, id: u64, vote: Vote, upto: LogId) {
         let mut confirmed = self.0.confirmed.lock();
         let before = confirmed.get(&id).filter(|(of, _)| *of == vote);
-        // It may be asked again for less than it has confirmed already.
+        // A later append may end before the entry that the node has already confirmed.
         let most = before.map_or(upto, |(_, before)| upto.max(*before));
         confirmed.insert(id, (vote, most));
     }
 
-    /// Node `id` says to the leader with this vote that it lacks the entry `at`.
-    /// If it had confirmed that one, it is talked to no more, and the error says so.
+    /// Node `id` reports to the leader with this vote that it lacks the entry `at`. If it had
+    /// confirmed that entry, this node stops all communication with it, and returns an error.
     pub(super) fn lacks(&self, id: u64, vote: Vote, at: LogId) -> Result<(), PeerError> {
         let confirmed = {
             let confirmed = self.0.confirmed.lock();
@@ -273,12 +273,12 @@ impl Peers {
         Err(PeerError::Forgot { id })
     }
 
-    /// A connection of its own, for a snapshot, which would hold up everything else.
+    /// A separate connection for a snapshot, which would delay all other requests on the shared one.
     pub(super) async fn own_link(&self, id: u64, stored: &str) -> Result<Link, PeerError> {
         Ok(self.connect(id, &self.address(id, stored)).await?.link)
     }
 
-    /// Connects to member `id`: each records the other's data, and knows its process from then on.
+    /// Connects to member `id`: each node records the other's incarnation, and learns its process.
     pub(in crate::raft) async fn meet(&self, id: u64, stored: &str) {
         // The caller tries again.
         if !self.local().keep_met(id).await {
@@ -298,8 +298,8 @@ impl Peers {
         Ok(there.process)
     }
 
-    /// Whether the node at `address` has other data than node `id` had when it was met. As a
-    /// member, it would be refused by all who met the earlier one.
+    /// Whether the node at `address` has another incarnation than the one recorded for node `id`.
+    /// As a member, it would be refused by all nodes that know the earlier incarnation.
     pub(in crate::raft) async fn has_other_data(
         &self,
         id: u64,
@@ -331,8 +331,8 @@ impl Peers {
             .map_err(|error: HandshakeError| error.explained(local))
     }
 
-    /// What the configuration says, else the membership now, else what was known before;
-    /// empty if nothing is.
+    /// The address of node `id`: from the configuration, else from the current membership, else
+    /// `stored`, which may be empty.
     pub(in crate::raft) fn address(&self, id: u64, stored: &str) -> String {
         if let Some(given) = self.0.addresses.get(&id) {
             return given.clone();
@@ -403,14 +403,14 @@ impl Peers {
             self.local().unwelcome(id, agreed.process.session, shown),
             Arc::clone(&over),
         );
-        // It ends when it breaks, or when nobody holds the sender any more.
+        // The connection ends when it breaks, or when the last sender is dropped.
         tokio::spawn(async move {
             let mut connection = pin!(connection);
             tokio::select! {
                 _ = &mut connection => {}
                 () = unwelcome => {
                     over_flag.store(true, Ordering::Relaxed);
-                    let _ = timeout(LAST_ANSWERS, connection).await;
+                    let _ = timeout(DRAIN_TIME, connection).await;
                     cut.send_replace(true);
                 }
             }
@@ -421,14 +421,14 @@ impl Peers {
                 id,
                 http: Http2(sender),
                 protocol: agreed.protocol,
-                questions: Arc::new(Semaphore::new(MOST_QUESTIONS)),
+                questions: Arc::new(Semaphore::new(MAX_VOTE_QUERIES)),
             },
             over,
         })
     }
 }
 
-/// Runs what a connection consists of, until it is cut.
+/// Runs the tasks of a connection until the connection is cut.
 #[derive(Clone)]
 struct Tasks(watch::Receiver<bool>);
 
@@ -438,7 +438,7 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Tasks 
         tokio::spawn(async move {
             let is_cut = async {
                 if cut.wait_for(|cut| *cut).await.is_err() {
-                    // It has ended in order; what is still under way may go on.
+                    // The connection has ended normally; remaining tasks may continue.
                     std::future::pending::<()>().await;
                 }
             };

@@ -1,9 +1,8 @@
 //! This node, as its peers know it, and what it knows of them ([`PeerIdentities`]).
 //!
-//! Every node records with which data it met each member, before a vote or an entry goes either
-//! way. `membership_watcher` sees to it that it meets all of them. A member that comes back with
-//! other data is refused, and is barred once it hears of that. The way out is a new member with a
-//! new id.
+//! Every node records the incarnation of each member before it exchanges a vote or an entry with it.
+//! `membership_watcher` ensures a handshake with every member. A member that comes back with other data
+//! is refused, and is barred once it learns of the refusal. The remedy is a new member with a new id.
 //!
 //! The same happens to a node whose directory was restored from an older copy: it has too few
 //! starts, or lacks entries that it has confirmed to the leader. And it happens to two processes
@@ -46,10 +45,10 @@ pub(in crate::raft) struct Local {
     pub(in crate::raft) recorded_in: Option<(Log, PathBuf)>,
     /// Held while something is recorded.
     recording: Mutex<()>,
-    /// When the last append of a leader came, heartbeats included. It counts even if a disk that
-    /// hangs keeps this node from confirming it.
+    /// When the last append from a leader arrived, heartbeats included. It counts even if a hung
+    /// disk keeps this node from confirming it.
     leader_heard: parking_lot::Mutex<Option<Instant>>,
-    /// Changes when a peer may no longer be welcome.
+    /// Signals that the connections to a peer may have to close.
     changes: watch::Sender<()>,
     pub(in crate::raft) refusals: Refusals,
     state: RwLock<State>,
@@ -57,7 +56,7 @@ pub(in crate::raft) struct Local {
 
 #[derive(Default)]
 struct State {
-    /// None until it is known; then others can be talked to.
+    /// The cluster's id; `None` until it is known. This node needs it to connect to others.
     cluster: Option<String>,
     /// Whether the cluster has not agreed on that id.
     provisional: bool,
@@ -72,7 +71,7 @@ struct State {
 }
 
 impl Local {
-    /// Unprotected, and with data of its own.
+    /// A node without TLS, with a random incarnation.
     pub(in crate::raft) fn new(id: u64) -> Self {
         Self {
             id,
@@ -94,7 +93,7 @@ impl Local {
         }
     }
 
-    /// Takes over what the log records of this node and of its peers, and records changes there.
+    /// Loads the records of this node and its peers from the log, and records later changes there.
     pub(in crate::raft) fn keep_in(&mut self, log: &Log, path: PathBuf) -> Result<(), StartError> {
         self.process.incarnation = identity_records::incarnation(log)?;
         (self.process.starts, self.history) = identity_records::count_start(log, self.process)?;
@@ -105,25 +104,25 @@ impl Local {
         Ok(())
     }
 
-    /// Reaches others, and is reached, by something else than TCP.
+    /// Replaces TCP with another transport, for outgoing and incoming connections.
     pub(in crate::raft) fn reach_by(&mut self, transport: Arc<dyn Transport>) {
         self.transport = transport;
     }
 
-    /// Says that it is another node than its certificate does.
+    /// Claims another node id than the one in its certificate.
     #[cfg(test)]
     pub(in crate::raft) fn speak_as(&mut self, id: u64) {
         self.id = id;
     }
 
-    /// Speaks for another node.
+    /// Impersonates another process.
     #[cfg(test)]
     pub(in crate::raft) fn pose_as(&mut self, process: Process) {
         self.process = process;
     }
 
-    /// Has every connection use TLS, with a certificate on both ends. Returns warnings about this
-    /// node's own, one sentence each.
+    /// Enables mutual TLS on every connection. Returns warnings about this node's certificate, one
+    /// sentence each.
     pub(in crate::raft) fn configure_tls(
         &mut self,
         protection: &Protection,
@@ -133,13 +132,13 @@ impl Local {
         Ok(doubts)
     }
 
-    /// Takes over another secret or newer certificates. Connections that these refuse are closed.
+    /// Loads another secret or newer certificates. Connections that these would refuse are closed.
     pub(in crate::raft) fn renew(&self, protection: &Protection) -> Result<Vec<String>, TlsError> {
         let renewed = self.tls.as_ref().map(|tls| tls.reload(protection));
         renewed.unwrap_or_else(|| Ok(Vec::new()))
     }
 
-    /// Connects to `address`, unprotected as yet.
+    /// Connects to `address`, without TLS as yet.
     pub(in crate::raft) async fn connect(&self, address: &str) -> io::Result<Box<dyn Connection>> {
         let mut reached = resolve(address).await?;
         let protected = self.tls.is_some();
@@ -152,7 +151,7 @@ impl Local {
         self.transport.connect(reached).await
     }
 
-    /// Protects a connection to node `id`, if connections are.
+    /// Starts TLS on a connection to node `id`, if TLS is configured.
     pub(in crate::raft) async fn connect_tls(
         &self,
         stream: Box<dyn Connection>,
@@ -173,7 +172,7 @@ impl Local {
         self.transport.listen(address).await.map_err(listen)
     }
 
-    /// Protects a connection from another node, if connections are. Which node that is comes later.
+    /// Accepts TLS on an incoming connection, if TLS is configured. The peer is identified later.
     pub(in crate::raft) async fn accept(&self, stream: Box<dyn Connection>) -> io::Result<Secured> {
         match &self.tls {
             Some(tls) => tls.accept(stream).await,
@@ -181,7 +180,7 @@ impl Local {
         }
     }
 
-    /// Why a connection failed, if that can be told from how it did.
+    /// Why a connection failed, if the error shows it.
     pub(in crate::raft) fn explain(&self, error: &io::Error) -> Option<&'static str> {
         self.tls.as_ref()?.explain(error)
     }
@@ -190,7 +189,7 @@ impl Local {
         self.id
     }
 
-    /// Which data this node has, and which process it is.
+    /// This node's incarnation and session.
     pub(in crate::raft) fn process(&self) -> Process {
         self.process
     }
@@ -220,12 +219,12 @@ impl Local {
         self.state.read().provisional
     }
 
-    /// Whether a node without a cluster takes that of whoever connects.
+    /// Whether this node, while it has no cluster, joins the cluster of the first node that connects.
     pub(in crate::raft) fn joins(&self) -> bool {
         self.state.read().joins
     }
 
-    /// The membership that this node knows.
+    /// Sets the membership that this node knows.
     pub(in crate::raft) fn set_members(&self, at: Option<u64>, members: BTreeMap<u64, String>) {
         let mut state = self.state.write();
         (state.members_at, state.members) = (at, members);
@@ -236,7 +235,7 @@ impl Local {
         *self.leader_heard.lock() = Some(Instant::now());
     }
 
-    /// Whether a majority has let this process in: it has elected it, or its leader.
+    /// Whether a majority has accepted this process: it has elected this node, or this node's leader.
     pub(in crate::raft) fn is_admitted(&self) -> bool {
         self.leader_heard.lock().is_some()
     }
@@ -255,7 +254,7 @@ impl Local {
         self.state.write().feature_level = level;
     }
 
-    /// The highest feature level that each of these nodes reads; none of one not heard of yet.
+    /// The highest feature level that each of these nodes reads; `None` before a handshake with it.
     pub(in crate::raft) fn feature_levels(
         &self,
         members: impl Iterator<Item = u64>,
@@ -272,7 +271,7 @@ impl Local {
         self.state.read().members_at
     }
 
-    /// A member's address in the membership; empty if it is none.
+    /// A member's address in the membership; empty if `id` is no member.
     pub(in crate::raft) fn address_of(&self, id: u64) -> String {
         self.state
             .read()
@@ -311,7 +310,7 @@ impl Local {
         state.removed_at > state.members_at
     }
 
-    /// Another node knows a membership to which this node does not belong.
+    /// Notes that another node knows a membership, at index `at`, without this node.
     pub(in crate::raft) fn removed(&self, at: u64) {
         let mut state = self.state.write();
         let known = state.members_at.is_some() && Some(at) > state.members_at;
@@ -356,7 +355,7 @@ impl Local {
         Ok(())
     }
 
-    /// Whether it is recorded with which data node `id` was met.
+    /// Whether the incarnation of node `id` is recorded.
     pub(in crate::raft) fn has_met(&self, id: u64) -> bool {
         self.state.read().identities.is_recorded(id)
     }
@@ -366,7 +365,7 @@ impl Local {
         self.has_met(id) && self.session(id).is_some()
     }
 
-    /// What a process is that speaks as node `id`, on data with this history.
+    /// Classifies a process that claims to be node `id`, on data with this history.
     pub(in crate::raft) fn find(&self, id: u64, process: Process, history: &[u64]) -> Found {
         self.state.read().identities.find(id, process, history)
     }
@@ -409,14 +408,14 @@ impl Local {
         Ok(())
     }
 
-    /// Records the data of node `id`, now a member, if it was met earlier. Returns whether it was.
+    /// Records the incarnation of node `id`, now a member, if it is known. Returns whether that worked.
     pub(in crate::raft) async fn keep_met(&self, id: u64) -> bool {
         let _recording = self.recording.lock().await;
         let was_met = self.state.read().identities.incarnation(id).is_some();
         was_met && self.keep(id).await.is_ok()
     }
 
-    /// Records with which data node `id` was met, a member.
+    /// Records the incarnation of node `id`, a member.
     async fn keep(&self, id: u64) -> Result<(), String> {
         let mut recorded = self.state.read().identities.to_record();
         recorded.extend(
@@ -432,13 +431,13 @@ impl Local {
         Ok(())
     }
 
-    /// Two processes speak as node `id` at once.
+    /// Notes that two processes run as node `id` at the same time.
     pub(in crate::raft) fn double(&self, id: u64, sessions: [u128; 2]) {
         self.state.write().identities.double(id, sessions);
         self.changes.send_replace(());
     }
 
-    /// Node `id` has lost what it confirmed: from now on, whatever it has is other data.
+    /// Node `id` has lost confirmed entries: from now on, any data that it has counts as other data.
     pub(in crate::raft) async fn disown(&self, id: u64) -> Result<(), String> {
         let _recording = self.recording.lock().await;
         self.state.write().identities.disown(id);
@@ -448,8 +447,8 @@ impl Local {
             .await
     }
 
-    /// Resolves once a connection to or from node `id` has to close: this process of it, or what it
-    /// has shown, counts no longer.
+    /// Resolves once a connection to or from node `id` has to close: this session of the node, or
+    /// its certificate, is no longer accepted.
     pub(in crate::raft) fn unwelcome(
         self: &Arc<Self>,
         id: u64,
@@ -468,7 +467,7 @@ impl Local {
                             return;
                         }
                     }
-                    // The sender lives as long as `local_node`.
+                    // The sender lives as long as `local`.
                     let _ = changes.changed().await;
                 }
             };

@@ -1,4 +1,4 @@
-//! What is checked of each message that would change this node's term or its log.
+//! Checks of each message that would change this node's term or its log.
 
 use openraft::async_runtime::WatchReceiver as _;
 
@@ -9,13 +9,13 @@ use crate::raft::Raft;
 use crate::raft::types::{to_log_id, to_vote};
 use crate::storage::log::Log;
 
-/// How far ahead of this node another one can be: a hundred years of elections one after another,
-/// and of a million writes a second.
+/// How far ahead of this node another node can be: a hundred years of continuous elections, or of a
+/// million writes a second.
 const TERMS_AHEAD: u64 = 1 << 36;
 const ENTRIES_AHEAD: u64 = 1 << 52;
 
-/// Why no node can have sent this, if so: elections and writes never lead to such a term or place.
-/// If it were taken over, there might be none after it.
+/// Why no node can have sent this, if so: elections and writes never reach such a term or index. If
+/// this node adopted it, there might be no next term or index.
 pub(in crate::raft) fn impossible(
     raft: &Raft,
     vote: &Vote,
@@ -34,7 +34,7 @@ pub(in crate::raft) fn impossible(
     (last.term > vote.term).then_some("an entry of a later term than its own")
 }
 
-/// The last entry that this node has applied, if the append would take that back.
+/// The last entry that this node has applied, if the append would roll it back.
 ///
 /// An elected leader has all that a majority has confirmed, unless a member was restored from an
 /// older copy and has forgotten it. openraft assumes that this never happens.
@@ -44,7 +44,7 @@ pub(in crate::raft) fn taken_back(raft: &Raft, append: &Append) -> Option<LogId>
     let applied = metrics.last_applied.as_ref().map(to_log_id)?;
     let known = to_vote(&metrics.vote);
     if (append.vote.term, append.vote.node_id) < (known.term, known.node_id) {
-        // From an earlier leader: openraft refuses it. One term can have two.
+        // From an earlier leader: openraft refuses it. One term can have two leaders.
         return None;
     }
     let entries = append.entries.iter().map(|entry| entry.log_id);
@@ -58,9 +58,9 @@ pub(in crate::raft) fn taken_back(raft: &Raft, append: &Append) -> Option<LogId>
 
 /// An entry of the append that this node has under the same id, with another content.
 ///
-/// No leader writes two entries in one place. But one whose memory was set back, with its virtual
-/// machine, has forgotten those that it wrote since, and openraft takes the new ones for these. Only
-/// entries in memory are compared: the others elect another leader before there are many.
+/// No leader writes two entries at one index. But a leader whose virtual machine was rolled back with
+/// its memory has forgotten the entries that it wrote since, and openraft mistakes the new entries for
+/// those. Only entries in memory are compared: the others elect another leader before there are many.
 pub(in crate::raft) fn written_anew(log: &Log, append: &Append) -> Option<LogId> {
     let (first, last) = (append.entries.first()?, append.entries.last()?);
     let first = first.log_id.index;
@@ -83,7 +83,7 @@ mod tests {
     use crate::format::entry::Request;
 
     #[test]
-    fn a_leader_that_writes_an_entry_anew_is_told_from_one_that_sends_it_again() {
+    fn a_rewritten_entry_is_distinguished_from_a_resent_one() {
         let dir = tempfile::tempdir().unwrap();
         let log = Log::open(&dir.path().join("raft-log.redb"), None).unwrap();
         let entries = |values: [&str; 2]| {

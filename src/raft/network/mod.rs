@@ -1,42 +1,42 @@
-//! What nodes say to each other: HTTP/2 over TCP, framed as gRPC, the messages
-//! in [`format::peer`](crate::format::peer)'s encoding.
+//! The protocol between nodes: HTTP/2 over TCP, framed as gRPC, the messages in
+//! [`format::peer`](crate::format::peer)'s encoding.
 //!
-//! - `local_node`: this node, as its peers know it, and whom it has met.
-//! - `tls`: the channel. `handshake`: who is at the other end, and whether it may send requests.
-//!   `peer_identities`: whom this node has met. All this comes before the first byte of HTTP/2.
-//! - `link`: connections to others. Those from others, and what they ask for, are in
+//! - `local_node`: this node, as its peers know it, and what it knows of them.
+//! - `tls`: the channel. `handshake`: identifies the peer, and decides whether it may send
+//!   requests. `peer_identities`: the known peers. All this comes before the first byte of HTTP/2.
+//! - `link`: outgoing connections. Incoming connections and their requests are in
 //!   [`server`](super::server).
 //! - `initial_members`: what nodes that are to form a cluster ask each other.
 //! - `grpc`: messages as bytes in gRPC frames, and the limits and pings of their connections.
 //! - `append`, `snapshot`: both ends of the two streams.
-//! - `message_checks`: what no node can have sent. `refusals`, `reachability`: which refusals and failures are
-//!   logged.
+//! - `message_checks`: detects impossible messages. `refusals`, `reachability`: which refusals and
+//!   failures are logged.
 //!
 //! Invariants:
 //!
-//! - Everything after the first byte is encrypted and authenticated, wherever there is a secret or
-//!   a certificate; without, nothing is said to another machine.
+//! - Everything after the first byte is encrypted and authenticated if there is a secret or a
+//!   certificate. Without either, nothing is sent to another machine.
 //! - A connection carries requests only after a handshake, in which both ends have shown that they
 //!   may be nodes of the cluster, and have agreed on the protocol and on who each of them is.
-//!   Whoever fails it changes nothing.
-//! - Nobody can fill the text log, whoever it is and whatever it sends.
-//! - A peer can speak for itself only: a vote that it asks for, and a log that
-//!   it sends as leader, must be its own. What fails such a check, does not
-//!   decode or contradicts itself ends its stream, is logged, and changes nothing.
+//!   A peer that fails the handshake changes nothing.
+//! - No peer can flood the text log, whatever it sends.
+//! - A peer can speak for itself only: a vote that it asks for, and a log that it sends as leader,
+//!   must be its own. A message that fails such a check, does not decode or contradicts itself ends
+//!   its stream, is logged, and changes nothing.
 //! - Answers to appends come in the order of the appends, and each must fit its
 //!   append; any other answer ends the stream and counts as lost.
-//! - A forwarded write is sent again, to another leader, only if nothing was done for certain, or
-//!   if it is idempotent.
-//! - Everything is bounded: messages by [`grpc::MAX_MESSAGE_BYTES`], what is under way
-//!   to a peer by [`WINDOW_BYTES`], connections by the server, and every wait by a time.
+//! - A forwarded write is sent again, to another leader, only if it certainly had no effect, or if
+//!   it is idempotent.
+//! - Everything is bounded: messages by [`grpc::MAX_MESSAGE_BYTES`], bytes in flight to a peer by
+//!   [`WINDOW_BYTES`], connections by the server, and every wait by a timeout.
 //!
-//! What may fail, and what then holds:
+//! Failures and their effects:
 //!
 //! - A connection breaks anywhere: the consensus library sends appends and votes
 //!   again, and a snapshot goes on where it stopped; writes that were under way
 //!   are unconfirmed.
-//! - A peer is stopped without closing its connections: pings find out.
-//! - The disk is full where a snapshot arrives: what has arrived is removed.
+//! - A peer is stopped without closing its connections: pings detect it.
+//! - The disk of a snapshot's receiver is full: the partial file is removed.
 
 pub(super) mod append;
 mod certificate_from_secret;
@@ -66,8 +66,8 @@ pub(super) use self::snapshot::{Receiver, send as send_snapshot};
 use crate::config::settings::Protection;
 use crate::telemetry::events;
 
-/// Bytes of appends that may wait for their answers, and one message more: some
-/// 100 ms of a fast network, which keeps a peer busy that answers after its fsync.
+/// How many bytes of appends may be unanswered, plus one message. This is about 100 ms of a fast
+/// network, enough to keep a peer busy although it answers only after its fsync.
 const WINDOW_BYTES: usize = 8 << 20;
 
 /// How long connecting and the handshake may take.
@@ -81,7 +81,7 @@ pub(super) fn has_others<'a>(members: impl IntoIterator<Item = &'a u64>, id: u64
     members.into_iter().any(|member| *member != id)
 }
 
-/// Tells what is doubtful about the certificate.
+/// Logs the warnings about the certificate.
 pub(super) fn warn_of(protection: &Protection, doubts: &[String]) {
     let Protection::Certificates(files) = protection else {
         return;

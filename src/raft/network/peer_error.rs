@@ -1,4 +1,4 @@
-//! Why a request to another node failed, and what consensus makes of it.
+//! Why a request to another node failed, and how that is reported to openraft.
 
 use std::sync::Arc;
 
@@ -19,19 +19,19 @@ pub(in crate::raft) enum PeerError {
         address: String,
         source: Arc<HandshakeError>,
     },
-    /// It closes the connection, and has not looked at the request.
+    /// The peer is closing the connection, and has not processed the request.
     #[error("node {id} is stopping")]
     Closing { id: u64 },
-    /// It may have done it.
+    /// The peer may have processed the request.
     #[error("node {id} did not answer in time")]
     Timeout { id: u64 },
-    /// It may have done it.
+    /// The peer may have processed the request.
     #[error("node {id} broke off")]
     Lost { id: u64, source: Box<Status> },
-    /// It has lost what it had confirmed, and is talked to no more.
+    /// The peer has lost entries that it had confirmed. Nothing more is sent to it.
     #[error("node {id} lacks what it has confirmed")]
     Forgot { id: u64 },
-    /// It may have done it.
+    /// The peer may have processed the request.
     #[error("node {id} answered {what}, which makes no sense")]
     Nonsense { id: u64, what: String },
 }
@@ -42,7 +42,7 @@ impl PeerError {
         matches!(self, Self::Unreached { .. } | Self::Closing { .. })
     }
 
-    /// How far its migration is, if that is why there is no connection.
+    /// The progress of the peer's migration, if that is why there is no connection.
     pub(in crate::raft) fn migration(&self) -> Option<MigrationProgress> {
         match self {
             Self::Unreached { source, .. } => match **source {
@@ -54,8 +54,8 @@ impl PeerError {
     }
 }
 
-/// A failed request as consensus takes it: it waits before it tries again, but
-/// for answers that may come the next time.
+/// Converts the error for openraft. openraft backs off before it retries, except after a lost or
+/// closing connection, where the next attempt may succeed.
 pub(in crate::raft) fn rpc_error(error: PeerError) -> RPCError<Types> {
     match error {
         PeerError::Unreached { .. }

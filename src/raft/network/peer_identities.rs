@@ -1,4 +1,4 @@
-//! Which data and which process each other node had when this node met it.
+//! The incarnation and the session of each peer, as learned in handshakes.
 //!
 //! Each data directory has an *incarnation*, a random number made with it, and each process that
 //! works on it a *session*. A node whose data was lost, copied or set back has forgotten votes that
@@ -7,12 +7,12 @@
 //!
 //! - An id comes back with another incarnation: the data was lost.
 //! - Two sessions are alive at once: they work on two copies of one directory.
-//! - The history of the data lacks the process that was met last: it is an older copy.
+//! - The history of the data lacks the last known process: the data is an older copy.
 //!
 //! Invariants:
 //!
-//! - What is known of a member's data is durable, and so is its last process. What is known of
-//!   others is forgotten with this process, and bounded by [`MAX_NON_MEMBERS`].
+//! - A member's incarnation and its last process are durable. The identities of other nodes are
+//!   kept in memory only, and are bounded by [`MAX_NON_MEMBERS`].
 //! - The last process that appeared under an id is the current one. So if an earlier one speaks
 //!   again, both run at once.
 
@@ -20,16 +20,16 @@ use std::collections::BTreeMap;
 
 use crate::format::peer::Process;
 
-/// Recorded in place of the incarnation of a node that has lost what it confirmed: no data has it.
+/// Recorded as the incarnation of a node that has lost confirmed entries. No real data has this value.
 const LOST: u128 = 0;
 
-/// Most nodes that are remembered without being members.
+/// The maximum number of non-members that are remembered.
 const MAX_NON_MEMBERS: usize = 64;
 
-/// Most processes that are remembered of each: the last so many starts.
-const MOST_SESSIONS: usize = 16;
+/// How many of a node's most recent sessions are remembered.
+const MAX_SESSIONS: usize = 16;
 
-/// What is known of who holds an id.
+/// The known identity of the node with one id.
 #[derive(Clone, Debug, Default)]
 struct PeerIdentity {
     incarnation: u128,
@@ -37,35 +37,35 @@ struct PeerIdentity {
     recorded: bool,
     /// In the order in which they came; the last is the current one.
     sessions: Vec<u128>,
-    /// Those that were found to run at once.
+    /// The sessions that were found to run at the same time.
     doubled: Vec<u128>,
-    /// The last process that was met, by this one or one before it.
+    /// The peer's last known process, seen by this process or by an earlier one.
     last: Option<Process>,
 }
 
-/// What a process is that speaks as a node.
+/// The classification of a process that claims a node id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum Found {
-    /// The first of its id, or the one that is known.
+    /// The first process under its id, or the current one.
     Known,
-    /// A process that was not heard of, on the data that is known.
+    /// A new process on the known data.
     Started,
-    /// A process that was not heard of, on data that was started again after it was copied.
+    /// A new process on a copy of the data; the original was started again after the copy was made.
     OlderCopy,
-    /// A process after which another one came.
+    /// A process that a later one has replaced.
     Earlier,
-    /// One of two that were found to run at once.
+    /// One of two processes that were found to run at the same time.
     Doubled,
-    /// Somebody with other data.
+    /// A process with another incarnation.
     OtherData,
 }
 
-/// Who holds each id.
+/// The identity of each peer, by node id.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct PeerIdentities(BTreeMap<u64, PeerIdentity>);
 
 impl PeerIdentities {
-    /// What the log records: the data of each member, and who worked on it last.
+    /// Builds the identities from the log's records: each member's incarnation and last process.
     pub(in crate::raft) fn recorded(
         incarnations: BTreeMap<u64, u128>,
         last: &BTreeMap<u64, Process>,
@@ -83,7 +83,7 @@ impl PeerIdentities {
         Self(identities.collect())
     }
 
-    /// What the log is to record.
+    /// The incarnations that the log has to record.
     pub(in crate::raft) fn to_record(&self) -> BTreeMap<u64, u128> {
         let recorded = self.0.iter().filter(|(_, holder)| holder.recorded);
         recorded
@@ -91,7 +91,7 @@ impl PeerIdentities {
             .collect()
     }
 
-    /// Who worked last on the data of each member, for the log to record.
+    /// The last process of each member, for the log to record.
     pub(in crate::raft) fn last(&self) -> BTreeMap<u64, Process> {
         let members = self.0.iter().filter(|(_, holder)| holder.recorded);
         members
@@ -109,7 +109,7 @@ impl PeerIdentities {
             ..
         } = process;
         match holder.sessions.last() {
-            // Nothing was promised to this node, or by it, under an id that is no member's.
+            // The id is not a member's, so neither side has promised anything under it.
             _ if holder.incarnation != incarnation && !holder.recorded => Found::Known,
             _ if holder.incarnation != incarnation => Found::OtherData,
             _ if holder.doubled.contains(&session) => Found::Doubled,
@@ -131,19 +131,19 @@ impl PeerIdentities {
         self.0.get(&id)?.sessions.last().copied()
     }
 
-    /// The highest feature level that the current process of a node reads, once it was heard of.
+    /// The highest feature level that the current process of a node reads, once that process is known.
     pub(in crate::raft) fn feature_level(&self, id: u64) -> Option<u32> {
         let holder = self.0.get(&id)?;
         let current = holder.last.filter(|_| !holder.sessions.is_empty());
         current.map(|process| process.feature_level)
     }
 
-    /// Whether the data of node `id` is known for good.
+    /// Whether the incarnation of node `id` is recorded durably.
     pub(in crate::raft) fn is_recorded(&self, id: u64) -> bool {
         self.0.get(&id).is_some_and(|holder| holder.recorded)
     }
 
-    /// The data with which node `id` was met.
+    /// The known incarnation of node `id`.
     pub(in crate::raft) fn incarnation(&self, id: u64) -> Option<u128> {
         self.0.get(&id).map(|holder| holder.incarnation)
     }
@@ -164,7 +164,7 @@ impl PeerIdentities {
             holder.sessions.clear();
         }
         if holder.sessions.last() != Some(&process.session) {
-            if holder.sessions.len() >= MOST_SESSIONS {
+            if holder.sessions.len() >= MAX_SESSIONS {
                 holder.sessions.remove(0);
             }
             holder.sessions.push(process.session);
@@ -172,7 +172,7 @@ impl PeerIdentities {
         holder.last = Some(process);
     }
 
-    /// Node `id` is a member: what is known of its data is for good.
+    /// Marks the incarnation of node `id`, a member, as recorded durably.
     pub(in crate::raft) fn keep(&mut self, id: u64) {
         if let Some(holder) = self.0.get_mut(&id) {
             holder.recorded = true;
@@ -186,13 +186,13 @@ impl PeerIdentities {
         }
     }
 
-    /// Node `id` has lost what it confirmed: from now on, whatever it has is other data.
+    /// Node `id` has lost confirmed entries: from now on, any data that it has counts as other data.
     pub(in crate::raft) fn disown(&mut self, id: u64) {
         let holder = self.0.entry(id).or_default();
         (holder.incarnation, holder.recorded) = (LOST, true);
     }
 
-    /// Whether requests go on between this node and a process that it has let in.
+    /// Whether this node still exchanges requests with a process that it has accepted.
     pub(in crate::raft) fn is_welcome(&self, id: u64, session: u128) -> bool {
         self.0.get(&id).is_none_or(|holder| {
             let is_current = holder.sessions.last().is_none_or(|last| *last == session);
@@ -201,7 +201,7 @@ impl PeerIdentities {
     }
 }
 
-/// What an operator is told if two processes run as node `id`.
+/// The message for the operator if two processes run as node `id`.
 pub(in crate::raft) fn doubled(id: u64) -> String {
     format!(
         "two processes run as node {id}, on copies of one data directory, and neither counts: stop \
@@ -209,7 +209,7 @@ pub(in crate::raft) fn doubled(id: u64) -> String {
     )
 }
 
-/// The same if its data was set back.
+/// The message for the operator if node `id` runs on an older copy of its data.
 pub(in crate::raft) fn older_copy(id: u64) -> String {
     format!(
         "node {id} was started again since its data directory was copied, and this is the copy: it may \
@@ -219,7 +219,7 @@ pub(in crate::raft) fn older_copy(id: u64) -> String {
     )
 }
 
-/// The same if it has come back with other data.
+/// The message for the operator if node `id` has come back with other data.
 pub(in crate::raft) fn other_data(id: u64) -> String {
     format!(
         "node {id} was here before with other data, and may have forgotten votes and entries: remove \
@@ -228,8 +228,8 @@ pub(in crate::raft) fn other_data(id: u64) -> String {
     )
 }
 
-/// Whether `process` works on the data that `last` left, as far as its history tells: it has `last`
-/// in its place. An older copy never has, however often it is started.
+/// Whether `process` works on the data that `last` left, as far as its history shows: the history has
+/// `last` at the expected position. An older copy never has it there, however often it is started.
 fn goes_on(process: Process, history: &[u64], last: Process) -> bool {
     if process.starts == 0 || last.starts == 0 || process.session == last.session {
         return true;
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_is_told_from_a_second_process_and_from_other_data() {
+    fn a_restart_is_distinguished_from_a_second_process_and_from_other_data() {
         let mut identities = PeerIdentities::recorded(BTreeMap::from([(2, 7)]), &BTreeMap::new());
         assert_eq!(identities.find(2, process(7, 1), &[]), Found::Known);
         assert_eq!(identities.find(2, process(8, 1), &[]), Found::OtherData);
@@ -270,7 +270,7 @@ mod tests {
         assert_eq!(identities.find(2, process(7, 2), &[]), Found::Doubled);
         assert_eq!(identities.find(2, process(7, 1), &[]), Found::Doubled);
         assert!(!identities.is_welcome(2, 2));
-        // Whoever is started again, the other one having been stopped, is neither.
+        // A process that is started after the other one was stopped is neither of the two.
         assert_eq!(identities.find(2, process(7, 3), &[]), Found::Started);
     }
 
@@ -294,7 +294,7 @@ mod tests {
             for (starts, history) in [(3, &[2, 8][..]), (4, &[2, 9]), (5, &[2, 3, 9])] {
                 assert_eq!(find(2, starts, history), Found::OlderCopy);
             }
-            // Too long ago, or not told.
+            // The last known start is too long ago, or the process reports no starts.
             assert_eq!(find(2, 900, &[2, 3]), next);
             assert_eq!(find(2, 0, &[]), next);
         }
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_forgotten_before_members_and_are_never_recorded() {
+    fn non_members_are_forgotten_before_members_and_are_never_recorded() {
         let mut identities = PeerIdentities::default();
         identities.take(2, process(7, 1));
         identities.keep(2);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_lost_what_it_confirmed_is_other_data_whatever_it_has() {
+    fn a_node_that_lost_confirmed_entries_always_counts_as_other_data() {
         let mut identities = PeerIdentities::default();
         identities.take(2, process(7, 1));
         identities.disown(2);

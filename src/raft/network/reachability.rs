@@ -36,8 +36,8 @@ impl Default for Reachability {
 }
 
 impl Reachability {
-    /// Notes that `whom` was reached. Returns whether to log it: for the first time, or because the
-    /// last line said that it was not.
+    /// Notes that `whom` was reached. Returns whether to log it: this is the first contact, or the
+    /// last logged line reported a failure.
     pub(super) fn reached(&self, whom: &str) -> bool {
         let mut state = self.0.lock();
         let is_first = !state.peers.contains_key(whom);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_node_that_comes_and_goes_the_same_is_not_logged_each_time() {
+    fn the_same_failure_of_a_flapping_peer_is_not_logged_each_time() {
         let peers = Reachability::default();
         let why = "node 3 at 10.0.0.3:7000 cannot be reached";
         assert!(peers.failed("3", why) && peers.reached("3"));

@@ -1,8 +1,8 @@
 //! Which refusals are logged.
 //!
-//! Whoever is refused can come again as often as it likes, and can choose a part of the reason, such
-//! as a name. So in an hour there are only a few lines about each node, and no reason comes twice.
-//! All further refusals together get one line a minute, which says how many there were.
+//! A refused peer can reconnect as often as it likes, and can choose a part of the reason, such as
+//! a name. So in an hour there are only a few lines about each node, and no reason is logged twice.
+//! All further refusals together get one line a minute, with their count.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use crate::telemetry::events;
 use crate::telemetry::log_limit::{Line, RateLimit, ReasonLimit};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
-/// How often any others are worth a line.
-const SELDOM: Duration = Duration::from_secs(60);
-/// Most characters of a reason; the node's own have fewer.
+/// The minimum interval between lines about all further refusals.
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of characters in a reason; this node's own reasons are shorter.
 const MOST_CHARACTERS: usize = 500;
 
 /// Limits the lines about refusals.
@@ -22,7 +22,7 @@ pub(in crate::raft) struct Refusals(Mutex<RefusalLimits>);
 
 struct RefusalLimits {
     of_each: ReasonLimit,
-    /// For those that `of_each` has no place for.
+    /// For refusals that exceed the limit of `of_each`.
     others: RateLimit,
 }
 
@@ -30,7 +30,7 @@ impl Default for Refusals {
     fn default() -> Self {
         Self(Mutex::new(RefusalLimits {
             of_each: ReasonLimit::new(HOUR),
-            others: RateLimit::new(SELDOM),
+            others: RateLimit::new(SUMMARY_INTERVAL),
         }))
     }
 }
@@ -47,7 +47,7 @@ impl Refusals {
         }
     }
 
-    /// Logs that node `from` sent what no node sends, if it is news.
+    /// Logs that node `from` sent an invalid message, unless the limits suppress the line.
     pub(in crate::raft) fn misunderstood(&self, from: u64, what: &str) {
         if let Some(what) = self.news(&from.to_string(), what) {
             tracing::warn!(
@@ -58,13 +58,13 @@ impl Refusals {
         }
     }
 
-    /// What to log when one of many strangers is refused, if anything.
+    /// What to log when an unidentified peer is refused, if anything.
     pub(in crate::raft) fn line_for_unknown_peer(&self, why: &str) -> Option<String> {
         let why = why.chars().take(MOST_CHARACTERS).collect();
         self.0.lock().one_of_many(why)
     }
 
-    /// Has the reasons be news again that were logged of `whom`.
+    /// Forgets the reasons that were logged for `whom`, so that they may be logged again.
     pub(in crate::raft) fn forget(&self, whom: &str) {
         self.0.lock().of_each.forget(whom);
     }
@@ -84,8 +84,8 @@ mod tests {
     use super::*;
     use crate::telemetry::log_limit::FEW;
 
-    /// A peer with an expired certificate was mentioned once a second for as long
-    /// as it tried: the text of the refusal holds the time.
+    /// Regression: a peer with an expired certificate was logged once a second for as long as it
+    /// tried, because the text of the refusal contains the time.
     #[test]
     fn a_reason_that_differs_in_numbers_only_is_said_once() {
         let refusals = Refusals::default();
@@ -103,7 +103,7 @@ mod tests {
 
     /// A line of 4 KiB for each connection filled the log.
     #[tokio::test(start_paused = true)]
-    async fn whoever_has_a_new_reason_each_time_cannot_fill_the_log() {
+    async fn a_refused_peer_with_a_new_reason_each_time_cannot_fill_the_log() {
         let refusals = Refusals::default();
         let mut reported = 0;
         for n in 0..10_000_usize {
@@ -116,7 +116,7 @@ mod tests {
             });
         }
         assert_eq!(reported, FEW + 1);
-        tokio::time::advance(SELDOM).await;
+        tokio::time::advance(SUMMARY_INTERVAL).await;
         let news = refusals.news("10.0.0.3", "another").unwrap_or_default();
         assert!(news.ends_with(" others before it"), "{news}");
         assert!(refusals.news("10.0.0.4", "another").is_some());

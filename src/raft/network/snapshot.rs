@@ -1,21 +1,21 @@
-//! A snapshot's way from the leader's state machine to another's.
+//! The transfer of a snapshot from the leader's state machine to another node's.
 //!
 //! 1. The leader makes a copy, as a file without a name, and its digest.
 //! 2. It offers the copy. The other node answers from which byte on it needs the copy. If it needs
 //!    nothing, because there is a newer leader or it has as much already, that is the end.
-//! 3. The bytes follow, and are written as they come. The disk is told to write every few
-//!    megabytes, so that the last sync is short.
+//! 3. The bytes follow, and are written as they arrive. Writeback is started every few megabytes,
+//!    so that the last sync is short.
 //! 4. When all are there, the digest is checked and the file synced. The last entry and the
 //!    membership in the file are compared with the offer. Then the file is installed.
 //!
 //! Invariants:
 //!
-//! - One snapshot is received at a time: its file has one name. The file belongs to whoever holds
-//!   the lock of [`Receiver`]. It is kept as long as the same copy may be offered again, but not
-//!   over a restart.
+//! - One snapshot is received at a time: its file has one name. The file belongs to the task that
+//!   holds the lock of [`Receiver`]. It is kept as long as the same copy may be offered again, but
+//!   not across a restart.
 //! - After a broken connection the same copy goes on where it stopped. Another
 //!   copy begins anew.
-//! - What was not received completely and correctly is never installed.
+//! - A snapshot that was not received completely and correctly is never installed.
 
 mod send;
 
@@ -53,10 +53,10 @@ use crate::telemetry::{Chain, counters, events, milliseconds};
 /// consensus library begins another one.
 const STALL_TIME: Duration = Duration::from_secs(30);
 
-/// Bytes between two requests to the disk to write.
+/// Writeback is started each time this many bytes have been written.
 const WRITEBACK: u64 = 8 << 20;
 
-/// Where snapshots arrive.
+/// Receives snapshots.
 pub(in crate::raft) struct Receiver {
     raft: Raft,
     local: Arc<Local>,
@@ -64,7 +64,7 @@ pub(in crate::raft) struct Receiver {
     partial: Arc<Mutex<Option<Partial>>>,
 }
 
-/// What has arrived of a snapshot.
+/// The part of a snapshot that has arrived.
 struct Partial {
     digest: u128,
     bytes: u64,
@@ -100,7 +100,7 @@ impl Receiver {
             return Ok((held, have));
         }
         let path = self.path.clone();
-        // Removes what has come of another copy: to free its blocks takes time.
+        // Removes the partial file of another copy: freeing its blocks takes time.
         let begun = blocking(move || {
             *held = None;
             storage::discard_snapshot(&path)?;
@@ -133,7 +133,7 @@ fn failed(error: &(dyn std::error::Error + 'static)) -> Status {
     Status::internal(Chain(error).to_string())
 }
 
-/// The receiving end: what the stream of messages from node `from` does here.
+/// The receiving end: handles the snapshot stream from node `from`, and returns the answers.
 pub(in crate::raft) fn receive(
     receiver: &Arc<Receiver>,
     from: u64,
@@ -189,7 +189,7 @@ async fn take(
         }
     }
     let installed = install(receiver, from, head, partial).await;
-    // It was consumed, or is of no use.
+    // The file was consumed, or is of no use.
     receiver.forget(held).await;
     say(answers, SnapshotAnswer::Done(installed?)).await
 }

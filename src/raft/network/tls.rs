@@ -1,15 +1,15 @@
 //! The channel between nodes: TLS 1.3, in which both ends show a certificate.
 //!
-//! Certificates come from files, or from the secret: every node derives the same authority from
-//! it, and signs a certificate for itself. Whoever can do that knows the secret; nothing else
-//! differs. Why it is done so: `docs/design.md`.
+//! Certificates come from files, or from the secret: every node derives the same authority from the
+//! secret, and signs a certificate for itself. Such a certificate proves that the node knows the
+//! secret; nothing else differs. For the reasons, see `docs/design.md`.
 //!
 //! Invariants:
 //!
 //! - A certificate is for one node: it holds the name of that node ([`name_of`]), and is valid for
 //!   servers and clients.
-//! - Newer secrets and certificates hold for connections that exist, too: [`Tls::distrusted`] finds
-//!   those that would be refused now.
+//! - Newer secrets and certificates also apply to existing connections: [`Tls::distrusted`] finds
+//!   the connections that would be refused now.
 //! - No session is resumed: a ticket would outlive the certificate for which it was given.
 
 use std::io;
@@ -44,7 +44,7 @@ pub(in crate::raft) fn name_of(id: u64) -> String {
     format!("node-{id}.aspen")
 }
 
-/// What both directions need; replaced while connections are served.
+/// The TLS configuration for both directions; it can be replaced while connections are served.
 pub(in crate::raft) struct Tls {
     id: u64,
     by_secret: bool,
@@ -57,7 +57,7 @@ struct Current {
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// A connection, and what the other end has shown; nothing where nothing is protected.
+/// A connection and the peer's certificates; `None` without TLS.
 pub(in crate::raft) type Secured = (Box<dyn Connection>, Option<Shown>);
 
 /// The certificates that a peer has shown, and when.
@@ -127,7 +127,7 @@ impl Tls {
         Ok((Box::new(stream), Some(shown)))
     }
 
-    /// Why a connection failed, if that can be told from how it did.
+    /// Why a connection failed, if the error shows it.
     pub(in crate::raft) fn explain(&self, error: &io::Error) -> Option<&'static str> {
         let inner = error.get_ref()?.downcast_ref::<rustls::Error>()?;
         Some(match (inner, self.by_secret) {
@@ -141,7 +141,7 @@ impl Tls {
                 }
                 _ => "its certificate is not accepted",
             },
-            // By the secret, only the name in the certificate can be wrong then.
+            // With a secret, this alert can only mean that the name in the certificate is wrong.
             (rustls::Error::AlertReceived(AlertDescription::BadCertificate), true) => {
                 "it looks for another node at this address; look at the members' addresses"
             }
@@ -158,8 +158,8 @@ impl Tls {
         })
     }
 
-    /// Resolves once a peer that shows this would be refused. One that has merely expired since may
-    /// stay: it was good when it was shown.
+    /// Resolves once a peer with this certificate would be refused. A certificate that has only
+    /// expired since then stays accepted: it was valid when it was shown.
     pub(in crate::raft) fn distrusted(
         &self,
         shown: Shown,
@@ -174,7 +174,7 @@ impl Tls {
                 [] => true,
             };
             if current.wait_for(refuses).await.is_err() {
-                // Nobody is left who could replace anything.
+                // The sender is gone, so the configuration cannot change any more.
                 std::future::pending::<()>().await;
             }
         }
@@ -191,15 +191,15 @@ fn names(certificate: &CertificateDer<'_>, id: u64) -> bool {
     named().is_some() && certificate::is_for_both_ends(certificate)
 }
 
-/// What this node shows, and whom it believes.
+/// This node's certificate, and the verifiers for the certificates of peers.
 struct Material {
     own: OwnCertificate,
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
 }
 
-/// Reads what protects the connections of node `id`, as a start or a reload would. Returns warnings
-/// about it, one sentence each.
+/// Loads the secret or the certificates of node `id`, as a start or a reload would. Returns
+/// warnings about them, one sentence each.
 ///
 /// # Errors
 /// When a file cannot be read or used.
@@ -256,7 +256,7 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
     };
     let (_, without_lists) = verifiers(authorities.clone(), Vec::new()).map_err(unusable)?;
     let (servers, clients) = verifiers(authorities, revoked).map_err(unusable)?;
-    // The other nodes have the same files, and will judge this node as it judges itself.
+    // The other nodes have the same files, so they will verify this node with the same result.
     let refusal = |verifier: &dyn ClientCertVerifier| {
         let (first, rest) = own.chain.split_first()?;
         verifier
@@ -275,7 +275,7 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
     })
 }
 
-/// Certificates that stand for the secrets; they have no end, as a secret has none.
+/// Derives the certificates from the secrets. Like a secret, they do not expire.
 fn from_secret(id: u64, secret: &Secret, second: Option<&Secret>) -> Result<Material, TlsError> {
     let mut authorities = RootCertStore::empty();
     let own = certificate_from_secret::make(&name_of(id), id, secret, second, &mut authorities);
@@ -289,14 +289,14 @@ fn from_secret(id: u64, secret: &Secret, second: Option<&Secret>) -> Result<Mate
     })
 }
 
-/// No secret that the configuration takes can be the reason.
+/// An error in the derivation. No secret that the configuration accepts can cause it.
 fn derivation(error: &dyn std::fmt::Display) -> TlsError {
     TlsError::Derived(rustls::Error::General(error.to_string()))
 }
 
 type Verifiers = (Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>);
 
-/// A revocation list covers one authority. Without one, nobody is revoked.
+/// A revocation list covers one authority. An authority without a list has no revoked certificates.
 fn verifiers(
     authorities: RootCertStore,
     revoked: Vec<CertificateRevocationListDer<'static>>,

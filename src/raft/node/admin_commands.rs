@@ -1,4 +1,4 @@
-//! What operators have the cluster do, on any node.
+//! Operator commands for the cluster; any node accepts them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,24 +25,24 @@ use crate::telemetry::counters;
 const PAGE: usize = 1000;
 const PAGE_BYTES: usize = 1 << 20;
 
-/// How long a member may take to tell its condition: the caller waits for all of them.
+/// How long a member may take to report its condition: the caller waits for all members.
 const CONDITION_TIME: Duration = Duration::from_millis(300);
 
-/// How long whoever has made a backup waits until that is recorded. A disk that is full or hangs
-/// records it later.
+/// How long `note_backup` waits until the backup is recorded. A disk that is full or hangs records
+/// it later.
 const RECORD_TIME: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Asks the disk for what [`status`](Self::status) tells of it. Does not wait for a disk that
-    /// hangs.
+    /// Refreshes the disk figures that [`status`](Self::status) reports. Does not wait for a disk
+    /// that hangs.
     pub async fn ask_disk(&self) {
         self.0.on_disk.ask().await;
     }
 
-    /// Has another node lead: `to`, or the voter that has most. Returns once it does.
+    /// Transfers leadership to `to`, or else to the voter with the most entries. Returns once it leads.
     ///
     /// # Errors
-    /// See [`CommandError`]. One that is not done yet may be done a moment later.
+    /// See [`CommandError`]. A transfer that is not complete yet may complete a moment later.
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<Leadership, CommandError> {
         match self.command(Command::Lead(to)).await? {
             CommandOutcome::Leadership { leader, term } => Ok(Leadership { leader, term }),
@@ -75,7 +75,7 @@ impl Node {
         }
     }
 
-    /// What each member says of itself, if it does within 300 ms.
+    /// The report of each member that answers within 300 ms.
     pub async fn reports(&self, members: &Members) -> BTreeMap<u64, MemberReport> {
         let asked = members.members.iter().map(|member| async move {
             if member.id == self.0.options.id {
@@ -101,21 +101,21 @@ impl Node {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Notes that a backup of this node was kept at this time, in seconds since 1970. It is known
-    /// after a restart, too.
+    /// Records that a backup of this node was kept at this time, in seconds since 1970. The record
+    /// survives a restart.
     pub async fn note_backup(&self, at: u64) {
         counters::LAST_BACKUP.set(at);
         let (sender, recorded) = oneshot::channel();
         let done = Box::new(move |_: std::io::Result<()>| {
-            // Nobody waits any more if it takes long.
+            // The receiver is gone after the timeout.
             let _ = sender.send(());
         });
         identity_records::save_last_backup(&self.0.gate.log, at, done);
         let _ = timeout(RECORD_TIME, recorded).await;
     }
 
-    /// Has node `id` be a member that others reach at `peer`: a voter, once it has
-    /// caught up, or a learner. It may be asked for again, and goes on then.
+    /// Makes node `id` a member that others reach at `peer`: a voter, once it has caught up, or a
+    /// learner. A repeated request continues the change.
     ///
     /// # Errors
     /// See [`CommandError`].
@@ -129,7 +129,7 @@ impl Node {
         self.change(command).await
     }
 
-    /// Has node `id` be no member any more.
+    /// Removes node `id` from the cluster.
     ///
     /// # Errors
     /// See [`CommandError`].
@@ -147,7 +147,7 @@ impl Node {
     /// Why this node must not restart now; `None` if the others can do without it.
     ///
     /// # Errors
-    /// See [`CommandError`]; without a leader nobody can tell.
+    /// See [`CommandError`]; without a leader there is no answer.
     pub async fn may_restart(&self) -> Result<Option<String>, CommandError> {
         let command = Command::MayRestart(self.0.options.id);
         match self.0.leader.command(command, Duration::ZERO).await? {
@@ -188,7 +188,7 @@ impl Node {
     }
 }
 
-/// Hands over every pair, page by page: no view is held for long.
+/// Passes every pair to `take`, page by page, so that no view is held for long.
 fn each(machine: &dyn StateMachine, take: &mut dyn FnMut(&str, &str)) -> Result<(), StorageError> {
     let mut range = Range {
         limit: PAGE,

@@ -18,7 +18,7 @@ use crate::telemetry::events;
 /// node leads: as long as the disk may take.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
-/// How long files may take to be closed on a disk that has not answered before.
+/// How long closing the files may take if the disk already hangs.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
 impl Node {
@@ -44,7 +44,7 @@ impl Node {
             |metrics| metrics.state != ServerState::Candidate,
             "no candidate any more",
         );
-        // One that nobody answers cannot win.
+        // A candidate that gets no answers cannot win.
         let _ = decided.await;
         match leadership_transfer::hand_over(raft, peers, None, options.election_timeout).await {
             Ok(_) | Err(Refusal::NotLeader) => {}
@@ -55,7 +55,7 @@ impl Node {
                 "Leadership was not handed over in time: {refusal:?}"
             ),
         }
-        // It may have led until a moment ago.
+        // This node may have been the leader until a moment ago.
         if timeout(ANSWER_TIME, leader.answered()).await.is_err() {
             tracing::warn!(
                 MESSAGE_ID = events::REQUESTS_CUT_OFF,

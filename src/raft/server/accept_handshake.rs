@@ -1,4 +1,4 @@
-//! The handshake on the side that listens: who may come in.
+//! The listening side of the handshake: decides which peers are accepted.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::raft::network::peer_identities::{Found, doubled, older_copy, other_da
 use crate::raft::network::tls::{Shown, name_of};
 use crate::raft::network::{Local, Peers};
 
-/// How long it may take to ask who is at a node's address: less than the caller waits.
+/// The timeout for identifying the process at a node's address: less than the connecting peer waits.
 const IDENTIFY_TIME: Duration = Duration::from_millis(700);
 
-/// The handshake on the side that listens. Returns who connected, if it wants to send requests.
+/// The listening side of the handshake. Returns the peer, if it wants to send requests.
 pub(in crate::raft) async fn answer<S>(
     stream: &mut S,
     peers: &Peers,
@@ -70,7 +70,7 @@ fn accepted(local: &Local, both: Common) -> Verdict {
     }
 }
 
-/// Finds out which process that is, and remembers it.
+/// Classifies the connecting process, and remembers it.
 async fn judge<S>(
     stream: &mut S,
     hello: &Hello,
@@ -95,7 +95,7 @@ where
                 false => other_data(from),
             }));
         }
-        // The one that came after it, if both run.
+        // The process that replaced this one: both are running.
         Found::Earlier => before,
         Found::Started | Found::OlderCopy => {
             let there = identify(peers, from).await;
@@ -117,10 +117,11 @@ where
             session: beside,
             ..process
         };
-        tell_barred(peers, from, other);
+        notify_barred(peers, from, other);
         return Ok(Verdict::Barred(doubled(from)));
     }
-    // A majority has let it in: too late to keep it out. `message_checks` finds what it has taken back.
+    // If a majority has accepted the older copy, it is too late to bar it. `message_checks` detects
+    // the entries that it rolls back.
     if found == Found::OlderCopy && !hello.admitted {
         return Ok(Verdict::Barred(older_copy(from)));
     }
@@ -133,18 +134,18 @@ where
     Ok(accepted(local, both))
 }
 
-/// Who answers at the address of node `id`, if anybody does.
+/// The process that answers at the address of node `id`, if any.
 async fn identify(peers: &Peers, id: u64) -> Option<Process> {
     let there = timeout(IDENTIFY_TIME, peers.say(id, Purpose::Identify)).await;
     there.ok()?.ok()
 }
 
 /// Tells a process of node `id` that it is barred, if it listens at that node's address.
-fn tell_barred(peers: &Peers, id: u64, process: Process) {
+fn notify_barred(peers: &Peers, id: u64, process: Process) {
     let peers = peers.clone();
     tokio::spawn(async move {
         let purpose = Purpose::Bar(process, doubled(id));
-        // Else it is told when it connects itself.
+        // If this fails, the process learns it when it next connects.
         let _ = timeout(IDENTIFY_TIME, peers.say(id, purpose)).await;
     });
 }
@@ -176,7 +177,7 @@ fn identities(hello: &Hello, local: &Local, shown: Option<&Shown>) -> Result<Com
             name_of(from)
         ));
     }
-    // A barred node still says that it runs, if it is asked only that.
+    // A barred node still answers a hello that only asks for its identity.
     if let Some(why) = local
         .barred()
         .filter(|_| hello.purpose != Purpose::Identify)
@@ -200,8 +201,8 @@ fn identities(hello: &Hello, local: &Local, shown: Option<&Shown>) -> Result<Com
         Some(cluster) if cluster == hello.cluster => {
             (cluster, !local.is_provisional() || !hello.provisional)
         }
-        Some(cluster) => older_of(hello, local, cluster).map_err(|verdict| match verdict {
-            // It serves nobody: a node that asks whether there is another cluster need not mind it.
+        Some(cluster) => choose_id(hello, local, cluster).map_err(|verdict| match verdict {
+            // A barred node serves no clients, so a peer that checks for another cluster can ignore it.
             Verdict::OtherCluster(why) if local.barred().is_some() => Verdict::Refused(why),
             verdict => verdict,
         })?,
@@ -216,7 +217,7 @@ fn identities(hello: &Hello, local: &Local, shown: Option<&Shown>) -> Result<Com
     })
 }
 
-/// Why one of both cannot read what the other one's cluster writes, if so.
+/// Why one of the two nodes cannot read what the other's cluster writes, if so.
 fn unreadable(hello: &Hello, local: &Local) -> Option<String> {
     let (ours, theirs) = (local.process(), hello.process);
     let (used, old, known) = match hello.feature_level > ours.feature_level {
@@ -231,22 +232,22 @@ fn unreadable(hello: &Hello, local: &Local) -> Option<String> {
     })
 }
 
-/// Decides between two different ids, where a cluster has not agreed on one yet, or one end has not
-/// heard of it.
+/// Decides between two different cluster ids, if the cluster has not agreed on one yet, or one end
+/// has not learned of it.
 ///
-/// Until then a node makes an id of the members that it knows. A legacy node that was behind when
-/// it was upgraded knows older members, and has another id. So the id on which a cluster has agreed
-/// counts, else that of the later membership. Both memberships must have the same addresses for
-/// both nodes: those of two clusters do not.
-fn older_of(hello: &Hello, local: &Local, ours: String) -> Result<(String, bool), Verdict> {
+/// Until then a node derives an id from the members that it knows. A legacy node that was behind
+/// when it was upgraded knows older members, and has another id. So the agreed id wins, or else the
+/// id of the later membership. Both memberships must have the same addresses for both nodes; the
+/// memberships of two different clusters do not.
+fn choose_id(hello: &Hello, local: &Local, ours: String) -> Result<(String, bool), Verdict> {
     let here = [local.address_of(hello.from), local.address_of(local.id())];
-    let kin = here == hello.addresses && here.iter().all(|address| !address.is_empty());
+    let related = here == hello.addresses && here.iter().all(|address| !address.is_empty());
     let theirs = || hello.cluster.clone();
     match (local.is_provisional(), hello.provisional) {
-        (false, true) if kin => Ok((ours, true)),
-        (true, false) if kin => Ok((theirs(), true)),
-        (true, true) if kin && local.members_at() > hello.members_at => Ok((ours, false)),
-        (true, true) if kin && local.members_at() < hello.members_at => Ok((theirs(), false)),
+        (false, true) if related => Ok((ours, true)),
+        (true, false) if related => Ok((theirs(), true)),
+        (true, true) if related && local.members_at() > hello.members_at => Ok((ours, false)),
+        (true, true) if related && local.members_at() < hello.members_at => Ok((theirs(), false)),
         _ if here[0].is_empty() => Err(Verdict::OtherCluster(format!(
             "this is cluster {ours}, not {}, and node {} is not a member of it, or not any more. If \
              its own cluster serves, leave its data alone: it is this node that is in the wrong place. \

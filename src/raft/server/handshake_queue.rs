@@ -1,11 +1,11 @@
 //! Connections whose handshake is under way.
 //!
-//! Anybody who reaches the listener can connect as often as he likes and say nothing. If others had
-//! to wait for a place, he could keep every member out. So nobody waits: each connection is let in
-//! at once. Where there would be more than [`MAX_PENDING_PEERS`], one is closed: the oldest of the
-//! origin that has most. A member needs a few round trips for its handshake. To push it out,
-//! strangers have to connect from as many origins as there are places, or from its own, and faster
-//! than that.
+//! Any client that reaches the listener can connect as often as it likes and send nothing. If other
+//! connections had to wait for a slot, it could lock every member out. So each connection is
+//! admitted at once. If there would be more than [`MAX_PENDING_PEERS`], one is closed: the oldest
+//! connection of the origin with the most connections. A member needs a few round trips for its
+//! handshake. To evict it, an attacker has to connect within that time from as many origins as
+//! there are slots, or from the member's own origin.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
@@ -21,11 +21,11 @@ use crate::raft::network::tls::Shown;
 use crate::raft::transport::Connection;
 use crate::telemetry::{Chain, events};
 
-/// Most handshakes at a time: a handful of members need one or two each, and
-/// each costs a few kilobytes, with TLS a few tens of them.
+/// The maximum number of concurrent handshakes. A handful of members need one or two each. A
+/// handshake costs a few kilobytes, or a few tens of kilobytes with TLS.
 const MAX_PENDING_PEERS: usize = 64;
 
-/// A node that has said who it is, and may send requests.
+/// A node that has identified itself, and may send requests.
 pub(super) struct IdentifiedPeer {
     pub(super) id: u64,
     pub(super) process: Process,
@@ -55,7 +55,7 @@ impl HandshakeQueue {
         }
     }
 
-    /// Begins the handshake with who has connected.
+    /// Begins the handshake on a new connection.
     pub(super) fn admit(&mut self, stream: Box<dyn Connection>, from: IpAddr) {
         if self.pending_peers.len() >= MAX_PENDING_PEERS {
             self.make_room();
@@ -71,7 +71,7 @@ impl HandshakeQueue {
         loop {
             let (task, known) = match self.handshakes.join_next_with_id().await {
                 Some(Ok((task, known))) => (task, known),
-                // It was sent away.
+                // The connection was evicted.
                 Some(Err(error)) => (error.id(), None),
                 None => std::future::pending().await,
             };
@@ -84,7 +84,7 @@ impl HandshakeQueue {
 
     fn make_room(&mut self) {
         let from: Vec<_> = self.pending_peers.iter().map(|there| there.from).collect();
-        let Some(at) = least_welcome(&from) else {
+        let Some(at) = index_to_evict(&from) else {
             return;
         };
         let PendingPeer { from, task } = self.pending_peers.remove(at);
@@ -97,11 +97,10 @@ impl HandshakeQueue {
     }
 }
 
-/// Which connection gives its place up: its index in `from`, the origins in the order of their
-/// coming.
-fn least_welcome(from: &[IpAddr]) -> Option<usize> {
+/// The connection to evict, as an index into `from`, which lists the addresses in order of arrival.
+fn index_to_evict(from: &[IpAddr]) -> Option<usize> {
     let of_origin = |origin| from.iter().filter(|a| self::origin(**a) == origin).count();
-    // The first of several that are equal, which has been there longest.
+    // A tie goes to the first connection, which is the oldest.
     let order = |at: &usize| (of_origin(origin(from[*at])), std::cmp::Reverse(*at));
     (0..from.len()).max_by_key(order)
 }
@@ -117,7 +116,7 @@ fn origin(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Finds out who that is, and logs a refusal. The port is left out, since it changes each time.
+/// Identifies the peer, and logs a refusal. The port is left out, since it changes each time.
 async fn greet(
     stream: Box<dyn Connection>,
     from: IpAddr,
@@ -151,7 +150,7 @@ async fn greet(
                 shown,
             })
         }
-        // It wanted to know who is here.
+        // The peer only asked for this node's identity.
         Ok(None) => None,
         Err(error) => {
             let why = Chain(&error).to_string();
@@ -179,11 +178,11 @@ mod tests {
 
     fn goes(from: &[&str]) -> Option<usize> {
         let from: Vec<_> = from.iter().map(|text| text.parse().unwrap()).collect();
-        least_welcome(&from)
+        index_to_evict(&from)
     }
 
     #[test]
-    fn the_oldest_of_who_has_most_connections_makes_room() {
+    fn the_oldest_connection_of_the_busiest_origin_is_evicted() {
         assert_eq!(goes(&[]), None);
         assert_eq!(goes(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]), Some(0));
         assert_eq!(
@@ -194,7 +193,7 @@ mod tests {
             goes(&["10.0.0.1", "::ffff:10.0.0.9", "10.0.0.2", "10.0.0.9"]),
             Some(1)
         );
-        // A machine has as many addresses of its network as it likes.
+        // A machine can use any number of addresses in its network.
         assert_eq!(
             goes(&["2001:db8::1", "2001:db8:0:1::1", "2001:db8:0:1::2"]),
             Some(1)

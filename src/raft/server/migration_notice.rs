@@ -1,8 +1,8 @@
-//! What other nodes hear while this one migrates its data: how far it is, and not just that nobody
-//! listens. Their pages and logs tell it.
+//! Reports the progress of this node's migration to other nodes, which would otherwise only find a
+//! closed port. They show the progress on their pages and in their logs.
 //!
 //! The data is not open yet, so nothing can be said about it: every [`Hello`] gets the same answer,
-//! and no connection stays. Where connections are protected, only nodes of the cluster get one.
+//! and no connection stays open. With TLS, only nodes of the cluster get the answer.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -22,16 +22,16 @@ use crate::raft::start::StartError;
 use crate::raft::transport::{Connection, Listener};
 use crate::telemetry::Chain;
 
-/// How often a start looks whether there is a migration to tell of. Shorter ones are over before
-/// anybody asks.
+/// How often a starting node checks whether a migration is running. A shorter migration ends before
+/// any peer asks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Most who are answered at a time. Whoever comes beside them comes again.
-const MOST_GUESTS: usize = 64;
-/// How long to wait if the system cannot take another connection.
+/// The maximum number of connections that are answered at a time. Further peers have to retry.
+const MAX_HANDSHAKES: usize = 64;
+/// How long to wait if the system cannot accept another connection.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Tells other nodes how far the migration of this one is, once `progress` says that there is one.
-/// Listens at the node's address for them until it is dropped.
+/// Reports this node's migration progress to other nodes, once `progress` returns a value. Listens
+/// at the node's peer address until the future is dropped.
 pub async fn tell_of_migration(
     options: Options,
     progress: impl Fn() -> Option<MigrationProgress>,
@@ -39,14 +39,14 @@ pub async fn tell_of_migration(
     while progress().is_none() {
         sleep(POLL_INTERVAL).await;
     }
-    // As for a node that serves: one that is alone listens to nobody.
+    // A node without peers does not listen, just as when it serves.
     if !options.join && !has_others(options.members.keys(), options.id) {
         return pending().await;
     }
     let (local, listener) = match listen(&options).await {
         Ok(listening) => listening,
         Err(error) => {
-            // The start fails by itself if it comes that far.
+            // The start fails with its own error if it gets as far as listening.
             tracing::debug!(
                 "Other nodes are not told of the migration: {}",
                 Chain(&error)
@@ -54,15 +54,15 @@ pub async fn tell_of_migration(
             return pending().await;
         }
     };
-    let mut guests = JoinSet::new();
+    let mut handshakes = JoinSet::new();
     loop {
-        // Those that have left are forgotten.
-        while guests.try_join_next().is_some() {}
+        // Reap finished tasks.
+        while handshakes.try_join_next().is_some() {}
         match listener.accept().await {
-            Ok((stream, _)) if guests.len() < MOST_GUESTS => {
+            Ok((stream, _)) if handshakes.len() < MAX_HANDSHAKES => {
                 let (local, now) = (Arc::clone(&local), progress().unwrap_or_default());
-                guests.spawn(async move {
-                    // Whoever does not speak as nodes do gets no answer.
+                handshakes.spawn(async move {
+                    // A client that does not speak the peer protocol gets no answer.
                     let _ = timeout(CONNECT_TIME, answer(stream, &local, now)).await;
                 });
             }
@@ -76,10 +76,10 @@ async fn listen(options: &Options) -> Result<(Arc<Local>, Box<dyn Listener>), St
     let mut local = Local::new(options.id);
     local.reach_by(Arc::clone(&options.transport));
     let protection = options.protection.clone();
-    // It reads certificates.
+    // On a blocking thread, because this reads certificate files.
     let protected = blocking(move || {
         if let Some(protection) = &protection {
-            // What is doubtful about them is told once the node starts.
+            // Warnings about the certificates are logged once the node starts.
             local.configure_tls(protection)?;
         }
         Ok::<_, StartError>(local)

@@ -1,10 +1,10 @@
-//! What other nodes ask of this one.
+//! The server for requests from other nodes.
 //!
-//! `handshake_queue`: connections whose handshake is under way. `accept_handshake`: who may come in. `service`:
-//! what a call does here. `migration_notice`: what a node answers while it migrates its data, before
-//! all this.
+//! `handshake_queue`: connections whose handshake is under way. `accept_handshake`: which peers are
+//! accepted. `service`: handles the calls. `migration_notice`: answers peers while the node
+//! migrates its data, before the server starts.
 //!
-//! Connections are bounded by [`MAX_CONNECTIONS`], and what comes on each by [`MAX_STREAMS`].
+//! Connections are bounded by [`MAX_CONNECTIONS`], and the requests on each by [`MAX_STREAMS`].
 
 pub(super) mod accept_handshake;
 mod handshake_queue;
@@ -31,21 +31,21 @@ use crate::lingering_close::LingeringClose;
 use crate::raft::transport::Listener;
 use crate::telemetry::{Chain, events};
 
-/// Most connections from members at a time: two from each of a handful, and as
-/// many that have broken and are not yet found out.
+/// The maximum number of connections from members: two from each of a handful, and as many again
+/// that are broken but not yet detected.
 const MAX_CONNECTIONS: usize = 64;
 
-/// Most requests at a time on one connection.
+/// The maximum number of concurrent requests on one connection.
 const MAX_STREAMS: u32 = 256;
 
-/// How long to wait if the system cannot take another connection.
+/// How long to wait if the system cannot accept another connection.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// How long until an address that could not be listened on is tried again.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Serves until it is dropped, which closes every connection. A node that has
-/// no listener yet, because it is alone, gets one when it has company.
+/// Serves until the future is dropped, which closes every connection. A single node has no listener
+/// yet; it starts to listen when the cluster gets another member.
 pub(super) async fn serve(
     listener: Option<Box<dyn Listener>>,
     address: SocketAddr,
@@ -92,7 +92,7 @@ async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
     let mut connections = JoinSet::new();
     let mut leaving = pin!(service.left());
     loop {
-        // What has ended is forgotten.
+        // Reap finished connections.
         while connections.try_join_next().is_some() {}
         tokio::select! {
             () = &mut leaving => break,
@@ -112,7 +112,7 @@ async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
         }
     }
     drop(queue);
-    // Those that there are end by themselves; dropped, they would be cut off.
+    // The remaining connections end by themselves; dropping them would cut them off.
     while connections.join_next().await.is_some() {}
 }
 

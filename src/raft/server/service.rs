@@ -1,4 +1,4 @@
-//! What others may ask of this node.
+//! Handles requests from other nodes.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -34,10 +34,10 @@ use crate::raft::votes::Votes;
 use crate::raft::{Raft, RequestError};
 use crate::telemetry::counters;
 
-/// How long others may take to hear that their connections close, and to close them.
+/// How long peers may take to learn that their connections are closing, and to close them.
 const LEAVE_TIME: Duration = Duration::from_secs(1);
 
-/// Answers to others.
+/// Answers requests from other nodes.
 pub(in crate::raft) struct Service {
     pub(in crate::raft) raft: Raft,
     pub(in crate::raft) peers: Peers,
@@ -105,11 +105,11 @@ impl StreamingService<Bytes> for Rpc {
 }
 
 impl Service {
-    /// Closes all connections, and answers requests that come before the other ends know it.
+    /// Closes all connections, but answers requests that arrive before the peers learn of that.
     /// Returns when all are closed, or after `LEAVE_TIME`.
     pub(in crate::raft) async fn leave(&self) {
         self.leaving.send_replace(true);
-        // Another node that does not hear of it finds out by itself.
+        // A peer that misses the shutdown detects it by itself.
         let _ = timeout(LEAVE_TIME, self.leaving.closed()).await;
     }
 
@@ -151,7 +151,7 @@ impl Service {
             self.local().refusals.misunderstood(from, &what);
             Status::invalid_argument(error.to_string())
         })?;
-        // Writes of megabytes would be in memory twice, until they are done.
+        // Otherwise writes of megabytes would be in memory twice until they are done.
         drop(message);
         let answer = self.carry_out(from, call).await?;
         let answer = encode(&answer).map_err(|error| Status::internal(error.to_string()))?;
@@ -253,7 +253,7 @@ impl Service {
         }
     }
 
-    /// How this node is.
+    /// This node's condition, as reported to other members.
     pub(in crate::raft) async fn condition(&self) -> MemberCondition {
         self.disk_usage.ask().await;
         let metrics = self.raft.metrics();

@@ -1,4 +1,4 @@
-//! What the log's metadata table records of its node, beside Raft's own.
+//! Records about this node in the log's metadata table, in addition to Raft's own records.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,11 +13,11 @@ use crate::storage::log::{Done, Log};
 /// Key of the identity in the log's metadata table: JSON.
 const IDENTITY: &str = "identity";
 
-/// Key of the last entry in the snapshot that was installed last, in the same
-/// table: a [`LogId`] in the encoding of the others.
+/// Key of the last entry of the most recently installed snapshot, in the same table: a [`LogId`],
+/// encoded like the other log ids.
 const INSTALLING: &str = "installing_snapshot";
 
-/// Key of the reason why this node takes no part: its state machine came without its log.
+/// Key of the reason why this node takes part in no cluster: its state machine came without its log.
 const ORPHANED: &str = "orphaned";
 
 /// Key of the incarnation, 16 bytes, little-endian: see [`Local`](crate::raft::network::Local).
@@ -27,8 +27,8 @@ const INCARNATION: &str = "incarnation";
 /// processes, the newest first: 8 bytes each, little-endian.
 const STARTS: &str = "starts";
 
-/// Most marks that are kept. After more starts, other nodes cannot recognise an older copy.
-const MOST_MARKS: usize = 64;
+/// Maximum number of marks kept. After more starts, other nodes cannot recognise an older copy.
+const MAX_MARKS: usize = 64;
 
 /// Key of the incarnations of other nodes by id: JSON.
 const MET: &str = "met";
@@ -40,17 +40,17 @@ const LAST_MET: &str = "last_met";
 /// little-endian.
 const LAST_BACKUP: &str = "last_backup";
 
-/// Whose data this is, recorded at the first start. A provisional cluster id is replaced later.
+/// The node and cluster that own this data, recorded at the first start. A provisional cluster id
+/// is replaced later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::raft) struct Identity {
     pub(in crate::raft) node_id: u64,
     pub(in crate::raft) cluster_id: String,
-    /// Whether the id is only that of the members that form the cluster, until they have agreed on
-    /// one.
+    /// Whether the id is only derived from the initial members, until they have agreed on an id.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::raft) provisional: bool,
-    /// Where a new cluster began on old data: the entry that names it. A state machine that has not
-    /// applied it has the old one's id.
+    /// If a new cluster began on old data: the index of the entry that names the new cluster. A
+    /// state machine that has not applied this entry still has the old cluster's id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::raft) since: Option<u64>,
 }
@@ -75,7 +75,7 @@ pub(in crate::raft) fn record(
     Ok(log.set_meta(IDENTITY, &bytes)?)
 }
 
-/// The incarnation of this data, made if there is none.
+/// Returns the incarnation of this data, and creates one if there is none.
 pub(in crate::raft) fn incarnation(log: &Log) -> Result<u128, StartError> {
     if let Some(bytes) = log.meta(INCARNATION)?
         && let Ok(bytes) = bytes.try_into()
@@ -87,7 +87,7 @@ pub(in crate::raft) fn incarnation(log: &Log) -> Result<u128, StartError> {
     Ok(made)
 }
 
-/// Counts a start of this data. Returns how many there were, and the marks of the last ones.
+/// Counts a start of this data. Returns the number of starts, and the marks of the latest ones.
 pub(in crate::raft) fn count_start(
     log: &Log,
     process: Process,
@@ -96,7 +96,7 @@ pub(in crate::raft) fn count_start(
     let mut before = before.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     let starts = before.next().unwrap_or(0) + 1;
     let marks = std::iter::once(process.mark()).chain(before);
-    let marks: Vec<_> = marks.take(MOST_MARKS).collect();
+    let marks: Vec<_> = marks.take(MAX_MARKS).collect();
     let record = [&[starts], &marks[..]].concat();
     let record: Vec<_> = record.into_iter().flat_map(u64::to_le_bytes).collect();
     match log.set_meta_if_space(STARTS, &record)? {
@@ -105,7 +105,7 @@ pub(in crate::raft) fn count_start(
     }
 }
 
-/// The last process of each node that this one has met.
+/// The last known process of each peer.
 pub(in crate::raft) fn last_met(
     log: &Log,
     path: &Path,
@@ -118,15 +118,15 @@ pub(in crate::raft) fn last_met(
         .unwrap_or_default())
 }
 
-/// Records these processes without waiting: else a node that comes back would wait for space on
-/// this node's disk.
+/// Records these processes without waiting. Otherwise a peer that comes back would have to wait for
+/// space on this node's disk.
 pub(in crate::raft) fn save_last_met(log: &Log, last: &BTreeMap<u64, Process>) {
     if let Ok(bytes) = serde_json::to_vec(last) {
         log.save_meta(LAST_MET, &bytes, Box::new(drop));
     }
 }
 
-/// Whom this node has met, and with which data.
+/// The incarnation of each known peer, by node id.
 pub(in crate::raft) fn met(log: &Log, path: &Path) -> Result<BTreeMap<u64, u128>, StartError> {
     let Some(bytes) = log.meta(MET)? else {
         return Ok(BTreeMap::new());
@@ -134,7 +134,7 @@ pub(in crate::raft) fn met(log: &Log, path: &Path) -> Result<BTreeMap<u64, u128>
     serde_json::from_slice(&bytes).map_err(|source| identity_damaged(path, source))
 }
 
-/// Records whom this node has met.
+/// Records the incarnations of the known peers.
 pub(in crate::raft) fn record_met(
     log: &Log,
     met: &BTreeMap<u64, u128>,
@@ -144,7 +144,7 @@ pub(in crate::raft) fn record_met(
     Ok(log.set_meta(MET, &bytes)?)
 }
 
-/// Forgets the nodes that this one has met, and gives it another incarnation, for a new cluster.
+/// Forgets all known peers and gives this node a new incarnation, for a new cluster.
 pub(in crate::raft) fn forget_others(log: &Log, path: &Path) -> Result<(), StartError> {
     record_met(log, &BTreeMap::new(), path)?;
     log.set_meta(ORPHANED, b"")?;
@@ -158,7 +158,7 @@ pub(in crate::raft) fn last_backup(log: &Log) -> Result<Option<u64>, StartError>
     Ok(bytes.map(u64::from_le_bytes))
 }
 
-/// Records that, without waiting; `done` when it is durable.
+/// Records the time of the last backup without waiting. Calls `done` when the record is durable.
 pub(in crate::raft) fn save_last_backup(log: &Log, at: u64, done: Done) {
     log.save_meta(LAST_BACKUP, &at.to_le_bytes(), done);
 }

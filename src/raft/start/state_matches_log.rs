@@ -1,9 +1,9 @@
-//! Whether the state machine holds what the log says was written last.
+//! Checks that the state machine contains the last writes of the log.
 //!
-//! A node that is alone keeps its term when it starts again. So two copies of its data that each ran
-//! for a while have different entries under the same log ids, and ids do not tell which state
-//! machine belongs to which log. Their last writes do tell, except for those whose effect depends on
-//! what was there before.
+//! A node that is alone keeps its term when it restarts. So two copies of its data that each ran
+//! for a while have different entries under the same log ids, and the ids do not show which state
+//! machine belongs to which log. The last writes do show it, except for writes whose effect depends
+//! on the previous state.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,11 +14,11 @@ use crate::format::record::LogId;
 use crate::storage::StateMachine;
 use crate::storage::log::Log;
 
-/// How many entries are looked at, and how many keys: some milliseconds of a start.
+/// How many entries and how many keys are checked. This adds a few milliseconds to a start.
 const ENTRIES: u64 = 64;
 const KEYS: usize = 256;
 
-/// Refuses a state machine that does not hold what the last writes up to `applied` left.
+/// Refuses a state machine that does not contain the results of the last writes up to `applied`.
 pub(in crate::raft) fn check(
     machine: &dyn StateMachine,
     log: &Log,
@@ -36,7 +36,7 @@ pub(in crate::raft) fn check(
             continue;
         };
         for (key, left) in left_by(request) {
-            // A later entry wrote it as well.
+            // A later entry also wrote this key.
             if !seen.insert(key.to_owned()) {
                 continue;
             }
@@ -63,16 +63,16 @@ pub(in crate::raft) fn check(
 enum Left<'r> {
     /// This value, or none.
     Known(Option<&'r str>),
-    /// That depends on what was there before.
+    /// The value depends on the previous state.
     Unknown,
 }
 
 type KeyWrite<'r> = (&'r str, Left<'r>);
 
-/// The keys that a request may write. Of a key that stands twice, the last value counts.
+/// The keys that a request may write. If a key occurs twice, the last value counts.
 fn left_by(request: &Request) -> Vec<KeyWrite<'_>> {
     by_change(request, |once| {
-        // It may be the repetition of an earlier one.
+        // The request may repeat an earlier one, and then it writes nothing.
         let written = by_change(&once.change, |never| match *never {});
         let written = written.into_iter();
         written.map(|(key, _)| (key, Left::Unknown)).collect()

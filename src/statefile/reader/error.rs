@@ -66,7 +66,7 @@ pub enum SourceError {
         /// What is wrong.
         source: HeaderError,
     },
-    /// Its header is sound and names a redb file format that no redb linked here reads.
+    /// Its header is valid, but names a redb file format that no linked redb release reads.
     #[error(
         "{} has redb file format {version}, and this release reads 2 and 3; use the release that \
          wrote it",
@@ -123,7 +123,7 @@ pub enum SourceError {
         path: PathBuf,
         /// What it should be.
         wanted: &'static str,
-        /// What is missing or too much.
+        /// What is missing or unexpected.
         why: String,
     },
     /// A metadata record is damaged, or of a later release.
@@ -143,10 +143,10 @@ pub enum SourceError {
     /// A SQLite source cannot be read.
     #[error(transparent)]
     Sqlite(#[from] SqliteError),
-    /// It cannot be read without a further thread.
+    /// A thread that is needed to read it cannot be started.
     #[error(transparent)]
     Thread(#[from] NoThread),
-    /// Told to stop.
+    /// A stop was requested.
     #[error("stopped")]
     Stopped,
 }
@@ -154,7 +154,7 @@ pub enum SourceError {
 /// Why the rows of a source that is larger than memory are read in key order.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsortable {
-    /// Only redb knows what its recovery leaves.
+    /// Only redb knows the content of the file after recovery.
     #[error("it was not closed, and redb has to recover it")]
     NotClosed,
     /// Sorting holds whole leaves of redb, and whole rows of SQLite, in memory.
@@ -175,7 +175,7 @@ pub enum Unsortable {
     /// It does not have the rows in the order of their keys.
     #[error("its keys are out of order")]
     OutOfOrder,
-    /// Its engine has another number of rows, or another value for a key.
+    /// Its engine reports a different number of rows, or a different value for a key.
     #[error("its rows were sorted wrongly")]
     Different,
     /// A file cannot be read or written.
@@ -184,7 +184,7 @@ pub enum Unsortable {
 }
 
 impl SourceError {
-    /// The file that it is about.
+    /// The file that the error is about.
     #[must_use]
     pub fn path(&self) -> Option<&Path> {
         match self {

@@ -1,14 +1,14 @@
 //! Reading a source that is larger than memory in the order of the file.
 //!
-//! In key order, redb and SQLite jump about in the file. That is quick while the kernel has the
-//! file in memory, and otherwise many times slower than the disk. So the rows of a larger file are
-//! read in its own order and sorted by means of a file without a name. Those of redb are verified
-//! as they pass. Those of SQLite come in the order of the table, after SQLite's own check, and must
-//! have the order of the index once they are sorted.
+//! Reading in key order makes redb and SQLite access the file at random. That is fast while the
+//! kernel caches the file, and otherwise many times slower than a sequential read. So the rows of a
+//! larger file are read in file order and sorted in an unnamed file. redb's rows are verified as
+//! they are read. SQLite's rows are read in table order, after SQLite's own check, and must match
+//! the order of the index once they are sorted.
 //!
-//! The engine has the last word. If anything is wrong here (damage, no room, or rows that the
-//! engine reads differently), it reads the source in key order. That takes longer, but the engine
-//! can say what is wrong.
+//! The engine is the authority. If anything goes wrong here (damage, no space, or rows that the
+//! engine reads differently), the engine reads the source in key order. That takes longer, but the
+//! engine can report what is wrong.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,25 +25,25 @@ use crate::statefile::overlay::Overlay;
 
 /// How many rows are compared with what the engine reads.
 const COMPARED_ROWS: u64 = 100;
-/// Bytes that the kernel reads while those before them are sorted.
+/// Bytes that the kernel reads ahead while the preceding bytes are sorted.
 const AHEAD_BYTES: u64 = 8 << 20;
 
 /// Whether the rows of a source are sorted, so that its file is read in its own order.
 #[derive(Debug, Default)]
 pub(super) enum Sorting {
-    /// There is no need to: the source fits into memory, or has its rows in key order.
+    /// No sorting is needed: the source fits into memory, or has its rows in key order.
     #[default]
     Needless,
-    /// They will be when the source is checked, in this directory.
+    /// The rows will be sorted in this directory when the source is checked.
     Wanted(PathBuf),
-    /// They are.
+    /// The rows are sorted.
     Done(Sorted),
-    /// The engine reads them nevertheless, in key order.
+    /// The rows cannot be sorted, so the engine reads them in key order.
     LeftToEngine(Unsortable),
 }
 
 impl Source {
-    /// Has the check sort the rows in `dir`, where that makes reading faster.
+    /// Makes the integrity check sort the rows in `dir`, if that makes reading faster.
     pub(crate) fn sort_in(&mut self, dir: &Path) {
         let is_needless = match (&self.engine, &self.overlay) {
             (Engine::Sqlite(reader), _) => !reader.is_worth_sorting(),
@@ -70,14 +70,14 @@ impl Source {
         }
     }
 
-    /// Has the engine read the rows from here on, and frees the space that sorting took.
+    /// Lets the engine read the rows from now on, and frees the space that sorting used.
     pub(crate) fn leave_to_engine(&mut self, why: Unsortable) {
         self.set_sorting(Sorting::LeftToEngine(why));
     }
 
     fn set_sorting(&mut self, sorting: Sorting) {
         if let Some(overlay) = &self.overlay {
-            // Beside sorted rows, redb is only asked for single keys.
+            // Once the rows are sorted, redb only looks up single keys.
             overlay.read_children_ahead(!matches!(sorting, Sorting::Done(_)));
         }
         self.sorting = sorting;
@@ -105,8 +105,8 @@ impl Source {
         }
     }
 
-    /// Sorts the rows, if that is wanted, and verifies every page of redb in use. Returns whether
-    /// they are sorted.
+    /// Sorts the rows, if that is wanted, and verifies every redb page in use. Returns whether the
+    /// rows are sorted.
     pub(super) fn sort(&mut self) -> bool {
         if let Sorting::Wanted(dir) = &self.sorting {
             let sorted = match (&self.engine, &self.overlay) {
@@ -177,7 +177,7 @@ impl Source {
     }
 }
 
-/// Gives the rows of a leaf to `sorter`, if they are what they should be.
+/// Passes the rows of a leaf to `sorter`. Fails unless they are valid UTF-8 and their keys ascend.
 fn take(leaf: &Leaf<'_>, sorter: &mut Sorter) -> io::Result<()> {
     let mut before = None;
     for n in 0..leaf.rows() {

@@ -7,7 +7,7 @@ use crate::format::tables;
 
 impl Source {
     /// Hands every idempotent write to `sink`, in order, until it returns [`StopScan`].
-    /// Each is known to decode: a node that could not read one would end.
+    /// Checks that each record decodes: a record that cannot be read would end the node.
     pub(crate) fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SourceError> {
         let mut damaged = None;
         let mut checked = |index, key: &str, record: &[u8]| match IdempotencyRecord::decode(record)

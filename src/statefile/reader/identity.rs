@@ -34,7 +34,7 @@ impl Identity {
     }
 }
 
-/// Opens `path` for reading and tells what it is.
+/// Opens `path` for reading and identifies it.
 ///
 /// # Errors
 /// When it is missing, forbidden, no database, of an unknown file format, or its header is damaged.
@@ -45,8 +45,8 @@ pub fn identify(path: &Path) -> Result<(File, Identity), SourceError> {
 }
 
 pub(super) fn open_file(path: &Path) -> Result<File, SourceError> {
-    // A link is left to `open`, whose error says where it leads.
-    if durable::metadata(path).is_ok_and(|about| !about.is_file() && !about.is_symlink()) {
+    // A symbolic link is left to `open`, whose error names the link's target.
+    if durable::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_symlink()) {
         return Err(SourceError::NotADatabase {
             path: path.to_owned(),
             found: "not a regular file",
@@ -66,14 +66,14 @@ pub(super) fn identity_of(path: &Path, file: &File) -> Result<Identity, SourceEr
         path: path.to_owned(),
         source,
     };
-    let about = file.metadata().map_err(read)?;
+    let metadata = file.metadata().map_err(read)?;
     let not = |found| {
         Err(SourceError::NotADatabase {
             path: path.to_owned(),
             found,
         })
     };
-    if !about.is_file() {
+    if !metadata.is_file() {
         return not("not a regular file");
     }
     let kind = Kind::of(file).map_err(read)?;
@@ -82,11 +82,11 @@ pub(super) fn identity_of(path: &Path, file: &File) -> Result<Identity, SourceEr
         Kind::Unknown => return not("its first bytes are of neither"),
         Kind::Sqlite => Identity {
             kind,
-            fingerprint: sqlite::fingerprint(path, &about),
+            fingerprint: sqlite::fingerprint(path, &metadata),
             version: None,
             closed_cleanly: true,
             recovers: false,
-            length: about.len(),
+            length: metadata.len(),
         },
         Kind::Redb => {
             let header_error = |source| SourceError::Header {
@@ -108,7 +108,7 @@ pub(super) fn identity_of(path: &Path, file: &File) -> Result<Identity, SourceEr
                 version: Some(commit.version),
                 closed_cleanly: header.closed_cleanly(),
                 recovers: header.needs_recovery(),
-                length: about.len(),
+                length: metadata.len(),
             }
         }
     };

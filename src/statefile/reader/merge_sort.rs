@@ -1,9 +1,9 @@
 //! An external merge sort: rows that arrive in the order of the file come out in key order.
 //!
-//! Rows arrive in groups. A group is the rows of one leaf of redb, in key order, or one row of
-//! SQLite. No key of another group lies between those of a group. As many groups as fit into memory
-//! are sorted by their first keys and written to a file without a name, as a *run*. Meanwhile the
-//! next groups are gathered. Then all runs are merged.
+//! Rows arrive in groups. A group is the rows of one redb leaf, in key order, or one SQLite row.
+//! The key ranges of groups do not overlap. As many groups as fit into memory are sorted by their
+//! first keys and written to an unnamed file, as a *run*. Meanwhile the next groups are buffered.
+//! Then all runs are merged.
 //!
 //! Invariants: for up to 32 GB of rows, memory is 64 MiB and a group or two; beyond that it grows
 //! by a thousandth of the rows. The file has no name and is gone with the process. The result
@@ -26,29 +26,29 @@ use crate::format::redb_leaves::OrderHash;
 use crate::fs::{durable, obstacles};
 use crate::threads;
 
-/// Memory for the groups that become a run. While one run is written, the next is gathered.
+/// Memory for the groups that become a run. While one run is written, the next is buffered.
 const RUN_BYTES: usize = 16 << 20;
 /// Memory for the parts of all runs that are merged.
 const MERGE_BYTES: usize = 32 << 20;
-/// Most bytes of a run that are read at once.
+/// Maximum bytes of a run that are read at once.
 const READ_BYTES: usize = 1 << 20;
-/// Fewest: 32 MiB are enough for 2,000 runs, 32 GB of rows.
-const FEWEST_READ_BYTES: usize = 16 << 10;
-/// Before each group: its length, its checksum, its place in the source.
+/// Minimum bytes of a run that are read at once: 32 MiB are enough for 2,000 runs, 32 GB of rows.
+const MIN_READ_BYTES: usize = 16 << 10;
+/// The header of each group: its length, its checksum, its place in the source.
 const HEAD: usize = 8 + 8 + 8;
-/// Where in it the place begins. The checksum covers all from there on.
+/// Offset of the place in the header. The checksum covers the group from this offset on.
 const PLACE: usize = 16;
 /// Before each key and each value: its length.
 const LENGTH: usize = 4;
 
-/// What a row that is a group takes beside its key and its value.
+/// Bytes that a group of one row needs in addition to its key and its value.
 pub(super) const BESIDE_ROW: u64 = (HEAD + 2 * LENGTH) as u64;
 
-/// Bytes that sorting leaves free for everybody else.
+/// Bytes that sorting leaves free for other users of the disk.
 const SPARED_BYTES: u64 = 64 << 20;
 
-/// Fails unless `dir` has room for so many bytes of rows. Those of redb's leaves take at most 1 %
-/// more there: lengths take as much as in redb, and the header of a group is small against its leaf.
+/// Fails unless `dir` has space for `bytes` bytes of rows. Rows from redb's leaves need at most 1 %
+/// more: lengths take as much space as in redb, and a group's header is small compared to its leaf.
 pub(super) fn require_room(dir: &Path, bytes: u64) -> Result<(), Unsortable> {
     let wanted = (bytes + bytes / 100).saturating_add(SPARED_BYTES);
     let limits = [durable::free_space(dir)?, obstacles::quota_left(dir)];
@@ -58,14 +58,14 @@ pub(super) fn require_room(dir: &Path, bytes: u64) -> Result<(), Unsortable> {
     }
 }
 
-/// Takes groups in any order.
+/// Accepts groups in any order.
 pub(super) struct Sorter {
     file: Arc<File>,
     run_bytes: usize,
     gathered: Groups,
     /// Where in the file each run begins and ends.
     runs: Vec<(u64, u64)>,
-    /// Writes the last of them, and returns the memory that it took.
+    /// The thread that writes the last run. It returns its buffer for reuse.
     writer: Option<JoinHandle<io::Result<Groups>>>,
 }
 
@@ -99,7 +99,7 @@ impl Sorter {
         }
     }
 
-    /// Has the groups written that were gathered.
+    /// Starts a thread that writes the buffered groups as a run.
     fn end_run(&mut self) -> io::Result<()> {
         let memory = self.written()?;
         let groups = std::mem::replace(&mut self.gathered, memory);
@@ -120,8 +120,8 @@ impl Sorter {
         written.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Ends the sorting. `file_order` is the hash of the groups in the order of the source. A scan that
-    /// meets them in another order fails.
+    /// Ends the sorting. `order` is the hash of the groups in the order of the source. A scan that
+    /// finds them in another order fails.
     pub(super) fn finish(mut self, order: u64) -> io::Result<Sorted> {
         if !self.gathered.places.is_empty() {
             self.end_run()?;
@@ -174,8 +174,8 @@ impl Groups {
         self.places.push((start, end));
     }
 
-    /// Writes the groups to `file` from byte `start` on, by their first keys, and returns the
-    /// memory, empty. More than `keep` bytes of it, which a huge group took, are given back.
+    /// Writes the groups to `file` at offset `start`, sorted by their first keys, and returns the
+    /// emptied buffer. Capacity beyond `keep` bytes, which a huge group needed, is freed.
     fn write(mut self, file: &File, start: u64, keep: usize) -> io::Result<Self> {
         let bytes = &self.bytes;
         let first_key = |&(start, end): &(usize, usize)| part(&bytes[start + HEAD..end]);
@@ -191,8 +191,8 @@ impl Groups {
                 out.clear();
             }
         }
-        // It is read again only when all runs are merged. Until then memory is of more use to
-        // others.
+        // The run is read again only when all runs are merged. Until then, the page cache is more
+        // useful for other data.
         durable::write_back(file, start, at - start)?;
         durable::forget(file, start, at - start);
         self.places.clear();
@@ -218,7 +218,7 @@ pub(super) struct Sorted {
 }
 
 impl Sorted {
-    /// What they take on the disk.
+    /// Bytes that the rows take on the disk.
     pub(super) fn bytes(&self) -> u64 {
         self.runs.last().map_or(0, |run| run.1)
     }
@@ -226,12 +226,12 @@ impl Sorted {
     /// Hands every row to `sink`, in key order, until it returns [`StopScan`].
     ///
     /// # Errors
-    /// When they cannot be read back as they were written, or the source has them in another order.
-    /// That may show only after the last row.
+    /// When the rows cannot be read back as they were written, or the source has them in another
+    /// order. The error may be detected only after the last row.
     pub(super) fn scan(&self, sink: RowSink<'_>) -> Result<(), Unsortable> {
         durable::read_no_more_than_asked(&self.file);
         let room = MERGE_BYTES / self.runs.len().max(1);
-        let room = room.clamp(FEWEST_READ_BYTES, READ_BYTES);
+        let room = room.clamp(MIN_READ_BYTES, READ_BYTES);
         let mut runs = Vec::new();
         let mut first = BinaryHeap::new();
         for (n, &(at, end)) in self.runs.iter().enumerate() {
@@ -300,7 +300,7 @@ fn damaged() -> io::Error {
 /// A run that is read from its first group to its last.
 struct Run<'a> {
     file: &'a File,
-    /// What is still to be read.
+    /// The range of the file that is still to be read.
     at: u64,
     end: u64,
     /// Bytes read at once, unless a group is longer.
@@ -317,7 +317,7 @@ impl Run<'_> {
             (self.bytes, self.used) = (Vec::new(), 0);
             return Ok(None);
         }
-        // Not the whole group: hundreds of runs may wait with a huge one.
+        // Read only the key, not the whole group: hundreds of runs may each have a huge group next.
         self.need(HEAD + LENGTH)?;
         let length = self.bytes[self.used + HEAD..].first_chunk::<LENGTH>();
         let length = length.map(|length| u32::from_le_bytes(*length));
@@ -352,7 +352,7 @@ impl Run<'_> {
         Ok(&self.bytes[self.used + HEAD..self.used + end])
     }
 
-    /// Reads on until there are so many unused bytes.
+    /// Reads until the buffer has `wanted` unused bytes.
     fn need(&mut self, wanted: usize) -> io::Result<()> {
         let have = self.bytes.len() - self.used;
         if have >= wanted {
@@ -429,19 +429,19 @@ mod tests {
             file: &sorted.file,
             at,
             end,
-            room: FEWEST_READ_BYTES,
+            room: MIN_READ_BYTES,
             bytes: Vec::new(),
             used: 0,
         };
         assert_eq!(run.first_key().unwrap(), Some(&b"key"[..]));
-        assert_eq!(run.bytes.len(), FEWEST_READ_BYTES);
+        assert_eq!(run.bytes.len(), MIN_READ_BYTES);
         assert!(run.group().unwrap().1.len() > 1 << 20);
         assert_eq!(run.first_key().unwrap(), None);
         assert_eq!(run.bytes.capacity(), 0);
     }
 
     #[test]
-    fn what_the_disk_changed_in_a_run_is_found() {
+    fn corruption_of_a_run_on_disk_is_detected() {
         let sorted = sorted(0..500);
         let mut byte = [0];
         sorted.file.read_exact_at(&mut byte, 60_000).unwrap();

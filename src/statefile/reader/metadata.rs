@@ -11,7 +11,7 @@ use crate::format::record::{self, LogId, RecordError, StoredMembership};
 use crate::format::rfc3339;
 use crate::format::sqlite::backup::{self, Contents};
 
-/// Raft metadata: the bytes as they are, and what they say.
+/// Raft metadata: the raw records, and their decoded values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metadata {
     /// Every record, copied byte for byte.
@@ -74,8 +74,7 @@ impl Metadata {
         }
     }
 
-    /// The id of the cluster that the data is of: the state machine's own, else the one in the record
-    /// of a backup.
+    /// The id of the data's cluster: the state machine's own, else the one in the record of a backup.
     #[must_use]
     pub fn cluster_id(&self) -> Option<&str> {
         let recorded = self.backup.as_ref();
@@ -115,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_id_of_its_cluster_makes_no_other_backup_of_it_and_older_records_have_none() {
+    fn the_cluster_id_of_a_backup_is_optional_and_is_not_compared() {
         let found = Metadata::default().contents(Digest::default(), Digest::default());
         let mut record = serde_json::to_value(&found).unwrap();
         record.as_object_mut().unwrap().remove("cluster_id");

@@ -46,12 +46,12 @@ pub(crate) type EntrySink<'a> = &'a mut dyn FnMut(u64, &[u8]) -> Result<(), Stop
 /// record; an error ends the scan.
 pub(crate) type IdempotentSink<'a> = &'a mut dyn FnMut(u64, &str, &[u8]) -> Result<(), StopScan>;
 
-/// What a sink answers when it wants no more.
+/// Returned by a sink to end the scan.
 #[derive(Debug)]
 pub(crate) struct StopScan;
 
 impl StopScan {
-    /// The answer of a sink that wants more unless it `is_done`.
+    /// The result for a sink to return: the scan continues unless `is_done`.
     pub(crate) fn when(is_done: bool) -> Result<(), Self> {
         if is_done { Err(Self) } else { Ok(()) }
     }
@@ -74,8 +74,8 @@ pub struct LockedSource {
 }
 
 impl LockedSource {
-    /// Opens the file for reading only, takes a shared lock and looks at its
-    /// first bytes. Once `stop` is true, reading ends with [`SourceError::Stopped`].
+    /// Opens the file for reading only, takes a shared lock and inspects its first bytes. Once
+    /// `stop` is true, reading ends with [`SourceError::Stopped`].
     ///
     /// # Errors
     /// When it is missing, forbidden, in use, or no database by its header.
@@ -86,7 +86,7 @@ impl LockedSource {
         };
         let file = open_file(path)?;
         hold(path, &file)?;
-        // Only now: another process may have written to it until it gave up its lock.
+        // Identify it only under the lock: another process may have written to it until then.
         let mut identity = identity_of(path, &file)?;
         if identity.kind == Kind::Sqlite {
             hold_sqlite(path, &file)?;
@@ -108,7 +108,7 @@ impl LockedSource {
         })
     }
 
-    /// What redb reads through; watching it shows how far opening is.
+    /// The overlay that redb reads through. Its counters show the progress of opening.
     #[must_use]
     pub fn overlay(&self) -> Option<Overlay> {
         self.overlay.clone()
@@ -130,7 +130,7 @@ impl LockedSource {
     /// memory, which reads all of it.
     ///
     /// # Errors
-    /// When it is damaged or told to stop.
+    /// When it is damaged, or a stop was requested.
     pub fn open(self) -> Result<Source, SourceError> {
         let engine = match &self.overlay {
             None => SqliteReader::open(&self.path).map(Engine::Sqlite)?,
@@ -212,14 +212,14 @@ impl Source {
         &self.file
     }
 
-    /// What redb reads through, if the source is redb.
+    /// The overlay that redb reads through, if the source is redb.
     #[must_use]
     pub fn overlay(&self) -> Option<Overlay> {
         self.overlay.clone()
     }
 
-    /// Whether a value may be larger than SQLite takes: only then is a scan
-    /// for it worth its time. Meaningful after [`check_integrity`](Self::check_integrity).
+    /// Whether a value may be larger than SQLite accepts: only then is a scan for such a value
+    /// worthwhile. Meaningful after [`check_integrity`](Self::check_integrity).
     #[must_use]
     pub fn may_hold_huge_value(&self, limit: u64) -> bool {
         self.overlay
@@ -227,8 +227,8 @@ impl Source {
             .is_some_and(|overlay| overlay.largest_read() >= limit)
     }
 
-    /// Whether the integrity check had to rebuild the allocator's bookkeeping,
-    /// in memory: the rows are proven, the file has a defect.
+    /// Whether the integrity check had to rebuild the allocator's bookkeeping in memory: the rows
+    /// are verified, but the file has a defect.
     #[must_use]
     pub fn rebuilt_bookkeeping(&self) -> bool {
         self.rebuilt_bookkeeping
@@ -239,13 +239,13 @@ impl Source {
         unless_stopped(&self.stop, SourceError::Damaged { path, source })
     }
 
-    /// Verifies every checksum of the file, then that it is what it should be
-    /// and holds nothing that would be left behind.
+    /// Verifies every checksum of the file. Then checks that the file has the expected role, and
+    /// holds no data that a copy would leave behind.
     ///
     /// # Errors
     /// When anything is damaged, or the file is something else.
     pub fn check_integrity(&mut self, holds: FileRole) -> Result<(), SourceError> {
-        // A Raft log was written in key order: the kernel's own reading ahead serves it better.
+        // A Raft log was written in key order: the kernel's own read-ahead works better for it.
         if let (Some(overlay), FileRole::StateMachine) = (&self.overlay, holds) {
             overlay.read_children_ahead(!overlay.fits_into_memory());
         }
@@ -320,7 +320,7 @@ impl Source {
     /// stops programs that write to the file itself, but not those that write to a write-ahead log.
     ///
     /// # Errors
-    /// When it has changed, or cannot be looked at.
+    /// When it has changed, or cannot be inspected.
     pub fn require_unchanged(&self) -> Result<(), SourceError> {
         if self.identity.kind != Kind::Sqlite {
             return Ok(());
@@ -405,7 +405,7 @@ impl Source {
     }
 }
 
-/// An error after `stop` comes from stopping, and is no fault of the source.
+/// An error after `stop` was set is caused by the stop, not by the source.
 fn unless_stopped(stop: &AtomicBool, error: SourceError) -> SourceError {
     match stop.load(Ordering::Relaxed) {
         true => SourceError::Stopped,

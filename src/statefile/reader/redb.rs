@@ -1,9 +1,8 @@
 //! Reading a redb file of either format through the overlay.
 //!
-//! Two releases of redb, one code: a macro, because their types are unrelated
-//! although their methods agree. Panics inside redb on damaged files become
-//! errors; the database in which one happened is leaked, since its state can
-//! no longer be trusted to be dropped.
+//! A macro generates the same code for two releases of redb, because their types are unrelated
+//! although their methods agree. Panics inside redb on damaged files become errors. A database that
+//! has panicked is leaked, since it is no longer safe to drop.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -21,7 +20,7 @@ use crate::statefile::overlay::Overlay;
 /// read nearly twice as fast (`docs/benchmarks.md`).
 const CACHE_BYTES: usize = 512 << 10;
 
-/// What redb said, whichever release.
+/// An error from either release of redb.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// An error that redb returned.
@@ -33,13 +32,13 @@ pub enum EngineError {
     /// A table that should be small is not.
     #[error(transparent)]
     Metadata(#[from] TooMuchMetadata),
-    /// A key does not come after the one before it: it could not be found by name.
+    /// A key is not greater than the previous key, so a lookup could not find it.
     #[error("its keys are out of order")]
     OutOfOrder,
     /// A panic inside redb, which damaged files can cause.
     #[error("redb gave up on it: {0}")]
     Panic(String),
-    /// The receiver of the rows had enough.
+    /// The sink ended the scan.
     #[error("the rows were no longer wanted")]
     Stopped,
 }
@@ -238,6 +237,6 @@ fn redb_error(error: impl std::error::Error + Send + Sync + 'static) -> EngineEr
 
 /// Runs `work`; a panic in it becomes an error and prints nothing.
 fn contained<T>(work: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
-    // What `work` leaves half-done is either overlay memory or leaked by the caller.
+    // After a panic, any inconsistent state is either overlay memory or leaked by the caller.
     panics::contained(work).unwrap_or_else(|reason| Err(EngineError::Panic(reason)))
 }

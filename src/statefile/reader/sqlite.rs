@@ -1,10 +1,9 @@
 //! Reading a SQLite state machine without changing it or the files beside it.
 //!
 //! A write-ahead log that a killed node left is part of the data, so `immutable=1`, which ignores
-//! it, would lose writes. Where there is one, SQLite opens the database read-only, keeps the log's
-//! index in memory (exclusive locking mode through the VFS that does not lock) and is told not to
-//! checkpoint on close. Where there is none, SQLite would make one, and `immutable=1` keeps it from
-//! that.
+//! it, would lose writes. If there is a log, SQLite opens the database read-only, keeps the log's
+//! index in memory (exclusive locking mode through the VFS that does not lock) and is configured
+//! not to checkpoint on close. If there is no log, `immutable=1` keeps SQLite from creating one.
 //!
 //! SQLite takes no lock either way; [`hold_sqlite`](super::lock::hold_sqlite) takes the one that its
 //! readers take. A rollback journal that a killed program left cannot be replayed without writing to
@@ -107,9 +106,9 @@ impl SqliteReader {
             sqlite::harden(&connection)?;
             connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
             connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
-            // A damaged page is found when it is read, not by what it does later.
+            // Detect a damaged page when it is read, not by its later effects.
             connection.pragma_update(None, "cell_size_check", true)?;
-            // Whatever is read from here on is of one commit.
+            // All reads from here on see the same commit.
             connection.execute_batch("BEGIN")?;
             Ok(connection)
         })();
@@ -168,21 +167,21 @@ impl SqliteReader {
         self.context(newest_record(&self.connection))
     }
 
-    /// Hands every row to `sink`, in key order, which may jump about in the file.
+    /// Hands every row to `sink`, in key order. This may access the file at random.
     pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SqliteError> {
         const BY_KEY: &str = "SELECT key, value, rowid FROM state_machine_kv ORDER BY key";
         self.select(BY_KEY, &mut |_, key, value| sink(key, value))
     }
 
-    /// Hands every row to `sink` with its row id, in the order of the table, which is about that of
-    /// the file.
+    /// Hands every row to `sink` with its row id, in table order, which is roughly the order of the
+    /// file.
     fn scan_table(&self, sink: TableSink<'_>) -> Result<(), SqliteError> {
         const TABLE: &str = "SELECT key, value, rowid FROM state_machine_kv NOT INDEXED";
         self.select(TABLE, sink)
     }
 
-    /// Hands every key to `sink` with its row id and no value, in key order. SQLite looks only at
-    /// the index.
+    /// Hands every key to `sink` with its row id and no value, in key order. SQLite reads only the
+    /// index.
     fn scan_index(&self, sink: TableSink<'_>) -> Result<(), SqliteError> {
         const INDEX: &str = "SELECT key, '', rowid FROM state_machine_kv \
              INDEXED BY sqlite_autoindex_state_machine_kv_1 ORDER BY key";
@@ -246,7 +245,7 @@ impl SqliteReader {
     }
 }
 
-/// Fails if the log that lies beside the database belongs to another state of it.
+/// Fails if the write-ahead log beside the database belongs to another state of the database.
 fn require_own_log(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     let [log, index, _] = names::sqlite_companions(&resolved(path));
     let at_beginning = match durable::open(&log) {
@@ -265,7 +264,7 @@ fn require_own_log(connection: &Connection, path: &Path) -> Result<(), OpenError
         commit_count::seen_by(&alone),
         commit_count::seen_by(connection),
     );
-    // Without its log, a database may be cut short. What is wrong with both together is found later.
+    // Without its log, a database may look truncated. Damage that remains with the log is found later.
     if let (Ok(in_database), Ok(with_log)) = counts
         && !commit_count::belong_together(at_beginning, in_database, with_log)
     {
@@ -286,18 +285,18 @@ fn without_log(path: &Path) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-/// SQLite has no checksum of its content; length and time of the last change,
-/// of the database and its log, tell one state from another.
-pub(crate) fn fingerprint(path: &Path, about: &std::fs::Metadata) -> String {
+/// SQLite has no checksum of its content. So the length and modification time of the database and
+/// its log distinguish one state from another.
+pub(crate) fn fingerprint(path: &Path, metadata: &std::fs::Metadata) -> String {
     use std::os::unix::fs::MetadataExt as _;
     let log = durable::metadata(&log_of(path)).ok();
-    // A program that only reads may make an empty one.
+    // A program that only reads may create an empty log.
     let log = log.filter(|log| log.len() > 0);
     let mut identity = Vec::new();
-    for about in [Some(about.clone()), log].into_iter().flatten() {
-        identity.extend_from_slice(&about.len().to_le_bytes());
-        identity.extend_from_slice(&about.mtime().to_le_bytes());
-        identity.extend_from_slice(&about.mtime_nsec().to_le_bytes());
+    for metadata in [Some(metadata.clone()), log].into_iter().flatten() {
+        identity.extend_from_slice(&metadata.len().to_le_bytes());
+        identity.extend_from_slice(&metadata.mtime().to_le_bytes());
+        identity.extend_from_slice(&metadata.mtime_nsec().to_le_bytes());
     }
     format!("sqlite-{:032x}", xxhash_rust::xxh3::xxh3_128(&identity))
 }
@@ -308,8 +307,8 @@ pub(crate) fn log_of(path: &Path) -> PathBuf {
     log
 }
 
-/// The rollback journal of `path`, if a program that was killed in a transaction
-/// left it there. One that is empty, or begins with a zero, was done with
+/// The rollback journal of `path`, if a program that was killed in a transaction left it there. A
+/// journal that is empty, or begins with a zero, is not hot
 /// (<https://sqlite.org/lockingv3.html#hot_journals>).
 pub(crate) fn hot_journal(path: &Path) -> io::Result<Option<PathBuf>> {
     let [_, _, journal] = names::sqlite_companions(&resolved(path));
@@ -321,8 +320,8 @@ pub(crate) fn hot_journal(path: &Path) -> io::Result<Option<PathBuf>> {
     }
 }
 
-/// The path, with the links in that of its directory resolved. The last part is not followed: it
-/// was checked before.
+/// The path, with the symbolic links in its directory resolved. The last component is not followed:
+/// it was checked before.
 fn resolved(path: &Path) -> PathBuf {
     let (dir, name) = (
         durable::resolved_dir(durable::parent(path)),
@@ -344,7 +343,7 @@ fn text(column: ValueRef<'_>) -> Result<&str, &'static str> {
     }
 }
 
-/// `path` as a URI (<https://sqlite.org/uri.html>) that promises that nobody writes.
+/// `path` as a URI (<https://sqlite.org/uri.html>) that declares the file immutable.
 fn immutable(path: &Path) -> String {
     use std::os::unix::ffi::OsStrExt as _;
     let mut uri = "file:".to_owned();
@@ -378,9 +377,9 @@ pub(crate) fn newest_record(connection: &Connection) -> rusqlite::Result<Option<
 mod tests {
     use super::*;
 
-    /// Whoever restores a backup for that reason loses writes for nothing.
+    /// An operator who restores a backup because of this error would lose writes needlessly.
     #[test]
-    fn a_lack_of_memory_is_not_told_as_damage() {
+    fn a_lack_of_memory_is_not_reported_as_damage() {
         let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_NOMEM);
         let failure = || {
             (
@@ -389,10 +388,10 @@ mod tests {
             )
         };
         let (path, source) = failure();
-        let told = OpenError::Sqlite { path, source }.to_string();
+        let message = OpenError::Sqlite { path, source }.to_string();
         assert!(
-            told.contains("memory") && !told.contains("backup"),
-            "{told}"
+            message.contains("memory") && !message.contains("backup"),
+            "{message}"
         );
         let (path, source) = failure();
         assert_eq!(SqliteError::Read { path, source }.exit(), Exit::Io);

@@ -9,11 +9,11 @@ use crate::format::header::Header;
 use crate::format::redb_tree::{self, Scope, TreeError};
 use crate::statefile::overlay::Overlay;
 
-/// Walks `scope` of the commit that a reader must see, through `overlay`, which lies over `file` and
-/// counts what is read, and of the others that redb may follow.
+/// Walks `scope` of the commit that a reader must see, and of the other commits that redb may
+/// follow. Reads through `overlay`, which lies over `file` and counts the bytes read.
 ///
 /// # Errors
-/// When redb could not follow a tree, or what was durable fails its checksum.
+/// When redb could not follow a tree, or durable data fails its checksum.
 pub(super) fn walk(
     path: &Path,
     file: &File,

@@ -29,7 +29,7 @@ impl FileRole {
         }
     }
 
-    /// Whether a table may have rows: it is carried over, or made from what is.
+    /// Whether a table may have rows: it is carried over, or derived from a table that is.
     fn may_have(self, table: &str) -> bool {
         let made = match self {
             Self::StateMachine => [tables::IDEMPOTENCY, tables::IDEMPOTENCY_KEYS].as_slice(),
@@ -40,8 +40,8 @@ impl FileRole {
 }
 
 impl Source {
-    /// Fails unless the file is what it should be. Whatever is not carried over
-    /// must be empty or derived, or data would be lost.
+    /// Fails unless the file has the expected role. A table that is not carried over must be empty
+    /// or derived, or data would be lost.
     pub(super) fn require(&self, holds: FileRole) -> Result<(), SourceError> {
         let Engine::Redb(engine) = &self.engine else {
             return Ok(());

@@ -83,7 +83,7 @@ pub enum TargetError {
         /// The record's name.
         record: String,
     },
-    /// What is remembered of idempotent writes differs.
+    /// The records of idempotent writes differ.
     #[error(
         "Idempotent writes mismatch: the source's have the checksum {wanted}, the copy's {found}; \
          check memory and disk, then try again"
@@ -94,13 +94,13 @@ pub enum TargetError {
         /// The copy's.
         found: String,
     },
-    /// Told to stop.
+    /// A stop was requested.
     #[error("stopped")]
     Stopped,
 }
 
 impl TargetError {
-    /// Makes an error of SQLite's say what was tried, on which file.
+    /// Adds the operation and the file to a SQLite error.
     pub(crate) fn sqlite(
         operation: &'static str,
         path: &Path,

@@ -1,11 +1,11 @@
-//! Making files that the legacy release opens, and reading them back: redb's
-//! format v2, by the line of redb releases that legacy nodes were built with.
-//! Newer ones cannot write it, and the legacy release panics on theirs.
+//! Makes files that the legacy release can open, and reads them back. They have redb's format v2,
+//! and are written with the redb release line that legacy nodes were built with. Newer redb
+//! releases cannot write v2, and the legacy release panics on their format.
 //!
-//! Only what a legacy node knows goes into them: pairs, the last applied entry
-//! and the last membership, and of the Raft log its metadata.
+//! The files contain only data that a legacy node knows: the pairs, the last applied entry, the
+//! last membership, and the metadata of the Raft log.
 
-// Errors of redb 2 are large, and come once.
+// Errors of redb 2 are large, but occur only once.
 #![allow(clippy::result_large_err)]
 
 use std::fs::File;
@@ -20,17 +20,17 @@ use crate::statefile::copy_control::{CopyControl, VerifiedPart};
 use crate::statefile::copy_rows::Feed;
 use crate::statefile::reader::Metadata;
 
-super::redb_file::functions!(redb2, of_newest);
+super::redb_file::functions!(redb2, to_newest_error);
 
-/// The disk's errors are told as such, whichever release met them.
-fn of_newest(error: redb2::Error) -> redb::Error {
+/// Converts an error of redb 2. An I/O error stays an I/O error, whichever release returned it.
+fn to_newest_error(error: redb2::Error) -> redb::Error {
     match error {
         redb2::Error::Io(error) => redb::Error::Io(error),
         other => redb::Error::Corrupted(other.to_string()),
     }
 }
 
-/// What a legacy node knows of the metadata.
+/// The metadata records that a legacy node knows.
 fn known(metadata: &Metadata) -> Records {
     let mut records = metadata.records.clone();
     records.retain(|name, _| [record::LAST_APPLIED, record::LAST_MEMBERSHIP].contains(&&**name));
@@ -47,7 +47,7 @@ pub(crate) fn build(
     stop: &AtomicBool,
 ) -> Result<(), TargetError> {
     let database = fill(path, file, &mut feed, &known(metadata), stop)?;
-    // The reader ends when everything was taken.
+    // Drain the feed: the reader ends only when everything was consumed.
     while feed.next_idempotent().is_some() {}
     finish(path, &database)
 }

@@ -30,7 +30,7 @@ pub(crate) struct Expected<'a> {
 }
 
 impl Expected<'_> {
-    /// Compares the number of rows, and reports it where it is right.
+    /// Compares the number of rows, and reports it to the observer if it matches.
     fn compare_count(&self, found: u64, control: &CopyControl<'_>) -> Result<(), TargetError> {
         let wanted = self.read.rows_digest.rows;
         if found != wanted {

@@ -10,7 +10,7 @@ use super::redb_file::TRANSACTION_BYTES;
 use super::{Records, TargetError};
 use crate::format::digest::{Digest, Digester};
 
-/// What a log holds, as far as two are compared.
+/// The contents of a log that are compared to verify a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogContents {
     /// Number and digest of the entries; see [`add`].
@@ -86,8 +86,8 @@ impl LogWriter {
     }
 }
 
-/// Verifies redb's own checksums, every entry and the metadata. `tick` hears
-/// how many entries were read and may end it by an error.
+/// Verifies redb's own checksums, every entry and the metadata. `tick` receives the number of
+/// entries read, and can abort the verification by returning an error.
 pub(crate) fn verify(
     path: &Path,
     file: &File,

@@ -48,8 +48,8 @@ pub(crate) fn create_empty(path: &Path, file: &File) -> Result<(), TargetError> 
     })
 }
 
-/// Writes all idempotent writes, which are bounded, in one transaction. Where
-/// there is none, there are no tables of them.
+/// Writes all idempotent writes in one transaction; their number is bounded. If there are none,
+/// their tables are not created.
 fn write_idempotency(database: &Database, feed: &mut Feed) -> Result<(), redb::Error> {
     let Some(mut next) = feed.next_idempotent() else {
         return Ok(());
@@ -120,7 +120,7 @@ pub(crate) fn verify(
     Ok(())
 }
 
-/// All of them, however many rows are sampled: they are bounded.
+/// Verifies all idempotent writes, even if the rows are only sampled: their number is bounded.
 fn verify_idempotency(
     database: &Database,
     path: &Path,

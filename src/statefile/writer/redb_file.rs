@@ -1,16 +1,16 @@
-//! Writing redb files and reading them back, in both formats. One code for two releases of redb, by
-//! a macro: their types are unrelated, although their methods agree.
+//! Writes redb files and reads them back, in both formats. A macro generates the same code for two
+//! releases of redb: their types are unrelated, although their methods agree.
 
 /// redb's page cache; also bounds what it keeps of an uncommitted transaction. Rows come in key order,
 /// so that only the last pages are needed again.
 pub(super) const CACHE_BYTES: usize = 8 << 20;
 /// Bytes of rows in one transaction.
 pub(super) const TRANSACTION_BYTES: u64 = 8 << 20;
-/// Rows between two looks at a request to stop, and two progress reports.
+/// Rows between two checks of the stop flag, and between two progress reports.
 pub(super) const ROWS_PER_REPORT: u64 = 10_000;
 
-/// Tables and functions for the release `$redb`. `$newest` makes an error of the newest release of
-/// its errors. `$try` is `?` where it can refuse a durability.
+/// Tables and functions for the release `$redb`. `$newest` converts its errors to those of the
+/// newest release. `$try` is `?` if `set_durability` can fail in that release.
 macro_rules! functions {
     ($redb:ident, $newest:path $(, $try:tt)?) => {
         pub(super) const KV: $redb::TableDefinition<'_, &str, &str> =
@@ -24,7 +24,7 @@ macro_rules! functions {
         pub(super) const RAFT_META: $redb::TableDefinition<'_, &str, &[u8]> =
             $redb::TableDefinition::new($crate::format::tables::RAFT_META);
 
-        /// Runs `work`, which fails as redb does, with `operation` and `path` in its error.
+        /// Runs `work`, and adds `operation` and `path` to its redb error.
         pub(super) fn on<T>(
             operation: &'static str,
             path: &Path,
@@ -37,9 +37,8 @@ macro_rules! functions {
             })
         }
 
-        /// Opens `file`, which `path` names for messages. By its descriptor, since
-        /// redb's lock is then that of the descriptor's other users, and since nobody
-        /// can have put another file in its place. Closing gives the lock back.
+        /// Opens `file` by its descriptor. This way redb shares its lock with the descriptor's other
+        /// users, and the file cannot have been replaced by another one. Closing releases the lock.
         pub(super) fn open(file: &File) -> Result<$redb::Database, $redb::Error> {
             let file = $redb::backends::FileBackend::new(file.try_clone()?)?;
             Ok($redb::Builder::new()
@@ -47,7 +46,7 @@ macro_rules! functions {
                 .create_with_backend(file)?)
         }
 
-        /// Begins a transaction whose commit is made durable only by that of [`finish`].
+        /// Begins a transaction that becomes durable only with the commit in [`finish`].
         pub(super) fn begin(
             database: &$redb::Database,
         ) -> Result<$redb::WriteTransaction, $redb::Error> {
@@ -84,8 +83,8 @@ macro_rules! functions {
             Ok(write.commit()?)
         }
 
-        /// Makes a state machine in the empty `file`, with all rows of `feed`. What `feed` has
-        /// besides, and to [`finish`], is left to the caller.
+        /// Makes a state machine in the empty `file`, with all rows of `feed`. The caller must
+        /// consume the rest of `feed` and call [`finish`].
         fn fill(
             path: &Path,
             file: &File,
@@ -149,7 +148,7 @@ macro_rules! functions {
             Ok(records)
         }
 
-        /// Reads all rows, which should be as many as `of`.
+        /// Reads all rows and returns their digest. `of` is the expected number, for progress reports.
         fn read_back(
             path: &Path,
             database: &$redb::Database,

@@ -23,13 +23,12 @@ use crate::fs::durable;
 use crate::statefile::copy_rows::Feed;
 use crate::statefile::reader::Metadata;
 
-/// Page cache while the copy is made. Rows arrive in key order, so that only
-/// the last path of each tree is needed again; what is larger than the
-/// processor's own cache makes writing slower.
+/// Page cache while the copy is made. Rows arrive in key order, so only the last path of each tree
+/// is needed again. A cache that is larger than the processor's own makes writing slower.
 const BUILD_CACHE_KIB: i64 = 2 * 1024;
-/// Bytes at the end of the file in which SQLite has pages still to write.
+/// Bytes at the end of the file where SQLite may still have pages to write.
 const UNSETTLED_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
-/// SQLite instructions between two looks at the stop flag: about a millisecond.
+/// SQLite instructions between two checks of the stop flag: about a millisecond.
 const INSTRUCTIONS_PER_STOP_CHECK: c_int = 100_000;
 
 /// Makes the tables in the empty file `path` and fills them.
@@ -44,7 +43,7 @@ pub(crate) fn build(
     prepare(&connection).map_err(failed("create the tables of"))?;
     interrupt_on_stop(&mut connection, stop).map_err(failed("watch"))?;
     fill(&connection, feed, metadata, path).map_err(failed("write rows to"))?;
-    // From here on the file says that it wants a write-ahead log, and has none.
+    // From here on the file is in WAL mode, but has no write-ahead log yet.
     connection
         .pragma_update(None, "journal_mode", "WAL")
         .map_err(failed("finish"))?;
@@ -84,7 +83,7 @@ fn close(connection: Connection, path: &Path) -> Result<(), TargetError> {
     connection.close().map_err(|(_, source)| failed(source))
 }
 
-/// As [`TargetError::sqlite`], but what fails because SQLite was told to stop is
+/// Like [`TargetError::sqlite`], but a failure after a request to stop becomes
 /// [`TargetError::Stopped`].
 fn unless_stopped(
     operation: &'static str,
@@ -129,7 +128,7 @@ fn fill(
     connection.execute_batch("COMMIT")
 }
 
-/// Text as SQLite takes it, known to be UTF-8.
+/// Bytes that are known to be UTF-8, passed to SQLite as text.
 struct Text<'a>(&'a [u8]);
 
 impl rusqlite::ToSql for Text<'_> {

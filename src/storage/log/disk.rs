@@ -1,5 +1,5 @@
-//! The disk below a log: the file system, or in tests a simulated one, which also decides when
-//! something is written.
+//! The disk below a log: the file system, or in tests a simulated disk, which also decides when
+//! operations are written.
 
 use std::fmt::Debug;
 use std::sync::Weak;
@@ -9,17 +9,17 @@ use redb::backends::FileBackend;
 
 use super::Handle;
 
-/// What a log is written to, and when.
+/// Decides where a log is written, and when.
 pub trait Disk: Debug + Send + Sync {
-    /// Returns what is read and written in place of `file`, which only this log has open.
+    /// Returns the backend to read and write in place of `file`, which only this log has open.
     fn attach(&self, part: DiskFile, file: FileBackend) -> Box<dyn StorageBackend>;
 
-    /// Something waits to be written: `hand.write()` is to be called until it returns false, at a
-    /// moment of this disk's choice, but not from within this call.
+    /// Signals that an operation is queued. The disk must call `hand.write()` until that returns
+    /// false, at a moment of its choice, but not from within this call.
     fn asked(&self, hand: Hand);
 
-    /// Bytes of a segment of the WAL. One segment is flushed at once; a start after a kill flushes
-    /// up to two. The default is small, so that short tests fill segments too.
+    /// The size of a WAL segment, in bytes. A flush covers one segment; a start after a kill
+    /// flushes up to two. The default is small, so that short tests fill segments too.
     fn segment(&self) -> u64 {
         64 << 10
     }
@@ -39,7 +39,7 @@ pub enum DiskFile {
     Wal,
 }
 
-/// The file system, and threads.
+/// The real file system; the log's own threads do the writing.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FileSystem;
 
@@ -65,7 +65,7 @@ impl Disk for FileSystem {
 pub struct Hand(pub(super) Weak<Handle>);
 
 impl Hand {
-    /// Writes what waits, or as much of it as fits into one transaction, and calls `done` for it.
+    /// Writes as many queued operations as fit into one transaction, and calls their `done`.
     /// Returns whether there was anything to do.
     #[must_use]
     pub fn write(&self) -> bool {

@@ -3,17 +3,17 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Entries between two counts: 16 bytes of memory per so many entries.
+/// The number of entries between two counts. Each count takes 16 bytes of memory.
 const STEP: u64 = 1024;
 
 /// Counts of bytes over the indexes `points[0].index..end.index`.
 pub(super) struct EntrySizes {
-    /// In rising order; the first stands at the beginning.
+    /// In ascending order; the first point is at the beginning of the log.
     points: VecDeque<Point>,
     end: Point,
 }
 
-/// So many bytes were counted before the entry at `index`.
+/// The cumulative number of bytes before the entry at `index`.
 #[derive(Clone, Copy)]
 struct Point {
     index: u64,
@@ -21,7 +21,7 @@ struct Point {
 }
 
 impl EntrySizes {
-    /// For `entries` that take `bytes` together. Each is assumed to take the same.
+    /// Starts with `entries`, whose total size is `bytes`. All are assumed to have the same size.
     pub(super) fn new(entries: Range<u64>, bytes: u64) -> Self {
         let point = |index, bytes| Point { index, bytes };
         Self {
@@ -40,7 +40,7 @@ impl EntrySizes {
         self.end.bytes += bytes;
     }
 
-    /// Takes off the entries from `index` on.
+    /// Removes the entries from `index` on.
     pub(super) fn truncate(&mut self, index: u64) {
         if index >= self.end.index {
             return;
@@ -72,7 +72,7 @@ impl EntrySizes {
         self.end.index = self.end.index.max(index);
     }
 
-    /// The lowest index from which on there are about `bytes` at most.
+    /// The lowest index such that the entries from there on take about `bytes` at most.
     pub(super) fn index_for_last(&self, bytes: u64) -> u64 {
         let before = self.end.bytes.saturating_sub(bytes);
         let n = self.points.partition_point(|point| point.bytes < before);

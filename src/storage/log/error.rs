@@ -11,22 +11,22 @@ use crate::resources::{self, Exhausted};
 use crate::storage::error::is_full_redb;
 use crate::storage::redb::in_place;
 
-/// What an operator can do about a damaged log. A node that is alone goes on from its state machine,
-/// which has all but the last writes; in memory, it has those up to its snapshot. A node that comes back
-/// to others under its id without its log, or with an older copy, would be barred by them.
+/// What an operator can do about a damaged log. A single node continues from its state machine,
+/// which has all but the last writes; the memory engine has the writes up to its snapshot. A
+/// cluster would bar a node that rejoins under its id without its log, or with an older copy.
 const WAY_OUT: &str = "if this is the only node, move it and raft-log.journal away (mv, never rm), and \
                        start again: the last writes may be missing, and with storage_backend = \
                        \"memory\" all after memory-snapshot.db; in a cluster, remove this node, and add \
                        one with another id and an empty data directory";
 
-/// Why the log cannot be opened, read or written. Cheap to clone: everybody who
-/// waits is told the same.
+/// Why the log cannot be opened, read or written. Cheap to clone: every waiting caller gets the
+/// same error.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
     /// The file cannot be made.
     #[error(transparent)]
     Create(Arc<DurableError>),
-    /// redb does not open it.
+    /// redb cannot open the file.
     #[error(
         "cannot open the Raft log {}. What to do if it is damaged: {WAY_OUT}",
         path.display()
@@ -37,7 +37,7 @@ pub enum LogError {
         /// redb's reason.
         source: Arc<redb::Error>,
     },
-    /// It is in a file format that redb no longer writes.
+    /// The log is in a file format that redb no longer writes.
     #[error(
         "the Raft log {} is in the older redb file format v{version}, which a start converts beside a \
          kept backup; start aspen-node on its data directory",
@@ -60,7 +60,7 @@ pub enum LogError {
         /// The table that is missing.
         table: &'static str,
     },
-    /// What is in it contradicts itself.
+    /// The log's content is inconsistent.
     #[error(
         "the Raft log {} is damaged: {what}; {WAY_OUT}",
         path.display()
@@ -81,7 +81,7 @@ pub enum LogError {
         /// What is wrong with it.
         source: Arc<RecordError>,
     },
-    /// A record beside the entries cannot be decoded or encoded.
+    /// A metadata record cannot be decoded or encoded.
     #[error("a record of the Raft log {} is damaged; {WAY_OUT}", path.display())]
     Record {
         /// The log.
@@ -96,7 +96,7 @@ pub enum LogError {
         path.display()
     )]
     Redb {
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
         /// The log.
         path: PathBuf,
@@ -110,7 +110,7 @@ pub enum LogError {
         cure_of(source)
     )]
     Full {
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
         /// The log.
         path: PathBuf,
@@ -151,7 +151,7 @@ impl LogError {
         }
     }
 
-    /// Whether only space was missing.
+    /// Whether the only cause is a lack of space.
     #[must_use]
     pub fn is_full(&self) -> bool {
         match self {
@@ -187,7 +187,7 @@ fn cure_of(error: &redb::Error) -> &'static str {
     }
 }
 
-/// `Done` takes an I/O error.
+/// A `Done` callback expects an I/O error.
 impl From<LogError> for io::Error {
     fn from(error: LogError) -> Self {
         let kind = match &error {

@@ -50,7 +50,7 @@ pub(super) struct LogFile {
 pub(super) struct Run {
     pub(super) entries: Vec<Encoded>,
     pub(super) bytes: u64,
-    /// Whether more would have been too many bytes.
+    /// Whether the read reached the byte limit.
     pub(super) full: bool,
 }
 
@@ -61,14 +61,14 @@ pub(super) struct Tables<'t> {
 }
 
 impl LogFile {
-    /// Opens the file at `path` on `disk`, or makes it, and flushes what its WAL holds.
+    /// Opens or creates the file at `path` on `disk`, and flushes the records of its WAL.
     pub(super) fn open(
         path: &Path,
         begins_after: Option<LogId>,
         disk: &dyn Disk,
     ) -> Result<(Self, LogSummary), LogError> {
-        // The process before may have died in a failed sync. The kernel would still show what never
-        // reached the disk, and the WAL would count as flushed.
+        // The previous process may have died in a failed sync. The page cache would still hold data
+        // that never reached the disk, and the WAL would count as flushed.
         durable::read_again(path);
         let existing = durable::open_to_write(path);
         let file = match existing {
@@ -138,8 +138,8 @@ impl LogFile {
         })
     }
 
-    /// The entries from `from` up to `to`, exclusive, or up to the first that is
-    /// missing, as many as `most` bytes hold, and at least one where `forced`.
+    /// Reads the entries from `from` up to `to`, exclusive, or up to the first missing one. Returns
+    /// as many as fit into `most` bytes, and at least one if `forced`.
     pub(super) fn read(
         &self,
         from: u64,
@@ -167,11 +167,11 @@ impl LogFile {
         })
     }
 
-    /// A record beside the entries.
+    /// Reads a metadata record.
     pub(super) fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, redb::Error> {
         self.with(|database| {
-            // The table keeps the transaction open; what is read from it does not. Without the
-            // table, the writer could free the page that is being read.
+            // The table keeps the transaction open; a value read from the table does not. Without
+            // the table, the writer could free the page that is being read.
             let table = database.begin_read()?.open_table(META)?;
             let bytes = table.get(name)?;
             Ok(bytes.map(|bytes| bytes.value().to_vec()))
@@ -199,15 +199,15 @@ impl LogFile {
         self.syncs.load(Ordering::Relaxed)
     }
 
-    /// What it takes on the disk, with its WAL.
+    /// The disk usage of the file and its WAL, in bytes.
     pub(super) fn bytes(&self) -> u64 {
-        // If a file cannot be looked at, the next write reports it.
+        // If `stat` fails on a file, the next write reports the error.
         let bytes = |path: &Path| durable::metadata(path).map_or(0, |m| m.blocks() * 512);
         bytes(&self.path) + bytes(&names::raft_log_wal(&self.path))
     }
 }
 
-/// Puts what the WAL held into the file, which then is all of the log.
+/// Writes the WAL's content into the file, which then holds the whole log.
 fn flush_wal(database: &Database, unflushed: &Unflushed) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
     let (mut entries, mut meta) = (
@@ -267,7 +267,7 @@ fn save_term(meta: &mut Meta<'_>, position: LogId) -> Result<(), redb::Error> {
     Ok(())
 }
 
-/// Makes an empty log. It gets its name once it is complete and durable.
+/// Creates an empty log. The file gets its final name once it is complete and durable.
 fn create(path: &Path, begins_after: Option<LogId>) -> Result<File, LogError> {
     let failed = |error| LogError::Create(Arc::new(error));
     let temporary = names::temporary(path);
@@ -300,7 +300,7 @@ fn create(path: &Path, begins_after: Option<LogId>) -> Result<File, LogError> {
             Ok(file)
         });
     if published.is_err() {
-        // The reason of the failure matters more than that of a failed clean-up.
+        // The original error matters more than an error of the clean-up.
         let _ = durable::remove(&temporary);
     }
     published

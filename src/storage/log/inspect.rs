@@ -1,4 +1,4 @@
-//! Reads and checks what an opened file holds, as far as that costs little.
+//! Reads the content of an opened log file, and runs the checks that are cheap.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as Place;
@@ -23,18 +23,18 @@ use crate::storage::redb::in_place::contained;
 /// Entries that are read when the log is opened, to check them and to estimate the size of all. A
 /// power of two.
 const SAMPLE: u64 = 64;
-/// Reading ends at so many bytes, but not before [`FEWEST`] entries: a start with large entries
+/// Sampling stops at this many bytes, but not before [`FEWEST`] entries: a start with large entries
 /// takes no longer than one with small ones.
 const SAMPLE_BYTES: u64 = 1 << 20;
-/// Fewer would say too little about entries of different sizes.
+/// The minimum sample size. A smaller sample would say too little about entries of different sizes.
 const FEWEST: u64 = 8;
 
 /// What an opened file holds.
 pub(super) struct LogSummary {
     pub(super) bounds: Bounds,
-    /// The index of the first entry, or of the one to come.
+    /// The index of the first entry, or of the next entry if the log is empty.
     pub(super) begin: u64,
-    /// Bytes of all entries, about.
+    /// The estimated size of all entries, in bytes.
     pub(super) bytes: u64,
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
@@ -44,9 +44,9 @@ pub(super) struct LogSummary {
     pub(super) flushed: Option<Vec<u8>>,
 }
 
-/// Reads the records and checks what costs little: the first and the last entry
-/// and some between them are there and are what their keys say, there are as
-/// many as should be, and they begin where purging ended.
+/// Reads the metadata records and runs the cheap checks: the first entry, the last entry and a
+/// sample between them exist and match their keys; the number of entries is right; and the entries
+/// begin where purging ended.
 pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, LogError> {
     let failed = |error| cannot_open(path, error);
     let read = contained(|| {
@@ -102,7 +102,7 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
     let ends = ends.map(|((first, _), (last, _))| (*first, *last));
     for id in sample.ids.into_values() {
         let id = id?;
-        // The last one counts, unless all of them are left over from a purge.
+        // The last entry ends the log, unless all entries are left over from a purge.
         if id.index >= behind {
             found.bounds.last = Some(id);
         }
@@ -128,11 +128,11 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
 
 /// Some entries of a log.
 struct Sample {
-    /// How many the table holds.
+    /// The number of entries in the table.
     count: u64,
-    /// The first, the last, and some between them, or what is wrong with them.
+    /// The id, or the error, of the first entry, the last entry, and some between them.
     ids: BTreeMap<u64, Result<LogId, LogError>>,
-    /// What all take if the others are like these.
+    /// The size of all entries, extrapolated from the sample.
     bytes: u64,
 }
 
@@ -169,7 +169,7 @@ fn sample(
     Ok(sample)
 }
 
-/// The ends, then places between them: however many are taken, they are spread evenly.
+/// The indexes to sample: both ends, then indexes between them. Every prefix is spread evenly.
 fn places(first: u64, last: u64) -> impl Iterator<Item = u64> {
     let between = (1..SAMPLE).map(move |n| {
         // The bits of n in reverse order: 1/2, 1/4, 3/4, 1/8, 5/8, ...
@@ -180,7 +180,7 @@ fn places(first: u64, last: u64) -> impl Iterator<Item = u64> {
     [first, last].into_iter().chain(between)
 }
 
-/// A position as legacy nodes wrote it, bare, or else as an option.
+/// Decodes a position: bare, as legacy nodes wrote it, or else as an `Option`.
 fn position(name: &'static str, bytes: &[u8]) -> Result<Option<LogId>, RecordError> {
     let bare = record::position(name, bytes).map(Some);
     bare.or_else(|error| record::last_applied(bytes).map_err(|_| error))

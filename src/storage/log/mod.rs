@@ -1,12 +1,11 @@
 //! The Raft log, in redb: entries, vote, committed and purged position.
 //!
-//! One thread writes; in a simulation, the `disk` decides when. Operations wait in a `queue`, in
-//! their order. The `writer` makes all that wait durable with one fdatasync: in the `wal`, from
-//! which a `wal_flusher` flushes them into redb, or in redb at once. Readers see an operation as
-//! soon as it was asked for: bounds, vote and the newest entries are in memory (`recent_entries`),
-//! older entries in the `file`, which `inspect` checks when it is opened. A full disk is waited for
-//! (`enospc_retry`), and blocks are allocated ahead (`preallocation`); `redb_backend` combines
-//! both.
+//! One thread writes; in a simulation, the `disk` decides when. Operations wait in a `queue`, in order.
+//! The `writer` makes all queued operations durable with one fdatasync: in the `wal`, from which a
+//! `wal_flusher` flushes them into redb, or directly in redb. Readers see an operation as soon as it is
+//! queued: bounds, vote and the newest entries are in memory (`recent_entries`), older entries in the
+//! `file`, which `inspect` checks when it is opened. On a full disk, writes wait for space
+//! (`enospc_retry`), and blocks are allocated ahead (`preallocation`); `redb_backend` combines both.
 //!
 //! Invariants:
 //!
@@ -16,17 +15,16 @@
 //! - An operation becomes durable as a whole, and never before an earlier one. Only a long purge
 //!   becomes durable in pieces. Each piece has its own record, so the file never lacks an entry
 //!   that its records say it has.
-//! - What is read is a run of entries without a gap, as they stood at one
-//!   moment between the call and its return.
+//! - A read returns consecutive entries, as they were at one moment between the call and its return.
 //!
 //! What may fail, and what then holds:
 //!
 //! - The process is killed, or power is lost: redb opens at its last commit. That commit and the
-//!   whole records of the WAL hold all that was confirmed.
+//!   complete records of the WAL hold every confirmed operation.
 //! - The disk is full: operations wait and none fails; [`Log::stalled`] says why. New writes are
 //!   refused long before that ([`disk_reserve`](super::disk_reserve)).
-//! - Any other error is final: all waiting and all later operations fail with it, because what a
-//!   failed fsync left on the disk is unknown. Reading goes on where it can.
+//! - Any other error is final: all waiting and all later operations fail with it, because the state
+//!   of the disk after a failed fsync is unknown. Reads continue where possible.
 //! - The file is damaged, foreign or of an older format: an error that names it,
 //!   never an empty log.
 
@@ -80,12 +78,12 @@ pub type Done = Box<dyn FnOnce(std::io::Result<()>) + Send>;
 pub struct Bounds {
     /// The last entry that was purged.
     pub last_purged: Option<LogId>,
-    /// The last entry that is there, or else `last_purged`.
+    /// The last entry in the log, or else `last_purged`.
     pub last: Option<LogId>,
 }
 
-/// An open log; a cheap handle that may be cloned. Operations are carried out
-/// in the order in which they were asked for, many in one transaction.
+/// An open log; a cheap handle that may be cloned. Operations are executed in the order in which
+/// they were queued, many in one transaction.
 ///
 /// The last handle that is dropped closes the log as [`close`](Self::close) does, but reports no
 /// error.
@@ -97,7 +95,7 @@ struct Handle {
     writing: Writing,
 }
 
-/// Who writes.
+/// How the writer is driven.
 enum Writing {
     /// A thread; `None` once closed.
     Thread(Mutex<Option<JoinHandle<Result<(), LogError>>>>),
@@ -140,7 +138,7 @@ impl Log {
         })))
     }
 
-    /// As [`Self::open`], but `disk` decides what is written to and when.
+    /// Like [`Self::open`], but `disk` decides where the log is written, and when.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -168,25 +166,25 @@ impl Log {
         }
     }
 
-    /// Where it begins and ends once all that was asked for is done.
+    /// The bounds of the log, with all queued operations included.
     #[must_use]
     pub fn bounds(&self) -> Bounds {
         self.shared().state().recent.bounds
     }
 
-    /// The last vote that was asked to be saved.
+    /// The last vote that was queued for saving.
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
         self.shared().state().vote
     }
 
-    /// The last committed position that was asked to be saved.
+    /// The last committed position that was queued for saving.
     #[must_use]
     pub fn committed(&self) -> Option<LogId> {
         self.shared().state().committed
     }
 
-    /// Saves the vote; `done` when it is durable.
+    /// Saves the vote, and calls `done` when it is durable.
     pub fn save_vote(&self, vote: Vote, done: Done) {
         let encoded = vote.encode().map_err(|source| self.record(source));
         self.ask(done, |state| {
@@ -204,8 +202,8 @@ impl Log {
     }
 
     /// Appends `entries`. They can be read at once; `done` is called when they are durable. They
-    /// must go on where the log ends; before the first entry ever, any index will do. Otherwise
-    /// `done` gets an `InvalidInput` error, and nothing is appended.
+    /// must continue where the log ends; the very first entry may have any index. Otherwise `done`
+    /// gets an `InvalidInput` error, and nothing is appended.
     pub fn append(&self, entries: Vec<Entry>, done: Done) {
         let encoded = self.encode(&entries);
         self.ask(done, |state| {
@@ -252,7 +250,7 @@ impl Log {
         });
     }
 
-    /// Removes what lies up to `upto`, inclusive; the entries need not exist.
+    /// Removes the entries up to `upto`, inclusive; they need not exist.
     pub fn purge(&self, upto: LogId, done: Done) {
         self.ask(done, |state| {
             Ok(match state.recent.purge(upto) {
@@ -263,9 +261,9 @@ impl Log {
         });
     }
 
-    /// The entries in `range` that are there, in their order, without a gap, up to
-    /// about `max_bytes`, but at least one if there is one. What was purged is
-    /// skipped. Blocks on the disk only for entries that are no longer in memory.
+    /// Reads the entries in `range` that the log holds, in order and without a gap: up to about
+    /// `max_bytes`, but at least one if there is one. Purged entries are skipped. Blocks on the
+    /// disk only for entries that are no longer in memory.
     ///
     /// # Errors
     /// When the file cannot be read or an entry is damaged.
@@ -274,8 +272,8 @@ impl Log {
         self.decode(from, &encoded)
     }
 
-    /// All entries in `range` that are there, if they are in memory and have no more than `most`
-    /// bytes. Never waits for the disk.
+    /// Reads all entries in `range` that the log holds, if they are in memory and have no more than
+    /// `most` bytes. Never waits for the disk.
     #[must_use]
     pub fn read_recent(
         &self,
@@ -309,7 +307,7 @@ impl Log {
                     run.extend(state.recent.collect(next..end, left, forced));
                     break;
                 }
-                // Without the lock: everybody else goes on while the disk is read.
+                // Release the lock, so that other threads continue during the disk read.
                 drop(state);
                 let read = file.read(next, end.min(in_file), left, forced);
                 state = self.shared().state();
@@ -331,7 +329,7 @@ impl Log {
         }
     }
 
-    /// A record of the metadata table beyond Raft's own, such as the node's identity.
+    /// Reads a metadata record other than Raft's own, such as the node's identity.
     ///
     /// # Errors
     /// When the file cannot be read.
@@ -341,7 +339,7 @@ impl Log {
             .map_err(|error| LogError::of("read", &file.path, error))
     }
 
-    /// Sets such a record, durably: blocks until it is.
+    /// Sets a metadata record, and blocks until it is durable.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -388,19 +386,19 @@ impl Log {
         }
     }
 
-    /// Has such a record set; `done` when it is durable.
+    /// Queues a metadata record for saving, and calls `done` when it is durable.
     pub fn save_meta(&self, name: &str, value: &[u8], done: Done) {
         let (name, value) = (name.to_owned(), value.to_vec());
         self.ask(done, |_| Ok(LogChange::Meta { name, value }));
     }
 
-    /// How many operations were asked for, and how many of them are durable.
+    /// How many operations were queued, and how many of them are durable.
     #[must_use]
     pub fn work(&self) -> Work {
         self.shared().work()
     }
 
-    /// Why nothing can be written at the moment, if so: the disk is full, and the log tries again.
+    /// Why writes are stalled, if they are: the disk is full, and the log retries.
     #[must_use]
     pub fn stalled(&self) -> Option<String> {
         self.shared().file.enospc_retry.reason()
@@ -412,7 +410,7 @@ impl Log {
         self.shared().state().recent.index_for_last(bytes)
     }
 
-    /// What the log takes on the disk, with its WAL, in bytes.
+    /// The disk usage of the log and its WAL, in bytes.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.shared().file.bytes()
@@ -424,8 +422,8 @@ impl Log {
         self.shared().file.syncs()
     }
 
-    /// Finishes what was asked for, saves the committed position and closes the file. Later
-    /// operations fail. A full disk is no longer waited for. A second call does nothing.
+    /// Finishes the queued operations, saves the committed position and closes the file. Later
+    /// operations fail. Writes no longer wait for space on a full disk. A second call does nothing.
     ///
     /// # Errors
     /// When the file cannot be written; nothing durable is lost by it.
@@ -466,12 +464,12 @@ impl Handle {
         }
     }
 
-    /// Writes all that waits, unless there is a thread for that.
+    /// Writes all queued operations, unless the log has a writer thread.
     fn write_all(&self) {
         while self.write_group() {}
     }
 
-    /// Writes some of what waits. Returns whether there was any.
+    /// Writes one group of queued operations. Returns whether there was anything to do.
     fn write_group(&self) -> bool {
         match &self.writing {
             Writing::Thread(_) => false,

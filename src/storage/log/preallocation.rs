@@ -1,14 +1,14 @@
 //! Allocates the blocks of the log's file before they are needed.
 //!
 //! redb extends its file without allocating blocks. The file system then allocates them page by
-//! page, and each fdatasync has to write the file system's journal too, which makes it half as long
-//! again. So the file is filled with zeros a piece ahead of the last page: one fdatasync in
-//! hundreds pays for all. Pages that are freed and used again have their blocks.
+//! page, and each fdatasync has to write the file system's journal too, which makes it 50% slower.
+//! So the file is filled with zeros one chunk ahead of the last page: only one fdatasync in
+//! hundreds pays for the allocation. Pages that are freed and reused already have their blocks.
 //!
-//! Invariant: no byte at or after `filled` was ever written, so there is nothing to overwrite. Where
-//! that position is not known, `filled` is too high rather than too low, which only costs time. File
-//! systems have been wrong about it (ZFS has told of holes in files that had just been written). So
-//! only zeros are ever overwritten by zeros.
+//! Invariant: no byte at or after `filled` was ever written, so there is nothing to overwrite. If
+//! that position is not known, `filled` is too high rather than too low, which only costs time.
+//! File systems have reported it wrongly (ZFS has reported holes in files that had just been
+//! written). So a range is filled only if it already reads as zeros.
 
 use std::fs::File;
 use std::io;
@@ -30,8 +30,8 @@ pub(super) struct Preallocation {
     filled: Mutex<u64>,
 }
 
-/// The offset after the last byte that was written to `file`; the file's length where the file
-/// system cannot tell.
+/// The offset after the last byte that was written to `file`, or the file's length if the file
+/// system cannot report that offset.
 pub(super) fn written(file: &File) -> io::Result<u64> {
     let length = file.metadata()?.len();
     let mut end = 0;
@@ -76,7 +76,7 @@ impl Preallocation {
     }
 }
 
-/// Fills the file up to a piece beyond `end`, unless it is filled up to `end` already.
+/// Fills the file up to one chunk beyond `end`, unless it is filled up to `end` already.
 fn fill(file: &dyn StorageBackend, filled: &mut u64, end: u64) -> io::Result<()> {
     if end <= *filled {
         return Ok(());
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_file_system_takes_for_a_hole_is_kept_if_it_is_none() {
+    fn data_that_is_misreported_as_a_hole_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let file = file(&dir);
         file.set_len(LENGTH).unwrap();
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_behind_the_last_brings_blocks_for_those_to_come() {
+    fn a_write_past_the_filled_range_preallocates_blocks() {
         let dir = tempfile::tempdir().unwrap();
         let file = file(&dir);
         let preallocation = Filled::of(&file);

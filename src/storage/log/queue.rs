@@ -1,4 +1,4 @@
-//! The operations that were asked for, in their order, until they are written.
+//! The queue of operations that wait to be written, in order.
 
 use std::collections::VecDeque;
 use std::io;
@@ -16,29 +16,29 @@ use crate::format::entry::Vote;
 use crate::format::record::LogId;
 use crate::storage::Work;
 
-/// Most entries of a transaction, unless one operation alone has more: some
-/// 20 ms of work, so that those who come next do not wait for long.
-const MOST_ENTRIES: usize = 4096;
-/// Most bytes of a transaction, unless one operation alone has more: redb holds
-/// no more than half its cache in memory before it begins to write.
+/// The maximum number of entries in a transaction, unless one operation alone has more: about 20 ms
+/// of work, so that later operations do not wait long.
+const MAX_ENTRIES: usize = 4096;
+/// The maximum bytes in a transaction, unless one operation alone has more: redb holds no more than
+/// half its cache in memory before it begins to write.
 const MOST_BYTES: u64 = 4 << 20;
 /// Shortest time between two saves of the committed position that cost a page of their own. The
 /// position only spares a restarted node the wait for its leader.
-const COMMITTED_EVERY: Duration = Duration::from_millis(100);
+const COMMITTED_SAVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is to be written.
+/// A change to be written.
 pub(super) enum LogChange {
-    /// Nothing: only what came before is waited for.
+    /// No change: the operation only waits for the earlier ones.
     Nothing,
-    /// New entries from an index on.
+    /// Appends entries from an index on.
     Append { first: u64, entries: Vec<Encoded> },
-    /// No entries from an index on.
+    /// Removes the entries from an index on.
     Truncate { from: u64 },
-    /// No entries up to a position that the log reaches.
+    /// Removes the entries up to a position within the log.
     Purge { upto: LogId },
-    /// No entries at all; the log goes on after this position.
+    /// Removes all entries; the log continues after this position.
     Clear { upto: LogId },
-    /// A record.
+    /// Sets a metadata record.
     Meta { name: String, value: Vec<u8> },
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Operation {
     pub(super) done: Done,
 }
 
-/// What handles and the writer share.
+/// The state that the handles and the writer share.
 pub(super) struct WriteQueue {
     pub(super) file: LogFile,
     state: Mutex<State>,
@@ -56,16 +56,16 @@ pub(super) struct WriteQueue {
     durable: AtomicU64,
 }
 
-/// The log after all that was asked for, and what of it is not yet durable.
+/// The log with all queued operations included, and the operations that are not yet durable.
 pub(super) struct State {
     pub(super) recent: RecentEntries,
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
-    /// What the file has of `committed`, and since when.
+    /// The value of `committed` in the file, and when it was saved.
     committed_flushed: Option<LogId>,
     committed_at: Option<Instant>,
     queue: VecDeque<Operation>,
-    /// How many operations were asked for.
+    /// How many operations were queued so far.
     count: u64,
     /// What the writer's flusher does.
     pub(super) flusher_state: FlusherState,
@@ -78,7 +78,7 @@ pub(super) struct State {
 pub(super) enum FlusherState {
     Idle,
     Busy,
-    /// Nobody has looked at the result yet.
+    /// The writer has not taken the result yet.
     Ended(Ended),
 }
 
@@ -119,7 +119,7 @@ impl WriteQueue {
         }
     }
 
-    /// How many operations were asked for, and how many of them are durable.
+    /// How many operations were queued, and how many of them are durable.
     pub(super) fn work(&self) -> Work {
         // `done` is read first, so that it is never larger than `asked`.
         let done = self.durable.load(Ordering::Relaxed);
@@ -127,7 +127,7 @@ impl WriteQueue {
         Work { asked, done }
     }
 
-    /// The first `count` operations are durable.
+    /// Records that the first `count` operations are durable.
     pub(super) fn is_durable(&self, count: u64) {
         self.durable.store(count, Ordering::Relaxed);
     }
@@ -136,8 +136,8 @@ impl WriteQueue {
         self.state.lock()
     }
 
-    /// Has `change` update the state in memory, and queues what it returns to be written. If it
-    /// fails, or the log accepts nothing any more, `done` gets the error at once.
+    /// Calls `change` to update the state in memory, and queues the returned change for writing. If
+    /// `change` fails, or the log accepts no more operations, `done` gets the error at once.
     pub(super) fn ask(
         &self,
         done: Done,
@@ -157,14 +157,14 @@ impl WriteQueue {
                 self.asked.notify_one();
             }
             Err(error) => {
-                // `done` may ask for another operation, which takes the lock again.
+                // `done` may queue another operation, which takes the lock again.
                 drop(state);
                 done(Err(error.into()));
             }
         }
     }
 
-    /// Has the writer finish what was asked for and close the file.
+    /// Signals the writer to finish the queued operations and close the file.
     pub(super) fn begin_closing(&self) {
         self.state().closing = true;
         self.asked.notify_one();
@@ -185,13 +185,13 @@ impl WriteQueue {
         }
     }
 
-    /// Something to write, if there is any.
+    /// Takes the next group to write, if there is work. Does not wait.
     pub(super) fn group(&self, purging: bool) -> Option<Group> {
         let mut state = self.state();
         state.has_work(purging).then(|| state.take_group())
     }
 
-    /// Waits until something is asked for, or the flusher has ended what it did.
+    /// Waits until an operation is queued, or the flusher has finished its job.
     pub(super) fn wait(&self, state: &mut MutexGuard<'_, State>) {
         self.asked.wait(state);
     }
@@ -203,7 +203,7 @@ impl WriteQueue {
 }
 
 impl State {
-    /// The number of the operation that is being asked for.
+    /// The number of the operation that is being queued.
     pub(super) fn operation(&self) -> u64 {
         self.count + 1
     }
@@ -218,7 +218,7 @@ impl State {
         self.committed != self.committed_flushed
     }
 
-    /// The file has the first `count` operations, and `committed`.
+    /// Records that the file holds the first `count` operations, and `committed`.
     pub(super) fn flushed(&mut self, count: u64, committed: Option<Option<LogId>>) {
         if let Some(committed) = committed {
             self.committed_flushed = committed;
@@ -230,7 +230,7 @@ impl State {
     /// Ends all writing. Returns the `done` of every operation that was still queued.
     pub(super) fn fail(&mut self, error: LogError) -> Vec<Done> {
         self.failed.get_or_insert(error);
-        // Nothing after it can become durable either.
+        // No operation after the failed one can become durable either.
         self.queue
             .drain(..)
             .map(|operation| operation.done)
@@ -239,7 +239,7 @@ impl State {
 
     /// Takes as much of the queue as one transaction may hold.
     pub(super) fn take_group(&mut self) -> Group {
-        let saved = |at: Instant| at.elapsed() < COMMITTED_EVERY;
+        let saved = |at: Instant| at.elapsed() < COMMITTED_SAVE_INTERVAL;
         let due = !self.committed_at.is_some_and(saved);
         let mut group = Group {
             operations: Vec::new(),
@@ -252,7 +252,7 @@ impl State {
             let (more_entries, more_bytes) = next.change.size();
             entries += more_entries;
             bytes += more_bytes;
-            let fits = entries <= MOST_ENTRIES && bytes <= MOST_BYTES;
+            let fits = entries <= MAX_ENTRIES && bytes <= MOST_BYTES;
             if !fits && !group.operations.is_empty() {
                 break;
             }
@@ -292,10 +292,10 @@ impl LogChange {
     }
 }
 
-/// What is written at once.
+/// Operations that are written together.
 pub(super) struct Group {
     pub(super) operations: Vec<Operation>,
-    /// The number of the last one.
+    /// The number of the last operation.
     pub(super) upto: u64,
     pub(super) committed: Option<LogId>,
     pub(super) save_committed: bool,

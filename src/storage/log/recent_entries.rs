@@ -1,5 +1,4 @@
-//! The log as it is after everything that was asked for: its bounds, and its
-//! newest entries in memory.
+//! The log with all queued operations included: its bounds, and its newest entries in memory.
 //!
 //! Invariants:
 //!
@@ -22,7 +21,7 @@ use crate::format::record::LogId;
 /// Bytes of recent entries that are kept: as many as the state machine and the followers need in
 /// normal operation, so that they do not read the file.
 pub(super) const RECENT_BYTES: u64 = 32 << 20;
-/// About what an entry takes besides its own bytes, here and in the file.
+/// The approximate overhead of an entry in bytes, here and in the file.
 pub(super) const ENTRY_OVERHEAD: u64 = 32;
 
 /// An entry's bytes as they are in the file.
@@ -31,9 +30,9 @@ pub(super) type Encoded = Arc<[u8]>;
 /// The whole log's bounds and its newest entries.
 pub(super) struct RecentEntries {
     pub(super) bounds: Bounds,
-    /// The index of the first entry of the log, or of the one to come.
+    /// The index of the log's first entry, or of the next entry if the log is empty.
     pub(super) begin: u64,
-    /// The index of `entries[0]`, or of the entry to come.
+    /// The index of `entries[0]`, or of the next entry if `entries` is empty.
     pub(super) first: u64,
     /// How often entries were removed from the end. A reader that sees this change may have mixed
     /// old entries with new ones.
@@ -58,7 +57,7 @@ pub(super) enum Purge {
     Nothing,
     /// The oldest entries.
     Oldest,
-    /// All of them, and the log goes on after a gap.
+    /// All entries; the log continues after a gap.
     Everything,
 }
 
@@ -79,8 +78,8 @@ impl RecentEntries {
         }
     }
 
-    /// The index that the next entry must have; `None` where any will do: before
-    /// the first one ever.
+    /// The index that the next entry must have; `None` before the very first entry, which may have
+    /// any index.
     pub(super) fn next(&self) -> Option<u64> {
         self.bounds.last.map(|last| last.index.saturating_add(1))
     }
@@ -108,7 +107,7 @@ impl RecentEntries {
     /// Removes the entries after `last`. Returns the index of the first one that was removed;
     /// `None` if there was none.
     pub(super) fn truncate(&mut self, last: Option<LogId>) -> Option<u64> {
-        // The log cannot end before what was purged.
+        // The log cannot end before the last purged entry.
         let last = last.max_by_index(self.bounds.last_purged);
         let from = last.map_or(0, |last| last.index.saturating_add(1));
         if self.next().is_none_or(|next| from >= next) {
@@ -126,7 +125,7 @@ impl RecentEntries {
         Some(from)
     }
 
-    /// Removes what lies up to `upto`.
+    /// Removes the entries up to `upto`.
     pub(super) fn purge(&mut self, upto: LogId) -> Purge {
         if self
             .bounds
@@ -176,8 +175,8 @@ impl RecentEntries {
         range.start.max(self.begin)..range.end.min(end)
     }
 
-    /// The entries from `range`, which must begin at `first` or later, as many
-    /// as `most` bytes hold, and at least one where `forced`.
+    /// The entries from `range`, which must begin at `first` or later: as many as fit into `most`
+    /// bytes, and at least one if `forced`.
     pub(super) fn collect(&self, range: Range<u64>, most: u64, forced: bool) -> Vec<Encoded> {
         let skip = usize::try_from(range.start - self.first).unwrap_or(usize::MAX);
         let count = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);

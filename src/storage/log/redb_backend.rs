@@ -56,7 +56,7 @@ impl StorageBackend for Backend {
     forward_close_and_locks!();
 }
 
-/// What there was no room in, if that is why a write failed.
+/// The exhausted resource, if a write failed for lack of space.
 fn lacks(error: &io::Error) -> Option<Exhausted> {
     durable::is_full(error).then(|| Exhausted::of(error).unwrap_or(Exhausted::Disk))
 }

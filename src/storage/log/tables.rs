@@ -1,4 +1,4 @@
-//! The tables of the log's file, and what is read from them.
+//! The tables of the log's file, and the decoding of their entries.
 
 use std::path::Path;
 use std::sync::Arc;

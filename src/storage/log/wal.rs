@@ -1,5 +1,5 @@
 //! The Raft log's write-ahead log (WAL), in which appended entries become durable first: a file
-//! beside the log's, written from its beginning to its end, again and again.
+//! beside the log's file, written sequentially and reused in a cycle.
 //!
 //! A redb transaction writes seven or more pages all over its file, however small the entry. Here
 //! the same entry takes one page after the last one, so an fdatasync takes little more than the
@@ -13,25 +13,26 @@
 //!
 //! Invariants:
 //!
-//! - If the file has a mark, the log is what the file holds, followed by the whole records of the
-//!   marked epoch and of the next one. If it has none, there is no WAL, and a file of that name
-//!   does not count.
+//! - If the file has a mark, the log is the file's content, followed by the complete records of the
+//!   marked epoch and of the next one. If the file has no mark, there is no WAL, and a file with
+//!   the WAL's name does not count.
 //! - No page of a confirmed record is written again before it is flushed: records share no pages.
 //! - The epoch after the marked one begins when the marked one is full or ended, with all
 //!   of its records durable. A later one begins only when the mark has moved.
-//! - Only appends of at most 256 KiB are written here. Everything else goes into the file at once,
-//!   after all that is here (`writer`). So there is no gap between the entries of two records.
-//! - A log that was closed has neither mark nor WAL: its file is all of it.
+//! - Only appends of at most 256 KiB are written to the WAL. Everything else goes directly into the
+//!   file, after all records of the WAL (`writer`). So there is no gap between the entries of two
+//!   records.
+//! - A log that was closed has neither mark nor WAL: its file holds the whole log.
 //!
 //! What may fail, and what then holds:
 //!
-//! - The process is killed, or power is lost: by its checksum, the record that was being written is
-//!   not whole, and it was not confirmed. The next start flushes the whole records.
-//! - The WAL is gone, is another log's, or belongs to a later state of the log than its
-//!   file: confirmed entries are missing, and the log does not open. (An older one of the same
-//!   log cannot be told from one to which nothing was written.)
-//! - The WAL cannot be made, or there are not 64 MiB free beside it: the log goes on
-//!   without one, as durable and less fast.
+//! - The process is killed, or power is lost: the record that was being written fails its checksum,
+//!   and it was not confirmed. The next start flushes the complete records.
+//! - The WAL is missing, belongs to another log, or is newer than the log's file: confirmed entries
+//!   are missing, and the log does not open. (An older WAL of the same log cannot be distinguished
+//!   from a WAL to which nothing was written.)
+//! - The WAL cannot be created, or less than 64 MiB would be free beside it: the log continues
+//!   without a WAL, equally durable but slower.
 
 use std::io::{self, Read as _};
 use std::path::Path;
@@ -55,17 +56,17 @@ use crate::telemetry::counters;
 
 /// The name of the mark among the file's records.
 pub(super) const MARK: &str = crate::format::entry::WAL_MARK;
-/// The name of the id of the WAL that was flushed last.
+/// The name of the record that holds the id of the WAL that was flushed last.
 pub(super) const FLUSHED: &str = crate::format::entry::WAL_FLUSHED;
 
 /// Records begin at multiples of this, so that no two share a page.
 const PAGE: usize = 4096;
-/// Most bytes of a record. To write more than that twice costs more than to write it once, to pages
-/// all over the file.
+/// The maximum size of a record. For more data, writing it twice costs more than writing it once,
+/// to pages all over the file.
 const MOST: usize = 256 << 10;
-/// No WAL is longer.
-const MOST_LENGTH: u64 = 128 << 20;
-/// What a WAL is filled with when it is made, a piece at a time.
+/// The maximum length of a WAL.
+const MAX_WAL_BYTES: u64 = 128 << 20;
+/// A new WAL is filled with these zeros, one chunk at a time.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
 /// What the file says about the WAL.
@@ -172,7 +173,7 @@ impl Wal {
         self.mark
     }
 
-    /// The mark that the log's file gets once all that is here is flushed.
+    /// The mark that the log's file gets once the whole WAL is flushed.
     pub(super) fn next_mark(&self) -> Mark {
         Mark {
             epoch: self.epoch + 1,
@@ -180,7 +181,7 @@ impl Wal {
         }
     }
 
-    /// Begins the next epoch, in the other segment, of which everything is flushed.
+    /// Begins the next epoch in the other segment, which is completely flushed.
     pub(super) fn rotate(&mut self) {
         self.epoch += 1;
         self.at = 0;
@@ -192,8 +193,8 @@ impl Wal {
         size <= MOST && size.next_multiple_of(PAGE) as u64 <= self.mark.segment
     }
 
-    /// Whether these entries still fit into this epoch. An empty one has room for whatever `takes`
-    /// accepts.
+    /// Whether these entries still fit into this epoch. An empty epoch has room for any entries
+    /// that `takes` accepts.
     pub(super) fn has_room(&self, entries: &[&Encoded]) -> bool {
         self.at + size(entries).next_multiple_of(PAGE) as u64 <= self.mark.segment
     }
@@ -258,7 +259,7 @@ fn size(entries: &[&Encoded]) -> usize {
     HEADER + bytes.sum::<usize>()
 }
 
-/// What a WAL holds that is not in the log's file.
+/// The content of a WAL that is not yet in the log's file.
 #[derive(Default)]
 pub(super) struct Unflushed {
     /// Index and bytes of each entry.
@@ -267,7 +268,7 @@ pub(super) struct Unflushed {
     pub(super) committed: Option<Option<LogId>>,
 }
 
-/// Notes in the file that it holds all of its WAL, which counts no more.
+/// Records in the file that its WAL is completely flushed and no longer counts.
 pub(super) fn retire(meta: &mut Meta<'_>) -> Result<(), redb::Error> {
     let id = meta
         .remove(MARK)?
@@ -278,22 +279,22 @@ pub(super) fn retire(meta: &mut Meta<'_>) -> Result<(), redb::Error> {
     Ok(())
 }
 
-/// Fails if the WAL that lies beside a log without a mark has entries after `last` and is not the one
-/// that was `flushed` last: then somebody has put an older copy of the log's file back.
+/// Checks the WAL beside a log that has no mark. Fails if that WAL has entries after `last` and is
+/// not the one that was `flushed` last: then the log's file was restored from an older copy.
 pub(super) fn require_flushed(
     path: &Path,
     last: Option<LogId>,
     flushed: Option<&[u8]>,
 ) -> Result<(), LogError> {
     let wal = names::raft_log_wal(path);
-    if durable::metadata(&wal).is_ok_and(|about| !about.is_file()) {
-        // Somebody has planted a link: nobody has written entries there.
+    if durable::metadata(&wal).is_ok_and(|metadata| !metadata.is_file()) {
+        // A link was planted under the WAL's name: no entries were written there.
         return Ok(());
     }
     let read = || {
         let mut bytes = Vec::new();
         let file = durable::open(&wal)?;
-        file.take(MOST_LENGTH).read_to_end(&mut bytes)?;
+        file.take(MAX_WAL_BYTES).read_to_end(&mut bytes)?;
         Ok::<_, io::Error>(bytes)
     };
     let bytes = match read() {
@@ -318,10 +319,10 @@ pub(super) fn require_flushed(
     }
 }
 
-/// Reads what the WAL of the log at `path` holds after `last`.
+/// Reads the entries after `last` from the WAL of the log at `path`.
 ///
 /// # Errors
-/// When it is missing, cannot be read, or is not the one that this log goes on with.
+/// When the WAL is missing, cannot be read, or does not continue this log.
 pub(super) fn unflushed(
     path: &Path,
     disk: &dyn Disk,
@@ -344,7 +345,7 @@ pub(super) fn unflushed(
     let opened = FileBackend::new(opened).map_err(|error| cannot(io::Error::other(error)))?;
     let opened = disk.attach(DiskFile::Wal, opened);
     let length = opened.len().map_err(cannot)?;
-    if length > MOST_LENGTH || mark.segment.checked_mul(2) != Some(length) {
+    if length > MAX_WAL_BYTES || mark.segment.checked_mul(2) != Some(length) {
         return Err(lacks("confirmed entries are missing with a part of".into()));
     }
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
@@ -385,8 +386,8 @@ pub(super) fn unflushed(
             found.committed = Some(record.committed);
             rest = &rest[record.pages..];
         }
-        // A record is written only once those before it are durable. So a whole one after a broken
-        // one proves damage.
+        // A record is written only once the earlier records are durable. So a complete record after
+        // a broken one proves damage.
         let mut places = (0..rest.len()).step_by(PAGE);
         if places.any(|at| whole(&rest[at..]).is_some()) {
             return Err(lacks("confirmed entries are damaged in".into()));
@@ -395,7 +396,7 @@ pub(super) fn unflushed(
     Ok(found)
 }
 
-/// A whole record.
+/// A complete record.
 struct WalRecord<'b> {
     id: u64,
     epoch: u64,
@@ -407,7 +408,7 @@ struct WalRecord<'b> {
 }
 
 impl<'b> WalRecord<'b> {
-    /// The record at the beginning of `bytes`; `None` if there is no whole one.
+    /// The record at the beginning of `bytes`; `None` if there is no complete one.
     fn at(bytes: &'b [u8]) -> Option<Self> {
         let head = bytes.first_chunk::<HEADER>()?;
         let number = |place: usize| {
@@ -428,7 +429,7 @@ impl<'b> WalRecord<'b> {
             entries.push(entry);
             rest = behind;
         }
-        // No log reaches further.
+        // No log has an index that overflows.
         number(4).checked_add(entries.len() as u64)?;
         let committed = LogId {
             term: number(6),

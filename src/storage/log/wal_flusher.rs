@@ -1,5 +1,5 @@
-//! Work in parallel with the writer, so that whoever waits for an fdatasync of the WAL waits for
-//! nothing else: making the WAL, and flushing one segment of it.
+//! Background jobs of the writer: creating the WAL, and flushing one segment of it. They run in
+//! parallel with the writer, so that an operation waits for nothing but the fdatasync of the WAL.
 
 use std::io;
 use std::sync::Arc;
@@ -21,17 +21,17 @@ use crate::threads;
 /// Entries that are purged in one transaction: under a millisecond of work.
 const PURGE_STEP: u64 = 4096;
 
-/// A piece of that work.
+/// A job for the flusher.
 pub(super) enum Job {
     /// Making a WAL.
     Make,
     File(FlushBatch),
 }
 
-/// What goes into the file in one transaction.
+/// The changes that go into the file in one transaction.
 pub(super) struct FlushBatch {
     pub(super) changes: Vec<LogChange>,
-    /// How many operations the file then has.
+    /// How many operations the file holds afterwards.
     pub(super) upto: u64,
     /// The committed position, if it is to be saved.
     pub(super) committed: Option<Option<LogId>>,
@@ -71,7 +71,7 @@ pub(super) struct WalFlusher {
     shared: Arc<WriteQueue>,
     pub(super) disk: Arc<dyn Disk>,
     thread: Option<(Sender<Job>, JoinHandle<()>)>,
-    /// The job that waits, where there is no thread.
+    /// The pending job, if the flusher has no thread.
     job: Option<Job>,
 }
 
@@ -101,7 +101,7 @@ impl WalFlusher {
         Ok(())
     }
 
-    /// Begins a job; the one before has ended.
+    /// Begins a job. The previous job must have ended.
     pub(super) fn start(&mut self, job: Job) {
         self.shared.state().flusher_state = FlusherState::Busy;
         self.job = match &self.thread {
@@ -124,7 +124,7 @@ impl WalFlusher {
     pub(super) fn end(&mut self) {
         if let Some((jobs, thread)) = self.thread.take() {
             drop(jobs);
-            // Its last result is in the state, or there will be none.
+            // The thread's last result is in the state, or there will be none.
             let _ = thread.join();
         }
     }
@@ -193,7 +193,7 @@ fn apply(tables: &mut Tables<'_>, change: &LogChange) -> Result<(), redb::Error>
     Ok(())
 }
 
-/// Removes some of the entries up to `upto`, and records how far that goes. True when none is left.
+/// Removes some entries up to `upto`, and records the purged position. True when none is left.
 fn purge_step(tables: &mut Tables<'_>, upto: LogId) -> Result<bool, redb::Error> {
     let first = tables.entries.first()?.map(|(index, _)| index.value());
     let last = first.map(|first| first.saturating_add(PURGE_STEP - 1));

@@ -1,15 +1,14 @@
 //! The thread that makes operations durable.
 //!
-//! It takes all operations that wait, makes them durable with one fdatasync, and calls their
-//! `done`. Meanwhile the next group gathers. Entries are written to the WAL, and flushed when a
-//! segment of it is full. Everything else goes into the file in one transaction, after what is not
-//! yet flushed.
+//! It takes all queued operations, makes them durable with one fdatasync, and calls their `done`.
+//! Meanwhile the next group accumulates. Entries are written to the WAL, and flushed when a segment
+//! of it is full. Everything else goes into the file in one transaction, after the entries that are
+//! not yet flushed.
 //!
-//! A long purge is done in pieces, so that nobody has to wait for all of it. The pieces travel with
-//! whatever else is flushed, and each records how far it got. Later operations may become durable
-//! before the purge is complete. That does no harm: a purge removes entries at the other end of the
-//! log. Only a purge of everything, after which the log goes on with a gap, keeps its place in the
-//! order.
+//! A long purge is done in pieces, so that no other operation has to wait for all of it. Each piece is
+//! part of a flush, and records how far the purge got. Later operations may become durable before the
+//! purge is complete. That does no harm: a purge removes entries at the other end of the log. Only a
+//! purge of everything, after which the log continues with a gap, keeps its place in the order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,9 +29,9 @@ use crate::telemetry::{Chain, counters};
 /// Pause before the next try, after a WAL could not be made.
 const WITHOUT: Duration = Duration::from_secs(60);
 
-/// What there is of a WAL.
+/// The state of the WAL.
 enum Stage {
-    /// There is none, and the next try is not before this time.
+    /// There is no WAL, and the next attempt to create one is not before this time.
     Without(Option<Instant>),
     Making,
     /// Its mark is not yet in the file.
@@ -41,12 +40,12 @@ enum Stage {
     Used(Wal),
 }
 
-/// Who writes.
+/// Makes the queued operations durable.
 pub(super) struct Writer {
     shared: Arc<WriteQueue>,
     flusher: WalFlusher,
     stage: Stage,
-    /// What is in the WAL and nobody flushes yet.
+    /// Changes that are in the WAL and whose flush has not started yet.
     unflushed: Vec<LogChange>,
     /// The number of the last operation that is in the WAL or in the file.
     upto: u64,
@@ -54,7 +53,7 @@ pub(super) struct Writer {
     committed: Option<LogId>,
     /// How many groups were written.
     groups: u64,
-    /// Where a purge under way is to end, and who waits for it.
+    /// Where the running purge is to end, and the callbacks that wait for it.
     purging: Option<LogId>,
     purgers: Vec<Done>,
     closed: bool,
@@ -76,8 +75,8 @@ impl Writer {
         }
     }
 
-    /// Writes until the log is closed. A panic ends the log as an error does: otherwise those who
-    /// wait for this thread would wait for ever.
+    /// Writes until the log is closed. A panic ends the log as an error does: otherwise the callers
+    /// that wait for this thread would wait forever.
     pub(super) fn run(self) -> Result<(), LogError> {
         let shared = Arc::clone(&self.shared);
         panics::contained(|| self.write()).unwrap_or_else(|reason| {
@@ -104,7 +103,7 @@ impl Writer {
         self.close()
     }
 
-    /// Writes a group of what waits, if there is any.
+    /// Writes one group of queued operations, if there is any.
     pub(super) fn write_group(&mut self) -> bool {
         match self.shared.group(self.purging.is_some()) {
             Some(group) => self.carry_out(group),
@@ -118,14 +117,14 @@ impl Writer {
         if std::mem::replace(&mut self.closed, true) {
             return Ok(());
         }
-        self.attend(true);
+        self.take_flusher_result(true);
         self.flusher.end();
         let flushed = self.failed().and_then(|()| self.flush_the_rest());
         let file = &self.shared.file;
         let closed = file.close();
         let closed = closed.map_err(|error| LogError::of("close", &file.path, error));
         if flushed.is_ok() {
-            // Without a mark it means nothing: the next start removes what is left.
+            // Without a mark the WAL does not count. If this fails, the next start removes it.
             let _ = durable::remove_spare(&names::raft_log_wal(&file.path));
         }
         flushed.and(closed)
@@ -142,7 +141,7 @@ impl Writer {
     }
 
     fn carry_out(&mut self, group: Group) {
-        self.attend(false);
+        self.take_flusher_result(false);
         let (mut changes, mut waiting) = (Vec::new(), Vec::new());
         let (mut purge, mut purgers) = (None, Vec::new());
         for Operation { change, done } in group.operations {
@@ -187,13 +186,13 @@ impl Writer {
                 for done in waiting {
                     done(Ok(()));
                 }
-                self.occupy_flusher();
+                self.schedule_flusher_job();
             }
             Err(error) => self.fail(error, waiting),
         }
     }
 
-    /// Enters new entries in the WAL. Gives back what has to go into the file at once.
+    /// Writes new entries to the WAL. Returns the changes that must go directly into the file.
     fn enter(
         &mut self,
         changes: Vec<LogChange>,
@@ -222,7 +221,7 @@ impl Writer {
                 self.unflushed.extend(changes);
                 Ok(None)
             }
-            // The file waits for space.
+            // No space for the WAL. A write to the file waits for space.
             Ok(false) => Ok(Some(changes)),
             Err(error) => {
                 let path = &self.shared.file.path;
@@ -231,7 +230,7 @@ impl Writer {
         }
     }
 
-    /// Puts all that is not flushed into the file, and these changes after it.
+    /// Writes all unflushed changes into the file, followed by `changes`.
     fn file(
         &mut self,
         changes: Vec<LogChange>,
@@ -239,7 +238,7 @@ impl Writer {
         committed: Option<Option<LogId>>,
     ) -> Result<(), LogError> {
         if matches!(self.stage, Stage::Used(_)) {
-            self.attend(true);
+            self.take_flusher_result(true);
             self.failed()?;
         }
         let mark = match &self.stage {
@@ -269,9 +268,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Has the current segment of the WAL flushed, and goes on in the other one.
+    /// Starts the flush of the WAL's current segment, and continues in the other segment.
     fn rotate(&mut self) -> Result<(), LogError> {
-        self.attend(true);
+        self.take_flusher_result(true);
         self.failed()?;
         if let Stage::Used(wal) = &mut self.stage {
             let batch = FlushBatch {
@@ -288,8 +287,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Gives the flusher something to do, if there is something.
-    fn occupy_flusher(&mut self) {
+    /// Gives the flusher a job, if one is due.
+    fn schedule_flusher_job(&mut self) {
         match &self.stage {
             Stage::Without(until)
                 if self.groups >= self.flusher.disk.groups_without_wal()
@@ -308,7 +307,7 @@ impl Writer {
     }
 
     /// Takes the flusher's result, if there is one. With `wait`, a running job is waited for.
-    fn attend(&mut self, wait: bool) {
+    fn take_flusher_result(&mut self, wait: bool) {
         match self.flusher.ended(wait) {
             None => {}
             Some(Ended::Made(Ok(wal))) => self.stage = Stage::Made(wal),

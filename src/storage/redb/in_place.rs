@@ -1,19 +1,19 @@
-//! Opening a redb file where it is, which may be damaged, or made by somebody else.
+//! Opens a redb file in place. The file may be damaged, or come from an untrusted source.
 //!
-//! A migration verifies all of its source before redb may read it. A node opens its own files at each
-//! start, which must not take longer the more they hold. redb 4.6.0 bounds a part itself: no tree has
-//! more than 128 levels, and a repair reads no more pages of a tree than the file has. The rest is
-//! bounded here, for the state machine and for the Raft log:
+//! A migration verifies all of its source before redb may read it. A node opens its own files at
+//! each start, and that time must not grow with their size. redb 4.6.0 enforces some bounds itself:
+//! no tree has more than 128 levels, and a repair reads no more pages of a tree than the file has.
+//! This module enforces the other bounds, for the state machine and for the Raft log:
 //!
 //! | what a file could do | what prevents it |
 //! |---|---|
 //! | ask for gigabytes by its header; have redb read all of it for each of thousands of tables | before redb reads anything, the header, the list of tables, the first page of each and redb's own trees are checked |
-//! | refer to a page of gigabytes, for which redb takes the memory before it reads | every branch page is looked at when redb reads it |
+//! | refer to a page of gigabytes, for which redb allocates the memory before it reads | every branch page is checked when redb reads it |
 //! | have redb panic | the panic becomes an error |
 //!
-//! So a file that makes no sense ends in an error, in little memory and stack. To open a file that
-//! was closed takes as long as to read some pages. One that was not closed is repaired by redb, which
-//! also verifies the checksums of the rows. Otherwise nothing verifies these before a row is read.
+//! So a malformed file causes an error, with little use of memory and stack. Opening a file that was
+//! closed reads only a few pages. redb repairs a file that was not closed, and then also verifies the
+//! checksums of the rows. Otherwise nothing verifies these checksums before a row is read.
 
 use std::io;
 use std::mem::ManuallyDrop;
@@ -27,7 +27,7 @@ use crate::format::header::{HEADER_BYTES, Header, HeaderError};
 use crate::format::redb_tree::{self, LONGEST_PAGE_BYTES, Scope, TreeError};
 use crate::panics;
 
-/// Pages of so many bytes are taken without a look at the length of the file.
+/// Pages up to this size are accepted without a check against the length of the file.
 const SHORT_PAGE_BYTES: u64 = 1 << 20;
 
 /// What is wrong with a file, apart from redb's own errors.
@@ -50,7 +50,7 @@ impl From<Damage> for io::Error {
     }
 }
 
-/// An open database. To close it changes the file, and what redb does then with a damaged one must not
+/// An open database. Closing it writes to the file, and a panic of redb on a damaged file must not
 /// end the process.
 pub(in crate::storage) struct Opened(ManuallyDrop<Database>);
 
@@ -105,9 +105,9 @@ pub(in crate::storage) fn open(
     })
 }
 
-/// Makes an empty commit in one phase. Closing or repairing the file was a commit in two phases.
-/// After one of those, the header cannot tell a crash in the next commit from a flipped bit
-/// ([`Header::commit`]), unless that commit changes no data.
+/// Makes an empty one-phase commit. Closing or repairing the file was a two-phase commit. After
+/// such a commit, the header cannot distinguish a crash in the next commit from a flipped bit
+/// ([`Header::commit`]), unless that next commit changes no data.
 pub(in crate::storage) fn commit_empty(database: &Database) -> Result<(), redb::Error> {
     Ok(database.begin_write()?.commit()?)
 }
@@ -116,7 +116,7 @@ pub(in crate::storage) fn commit_empty(database: &Database) -> Result<(), redb::
 pub(in crate::storage) fn contained<T>(
     work: impl FnOnce() -> Result<T, redb::Error>,
 ) -> Result<T, redb::Error> {
-    // redb makes nothing durable of what `work` leaves half done.
+    // If `work` stops halfway, redb makes none of its unfinished changes durable.
     panics::contained(work)
         .unwrap_or_else(|reason| Err(redb::Error::Corrupted(format!("redb panicked: {reason}"))))
 }
@@ -124,7 +124,7 @@ pub(in crate::storage) fn contained<T>(
 /// The exit code that fits an error of redb.
 pub(in crate::storage) fn exit(error: &redb::Error) -> Exit {
     match error {
-        // Of a foreign, damaged or truncated file.
+        // These errors come from a foreign, damaged or truncated file.
         redb::Error::Io(error)
             if matches!(
                 error.kind(),
@@ -140,12 +140,12 @@ pub(in crate::storage) fn exit(error: &redb::Error) -> Exit {
     }
 }
 
-/// Checks all that is to be checked before redb reads `file`.
+/// Runs all checks that must pass before redb reads `file`.
 fn check(file: &dyn StorageBackend) -> io::Result<()> {
     let length = file.len()?;
     let mut bytes = [0; HEADER_BYTES];
     if length < HEADER_BYTES as u64 {
-        // redb says what it is.
+        // redb reports this error itself.
         return Ok(());
     }
     file.read(0, &mut bytes)?;
@@ -155,7 +155,7 @@ fn check(file: &dyn StorageBackend) -> io::Result<()> {
     let check = || -> Result<(), Damage> {
         let commit = header.commit()?;
         if commit.version != 3 {
-            // redb says that it is to be upgraded.
+            // redb itself reports that the file needs an upgrade.
             return Ok(());
         }
         header.check_length()?;
@@ -166,7 +166,7 @@ fn check(file: &dyn StorageBackend) -> io::Result<()> {
     Ok(check()?)
 }
 
-/// The methods of a [`StorageBackend`] that close and lock, for one that has another in `file`.
+/// Forwards the close and lock methods of a [`StorageBackend`] to the inner backend in `file`.
 macro_rules! forward_close_and_locks {
     () => {
         fn close(&self) -> std::io::Result<()> {
@@ -203,7 +203,7 @@ impl<F: StorageBackend> StorageBackend for Guarded<F> {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        // redb locks a file before it reads from it, so nobody else writes to it now.
+        // redb locks a file before it reads from it, so no other process writes to it now.
         if !self.is_checked.swap(true, Ordering::Relaxed) {
             check(&self.file)?;
         }

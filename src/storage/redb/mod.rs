@@ -7,8 +7,8 @@
 //! - After one failed read or write redb refuses everything else (`PreviousIo`). The next operation
 //!   then opens the database again and finds what was committed. A full disk should not get that
 //!   far: free space is checked before a transaction begins.
-//! - A snapshot is installed as a new file. It is open before it gets the
-//!   name, so that nothing can fail after the rename, which is the commit point.
+//! - A snapshot is installed as a new file. That file is opened before it gets its final name, so
+//!   that nothing can fail after the rename, which is the commit point.
 //! - Only the file that is in use is replaced, or opened again ([`ExaminedFile`]).
 
 pub(super) mod in_place;
@@ -56,13 +56,13 @@ const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
 
 /// Memory for cached pages; redb would take 1 GiB.
 const CACHE_BYTES: usize = 64 << 20;
-/// Space that must be free before a transaction begins: the tree's pages that a batch of small
-/// writes changes, and what the file grows by. On a small file system it is half of the reserve
-/// that keeps new writes out of the log, so that what is in the log can still be applied.
+/// Space that must be free before a transaction begins: for the tree's pages that a batch of small
+/// writes changes, and for the growth of the file. On a small file system it is half of the reserve
+/// that keeps new writes out of the log, so that the entries in the log can still be applied.
 const RESERVE_BYTES: u64 = 16 << 20;
 /// Space that a row needs, as a multiple of its length: its page is written anew.
 const GROWTH: u64 = 2;
-/// The longest file that a start reads from the disk again. That takes a second or two.
+/// The largest file that a start rereads from the disk. That takes a second or two.
 const READ_AGAIN_BYTES: u64 = 256 << 20;
 
 /// An open database.
@@ -75,8 +75,8 @@ pub(super) struct Redb {
     /// Locked for reading while a snapshot is made, for writing while the file is exchanged.
     snapshots: RwLock<()>,
     stop: Arc<AtomicBool>,
-    /// A commit did not reach the disk. The kernel may still show it, and no later sync fails:
-    /// nobody must open the file again.
+    /// A commit did not reach the disk. The page cache may still hold it, and no later sync fails:
+    /// the file must not be opened again.
     sync_failed: AtomicBool,
 }
 
@@ -90,9 +90,9 @@ enum State {
 impl Redb {
     /// Opens an existing file; one that was not closed is repaired in place.
     pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
-        if durable::metadata(path).is_ok_and(|about| about.len() <= READ_AGAIN_BYTES) {
-            // The process before may have died in a failed sync. The kernel would still show what
-            // never reached the disk.
+        if durable::metadata(path).is_ok_and(|metadata| metadata.len() <= READ_AGAIN_BYTES) {
+            // The previous process may have died in a failed sync. The page cache would still hold
+            // data that never reached the disk.
             durable::read_again(path);
         }
         let (database, file) = open(path)?;
@@ -114,7 +114,7 @@ impl Redb {
         })
     }
 
-    /// Does something with the database, which is opened again if it failed before.
+    /// Runs `work` on the database, which is opened again if it failed before.
     fn with<T>(
         &self,
         operation: &'static str,
@@ -164,7 +164,7 @@ impl Redb {
             if !self.is_in_place()? {
                 return Err(StorageError::Replaced(self.path.clone()));
             }
-            // The kernel may still show a commit whose sync has failed.
+            // The page cache may still hold a commit whose sync has failed.
             durable::drop_page_cache(&self.path);
             let (database, file) = open(&self.path)?;
             self.set_applied(read_applied(&database, &self.path)?);
@@ -187,7 +187,7 @@ impl Redb {
         *self.applied.write() = applied;
     }
 
-    /// How far these entries take it.
+    /// How these entries advance the applied state.
     fn advance(&self, entries: &[Entry]) -> Option<Advance> {
         Advance::by(entries, &self.applied.read())
     }
@@ -219,7 +219,7 @@ impl Redb {
     }
 }
 
-/// The database at `path`, and its file once more, which knows it by its inode.
+/// Opens the database at `path`, and a second handle that identifies its file by inode.
 fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
     let failed = |source: redb::Error| StorageError::OpenRedb {
         path: path.to_owned(),
@@ -248,7 +248,7 @@ fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
             .collect::<Vec<_>>())
     });
     let names = names.map_err(failed)?;
-    // A repair can leave nothing of a damaged file. That must not pass for an empty state machine.
+    // A repair can lose all tables of a damaged file. That must not count as an empty state machine.
     match [tables::KV, tables::META]
         .into_iter()
         .find(|table| !names.iter().any(|name| name == table))
@@ -322,7 +322,7 @@ impl StateMachine for Redb {
             }
             drop(meta);
             let committed = write.commit().map_err(redb::Error::from);
-            // Noted before anybody else can open the file again.
+            // Recorded before another thread can open the file again.
             let failed =
                 matches!(&committed, Err(redb::Error::Io(error)) if !durable::is_full(error));
             self.sync_failed.store(failed, Ordering::Release);
@@ -330,12 +330,12 @@ impl StateMachine for Redb {
         });
         if let Err(error) = written {
             if self.sync_failed.load(Ordering::Acquire) {
-                // The next start is to see what is on the disk.
+                // The next start must read from the disk, not from the page cache.
                 durable::drop_page_cache(&self.path);
                 return Err(error);
             }
-            // A commit that failed for lack of room may be in the file all the same, and must not
-            // be applied twice. The file tells, once it can be opened again.
+            // A commit that failed for lack of space may still be in the file, and must not be
+            // applied twice. Reopen the file, if possible, to find out.
             let there = self.open_again().is_ok() && self.last_applied() == Some(advance.last());
             return if there { Ok(outcomes) } else { Err(error) };
         }
@@ -390,8 +390,8 @@ impl StateMachine for Redb {
 
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         let (mut source, metadata) = snapshot_file::check(from, &self.stop)?;
-        // Not the name of a migration's copy: what a crash leaves of this one is removed, whatever
-        // it is.
+        // Not the name of a migration's copy: a file that a crash leaves under this name is always
+        // removed, whatever it holds.
         let temporary = names::temporary_backup(&self.path);
         durable::remove(&temporary)?;
         let file = durable::create_new(&temporary)?;
@@ -419,7 +419,7 @@ impl StateMachine for Redb {
             Ok(())
         });
         if let Err(error) = installed {
-            // The reason of the failure matters more than that of a failed clean-up.
+            // The original error matters more than an error of the clean-up.
             let _ = durable::remove(&temporary);
             return Err(error);
         }
@@ -434,7 +434,7 @@ impl StateMachine for Redb {
 
     fn sizes(&self) -> Sizes {
         Sizes {
-            database: durable::metadata(&self.path).map_or(0, |about| about.len()),
+            database: durable::metadata(&self.path).map_or(0, |metadata| metadata.len()),
             wal: None,
         }
     }

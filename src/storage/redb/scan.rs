@@ -1,4 +1,4 @@
-//! Reading all that a state machine holds, in one transaction.
+//! Reads the whole content of a state machine, in one transaction.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ pub(super) fn records(read: &ReadTransaction) -> Result<BTreeMap<String, Vec<u8>
     Ok(records)
 }
 
-/// Fails unless `key` comes after the one `before` it. Pages that share others could be read without
-/// an end, but not in order.
+/// Fails unless `key` comes after the key `before` it. If pages share child pages, a scan could be
+/// endless, but its keys would not be in order.
 fn require_order<K: Ord + Copy>(before: Option<K>, key: K) -> Result<(), redb::Error> {
     match before.is_none_or(|before| before < key) {
         true => Ok(()),
@@ -46,7 +46,7 @@ pub(super) enum Row<'r> {
     Idempotent(u64, &'r str, &'r [u8]),
 }
 
-/// Hands all pairs to `take`, then all idempotent writes, until it wants no more.
+/// Passes all pairs to `take`, then all idempotent writes, until `take` returns false.
 pub(super) fn each_row(
     read: &ReadTransaction,
     mut take: impl FnMut(Row<'_>) -> bool,

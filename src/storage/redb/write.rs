@@ -1,4 +1,4 @@
-//! The tables of one transaction, as applying sees them.
+//! The tables of one transaction, as `apply` uses them.
 
 use redb::{AccessGuard, ReadableTable as _, Table, WriteTransaction};
 

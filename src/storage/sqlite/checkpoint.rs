@@ -1,27 +1,26 @@
 //! Keeping the write-ahead log short without making writers wait.
 //!
 //! SQLite's automatic checkpoint runs in the writer. Under constant load it never resets the log,
-//! because somebody is always reading from it. So a thread checkpoints, with a connection of its
-//! own:
+//! because a reader is always using the log. So a thread checkpoints, with its own connection:
 //!
-//! 1. `PASSIVE` passes copy pages into the database, and sync it, while the
-//!    writer goes on, until one finds that little was added since the one before.
-//! 2. The last step: while the writer waits, copy and sync the little that is left, and reset the
-//!    log. This is bounded by that rest, and by [`READER_WAIT`] for readers that are still in the
-//!    old part.
+//! 1. `PASSIVE` passes copy pages into the database, and sync it, while the writer continues. They
+//!    repeat until a pass finds that little was added since the previous pass.
+//! 2. The last step: while the writer waits, copy and sync the few remaining pages, and reset the
+//!    log. The wait is bounded by the number of these pages, and by [`READER_WAIT`] for readers
+//!    that are still in the old part.
 //!
 //! Meanwhile the log is written to the disk as it grows, so that the sync at the beginning
 //! of a checkpoint has little left to do.
 //!
-//! A checkpoint by hand has time. It writes what the first pass has copied piece by piece, with
-//! pauses: thousands of scattered pages, given to the disk at once, would delay every sync of the
-//! Raft log by 50 ms.
+//! A manual checkpoint is not urgent. It writes the pages that the first pass has copied piece by
+//! piece, with pauses: thousands of scattered pages, sent to the disk at once, would delay every
+//! sync of the Raft log by 50 ms.
 //!
-//! A reader of an old state (a snapshot, a `sqlite3` shell) keeps step 1 from getting to the end. Then
-//! step 2 is left out, and the log grows until that reader is done. A checkpoint by hand waits for it.
+//! A reader of an old state (a snapshot, a `sqlite3` shell) keeps step 1 from finishing. Then step
+//! 2 is skipped, and the log grows until that reader is done. A manual checkpoint waits for it.
 //!
-//! Safe to die anywhere: SQLite syncs the log before it copies a page out of it, and the database
-//! before the log begins anew.
+//! A crash is safe at any point: SQLite syncs the log before it copies a page out of it, and syncs
+//! the database before it resets the log.
 
 use std::fs::File;
 use std::path::Path;
@@ -48,24 +47,24 @@ const REST_BYTES: u64 = 1 << 20;
 /// [`THRESHOLD_BYTES`] all over it, each piece takes the disk a fraction of a millisecond.
 const PIECES: u64 = 256;
 /// A piece that took no longer than this had nothing to write, and needs no pause.
-const NOTHING: Duration = Duration::from_micros(50);
+const EMPTY_PIECE_TIME: Duration = Duration::from_micros(50);
 /// How long the last step waits for readers, and the writer with it.
 const READER_WAIT: Duration = Duration::from_millis(20);
-/// How long a checkpoint by hand goes on trying. The time in which it waits for others counts.
+/// How long a manual checkpoint retries, including the time that it waits for other checkpoints.
 const MANUAL_WAIT: Duration = Duration::from_secs(5);
-/// Between two such tries.
+/// The pause between two tries of a manual checkpoint.
 const MANUAL_PAUSE: Duration = Duration::from_millis(50);
-/// After so long without a commit the log is emptied.
+/// After this time without a commit, the log is emptied.
 const IDLE: Duration = Duration::from_secs(5);
-/// How often it is checked whether the node is idle, while the log holds anything.
+/// How often the thread checks whether the node is idle, while the log is not empty.
 const IDLE_POLL: Duration = Duration::from_secs(1);
-/// First and longest pause between two tries while a reader holds on to the log; each is twice the
-/// one before. A reader that only lost its turn on the processor is soon done.
+/// First and longest pause between two tries while a reader pins the log; the pause doubles each
+/// time. A reader that was only preempted is soon done.
 const PINNED_PAUSES: (Duration, Duration) = (READER_WAIT, Duration::from_millis(640));
 /// From this length on a log that cannot be reset is worth a warning.
 const PINNED_BYTES: u64 = 100_000_000;
 /// Shortest time between two reports of routine checkpoints, which are added up.
-const REPORT_EVERY: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The connection that checkpoints, and the file to sync.
 pub(super) struct Checkpointer {
@@ -113,7 +112,7 @@ const PASSIVE: &str = "PRAGMA wal_checkpoint(PASSIVE)";
 /// Resets the log but keeps its blocks, so that writing it again changes no metadata of the file
 /// system. Used under load.
 pub(super) const RESTART: &str = "PRAGMA wal_checkpoint(RESTART)";
-/// Makes the log empty. Used when idle, or by hand.
+/// Empties the log. Used when idle, and by a manual checkpoint.
 pub(super) const TRUNCATE: &str = "PRAGMA wal_checkpoint(TRUNCATE)";
 
 /// What one checkpoint did.
@@ -130,7 +129,7 @@ struct Done {
 
 impl Done {
     fn count(&self) {
-        // An empty log is emptied in no time, which says nothing.
+        // A checkpoint of an empty log takes no time, so its duration is not recorded.
         if self.complete && self.pages > 0 {
             counters::CHECKPOINTS.observe(self.took);
         }
@@ -144,7 +143,7 @@ impl Database {
         last: &'static str,
         gently: bool,
     ) -> Result<Done, StorageError> {
-        // What SQLite writes to first is the index of the log, which is mapped.
+        // SQLite first writes to the index of the log, which is memory-mapped.
         durable::wait_for_disk(&files.database);
         let failed = |source| self.checkpoint_failed(source);
         let (began, before) = (Instant::now(), self.sizes());
@@ -164,7 +163,7 @@ impl Database {
             let next = round(false)?;
             let added = next.pages.saturating_sub(pass.copied);
             pass = next;
-            // What was added during pauses does not say that the writer is too fast.
+            // Pages that were added during the pauses do not show that the writer is too fast.
             if added > left / 2 && !std::mem::take(&mut paused) {
                 break;
             }
@@ -174,7 +173,7 @@ impl Database {
         // If the writer is faster than the passes, it has to wait here. If a reader of an old state
         // keeps pages from being copied, this step is left out.
         if pass.pages.saturating_sub(pass.copied) <= rest_pages {
-            // A snapshot holds on to the log for long, no use to wait for it.
+            // A snapshot pins the log for a long time, so waiting for it is useless.
             if let Some(_no_snapshot) = self.snapshots.try_write() {
                 let writer = self.writer.lock();
                 let holding = Instant::now();
@@ -188,7 +187,7 @@ impl Database {
                     pass.copied = pass.pages;
                 }
                 held = holding.elapsed();
-                // Before the next commit makes them larger again.
+                // Read the sizes before the next commit increases them again.
                 after = Some(self.sizes());
                 drop(writer);
             }
@@ -204,13 +203,13 @@ impl Database {
         })
     }
 
-    /// A checkpoint by hand.
+    /// A manual checkpoint.
     pub(super) fn checkpoint(&self) -> Result<Checkpoint, StorageError> {
         let (began, files) = (Instant::now(), self.checkpointer.lock());
         let files = files.as_ref().ok_or(StorageError::Closed)?;
         let before = self.sizes();
         let mut done = self.complete(files, RESTART, true, began)?;
-        // Giving the log's blocks back takes tens of milliseconds: writers wait for that alone.
+        // Freeing the log's blocks takes tens of milliseconds: writers wait only for that.
         let emptied = self.complete(files, TRUNCATE, false, began)?;
         done.after = emptied.after;
         done.took += emptied.took;
@@ -240,7 +239,7 @@ impl Database {
         Ok(totals)
     }
 
-    /// Tries again until it is complete, or it is [`MANUAL_WAIT`] after `began`.
+    /// Retries until the checkpoint is complete, or [`MANUAL_WAIT`] has passed since `began`.
     fn complete(
         &self,
         files: &Checkpointer,
@@ -268,7 +267,7 @@ impl Database {
     /// once, and every sync of the Raft log would have to wait for that.
     fn write_back(&self, from: u64) -> u64 {
         let bytes = self.wal_monitor.bytes();
-        // It has begun anew.
+        // The log was reset if it is now shorter than `from`.
         let from = if from > bytes { 0 } else { from };
         let [log, ..] = names::sqlite_companions(&self.path);
         if bytes > from
@@ -279,8 +278,8 @@ impl Database {
         bytes
     }
 
-    /// Writes what a pass has copied into the database to the disk, and pauses after each piece for
-    /// as long as it took.
+    /// Writes the database pages that a pass has copied to the disk, and pauses after each piece
+    /// for as long as that piece took.
     fn write_gently(&self, database: &File) {
         let length = database.metadata().map_or(0, |metadata| metadata.len());
         let piece = length.div_ceil(PIECES).next_multiple_of(1 << 16);
@@ -290,13 +289,13 @@ impl Database {
                 self.end_after_failed_sync(&error);
             }
             let took = began.elapsed();
-            if took > NOTHING && !self.wal_monitor.stopped() {
+            if took > EMPTY_PIECE_TIME && !self.wal_monitor.stopped() {
                 std::thread::sleep(took);
             }
         }
     }
 
-    /// What the checkpointing thread does until told to stop.
+    /// The loop of the checkpointing thread; runs until it is stopped.
     pub(super) fn keep_short(&self) {
         let mut report = Report::default();
         let (mut commits, mut quiet_since) = (self.wal_monitor.commits(), Instant::now());
@@ -333,7 +332,7 @@ impl Database {
     }
 }
 
-/// Routine checkpoints, added up between two lines in the log.
+/// Totals of the routine checkpoints between two lines in the text log.
 struct Report {
     lines: RateLimit,
     failures: RateLimit,
@@ -350,8 +349,8 @@ struct Report {
 impl Default for Report {
     fn default() -> Self {
         Self {
-            lines: RateLimit::new(REPORT_EVERY),
-            failures: RateLimit::new(REPORT_EVERY),
+            lines: RateLimit::new(REPORT_INTERVAL),
+            failures: RateLimit::new(REPORT_INTERVAL),
             count: 0,
             pages: 0,
             took: Duration::ZERO,
@@ -363,7 +362,7 @@ impl Default for Report {
 }
 
 impl Report {
-    /// Says once that the next start will refuse the database, while the node still serves.
+    /// Warns once, while the node still serves, that the next start will refuse the database.
     fn warn_of_others(&mut self, checked: Result<(), OpenError>, path: &Path) {
         if let Err(error @ OpenError::Foreign { .. }) = checked
             && !std::mem::replace(&mut self.altered, true)

@@ -19,7 +19,7 @@ impl Database {
         stop: &AtomicBool,
         viewed: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
-        // Keeps out whoever would exchange the file, or drop the locks on it, under the connection.
+        // While the connection is open, no other thread may exchange the file or drop the locks on it.
         let _installing = self.snapshots.read();
         if self.wal_monitor.stopped() {
             return Err(StorageError::Closed);
@@ -27,7 +27,7 @@ impl Database {
         let connection = sqlite::open(&self.path, Access::Read)?;
         let failed = |source| self.failed("read", source);
         connection.execute_batch("BEGIN").map_err(failed)?;
-        // The first read takes the state; from here on it is that of one commit.
+        // The first read fixes the view: from here on, all reads see the same commit.
         let applied = read_applied(&connection).map_err(failed)??;
         viewed();
         let reader = SqliteReader::within(connection, &self.path);

@@ -28,7 +28,7 @@ pub(super) fn readers(path: &Path) -> String {
 
 fn other_holders(path: &Path, holds: impl Fn(u64, u64) -> bool) -> String {
     let [_, index, _] = names::sqlite_companions(path);
-    let inode = durable::metadata(&index).map_or(0, |about| about.ino());
+    let inode = durable::metadata(&index).map_or(0, |metadata| metadata.ino());
     // A service in a sandbox may not see this file.
     let locks = kernel_text("/proc/locks").unwrap_or_default();
     let found = holders(&locks, std::process::id(), inode, holds);
@@ -41,8 +41,8 @@ fn other_holders(path: &Path, holds: impl Fn(u64, u64) -> bool) -> String {
 
 /// The processes other than `own` that hold such a lock on the file with this inode.
 ///
-/// Other file systems have the same inode numbers, and on some `stat` names another device than the
-/// list does. So the lock that each connection of `own` holds tells the device.
+/// Other file systems have the same inode numbers, and on some of them `stat` reports a different
+/// device than `/proc/locks`. So the device is taken from the lock that each connection of `own` holds.
 fn holders(locks: &str, own: u32, inode: u64, holds: impl Fn(u64, u64) -> bool) -> BTreeSet<u32> {
     let locks = locks.lines().filter_map(parse);
     let (ours, others): (Vec<_>, Vec<_>) = locks

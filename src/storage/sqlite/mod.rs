@@ -3,16 +3,16 @@
 //!
 //! Invariants:
 //!
-//! - Rows and metadata change in one transaction; `applied` in memory follows
-//!   after the commit, so it is never ahead of what a read finds.
-//! - The file's locks are POSIX locks, which closing *any* descriptor of the
-//!   file in this process drops. Nothing here opens the database but SQLite and
-//!   [`Writer`](write::Writer), whose descriptor outlives the connections.
-//! - Whoever takes several locks takes them in this order: `snapshots`,
-//!   `checkpointer`, `writer`, the pool's.
-//! - What [`persist`](StateMachine::persist) answers is durable: it is in the
-//!   write-ahead log, which is then synced, or a checkpoint has moved it into
-//!   the database, which SQLite syncs before the log begins anew.
+//! - Rows and metadata change in one transaction; `applied` in memory is updated after the commit,
+//!   so it is never ahead of what a read finds.
+//! - The file's locks are POSIX locks: closing *any* descriptor of the file in this process drops
+//!   them. Only SQLite and [`Writer`](write::Writer) open the database here, and the writer's
+//!   descriptor outlives the connections.
+//! - A thread that takes several locks takes them in this order: `snapshots`, `checkpointer`,
+//!   `writer`, the pool's.
+//! - The entry that [`persist`](StateMachine::persist) returns is durable: it is in the write-ahead
+//!   log, which is then synced, or a checkpoint has moved it into the database, which SQLite syncs
+//!   before it resets the log.
 
 mod checkpoint;
 mod digest;
@@ -52,11 +52,11 @@ use crate::threads;
 
 const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
 
-/// Applying slows down for a copy once the write-ahead log is this many times as long as when a
-/// checkpoint begins (192 MiB). At twice that length it is slowest, so that the log stays below
-/// what counts as unhealthy.
+/// During a copy, applying slows down once the write-ahead log reaches this multiple of the
+/// checkpoint threshold (192 MiB). At twice that length applying is slowest, so that the log stays
+/// below the length that counts as unhealthy.
 const THROTTLE_FACTOR: u64 = 6;
-/// The longest pause before a batch: some 10 MB a second of write-ahead log.
+/// The longest pause before a batch. The write-ahead log then grows by about 10 MB a second.
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// An open database.
@@ -128,7 +128,7 @@ impl Database {
         }
     }
 
-    /// The write-ahead log cannot be emptied, because of a copy of ours or of others.
+    /// The error for a write-ahead log that a copy of this node, or another process, keeps pinned.
     fn pinned(&self) -> StorageError {
         StorageError::Pinned {
             path: self.path.clone(),
@@ -141,7 +141,7 @@ impl Database {
 
     /// Uses paths: opening and closing the files would drop SQLite's locks on them.
     fn sizes(&self) -> Sizes {
-        let bytes = |path: &Path| durable::metadata(path).map_or(0, |about| about.len());
+        let bytes = |path: &Path| durable::metadata(path).map_or(0, |metadata| metadata.len());
         let [log, ..] = names::sqlite_companions(&self.path);
         Sizes {
             database: bytes(&self.path),
@@ -195,14 +195,14 @@ impl Database {
         let [log, ..] = names::sqlite_companions(&self.path);
         match durable::open(&log) {
             Ok(file) => self.sync(&file, &log),
-            // Closed, or exchanged for a snapshot: all of it is in the database.
+            // Closed, or exchanged for a snapshot: all data is in the database.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(source) => return Err(StorageError::File { path: log, source }),
         }
         Ok(last)
     }
 
-    /// Why a checkpoint has failed, unless that was a sync.
+    /// The error for a failed checkpoint. If a sync has failed, ends the process instead.
     fn checkpoint_failed(&self, error: rusqlite::Error) -> StorageError {
         let code = error.sqlite_error().map(|error| error.extended_code);
         if code == Some(ffi::SQLITE_IOERR_FSYNC) {

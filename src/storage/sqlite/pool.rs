@@ -11,8 +11,8 @@ use crate::blocking::assert_may_wait;
 use crate::format::sqlite::{self, Access, OpenError};
 use crate::storage::StorageError;
 
-/// Page cache of one reader: the upper levels of the trees. What is below is in
-/// the kernel's cache, once for all readers.
+/// Page cache of one reader, for the upper levels of the trees. The lower levels are in the
+/// kernel's cache, which all readers share.
 const CACHE_KIB: i64 = 2 * 1024;
 
 /// The connections. A read waits while all are in use, or while the file is
@@ -25,9 +25,9 @@ pub(super) struct Pool {
 
 struct State {
     idle: Vec<Connection>,
-    /// How many are handed out.
+    /// How many connections are in use.
     used: u32,
-    /// How many there may be.
+    /// The maximum number of connections.
     size: u32,
     /// The file is being exchanged.
     paused: bool,
@@ -84,7 +84,7 @@ impl Pool {
                 if let Some(connection) = state.idle.pop() {
                     return Ok(connection);
                 }
-                // The one before it was dropped after an error.
+                // Replaces a connection that was dropped after an error.
                 drop(state);
                 return open(&self.path).map_err(|error| {
                     self.give_back(None);
@@ -107,7 +107,7 @@ impl Pool {
             drop(state);
             self.returned.notify_one();
         } else {
-            // Closed before whoever waits for that is woken.
+            // Close the connection before waking the thread that waits for it to close.
             drop(connection);
             drop(state);
             self.returned.notify_all();
@@ -124,7 +124,7 @@ impl Pool {
         state.idle.clear();
     }
 
-    /// Lets reads go on, in the file that now has the name.
+    /// Resumes reads, on the file that is now at the path.
     pub(super) fn resume(&self) {
         let size = self.state().size;
         // If one cannot be opened, the read that needs it tries again and reports the error.

@@ -1,25 +1,25 @@
 //! Copying the database while it is in use, and exchanging it for a copy.
 //!
 //! SQLite's backup interface makes the copy, from a connection that holds a read transaction from
-//! the first page to the last. So all pages are of one commit, and the copy never has to begin
-//! again. Writers are not held up. But the write-ahead log cannot be reset meanwhile, and grows by
-//! what is written. From some length on applying slows down until the copy is done.
+//! the first page to the last. So all pages belong to one commit, and the copy never has to
+//! restart. Writers are not blocked. But the write-ahead log cannot be reset meanwhile, and grows
+//! with every write. Above a certain length, applying slows down until the copy is done.
 //!
 //! Exchanging, in this order:
 //!
-//! 1. Check the new file, carry over the record of the migration, sync it.
-//!    Nothing that serves has been touched.
-//! 2. Wait for snapshots of the old one; stop checkpoints, writer and readers.
+//! 1. Check the new file, carry over the record of the migration, sync it. The database in use is
+//!    not changed yet.
+//! 2. Wait for running snapshots of the old database; stop checkpoints, writer and readers.
 //! 3. Empty the write-ahead log into the old database: **SQLite would replay a log that is left
 //!    beside the new one**. Close, and remove log and index, which another process (a `sqlite3`
 //!    shell) may have kept.
 //! 4. Rename, sync the directory. **The commit point.** Only the file that was open is replaced: if
 //!    another program has put one in its place, that one stays, and the node ends.
-//! 5. Open what now has the name, and let everybody go on.
+//! 5. Open the file that now has the name, and resume checkpoints, writer and readers.
 //!
-//! Safe to die at any point: before 4 the old database is whole without a log,
-//! after 4 the new one is. A process that has the old one open goes on with
-//! that alone: SQLite notices that its file has moved and deletes no log.
+//! A crash is safe at any point: before step 4 the old database is complete without a log, after
+//! step 4 the new one is. A process that has the old database open continues with the old file
+//! only: SQLite notices that its file has moved and deletes no log.
 
 use std::fs::File;
 use std::path::Path;
@@ -53,7 +53,7 @@ impl Database {
         let source = sqlite::open(&self.path, Access::Read)?;
         let failed = |source| self.failed("copy", source);
         source.execute_batch("BEGIN").map_err(failed)?;
-        // The first read takes the state; from here on it is that of one commit.
+        // The first read fixes the view: from here on, all reads see the same commit.
         let applied = read_applied(&source).map_err(failed)??;
         let written = durable::open(to).ok();
         let target = snapshot_file::alone(to).and_then(|target| {
@@ -62,7 +62,7 @@ impl Database {
         });
         let mut target = target.map_err(failed)?;
         self.copy_pages(&source, &mut target, written.as_ref())?;
-        // An index that an operator made here would keep others from taking the copy.
+        // Other nodes would refuse a copy with an index that an operator has created here.
         schema::strip(&target).map_err(failed)?;
         target.close().map_err(|(_, error)| failed(error))?;
         snapshot_file::without_log(to)?;
@@ -82,7 +82,7 @@ impl Database {
         loop {
             match backup.step(pages).map_err(failed)? {
                 StepResult::Done => return Ok(()),
-                // Only its own connections could make it busy, and they do not write.
+                // Only the backup's own connections could make it busy, and they do not write.
                 StepResult::More | StepResult::Busy | StepResult::Locked => {}
                 _ => {}
             }
@@ -95,7 +95,7 @@ impl Database {
         }
     }
 
-    /// Takes the copy at `from` in place of the database.
+    /// Replaces the database with the copy at `from`.
     pub(super) fn install(&self, from: &Path) -> Result<Applied, StorageError> {
         let (source, metadata) = snapshot_file::check(from, &self.stop)?;
         drop(source);
@@ -110,7 +110,7 @@ impl Database {
         self.pool.pause();
         let exchanged = self.exchange(from, &mut checkpointer, &mut writer);
         if matches!(exchanged, Err(StorageError::Replaced(_))) {
-            // Nobody may take what is there for the state machine.
+            // The file that is there now must not be read as the state machine.
             self.pool.close();
             return exchanged.map(|()| applied);
         }
@@ -135,7 +135,7 @@ impl Database {
         let records = self.pool.read(migration_records)?;
         let adopted = (|| {
             let mut connection = snapshot_file::alone(from)?;
-            // A crash leaves a file that nobody looks at.
+            // No journal on disk: a file that a crash leaves here is never read.
             connection.pragma_update(None, "journal_mode", "MEMORY")?;
             let adopting = connection.transaction()?;
             adopting.execute_batch(sqlite::MIGRATIONS_SCHEMA)?;
@@ -185,11 +185,12 @@ impl Database {
         }
         *checkpointer = None;
         **writer = None;
-        // It is open once more, but no connection has locks to lose by that.
+        // This opens another descriptor, but no connection is left that could lose its locks.
         let old = database.try_clone().and_then(ExaminedFile::new);
         let old = old.map_err(file_error)?;
-        // A connection of another program keeps the old log and its index once it has read. One that
-        // has not would find the new ones, and move what they hold into the old file.
+        // A connection of another program keeps the old log and its index once it has read. A
+        // connection that has not read yet would find the new log and index, and move their content
+        // into the old file.
         let [_, index, _] = names::sqlite_companions(&self.path);
         let is_open =
             |path| durable::open(path).is_ok_and(|file| lease::is_written_elsewhere(&file));

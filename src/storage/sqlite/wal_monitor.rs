@@ -1,4 +1,4 @@
-//! What the writer tells the checkpointing thread.
+//! The state that the writer reports to the checkpointing thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,7 +13,7 @@ pub(super) struct WalMonitor {
     page_bytes: AtomicU64,
     /// Pages in the log, whether or not they are in the database as well.
     pages: AtomicU64,
-    /// Commits so far: while it stands still the node is idle.
+    /// The number of commits so far. While it does not change, the node is idle.
     commits: AtomicU64,
     stop: Mutex<bool>,
     changed: Condvar,
@@ -32,13 +32,13 @@ impl WalMonitor {
         }
     }
 
-    /// A database was opened. What its log holds is unknown, so it does not count as empty.
+    /// A database was opened. The content of its log is unknown, so the log does not count as empty.
     pub(super) fn opened(&self, page_bytes: u64) {
         self.page_bytes.store(page_bytes, Ordering::Relaxed);
         self.committed(1);
     }
 
-    /// A commit; the log now has `pages`.
+    /// Records a commit, after which the log has `pages` pages.
     pub(super) fn committed(&self, pages: u64) {
         let bytes = |pages| pages * self.page_bytes.load(Ordering::Relaxed);
         let before = self.pages.swap(pages, Ordering::Relaxed);
@@ -51,13 +51,13 @@ impl WalMonitor {
             false => before_bytes < threshold,
         };
         if before == 0 || crossed_limit {
-            // Under the lock: otherwise a thread between its check and its wait would miss it.
+            // Notify under the lock: otherwise a thread between its check and its wait would miss it.
             let _stop = self.stop.lock();
             self.changed.notify_all();
         }
     }
 
-    /// The log was reset. The caller keeps commits away meanwhile.
+    /// Records that the log was reset. The caller blocks commits meanwhile.
     pub(super) fn restarted(&self) {
         self.pages.store(0, Ordering::Relaxed);
     }
@@ -84,7 +84,7 @@ impl WalMonitor {
     }
 
     /// Waits until the log passes a step on the way to the threshold, but no longer than `at_most`
-    /// unless the log is empty. False when told to stop.
+    /// unless the log is empty. Returns false once the monitor is stopped.
     pub(super) fn wait(&self, at_most: Duration, pinned: bool) -> bool {
         let mut stop = self.stop.lock();
         if *stop {

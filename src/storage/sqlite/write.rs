@@ -1,9 +1,8 @@
 //! The one connection that writes.
 //!
-//! `synchronous = NORMAL`: a commit does not wait for the disk. The Raft log
-//! is durable before an entry is applied, so what a power cut takes from the
-//! end of the write-ahead log is applied again; frames are checksummed and
-//! valid only up to a commit, so that nothing is torn.
+//! `synchronous = NORMAL`: a commit does not wait for the disk. The Raft log is durable before an
+//! entry is applied, so commits that a power cut removes from the end of the write-ahead log are
+//! applied again. Frames are checksummed and valid only up to a commit, so that nothing is torn.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -26,11 +25,11 @@ use crate::storage::apply::{self, Remembered, Rows};
 /// Page cache of the writer: random keys find the inner pages and many of the
 /// leaves here. The largest part of a node's budget of 256 MiB.
 const CACHE_KIB: i64 = 48 * 1024;
-/// What the write-ahead log's file is cut down to after it had to grow.
+/// The size to which the write-ahead log's file is truncated after it had to grow.
 const LOG_KEPT_BYTES: i64 = 64 << 20;
 
 /// How long a statement waits for the lock of another process before it fails: longer than most
-/// hold it. Whoever applies then tries again, unless the node stops.
+/// processes hold it. The caller of `apply` then retries, unless the node stops.
 const LOCK_WAIT: Duration = Duration::from_millis(250);
 
 /// The connection, and the database's file beside it, for syncing.
@@ -78,7 +77,7 @@ impl Writer {
         };
         let (wal_monitor, listener) = (Arc::clone(wal_monitor), Arc::clone(wal_monitor));
         wal_monitor.opened(page_bytes.into());
-        // In place of SQLite's own automatic checkpoint, which makes the writer do it.
+        // Replaces SQLite's automatic checkpoint, which would run in the writer.
         writer
             .connection
             .wal_hook(Some(move |_: &mut _, pages: std::ffi::c_int| {
@@ -118,8 +117,8 @@ impl Writer {
             Ok(outcomes)
         })();
         if applied.is_err() && !self.connection.is_autocommit() {
-            // After some errors SQLite has rolled back by itself, but not after all. This needs no
-            // disk space.
+            // SQLite rolls back by itself after some errors, but not after all of them. A rollback
+            // needs no disk space.
             run("ROLLBACK")?;
         }
         applied
@@ -132,36 +131,37 @@ impl Writer {
         self.begins_log.set(true);
     }
 
-    /// Reads once after a commit. The first reader that does notes so in the shared index of the
-    /// write-ahead log. Where a quota is used up, there may be no room for that later, and readers
-    /// would wait; right after a commit there is.
+    /// Reads once after a commit. The first reader after a commit records that in the shared index
+    /// of the write-ahead log. If a quota is used up, there may be no space for that later, and
+    /// readers would wait; right after a commit there is space.
     pub(super) fn note_readers(&self) {
         let read = self
             .connection
             .prepare_cached("SELECT 1 FROM state_machine_meta LIMIT 1");
-        // The commit stands, whatever becomes of this.
+        // The commit is valid even if this read fails.
         let _ = read.and_then(|mut read| read.exists([]));
     }
 }
 
-/// Has SQLite read the write-ahead log from the disk, and copy all of it at the next checkpoint. The
-/// process before may have died of a failed sync: the kernel then still shows what never reached the
-/// disk. While another program has the database open, the index says that it was copied.
+/// Makes SQLite read the write-ahead log from the disk, and copy all of it at the next checkpoint.
+/// The previous process may have died of a failed sync: the page cache then still holds data that
+/// never reached the disk. While another program has the database open, the index says that this
+/// data was copied.
 ///
 /// To be called before this process opens the database: closing the files drops its locks.
 fn distrust_cache(path: &Path) {
     let [log, index, _] = names::sqlite_companions(path);
     match durable::open_to_write(&index) {
-        // What another program writes at this moment goes by the index.
-        Ok(index) if !forget_index(&index).unwrap_or(false) => {}
+        // Another program may be writing at this moment, and it relies on the index.
+        Ok(index) if !invalidate_index(&index).unwrap_or(false) => {}
         _ => durable::read_again(&log),
     }
 }
 
-/// Has SQLite make the index of the write-ahead log anew, which it does without a valid header.
-/// `false` if another program holds a lock for writing, for checkpoints or for making the index.
-fn forget_index(index: &File) -> std::io::Result<bool> {
-    /// Where these locks are, and the two copies of the header: <https://sqlite.org/walformat.html>.
+/// Clears the header of the write-ahead log's index, so that SQLite rebuilds the index. Returns `false`
+/// if another program holds a lock for writing, for checkpoints or for rebuilding the index.
+fn invalidate_index(index: &File) -> std::io::Result<bool> {
+    /// The offsets of these locks and of the two header copies: <https://sqlite.org/walformat.html>.
     const LOCKS: (i64, i64) = (120, 3);
     const NO_HEADER: [u8; 96] = [0; 96];
     if !lock::lock_range(index, F_WRLCK, LOCKS)? {
@@ -173,7 +173,7 @@ fn forget_index(index: &File) -> std::io::Result<bool> {
     Ok(true)
 }
 
-/// Most cached statements of the writer: its own and those of idempotent writes.
+/// The capacity of the writer's statement cache: its own statements and those of idempotent writes.
 const STATEMENTS: usize = 32;
 
 struct Statements<'a> {
@@ -181,7 +181,7 @@ struct Statements<'a> {
     get: CachedStatement<'a>,
     set: CachedStatement<'a>,
     delete: CachedStatement<'a>,
-    /// Made for the first idempotent write of a batch: others need none of it.
+    /// Prepared for the first idempotent write of a batch: other writes do not need them.
     idempotent: Option<IdempotencyStatements<'a>>,
 }
 

@@ -26,7 +26,7 @@ const CHUNK: usize = 256 << 10;
 /// Few messages wait for the connection, since it has a buffer of its own.
 const QUEUED: usize = 2;
 
-/// How long the other may take to install: it checks and syncs every page.
+/// How long the receiver may take to install: it checks and syncs every page.
 const INSTALL_TIME: Duration = Duration::from_secs(600);
 
 /// How long to wait before the next attempt.
@@ -100,7 +100,7 @@ pub(in crate::raft) async fn send(
     }
 }
 
-/// Sends `copy` to node `id` as what `head` says that it is.
+/// Sends `copy` to node `id` with the given `head`, which need not match it.
 #[cfg(test)]
 pub(in crate::raft) async fn send_as(
     peers: &Peers,

@@ -1,15 +1,15 @@
-//! Verifies a SQLite file that comes in.
+//! Verifies an incoming SQLite file.
 //!
-//! `PRAGMA integrity_check` searches the index for each row of the table. Where the file does not fit
-//! into memory, each search may wait for the disk. So there table and index of the pairs are each
-//! read once, in their own order:
+//! `PRAGMA integrity_check` searches the index for each row of the table. If the file does not fit
+//! into memory, each search may wait for the disk. In that case the table of the pairs and its
+//! index are each read once, in their own order:
 //!
 //! - `PRAGMA quick_check` verifies the pages of all trees.
-//! - The keys of the index must ascend. So each is there once.
-//! - A search must find each: it decodes an entry in another way than a scan. In key order, it needs
-//!   only pages that were just read.
-//! - Table and index must have the same keys with the same row ids. Each adds a hash to a sum, which
-//!   does not depend on their order. The hash has a random key: no file can be made to fit it.
+//! - The keys of the index must ascend, so each key is unique.
+//! - A search must find each key, because a search decodes an entry differently from a scan. In key
+//!   order, the searches need only pages that were just read.
+//! - Table and index must have the same keys with the same row ids. Each entry adds a hash to a sum,
+//!   which does not depend on the order. The hash has a random key, so no file can be crafted to match.
 //!
 //! The other tables are small, and get SQLite's complete check.
 
@@ -27,8 +27,8 @@ const SEARCH: &str = "SELECT rowid FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 WHERE key = ?1";
 
 impl SqliteReader {
-    /// What is wrong with the file, if anything. A row that is no text is an error. Once `stopped`
-    /// is true, the answer means nothing.
+    /// Returns the first defect of the file, if any. A row that is not text is an error. Once
+    /// `stopped` is true, the result is meaningless.
     pub(crate) fn check_integrity(
         &self,
         stopped: &dyn Fn() -> bool,
@@ -43,7 +43,7 @@ impl SqliteReader {
         Ok(complaint)
     }
 
-    /// The same for a file that is larger than memory.
+    /// Checks the integrity of a file that is larger than memory, with sequential reads.
     pub(in crate::statefile::reader) fn check_in_sequence(
         &self,
         stopped: &dyn Fn() -> bool,

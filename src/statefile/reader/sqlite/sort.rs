@@ -1,8 +1,8 @@
 //! The rows of a SQLite database that is larger than memory, in key order.
 //!
-//! A table has its rows in the order in which they were added. A migration adds them in key order,
-//! so that SQLite reads them in sequence. Clients add them in any order, so that SQLite waits for
-//! the disk once for each row. Such a table is read in its own order and sorted.
+//! A table stores its rows in insertion order. A migration inserts them in key order, so SQLite
+//! reads them sequentially. Clients insert them in any order, so SQLite waits for the disk once for
+//! each row. Such a table is read in its own order and sorted.
 
 use std::io;
 use std::path::Path;
@@ -15,14 +15,14 @@ use crate::resources::memory;
 use crate::statefile::reader::merge_sort::{BESIDE_ROW, Sorted, Sorter, require_room};
 use crate::statefile::reader::{RowSink, StopScan, Unsortable};
 
-/// How many rows tell whether a table is in key order.
+/// How many rows are sampled to estimate whether a table is in key order.
 const SAMPLED_ROWS: u32 = 200;
-/// Bytes that a solid-state disk reads in sequence in the time that it needs for one page elsewhere.
+/// Bytes that a solid-state disk reads sequentially in the time of one random page read.
 const JUMP_BYTES: f64 = 65_536.0;
 
-/// About how many rows are not followed in the table by the row with the next key, by `?1` rows
-/// that are spread over the table. The golden ratio spreads them without a regular step, which
-/// could be that of a client's batches.
+/// Estimates how many rows are not followed in the table by the row with the next key. It samples
+/// `?1` rows that are spread over the table. The golden ratio avoids a regular stride, which could
+/// coincide with the size of a client's batches.
 const JUMPS: &str = "
     WITH RECURSIVE
       ends(low, high) AS (SELECT (SELECT min(rowid) FROM state_machine_kv),
@@ -37,7 +37,7 @@ const JUMPS: &str = "
     )), 0) FROM ends, sample";
 
 impl SqliteReader {
-    /// Whether to sort the rows takes less time than to have SQLite read them in key order.
+    /// Whether sorting the rows is faster than letting SQLite read them in key order.
     pub(crate) fn is_worth_sorting(&self) -> bool {
         self.bytes().is_ok_and(|bytes| !memory::can_hold(bytes))
             && self.is_scattered().unwrap_or(false)
@@ -51,14 +51,14 @@ impl SqliteReader {
         Ok(self.context(jumps)? * JUMP_BYTES > 2.0 * self.bytes()? as f64)
     }
 
-    /// Most bytes that the sorted rows take. A row has its key and its value in a page, too.
+    /// Upper bound on the bytes of the sorted rows. The page bytes already include all keys and values.
     pub(in crate::statefile::reader) fn sorted_at_most(&self) -> Result<u64, SqliteError> {
         let beside = self.rows()?.saturating_mul(BESIDE_ROW);
         Ok(self.bytes()?.saturating_add(beside))
     }
 
-    /// Sorts the rows by means of a file in `dir`, until `stopped`. Each row is a group, and its row
-    /// id the place.
+    /// Sorts the rows by means of a file in `dir`, until `stopped`. Each row is a group, and its
+    /// row id is the group's place.
     pub(in crate::statefile::reader) fn sort(
         &self,
         dir: &Path,
@@ -71,7 +71,7 @@ impl SqliteReader {
             StopScan::when(stopped())
         });
         indexed.map_err(io::Error::other)?;
-        // As much again stays free: for the copy, or for the writes of a node that serves.
+        // The same amount again must stay free: for the copy, or for the writes of a node that serves.
         let bytes = self.bytes().map_err(io::Error::other)?;
         require_room(dir, 2 * bytes + rows * BESIDE_ROW)?;
         let (mut sorter, mut taken) = (Sorter::new(durable::create_unnamed(dir)?), Ok(()));
@@ -96,7 +96,8 @@ impl SqliteReader {
     /// Sorts the rows beside the database, and hands them to `sink` in key order.
     ///
     /// # Errors
-    /// When they cannot be sorted, or `stopped` is true. What `sink` has got is then of no use.
+    /// When they cannot be sorted, or `stopped` is true. The rows that `sink` received are then
+    /// useless.
     pub(crate) fn scan_sorted(
         &self,
         stopped: &dyn Fn() -> bool,

@@ -56,7 +56,7 @@ pub(crate) fn verify(
         });
         let index = index.map_err(SourceError::from)?;
         let report = move |done| {
-            // Where the index's walk has ended early, its error is told below.
+            // If the index's walk has ended early, its error is returned below.
             let _ = table_is_at.send(());
             let (observer, total) = (control.observer, expected.read.rows_digest.rows);
             observer.verifying(done, total);
@@ -122,7 +122,7 @@ fn value_of(connection: &Connection, key: &str) -> rusqlite::Result<Option<Strin
         .optional()
 }
 
-/// A connection of the node's kind that reads the copy once, until told to stop.
+/// Opens a connection as the node does, to read the copy once. The stop flag interrupts it.
 fn open_to_verify(path: &Path, control: &CopyControl<'_>) -> Result<Connection, TargetError> {
     let mut connection = sqlite::open(path, Access::Read)?;
     connection
@@ -154,13 +154,13 @@ fn require_ok(
 
 /// The table's rows in the order in which they were written.
 const TABLE: &str = "SELECT rowid, key, value FROM state_machine_kv NOT INDEXED ORDER BY rowid";
-/// The index's entries in key order; SQLite need not look at the table for them.
+/// The index's entries in key order; SQLite need not read the table for them.
 const INDEX: &str = "SELECT rowid, key, '' FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 ORDER BY key";
 
-/// Computes the digest of what `select` yields. The copy was written in key
-/// order into an empty table, so that the n-th of either walk has row id n.
-/// Now and then, and in the end, `report` hears how many rows are done.
+/// Computes the digest of the rows that `select` yields. The copy was written in key order into an
+/// empty table, so the n-th row of either walk has row id n. `report` receives the number of rows
+/// done, periodically and at the end.
 fn walk(
     path: &Path,
     select: &str,
@@ -201,9 +201,9 @@ fn text<'a>(row: &'a rusqlite::Row<'_>, column: usize) -> rusqlite::Result<&'a [
     }
 }
 
-/// Verifies the metadata, and all idempotent writes however many rows are sampled: they are
-/// bounded. SQLite's own check shows that their table and index agree, as [`verify`] does for the
-/// pairs.
+/// Verifies the metadata and all idempotent writes, even if the rows are only sampled: the number
+/// of these writes is bounded. SQLite's own check shows that their table and index agree, as
+/// [`verify`] does for the pairs.
 fn verify_records(
     connection: &Connection,
     path: &Path,

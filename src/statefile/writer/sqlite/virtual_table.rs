@@ -52,7 +52,7 @@ impl Rows {
             self.since_writeback += (key.len() + value.len()) as u64;
             if self.since_writeback > durable::COPY_CHUNK {
                 self.since_writeback = 0;
-                let end = file.metadata().map_or(0, |about| about.len());
+                let end = file.metadata().map_or(0, |metadata| metadata.len());
                 behind.reach(file, end.saturating_sub(UNSETTLED_BYTES));
             }
         }
