@@ -66,7 +66,7 @@ pub(crate) static NAMES: Lane = Lane::of(c"names", 16);
 static COMPUTE: Lane = Lane::of(c"compute", 4);
 
 /// The sum of the limits of all lanes, plus 32 for background work ([`in_background`]).
-pub(crate) const MOST_THREADS: usize = 64 + 8 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
+pub(crate) const MAX_THREADS: usize = 64 + 8 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
 
 /// Encoding or decoding this many bytes takes about a millisecond at most.
 const SMALL_BYTES: usize = 256 << 10;

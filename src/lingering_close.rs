@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep, sleep};
 /// How long the other end may take to close after this one, or to send the next [`PIECE`].
 pub(crate) const LINGER_TIME: Duration = Duration::from_secs(1);
 /// Maximum bytes that are drained: many clients send everything before they read.
-const MOST: usize = 64 << 20;
+const MAX_DRAINED_BYTES: usize = 64 << 20;
 /// The timeout restarts each time this many bytes have been read, so a slower sender is cut off.
 const PIECE: usize = 256 << 10;
 
@@ -49,7 +49,7 @@ impl Drain {
         let time = self.time;
         let until = self.until.get_or_insert_with(|| Box::pin(sleep(time)));
         let mut bytes = [0; 16 << 10];
-        while self.read < MOST && until.as_mut().poll(cx).is_pending() {
+        while self.read < MAX_DRAINED_BYTES && until.as_mut().poll(cx).is_pending() {
             let mut into = ReadBuf::new(&mut bytes);
             let result = ready!(Pin::new(&mut *stream).poll_read(cx, &mut into));
             let length = into.filled().len();

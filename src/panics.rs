@@ -9,7 +9,7 @@ thread_local! {
 }
 
 /// Reports panics that are not contained through `report`, instead of on standard error.
-pub fn tell_by(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) {
+pub fn report_with(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) {
     set_hook(Box::new(move |info| {
         if !CONTAINED.get() {
             report(info);

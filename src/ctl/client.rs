@@ -39,7 +39,7 @@ const SILENT_TIME: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(250);
 /// The maximum size of an answer that is read into memory whole. Only answers with the values of
 /// keys can be larger.
-const MOST_BYTES: u64 = 16 << 20;
+const MAX_BYTES: u64 = 16 << 20;
 /// The path prefix of keys and their values. Legacy data has values of any length.
 const KEYS: &str = "/api/kv";
 
@@ -354,7 +354,7 @@ fn successful(endpoint: &str, mut answer: Response<Body>) -> Result<Response<Bod
         return Ok(answer);
     }
     // A proxy may answer in a form of its own.
-    let body = body(endpoint, &mut answer, MOST_BYTES)?;
+    let body = body(endpoint, &mut answer, MAX_BYTES)?;
     let Failure { error } = serde_json::from_slice(&body).unwrap_or_default();
     Err(CtlError::Refused {
         endpoint: endpoint.to_owned(),
@@ -372,7 +372,7 @@ pub(super) fn understood<T: DeserializeOwned>(
 ) -> Result<T, CtlError> {
     let most = match request.target.starts_with(KEYS) {
         true => u64::MAX,
-        false => MOST_BYTES,
+        false => MAX_BYTES,
     };
     let body = body(endpoint, &mut successful(endpoint, answer)?, most)?;
     serde_json::from_slice(&body).map_err(|source| CtlError::NotUnderstood {

@@ -10,7 +10,7 @@ use ureq::Timeout;
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, NextTimeout, Transport};
 
 /// As long as a node waits for a client that reads nothing.
-const MOST_SILENCE: Duration = Duration::from_secs(60);
+const MAX_SILENCE: Duration = Duration::from_secs(60);
 
 /// Makes a connection fail when a node is silent in the middle of an answer.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl<T: Transport> Transport for Limited<T> {
     fn await_input(&mut self, mut timeout: NextTimeout) -> Result<bool, ureq::Error> {
         // Until the response headers have arrived, the client's own timeout applies.
         if timeout.reason != Timeout::RecvResponse {
-            timeout.per_read = Some(MOST_SILENCE.into());
+            timeout.per_read = Some(MAX_SILENCE.into());
         }
         self.0.await_input(timeout)
     }

@@ -1,7 +1,7 @@
 //! The file formats: file kinds, tables, record encodings and digests. Also the messages that nodes
 //! send to each other and to clients.
 //!
-//! Nothing here decides or changes anything on disk.
+//! Nothing here creates, renames or removes a file.
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;

@@ -35,7 +35,7 @@ pub const MAX_DEPTH: u8 = 128;
 pub const LONGEST_PAGE_BYTES: u64 = 1 << 30;
 
 /// Maximum number of tables in a file that Aspen made; it makes seven.
-const MOST_TABLES: usize = 16;
+const MAX_TABLES: usize = 16;
 /// The table in which redb keeps savepoints. Each savepoint refers to further trees.
 const SAVEPOINTS: &[u8] = b"persistent_savepoints";
 
@@ -90,7 +90,7 @@ pub enum TreeError {
     TooLong(u64),
     /// It has more trees than Aspen makes.
     #[error(
-        "it has savepoints, sets of values, or more than {MOST_TABLES} tables, as no release of Aspen makes"
+        "it has savepoints, sets of values, or more than {MAX_TABLES} tables, as no release of Aspen makes"
     )]
     Foreign,
     /// The header describes regions that no redb makes.
@@ -399,7 +399,7 @@ impl Walk<'_> {
             Some(_) => name == Some(SAVEPOINTS),
             None => false,
         };
-        match is_foreign || self.tables > MOST_TABLES {
+        match is_foreign || self.tables > MAX_TABLES {
             true => Err(TreeError::Foreign),
             false => Ok(()),
         }

@@ -1,4 +1,4 @@
-//! The only code that creates, copies, renames, fsyncs or removes files.
+//! Creates, copies, renames, fsyncs and removes files. No code outside `fs` does any of these.
 //!
 //! Invariants that the migration builds on:
 //!

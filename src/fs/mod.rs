@@ -1,7 +1,7 @@
 //! The data directory: its names, its lock, and every operation that changes it.
 //!
 //! - `names`, `lock`: what its files are called, and the lock that one process holds.
-//! - `durable`: the only code that changes files. It accesses them through `directory`; SQLite accesses
+//! - `durable`: creates, renames and removes files. It accesses them through `directory`; SQLite accesses
 //!   them through `sqlite_vfs`.
 //! - `lease`: whether another program has a file open for writing.
 //! - `same_file`, `obstacles`: whether a file is still the one that was examined, and what keeps a

@@ -41,7 +41,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_
 /// Connections over the limit that get an answer at a time; more are just closed.
 const MAX_OVER: usize = 64;
 /// How often to log that connections are rejected, or cannot be accepted.
-const TELL_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Serves `router` on `listener`, behind `access`, until `stop` resolves; then
 /// finishes the requests under way and returns once the last connection is
@@ -61,7 +61,7 @@ pub(super) async fn serve(
     // and detects when the last one has closed.
     let (connections, _) = watch::channel(false);
     let mut full = Full::new(&listener, &router, &access, times)?;
-    let mut shortage = RateLimit::new(TELL_INTERVAL);
+    let mut shortage = RateLimit::new(LOG_INTERVAL);
     let room = limits::connections_that_fit();
     let mut stop = pin!(stop);
     loop {
@@ -190,7 +190,7 @@ impl Full {
     ) -> io::Result<Self> {
         let guard = RequestGuard::over_the_limit(listener.local_addr()?, access.clone());
         Ok(Self {
-            log_limit: RateLimit::new(TELL_INTERVAL),
+            log_limit: RateLimit::new(LOG_INTERVAL),
             count: 0,
             places: Arc::new(Semaphore::new(MAX_OVER)),
             guard: Arc::new(guard),

@@ -84,7 +84,8 @@ impl Converted {
     /// `target`; without it, `target` must not exist.
     ///
     /// # Errors
-    /// When the rename fails or `control` says to stop; nothing has changed then.
+    /// When the rename fails or `control` says to stop. Nothing has changed then, unless only
+    /// the directory's sync failed after a file was replaced.
     pub fn publish(
         self,
         target: &Path,

@@ -321,7 +321,7 @@ const PAGE: u64 = PAGE_BYTES as u64;
 /// that stay when the rest goes to overflow pages (<https://sqlite.org/fileformat2.html#b_tree_pages>).
 const MAX_LOCAL_IN_TABLE: u64 = PAGE - 35;
 const MAX_LOCAL_IN_INDEX: u64 = (PAGE - 12) * 64 / 255 - 23;
-const FEWEST: u64 = (PAGE - 12) * 32 / 255 - 23;
+const MIN_LOCAL_BYTES: u64 = (PAGE - 12) * 32 / 255 - 23;
 
 /// Estimates the copy's size by filling pages as SQLite fills them.
 #[derive(Debug, Default)]
@@ -363,11 +363,11 @@ impl CopySize {
     fn place(&mut self, payload: u64, most: u64) -> u64 {
         /// The cell's offset in the page, and the number of the first overflow page.
         const POINTERS: u64 = 2 + 4;
-        let fitting = FEWEST + payload.saturating_sub(FEWEST) % (PAGE - 4);
+        let fitting = MIN_LOCAL_BYTES + payload.saturating_sub(MIN_LOCAL_BYTES) % (PAGE - 4);
         let local = match payload {
             all if all <= most => all,
             _ if fitting <= most => fitting,
-            _ => FEWEST,
+            _ => MIN_LOCAL_BYTES,
         };
         self.pages += (payload - local).div_ceil(PAGE - 4);
         local + varint(payload) + POINTERS

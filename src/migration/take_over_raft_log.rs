@@ -221,7 +221,8 @@ impl LegacyLog {
     /// Does steps 2 and 3, with a backup named after the time `at`.
     ///
     /// # Errors
-    /// When anything fails or `control` says to stop; nothing has changed then.
+    /// When anything fails or `control` says to stop. Nothing has changed then, unless only
+    /// the directory's sync failed after a file was replaced.
     pub(super) fn take_over(
         self,
         at: time::OffsetDateTime,

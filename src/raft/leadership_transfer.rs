@@ -27,7 +27,7 @@ pub(super) const FEW_ENTRIES: u64 = 1_000;
 
 /// For how many election timeouts a voter may be silent and still count as reachable. It answers
 /// several heartbeats in one timeout.
-const MOST_SILENCE: u32 = 1;
+const MAX_SILENCE: u32 = 1;
 
 /// How many election timeouts a transfer may take: enough for the requested election, and for a
 /// regular one if that fails. Each election takes less than two timeouts.
@@ -98,13 +98,13 @@ pub(super) fn silence(metrics: &RaftMetrics<Types>, id: u64) -> Option<Duration>
 
 /// Whether a member counts as reachable after this `silence`; false if it has never answered.
 pub(super) fn is_reachable(silence: Option<Duration>, election: Duration) -> bool {
-    silence.is_some_and(|silence| silence <= MOST_SILENCE * election)
+    silence.is_some_and(|silence| silence <= MAX_SILENCE * election)
 }
 
 /// Why the leader considers a member unreachable or behind; `None` if it is neither.
 pub(super) fn unfit(metrics: &RaftMetrics<Types>, id: u64, election: Duration) -> Option<String> {
     match silence(metrics, id) {
-        Some(silence) if silence <= MOST_SILENCE * election => {}
+        Some(silence) if silence <= MAX_SILENCE * election => {}
         Some(silence) => {
             let seconds = silence.as_secs_f64();
             return Some(format!("node {id} was last heard of {seconds:.1} s ago"));

@@ -96,7 +96,7 @@ pub use self::new_cluster::{
 };
 pub use self::node::Node;
 pub use self::options::Options;
-pub use self::server::tell_of_migration;
+pub use self::server::announce_migration;
 pub use self::start::StartError;
 pub use self::transport::{Connection, Listener, Tcp, Transport};
 pub use crate::format::peer::{MemberCondition, MigrationProgress};

@@ -58,7 +58,7 @@ impl Lifecycle {
             _ => None,
         };
         // Dropped when this returns: then the node itself listens at that address.
-        let mut telling = std::pin::pin!(raft::tell_of_migration(self.node_options(), progress));
+        let mut telling = std::pin::pin!(raft::announce_migration(self.node_options(), progress));
         let result = loop {
             tokio::select! {
                 result = &mut finished => break result,

@@ -44,7 +44,7 @@ use self::reload::Configured;
 pub use self::signals::hold_signals;
 use self::signals::{Signal, Signals};
 use self::start_watchdog::StartWatchdog;
-use crate::blocking::{MOST_THREADS, blocking};
+use crate::blocking::{MAX_THREADS, blocking};
 use crate::config::ConfigError;
 use crate::config::settings::{Backend, Settings};
 use crate::exit::Exit;
@@ -189,7 +189,7 @@ impl Lifecycle {
         let locked = Arc::new(LockedDir::take(dir.clone(), "aspen-node")?);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(workers())
-            .max_blocking_threads(MOST_THREADS)
+            .max_blocking_threads(MAX_THREADS)
             .thread_name("event-loop")
             .enable_io()
             .enable_time()

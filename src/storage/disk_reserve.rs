@@ -27,7 +27,7 @@ pub const RESERVE_PART: u64 = 20;
 /// How often free space is checked. The writes between two polls use a small part of the reserve.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Shortest time between two messages that writes are refused, or accepted again.
-const TELL_INTERVAL: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Too little space to accept a write.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -83,7 +83,7 @@ impl Space {
             dir: dir.to_owned(),
             seen: Mutex::new(free(dir)),
             messages: Mutex::new(Messages {
-                limit: RateLimit::new(TELL_INTERVAL),
+                limit: RateLimit::new(LOG_INTERVAL),
                 says_full: false,
             }),
         });
@@ -107,7 +107,7 @@ impl Space {
     /// Whether a write may enter the log.
     ///
     /// # Errors
-    /// When the file system has no more than its reserve free.
+    /// When the file system has less than its reserve free.
     pub fn check(&self) -> Result<(), NoSpace> {
         // A file system that cannot be asked refuses writes by itself, with a better reason.
         match self.free() {
@@ -141,7 +141,7 @@ impl Space {
     }
 
     /// Logs that writes are refused, or accepted again, when that changes. A disk that is just at
-    /// its limit gets no more than one message per `TELL_INTERVAL`.
+    /// its limit gets no more than one message per `LOG_INTERVAL`.
     fn tell(&self, full: Option<&NoSpace>) {
         let mut messages = self.messages.lock();
         if messages.says_full == full.is_some() || messages.limit.allow().is_none() {

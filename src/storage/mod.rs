@@ -200,7 +200,8 @@ pub trait StateMachine: Send + Sync {
     /// leaves the old content or the new one. The record of the migration stays.
     ///
     /// # Errors
-    /// When `from` is no state machine, or the disk fails; the old content stays.
+    /// When `from` is no state machine, or the disk fails. The old content stays, unless the disk
+    /// fails after the rename.
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError>;
 
     /// Moves the write-ahead log into the database and truncates it; `None` for

@@ -6,7 +6,7 @@ use super::{Page, Range};
 use crate::format::limits::MAX_KEY_BYTES;
 
 /// A page ends once it exceeds this size, however long its keys are.
-const MOST_BYTES: usize = 8 << 20;
+const MAX_BYTES: usize = 8 << 20;
 
 /// A read stops after this many bytes of values; the other keys need another call.
 pub(super) const VALUES_BYTES: usize = 1 << 20;
@@ -65,7 +65,7 @@ impl<'a> Collector<'a> {
         let may_end = last.is_none_or(|(key, _)| key.len() <= MAX_KEY_BYTES);
         let is_full = self.page.pairs.len() >= self.range.limit
             || last.is_some() && bytes > self.range.max_bytes;
-        if may_end && is_full || self.bytes > MOST_BYTES {
+        if may_end && is_full || self.bytes > MAX_BYTES {
             self.page.more = true;
             return false;
         }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub(crate) const FEW: usize = 8;
 
 /// The maximum number of remembered subjects: unknown hosts can connect from any address.
-pub(crate) const MOST_SUBJECTS: usize = 256;
+pub(crate) const MAX_SUBJECTS: usize = 256;
 
 /// Allows one line in each interval, and counts the lines that it suppresses.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ impl ReasonLimit {
     pub(crate) fn check(&mut self, subject: &str, why: &str) -> Line {
         let time = self.time;
         self.subjects.retain(|_, one| one.began.elapsed() < time);
-        if self.subjects.len() >= MOST_SUBJECTS && !self.subjects.contains_key(subject) {
+        if self.subjects.len() >= MAX_SUBJECTS && !self.subjects.contains_key(subject) {
             return Line::TooMany;
         }
         let one = self.subjects.entry(subject.to_owned());

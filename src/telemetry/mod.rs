@@ -240,7 +240,7 @@ pub fn init(options: &LogOptions<'_>) -> Result<Handle, TelemetryError> {
     let outputs = file_queue.into_iter().chain([main_queue]).collect();
     // This is the first call: otherwise `try_init` would have failed.
     let _ = OUTPUTS.set(outputs);
-    panics::tell_by(log_panic);
+    panics::report_with(log_panic);
 
     if let Some(error) = unreachable {
         tracing::warn!(

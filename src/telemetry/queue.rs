@@ -19,7 +19,7 @@ use super::{counters, events};
 use crate::threads::{self, NoThread};
 
 /// The maximum bytes queued for one output: about 20,000 lines.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_BYTES: usize = 4 << 20;
 
 /// The queue of one output; clones share the queue. Its thread lives as long as the process.
 #[derive(Clone, Debug)]
@@ -121,7 +121,7 @@ impl Queue {
         let mut state = self.0.state.lock();
         state.bytes += bytes.unwrap_or(0);
         state.waiting.push_back(Item { bytes, work });
-        while state.bytes > MOST_BYTES && state.lose_oldest() {
+        while state.bytes > MAX_BYTES && state.lose_oldest() {
             counters::LOG_LINES_LOST.inc();
         }
         drop(state);
@@ -247,7 +247,7 @@ mod tests {
         .unwrap();
         let before = counters::LOG_LINES_LOST.get();
         let line = |n: u32| format!("{n:01024}").into_bytes();
-        let most = u32::try_from(MOST_BYTES).unwrap() / 1024;
+        let most = u32::try_from(MAX_BYTES).unwrap() / 1024;
         for n in 0..most + 10 {
             queue.push(line(n));
         }
@@ -276,10 +276,10 @@ mod tests {
         queue.push(vec![0; 1]);
         queue.run(move || done.send(0).unwrap());
         queue.push(vec![0; 2]);
-        queue.push(vec![0; MOST_BYTES]);
+        queue.push(vec![0; MAX_BYTES]);
         drop(go_on);
         queue.flush(in_a_minute());
-        assert_eq!(order.try_iter().collect::<Vec<_>>(), [0, MOST_BYTES]);
+        assert_eq!(order.try_iter().collect::<Vec<_>>(), [0, MAX_BYTES]);
     }
 
     #[test]

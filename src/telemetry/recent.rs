@@ -10,7 +10,7 @@ use tracing_subscriber::layer::{Context, Layer};
 use super::text;
 
 /// The maximum number of events that are kept.
-const MOST: usize = 12;
+const MAX_EVENTS: usize = 12;
 
 static RECENT: Mutex<VecDeque<RecentEvent>> = Mutex::new(VecDeque::new());
 
@@ -46,7 +46,7 @@ impl<S: Subscriber> Layer<S> for Remember {
             message: text::message(event),
         };
         let mut recent = RECENT.lock();
-        recent.truncate(MOST - 1);
+        recent.truncate(MAX_EVENTS - 1);
         recent.push_front(remembered);
     }
 }
@@ -65,7 +65,7 @@ mod tests {
             }
         });
         let recent = recent();
-        assert_eq!(recent.len(), MOST);
+        assert_eq!(recent.len(), MAX_EVENTS);
         assert!(recent.iter().any(|event| event.message == "the event 19"));
         assert!(recent.iter().all(|event| event.message != "a line"));
     }

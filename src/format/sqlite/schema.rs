@@ -28,14 +28,14 @@ CREATE TABLE sqlite_sequence(name,seq);";
 
 /// Maximum characters of a statement that may be Aspen's. A foreign statement may be long, and its
 /// tokens take many times as much memory as its text.
-const MOST_CHARACTERS: usize = 4096;
+const MAX_CHARACTERS: usize = 4096;
 
 /// A row of `sqlite_schema`.
 struct Object {
     kind: String,
     name: String,
     table: String,
-    /// The statement that made it, or a little more than [`MOST_CHARACTERS`] of it; none for the index
+    /// The statement that made it, or a little more than [`MAX_CHARACTERS`] of it; none for the index
     /// of a constraint.
     sql: Option<String>,
 }
@@ -50,7 +50,7 @@ impl Object {
                     && OURS.contains(&self.table.as_str())
                     && self.name.starts_with(&name)
             }
-            Some(sql) if sql.len() > MOST_CHARACTERS => false,
+            Some(sql) if sql.len() > MAX_CHARACTERS => false,
             Some(sql) => {
                 let words = words(sql);
                 self.kind == "table"
@@ -212,7 +212,7 @@ fn remove(unknown: &[Object], path: &Path) -> String {
 }
 
 fn objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
-    let most = MOST_CHARACTERS + 1;
+    let most = MAX_CHARACTERS + 1;
     let select = format!("SELECT type, name, tbl_name, substr(sql, 1, {most}) FROM sqlite_schema");
     let mut select = connection.prepare(&select)?;
     let rows = select.query_map([], |row| {

@@ -418,7 +418,7 @@ async fn where_no_connection_may_be_accepted_that_is_tried_again_after_pauses() 
         tries.set(tries.get() + 1);
         std::future::ready(Err(Errno::EPERM.into()))
     };
-    let mut told = RateLimit::new(TELL_INTERVAL);
+    let mut told = RateLimit::new(LOG_INTERVAL);
     let accepted = timeout(60 * PAUSES.1, accept(forbidden, &mut told));
     assert!(accepted.await.is_err());
     assert!((60..100).contains(&tries.get()), "{tries:?}");

@@ -10,7 +10,7 @@
 //!   three, that follower and the leader are a majority, so no other node is asked.
 //! - *Queried votes.* If heartbeats have not confirmed the read within [`HEAD_START`], the leader
 //!   asks the other voters for their last vote. If the last read took longer than that, it asks at
-//!   once. Any number of such queries may be in flight.
+//!   once. Many such queries may be in flight.
 //!
 //! **Why votes are enough.** Assume that a later leader had been elected when the read began. Then a
 //! majority had voted for it. Two majorities have a voter in common, so one of the voters that now

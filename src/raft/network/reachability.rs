@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::telemetry::log_limit::{Line, MOST_SUBJECTS, ReasonLimit, without_digits};
+use crate::telemetry::log_limit::{Line, MAX_SUBJECTS, ReasonLimit, without_digits};
 
 /// The same failure of a flapping peer is logged at most once in this time.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -69,7 +69,7 @@ impl Reachability {
 
 impl State {
     fn last_attempt(&mut self, whom: &str) -> &mut LastAttempt {
-        if self.peers.len() >= MOST_SUBJECTS && !self.peers.contains_key(whom) {
+        if self.peers.len() >= MAX_SUBJECTS && !self.peers.contains_key(whom) {
             self.peers.clear();
         }
         self.peers.entry(whom.to_owned()).or_default()

@@ -15,7 +15,7 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 /// The minimum interval between lines about all further refusals.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of characters in a reason; this node's own reasons are shorter.
-const MOST_CHARACTERS: usize = 500;
+const MAX_CHARACTERS: usize = 500;
 
 /// Limits the lines about refusals.
 pub(in crate::raft) struct Refusals(Mutex<RefusalLimits>);
@@ -38,7 +38,7 @@ impl Default for Refusals {
 impl Refusals {
     /// What to log when `whom` is refused, if anything.
     pub(in crate::raft) fn news(&self, whom: &str, why: &str) -> Option<String> {
-        let why: String = why.chars().take(MOST_CHARACTERS).collect();
+        let why: String = why.chars().take(MAX_CHARACTERS).collect();
         let mut limits = self.0.lock();
         match limits.of_each.check(whom, &why) {
             Line::New => Some(why),
@@ -60,7 +60,7 @@ impl Refusals {
 
     /// What to log when an unidentified peer is refused, if anything.
     pub(in crate::raft) fn line_for_unknown_peer(&self, why: &str) -> Option<String> {
-        let why = why.chars().take(MOST_CHARACTERS).collect();
+        let why = why.chars().take(MAX_CHARACTERS).collect();
         self.0.lock().one_of_many(why)
     }
 
@@ -111,7 +111,7 @@ mod tests {
             let news = refusals.news("10.0.0.3", &why);
             refusals.forget("10.0.0.3");
             reported += news.map_or(0, |text| {
-                assert!(text.len() <= MOST_CHARACTERS);
+                assert!(text.len() <= MAX_CHARACTERS);
                 1
             });
         }

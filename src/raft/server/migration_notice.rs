@@ -32,7 +32,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Reports this node's migration progress to other nodes, once `progress` returns a value. Listens
 /// at the node's peer address until the future is dropped.
-pub async fn tell_of_migration(
+pub async fn announce_migration(
     options: Options,
     progress: impl Fn() -> Option<MigrationProgress>,
 ) -> Infallible {

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use self::handshake_queue::{HandshakeQueue, IdentifiedPeer};
-pub use self::migration_notice::tell_of_migration;
+pub use self::migration_notice::announce_migration;
 pub(super) use self::service::Service;
 use super::network::grpc::{FLOW_WINDOW_BYTES, PING_INTERVAL, PING_TIMEOUT};
 use super::network::has_others;

@@ -21,7 +21,7 @@ use crate::storage::Work;
 const MAX_ENTRIES: usize = 4096;
 /// The maximum bytes in a transaction, unless one operation alone has more: redb holds no more than
 /// half its cache in memory before it begins to write.
-const MOST_BYTES: u64 = 4 << 20;
+const MAX_BYTES: u64 = 4 << 20;
 /// Shortest time between two saves of the committed position that cost a page of their own. The
 /// position only spares a restarted node the wait for its leader.
 const COMMITTED_SAVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -252,7 +252,7 @@ impl State {
             let (more_entries, more_bytes) = next.change.size();
             entries += more_entries;
             bytes += more_bytes;
-            let fits = entries <= MAX_ENTRIES && bytes <= MOST_BYTES;
+            let fits = entries <= MAX_ENTRIES && bytes <= MAX_BYTES;
             if !fits && !group.operations.is_empty() {
                 break;
             }

@@ -63,7 +63,7 @@ pub(super) const FLUSHED: &str = crate::format::entry::WAL_FLUSHED;
 const PAGE: usize = 4096;
 /// The maximum size of a record. For more data, writing it twice costs more than writing it once,
 /// to pages all over the file.
-const MOST: usize = 256 << 10;
+const MAX_RECORD_BYTES: usize = 256 << 10;
 /// The maximum length of a WAL.
 const MAX_WAL_BYTES: u64 = 128 << 20;
 /// A new WAL is filled with these zeros, one chunk at a time.
@@ -190,7 +190,7 @@ impl Wal {
     /// Whether these entries are small enough for a record.
     pub(super) fn takes(&self, entries: &[&Encoded]) -> bool {
         let size = size(entries);
-        size <= MOST && size.next_multiple_of(PAGE) as u64 <= self.mark.segment
+        size <= MAX_RECORD_BYTES && size.next_multiple_of(PAGE) as u64 <= self.mark.segment
     }
 
     /// Whether these entries still fit into this epoch. An empty epoch has room for any entries

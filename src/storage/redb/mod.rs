@@ -441,7 +441,7 @@ impl StateMachine for Redb {
 
     fn close(&self) -> Result<(), StorageError> {
         self.stop.store(true, Ordering::Relaxed);
-        // Closing writes what the next open needs; redb reports no error from it.
+        // Closing writes what the next open needs. If that fails, the next open recovers.
         *self.state.write() = State::Closed;
         Ok(())
     }
