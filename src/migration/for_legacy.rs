@@ -164,5 +164,6 @@ fn write_log(
     temporary.lock()?;
     durable::fsync(temporary.file(), temporary.path())?;
     temporary.publish(path, None)?;
-    Ok(durable::fsync_parent(path)?)
+    // A log that stayed would have the next attempt refused.
+    Ok(durable::fsync_parent(path).inspect_err(|_| drop(durable::remove(path)))?)
 }

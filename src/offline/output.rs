@@ -257,7 +257,8 @@ impl Observer for Output {
         let mut current = self.bar.lock();
         if current.as_ref().is_none_or(|(shown, _)| *shown != phase) {
             let unit = match phase.unit() {
-                Unit::Keys | Unit::Entries => "{human_pos}/{human_len} keys",
+                Unit::Keys => "{human_pos}/{human_len} keys",
+                Unit::Entries => "{human_pos}/{human_len} entries",
                 Unit::Bytes => "{bytes}/{total_bytes}",
             };
             let template = format!("      {{msg}} {{wide_bar}} {unit} {{eta}}");

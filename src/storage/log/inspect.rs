@@ -23,11 +23,11 @@ use crate::storage::redb::in_place::contained;
 /// Entries that are read when the log is opened, to check them and to estimate the size of all. A
 /// power of two.
 const SAMPLE: u64 = 64;
-/// Sampling stops at this many bytes, but not before [`FEWEST`] entries: a start with large entries
+/// Sampling stops at this many bytes, but not before [`MIN_SAMPLE`] entries: a start with large entries
 /// takes no longer than one with small ones.
 const SAMPLE_BYTES: u64 = 1 << 20;
 /// The minimum sample size. A smaller sample would say too little about entries of different sizes.
-const FEWEST: u64 = 8;
+const MIN_SAMPLE: u64 = 8;
 
 /// What an opened file holds.
 pub(super) struct LogSummary {
@@ -152,7 +152,7 @@ fn sample(
     let mut bytes = 0;
     for index in places(first.value(), last.value()) {
         let taken = sample.ids.len() as u64;
-        if taken >= FEWEST && bytes >= SAMPLE_BYTES {
+        if taken >= MIN_SAMPLE && bytes >= SAMPLE_BYTES {
             break;
         }
         let Place::Vacant(place) = sample.ids.entry(index) else {

@@ -5,6 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::snapshot::Copying;
 use super::{Database, read_applied};
 use crate::format::sqlite::{self, Access};
 use crate::statefile::reader::sqlite::SqliteReader;
@@ -24,6 +25,7 @@ impl Database {
         if self.wal_monitor.stopped() {
             return Err(StorageError::Closed);
         }
+        let _copying = Copying::begin(&self.copying);
         let connection = sqlite::open(&self.path, Access::Read)?;
         let failed = |source| self.failed("read", source);
         connection.execute_batch("BEGIN").map_err(failed)?;

@@ -241,6 +241,21 @@ fn applying_slows_down_for_a_copy_and_for_no_other_reader() {
     assert!(store.pause().is_zero(), "a reader may be there for days");
 }
 
+/// A checkpoint blamed another process, and the log grew without a bound.
+#[test]
+fn a_digest_holds_the_log_as_a_copy_does() {
+    let (_dir, store) = bed(16 << 10);
+    let mut seen = None;
+    let mut viewed = || {
+        load(&store, 1..200);
+        seen = Some((store.pause(), store.shared.pinned().to_string()));
+    };
+    store.digest(&AtomicBool::new(false), &mut viewed).unwrap();
+    let (pause, blamed) = seen.unwrap();
+    assert_eq!(pause, LONGEST_PAUSE);
+    assert!(blamed.contains("a digest"), "{blamed}");
+}
+
 #[test]
 fn an_operator_may_checkpoint_and_read_from_outside() {
     let (dir, store) = bed(checkpoint::THRESHOLD_BYTES);

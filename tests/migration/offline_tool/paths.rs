@@ -219,6 +219,26 @@ fn a_target_whose_name_cannot_be_made_durable_is_taken_away_again() {
     assert_eq!(after, before);
 }
 
+/// The Raft log stayed, and the next attempt was refused because of it.
+#[test]
+fn a_log_for_the_legacy_release_whose_name_cannot_be_made_durable_is_taken_away_again() {
+    if !has(&["strace"]) {
+        return;
+    }
+    let (work, back) = (legacy_node(), scratch());
+    let mut failing = Command::new("strace");
+    failing.args(["-f", "-qq", "-o", "/dev/null"]);
+    failing.args(["-e", "trace=fsync", "-e", "inject=fsync:error=EIO", "-P"]);
+    failing.arg(&*back).args([MIGRATE, "--for-legacy"]);
+    failing.arg("--source").arg(work.join(REDB));
+    failing.arg("--target").arg(back.join("state-machine.redb"));
+    let run = run(&mut failing);
+    assert_eq!(run.code, 74, "{}", run.err);
+    let mut left = listing(&back);
+    left.retain(|name| name != "aspen.lock");
+    assert!(left.is_empty(), "{left:?}");
+}
+
 /// Where a node's files are not its directory's owner's, its new state machine has to be like them.
 #[test]
 fn what_root_converts_belongs_to_the_sources_owner_beside_it_and_to_root_elsewhere() {
