@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use aspen::format::Kind;
-use aspen::migration::convert::{Request, convert};
+use aspen::migration::convert::{Conversion, convert};
 use aspen::migration::history::{Begun, Verified};
 use aspen::migration::progress::{Control, Event, Observer, Phase};
 use xxhash_rust::xxh3::xxh3_128;
@@ -307,7 +307,7 @@ impl Observer for Nobody {
 pub(crate) fn migrate(dir: &Path, bytes: &[u8]) -> Result<u64, String> {
     let (source, target) = (dir.join("crafted.redb"), dir.join("target.db"));
     std::fs::write(&source, bytes).unwrap();
-    let request = Request {
+    let request = Conversion {
         source: &source,
         target: &target,
         target_kind: Kind::Sqlite,
