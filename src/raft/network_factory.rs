@@ -17,6 +17,7 @@ use openraft::raft::{
 use openraft::{OptionalSend, Snapshot};
 use tokio::time::{Instant, sleep};
 
+use super::network::message_checks::adoptable;
 use super::network::{self, Link, PeerError, Peers, rpc_error};
 use super::snapshot_files::SnapshotFiles;
 use super::state_machine::SnapshotData;
@@ -187,14 +188,15 @@ impl RaftNetworkV2<Types> for Peer {
                 StreamingError::Unreachable(openraft::errors::Unreachable::new(&error))
             })?;
             let to = (self.id, self.address.as_str());
-            let sent = network::send_snapshot(&self.peers, to, to_vote(&vote), copy).await;
-            let vote = sent.map_err(|error| StreamingError::from(rpc_error(error)))?;
+            let vote = to_vote(&vote);
+            let sent = network::send_snapshot(&self.peers, to, vote, copy).await;
+            let answered = sent.map_err(|error| StreamingError::from(rpc_error(error)))?;
             // The member now catches up with the entries that were written meanwhile.
             tokio::spawn(async move {
                 sleep(began.elapsed()).await;
                 drop(sending);
             });
-            Ok(SnapshotResponse::new(from_vote(vote)))
+            Ok(SnapshotResponse::new(from_vote(adoptable(answered, vote))))
         };
         tokio::select! {
             sent = sending => sent,

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
 
-use super::message_checks::{impossible, taken_back, written_anew};
+use super::message_checks::{adoptable, impossible, taken_back, written_anew};
 use super::{APPEND_TIME, Link, Local, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
 use crate::format::entry::Vote;
 use crate::format::peer::{Append, Appended, decode, encode};
@@ -205,7 +205,10 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
                 // for ever.
                 lacks.map(|()| Err(StreamAppendError::Conflict(from_log_id(at))))
             }
-            Appended::HigherVote(vote) => Ok(Err(StreamAppendError::HigherVote(from_vote(vote)))),
+            Appended::HigherVote(vote) => {
+                let vote = from_vote(adoptable(vote, pending.vote));
+                Ok(Err(StreamAppendError::HigherVote(vote)))
+            }
             other => Err(self.link.nonsense(&format!("{other:?}"))),
         })
     }

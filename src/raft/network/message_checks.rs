@@ -34,6 +34,22 @@ pub(in crate::raft) fn impossible(
     (last.term > vote.term).then_some("an entry of a later term than its own")
 }
 
+/// A peer's vote, as the leader that sent it `sent` may adopt it.
+///
+/// A copy of this node may have asked for votes in a later term. openraft would adopt that vote as its
+/// own, and go on leading in the earlier term. So it gets a vote for node 0, which does not exist, and
+/// steps down.
+pub(in crate::raft) fn adoptable(answered: Vote, sent: Vote) -> Vote {
+    match answered.node_id == sent.node_id && answered.term > sent.term {
+        true => Vote {
+            node_id: 0,
+            committed: false,
+            ..answered
+        },
+        false => answered,
+    }
+}
+
 /// The last entry that this node has applied, if the append would roll it back.
 ///
 /// An elected leader has all that a majority has confirmed, unless a member was restored from an

@@ -1,8 +1,11 @@
 //! Nodes whose data is an older copy of their own.
 
 use super::members::is_told_to_ask_another;
+use openraft::raft::VoteRequest;
+
 use super::*;
 use crate::blocking::in_a_test;
+use crate::raft::types::from_log_id;
 use crate::storage::log::Log;
 
 fn copy_of(from: &std::path::Path) -> tempfile::TempDir {
@@ -171,6 +174,33 @@ async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_told_and_neither_coun
     cluster.stop(twice).await;
     cluster.start(twice).await;
     set(cluster.node(twice), "key", "newer").await.unwrap();
+}
+
+/// A copy of a paused leader asked for a vote. The leader went on in its old term with the copy's vote
+/// for its own, and failed an assertion of openraft.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_steps_down_when_a_member_has_voted_for_a_copy_of_it() {
+    let cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
+    set(cluster.node(1), "key", "old").await.unwrap();
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let term = cluster.node(leader).status().term + 5;
+    let last = crate::format::record::LogId {
+        term,
+        node_id: leader,
+        index: 100,
+    };
+    let vote = openraft::Vote::new(term, leader);
+    let mut request = VoteRequest::new(vote, Some(from_log_id(last)));
+    request.leadership_transfer = true;
+    let answer = cluster.node(follower).raft().vote(request).await.unwrap();
+    assert!(answer.vote_granted);
+    eventually("a leader in a later term", || {
+        let mut all = cluster.nodes().map(Node::status);
+        all.all(|it| it.term > term && it.leader.is_some())
+            .then_some(())
+    })
+    .await;
+    assert!(cluster.nodes().all(|node| node.status().failed.is_none()));
 }
 
 /// The advice was to remove the healthy one.
