@@ -62,6 +62,42 @@ fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
     assert!(matches!(value, Err(StorageError::Closed)));
 }
 
+/// Between two transactions a power cut could leave one of them: an entry would be
+/// applied twice, or never.
+#[test]
+fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state-machine.redb");
+    let file = durable::create_new(&path).unwrap();
+    writer::redb::create_empty(&path, &file).unwrap();
+    let store = Redb::open(&path).unwrap();
+    store.apply(&[set(1, "a", "1")]).unwrap();
+    let digest = || store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
+    let before = digest();
+    for name in [tables::KV, tables::META] {
+        let [table, away] = [name, "away"].map(TableDefinition::<u8, u8>::new);
+        // A table of other types cannot be opened; one that is missing would be made.
+        let replaced = store.with("write", |database| {
+            let write = database.begin_write()?;
+            write.rename_table(table, away)?;
+            write.open_table(table)?;
+            Ok(write.commit()?)
+        });
+        replaced.unwrap();
+        assert!(store.apply(&[set(2, "b", "2")]).is_err(), "{name}");
+        let put_back = store.with("write", |database| {
+            let write = database.begin_write()?;
+            write.delete_table(table)?;
+            write.rename_table(away, table)?;
+            Ok(write.commit()?)
+        });
+        put_back.unwrap();
+        assert_eq!(digest(), before, "{name}");
+    }
+    store.apply(&[set(2, "b", "2")]).unwrap();
+    store.close().unwrap();
+}
+
 #[test]
 fn an_empty_file_is_no_new_database_and_stays_as_it_is() {
     let dir = tempfile::tempdir().unwrap();
