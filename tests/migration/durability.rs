@@ -2,7 +2,7 @@
 //! strace sees them. A crash of the process alone would not miss an fsync, and the
 //! trace that `crash_matrix` reads is written before the call.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -267,23 +267,33 @@ fn an_entry_is_durable_before_its_answer() {
     }
     node.stop().with(0);
     let calls = calls(&trace);
-    let mut files = BTreeSet::new();
+    // Where the first value is written to each file.
+    let mut files = BTreeMap::new();
+    let mut rest = calls.iter();
     for value in &values {
         let shown = |call: &&Call| call.is(WRITE) && call.arguments.contains(value.as_str());
         let is_log = |call: &&Call| call.file().to_str().unwrap().contains("raft-log");
-        let written = calls.iter().filter(shown).find(is_log).unwrap();
+        let written = rest.clone().filter(is_log).find(shown).unwrap();
         let answer = |call: &&Call| call.arguments.contains("HTTP/1.1 200");
-        let answered = calls.iter().filter(shown).find(answer).unwrap();
+        let answered = rest.by_ref().filter(shown).find(answer).unwrap();
         let file = written.file();
         let synced = is_synced(&calls, file, written.ended, answered.began);
         assert!(
             synced,
             "{value} was answered before it was durable in {file:?}"
         );
-        files.insert(file);
+        files.entry(file).or_insert(written.began);
     }
     // A node that writes much has a journal beside its log.
     assert_eq!(files.len(), 2, "{files:?}");
+    // A log does not open whose journal is missing or too short.
+    let makes = |call: &&Call| call.is(&["openat"]) && call.arguments.contains("O_CREAT");
+    let mut made = calls.iter().filter(makes);
+    let made = made.find(|call| call.names().contains(&journal)).unwrap();
+    for file in [journal.as_path(), journal.parent().unwrap()] {
+        let synced = is_synced(&calls, file, made.ended, files[journal.as_path()]);
+        assert!(synced, "the journal was used before {file:?} was durable");
+    }
 }
 
 #[test]
