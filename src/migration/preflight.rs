@@ -66,17 +66,22 @@ pub fn check(
 ) -> Result<(Room, Vec<Problem>), DurableError> {
     let dir = durable::parent(wanted.target);
     let problems = surroundings(wanted);
-    // The row count is not verified yet. If the count is wrong, the check will report that.
-    let rows = source.rows().unwrap_or(0);
-    let most = backup_bytes(source, wanted.backup)
-        + wanted.besides
-        + copy_at_most(source.identity().length, rows)
-        + source.sorting_bytes();
+    let most = written_at_most(source, wanted);
     let room = match left(dir)? {
         Some((free, _)) if free < most.saturating_add(RESERVE_BYTES) => Room::Tight,
         _ => Room::Plenty,
     };
     Ok((room, problems))
+}
+
+/// An upper bound of the bytes that the run writes, estimated without reading the rows.
+fn written_at_most(source: &Source, wanted: PlannedWrites<'_>) -> u64 {
+    // The row count is not verified yet. If the count is wrong, the check will report that.
+    let rows = source.rows().unwrap_or(0);
+    backup_bytes(source, wanted.backup)
+        + wanted.besides
+        + copy_at_most(source.identity().length, rows)
+        + source.sorting_bytes()
 }
 
 /// Finds the problems that do not depend on the content of the source.

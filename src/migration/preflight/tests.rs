@@ -152,6 +152,26 @@ fn sorted_rows_are_given_up_only_where_there_is_no_room_for_the_copy() {
     }
 }
 
+/// They stay on the disk until the copy is complete.
+#[test]
+fn sorted_rows_need_their_space_beside_that_of_the_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
+    some_leaves(&path);
+    let wanted = PlannedWrites {
+        target: &target,
+        kind: Kind::Sqlite,
+        backup: None,
+        besides: 0,
+        retires: &[],
+    };
+    let mut source = sorted(&path).unwrap();
+    let (with, sorting) = (written_at_most(&source, wanted), source.sorting_bytes());
+    assert!(sorting > 0);
+    source.leave_to_engine(Unsortable::NoRoom(sorting));
+    assert_eq!(with, written_at_most(&source, wanted) + sorting);
+}
+
 #[test]
 fn a_dry_run_counts_the_rows_though_the_backup_takes_no_space() {
     let dir = tempfile::tempdir().unwrap();
