@@ -43,6 +43,46 @@ fn after_a_sync_of_sqlites_files_that_the_disk_fails_everything_is_copied_again(
     }
 }
 
+/// A checkpoint by hand has the kernel write the database before it syncs it. The kernel tells of an
+/// error then, and the sync succeeds.
+#[test]
+fn a_checkpoint_whose_pages_cannot_be_written_back_ends_the_node() {
+    if !has(&["strace"]) {
+        return;
+    }
+    // The last is the answer of a file system that does not know the call, and has lost nothing.
+    for (error, is_lost) in [
+        ("EIO", true),
+        ("ENOSPC", true),
+        ("EDQUOT", true),
+        ("ENOSYS", false),
+    ] {
+        let dir = scratch();
+        let fault = format!("--inject=sync_file_range:error={error}");
+        // As a grandchild, so that the node is the test's child and gets its signals.
+        let strace = [
+            "strace",
+            "-Df",
+            "-o/dev/null",
+            "--trace=sync_file_range",
+            &fault,
+        ];
+        let mut node = node_on(&dir).through(&strace).start();
+        let address = node.ready();
+        put(address, "k", "v");
+        let answer = Client::new(address).ask("POST", "/admin/checkpoint", None);
+        let is_done = answer.is_ok_and(|answer| answer.status == 200);
+        assert_eq!(is_done, !is_lost, "{error}");
+        if is_lost {
+            let ended = node.end().with(74);
+            let told = "copies the write-ahead log again";
+            assert!(ended.log.contains(told), "{error}: {ended:?}");
+        } else {
+            node.stop().with(0);
+        }
+    }
+}
+
 #[test]
 fn a_write_to_redb_that_the_disk_fails_is_not_acknowledged() {
     if !has(&["strace"]) {
