@@ -1,14 +1,15 @@
 //! File systems that lack what the usual ones have.
 
 use std::fs::{Permissions, set_permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::Path;
+use std::process::Command;
 
 use crate::common::disk::{Disk, is_root};
 use crate::common::fixture;
 use crate::common::node::node_on;
 use crate::common::scenario::Scenario;
-use crate::common::{has, listing};
+use crate::common::{MIGRATE, Run, finished, has, listing};
 
 /// A start refused for ever, since there were 0 bytes free.
 #[test]
@@ -106,4 +107,96 @@ fn a_source_of_another_user_under_the_sticky_bit_is_named_before_anything_is_wri
     let told = node.end().with(78).log;
     assert!(told.contains("sticky bit"), "{told}");
     assert_eq!(listing(&dir), before);
+}
+
+/// Runs the tool under strace, whose `options` make some calls answer as another system would.
+fn convert_with_faults(options: &[&str], source: &Path, target: &Path) -> Run {
+    let dir = fixture::scratch();
+    let trace = dir.join("trace");
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "-qq", "-o"]).arg(&trace).args(options);
+    strace
+        .args([MIGRATE, "--full-verify", "--source"])
+        .arg(source);
+    let run = finished(&strace.arg("--target").arg(target).output().unwrap());
+    let calls = std::fs::read_to_string(trace).unwrap();
+    assert!(calls.contains("(INJECTED"), "no fault: {calls} {run:?}");
+    run
+}
+
+#[test]
+fn a_target_needs_no_file_system_that_has_locks() {
+    if !has(&["strace"]) {
+        return;
+    }
+    let data = fixture::one("legacy", "plain").unpack();
+    let elsewhere = fixture::scratch();
+    let target = elsewhere.canonicalize().unwrap().join("copy.db");
+    let temporary = aspen::fs::names::temporary(&target);
+    let only = format!("--trace-path={}", temporary.display());
+    let options = ["--trace=flock", "--inject=flock:error=ENOLCK", &only];
+    let run = convert_with_faults(&options, &data.join("state-machine.redb"), &target);
+    assert_eq!(run.code, 0, "{run:?}");
+    assert_eq!(listing(&elsewhere), ["copy.db"]);
+}
+
+/// As a security module does. The sticky bit would be the wrong thing to look for.
+#[test]
+fn a_source_that_the_system_keeps_without_a_reason_is_not_blamed_on_the_sticky_bit() {
+    if !has(&["strace"]) {
+        return;
+    }
+    let data = fixture::one("legacy", "plain").unpack();
+    let [source, target] = ["state-machine.redb", "state-machine.db"].map(|name| data.join(name));
+    let options = ["--trace=unlinkat", "--inject=unlinkat:error=EPERM"];
+    let run = convert_with_faults(&options, &source, &target);
+    assert_eq!(run.code, 78, "{run:?}");
+    let told = "state-machine.redb can be neither renamed nor removed: the system does not let";
+    assert!(run.err.contains(told), "{run:?}");
+}
+
+/// Small kernels have no quotas of users, so strace answers in the kernel's place.
+#[test]
+fn a_users_quota_is_in_the_way_only_if_it_has_a_limit_and_too_little_is_left() {
+    const USER: u32 = 65_534;
+    const KIB_USED: u64 = 1 << 20;
+    if !is_root("the quota of another user") || !has(&["strace", "setpriv"]) {
+        return;
+    }
+    let convert = |limit_kib: u64| {
+        let data = fixture::one("legacy", "plain").unpack();
+        set_permissions(data.parent().unwrap(), Permissions::from_mode(0o755)).unwrap();
+        chown(&*data, Some(USER), Some(USER)).unwrap();
+        for name in listing(&data) {
+            chown(data.join(name), Some(USER), Some(USER)).unwrap();
+        }
+        // How `struct dqblk` begins: hard limit, soft limit, bytes in use.
+        let quota = [limit_kib, 0, KIB_USED * 1024].map(u64::to_ne_bytes);
+        let quota = quota
+            .as_flattened()
+            .iter()
+            .map(|byte| format!("{byte:02x}"));
+        let quota = quota.collect::<Vec<_>>().concat();
+        let answer = format!("--inject=quotactl_fd:retval=0:poke_exit=@arg4={quota}");
+        let (user, group) = (format!("--reuid={USER}"), format!("--regid={USER}"));
+        let options = [
+            "--trace=quotactl_fd",
+            &answer,
+            "setpriv",
+            &user,
+            &group,
+            "--clear-groups",
+        ];
+        let [source, target] = ["state-machine.redb", "copy.db"].map(|name| data.join(name));
+        convert_with_faults(&options, &source, &target)
+    };
+    // A limit of zero is none.
+    for limit_kib in [0, 2 * KIB_USED] {
+        let run = convert(limit_kib);
+        assert_eq!(run.code, 0, "{limit_kib}: {run:?}");
+    }
+    let run = convert(KIB_USED + 4);
+    assert_eq!(run.code, 74, "{run:?}");
+    let told = "4096 are left of this user's quota";
+    assert!(run.err.contains(told), "{run:?}");
 }
