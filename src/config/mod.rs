@@ -26,7 +26,7 @@ mod report;
 pub mod rewrite;
 pub mod settings;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use fragments::{Origin, Overrides, Problem};
 pub use invisible_characters::{Invisible, visible_path};

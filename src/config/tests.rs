@@ -11,7 +11,7 @@ mod protection;
 
 /// Runs `work` as a user without privileges, in a thread of its own; `None`
 /// where this process may not change users. Root passes every check of permissions.
-pub(super) fn unprivileged<T: Send>(user: u32, work: impl FnOnce() -> T + Send) -> Option<T> {
+pub(crate) fn unprivileged<T: Send>(user: u32, work: impl FnOnce() -> T + Send) -> Option<T> {
     if !nix::unistd::Uid::effective().is_root() {
         eprintln!("not tested: needs root to become another user");
         return None;

@@ -368,7 +368,11 @@ pub(super) fn name_for(source: &Path, recorded: Option<&Path>, at: OffsetDateTim
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::fs::Permissions;
+    use std::os::unix::fs::{PermissionsExt as _, chown};
+
     use super::*;
+    use crate::config::tests::unprivileged;
     use time::macros::datetime;
 
     #[test]
@@ -399,5 +403,27 @@ mod tests {
         let needed = |kind| bytes_of_new(Some(kind), source.path(), &metadata);
         assert_eq!(needed(BackupKind::Auto), 0);
         assert_eq!(needed(BackupKind::Copy), bytes_needed(&metadata));
+    }
+
+    #[test]
+    fn the_backup_of_another_users_file_needs_space_unless_this_user_may_read_and_write_it() {
+        const USER: u32 = 4242;
+        let source = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&source, [1; 8192]).unwrap();
+        let needed = |mode| {
+            std::fs::set_permissions(&source, Permissions::from_mode(mode)).unwrap();
+            let about = source.path().metadata().unwrap();
+            let estimate = || bytes_of_new(Some(BackupKind::Auto), source.path(), &about);
+            unprivileged(USER, estimate).map(|bytes| (bytes, bytes_needed(&about)))
+        };
+        for (mode, is_linked) in [(0o644, false), (0o622, false), (0o666, true)] {
+            let Some((bytes, of_copy)) = needed(mode) else {
+                return;
+            };
+            assert_eq!(bytes, if is_linked { 0 } else { of_copy }, "{mode:o}");
+        }
+        // Its owner may link it whatever its mode is.
+        chown(&source, Some(USER), None).unwrap();
+        assert_eq!(needed(0o400).unwrap().0, 0);
     }
 }
