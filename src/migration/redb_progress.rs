@@ -117,19 +117,19 @@ fn while_watched<T: Send>(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::sync::atomic::AtomicU64;
+    use std::sync::mpsc::{Sender, channel};
 
     use super::super::progress::Observer;
     use super::*;
 
-    #[derive(Default)]
-    struct Done(AtomicU64);
+    /// Passes on how much is reported as done.
+    struct Done(Sender<u64>);
 
     impl Observer for Done {
         fn event(&self, _: &Event<'_>) {}
 
         fn work(&self, _: Phase, done: u64, _: u64) {
-            self.0.store(done, Ordering::Relaxed);
+            self.0.send(done).unwrap();
         }
     }
 
@@ -137,7 +137,8 @@ mod tests {
     /// so a large file that needed more reads was never migrated.
     #[test]
     fn what_is_read_beyond_the_expected_number_of_bytes_is_progress() {
-        let (observer, file) = (Done::default(), tempfile::tempfile().unwrap());
+        let (sender, reports) = channel();
+        let (observer, file) = (Done(sender), tempfile::tempfile().unwrap());
         file.set_len(4096).unwrap();
         let control = Control {
             observer: &observer,
@@ -151,12 +152,11 @@ mod tests {
         };
         let work = || {
             overlay.read_at(0, &mut [0; 4096]).unwrap();
-            let reported = || observer.0.load(Ordering::Relaxed);
-            let began = std::time::Instant::now();
-            while reported() < 4096 && began.elapsed() < Duration::from_secs(60) {
-                std::thread::sleep(REPORT_INTERVAL);
-            }
-            Ok(reported())
+            reports.try_iter().for_each(drop);
+            // The next report may have been counted before the read, the one after it not.
+            let next = || reports.recv_timeout(Duration::from_secs(60)).unwrap();
+            next();
+            Ok(next())
         };
         assert_eq!(while_watched(watched, &control, work).unwrap(), 4096);
     }

@@ -377,6 +377,16 @@ mod tests {
     }
 
     #[test]
+    fn all_reads_are_added_up_and_the_largest_is_remembered() {
+        let overlay = Overlay::new(tempfile::tempfile().unwrap(), Arc::default()).unwrap();
+        overlay.set_length(PAGE);
+        for length in [20, 300, 4] {
+            overlay.read_at(0, &mut vec![0; length]).unwrap();
+        }
+        assert_eq!((overlay.bytes_read(), overlay.largest_read()), (324, 300));
+    }
+
+    #[test]
     fn neighbours_are_read_ahead_together_and_huge_pages_not_at_all() {
         let places = [(50, 10), (10, 10), (0, 10), (20, 20), (90, AHEAD_BYTES)];
         assert_eq!(ranges_ahead(places.into_iter()), [(0, 40), (50, 10)]);
