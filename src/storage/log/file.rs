@@ -19,7 +19,6 @@ use super::LogError;
 use super::disk::{Disk, DiskFile};
 use super::error::{cannot_open, damaged};
 use super::inspect::{LogSummary, summarize};
-use super::preallocation::{self, Preallocation};
 use super::recent_entries::Encoded;
 use super::redb_backend::Backend;
 use super::tables::{ENTRIES, META, Meta};
@@ -80,11 +79,8 @@ impl LogFile {
             return Err(damaged(path, "it is empty".into()));
         }
         let (enospc_retry, syncs) = (Arc::new(EnospcRetry::of_log()), Arc::<AtomicU64>::default());
-        let written =
-            preallocation::written(&file).map_err(|error| cannot_open(path, error.into()))?;
         let attached = FileBackend::new(file).map(|file| Backend {
             file: disk.attach(DiskFile::Log, file),
-            preallocation: Preallocation::new(written),
             enospc_retry: Arc::clone(&enospc_retry),
             syncs: Arc::clone(&syncs),
         });

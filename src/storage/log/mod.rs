@@ -5,7 +5,7 @@
 //! `wal_flusher` flushes them into redb, or directly in redb. Readers see an operation as soon as it is
 //! queued: bounds, vote and the newest entries are in memory (`recent_entries`), older entries in the
 //! `file`, which `inspect` checks when it is opened. On a full disk, writes wait for space
-//! (`enospc_retry`), and blocks are allocated ahead (`preallocation`); `redb_backend` combines both.
+//! (`redb_backend`).
 //!
 //! Invariants:
 //!
@@ -33,7 +33,6 @@ mod entry_sizes;
 mod error;
 mod file;
 mod inspect;
-mod preallocation;
 mod queue;
 mod recent_entries;
 mod redb_backend;

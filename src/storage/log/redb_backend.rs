@@ -1,5 +1,5 @@
-//! The log's file as redb sees it: its blocks are allocated ahead (`preallocation`), and a write
-//! that finds no room is repeated (`enospc_retry`).
+//! The log's file as redb sees it: a write that finds no room is repeated (`enospc_retry`), and syncs
+//! are counted.
 
 use std::io;
 use std::sync::Arc;
@@ -8,7 +8,6 @@ use std::time::Instant;
 
 use redb::StorageBackend;
 
-use super::preallocation::Preallocation;
 use crate::fs::durable;
 use crate::resources::Exhausted;
 use crate::storage::enospc_retry::EnospcRetry;
@@ -18,7 +17,6 @@ use crate::telemetry::counters;
 #[derive(Debug)]
 pub(super) struct Backend {
     pub(super) file: Box<dyn StorageBackend>,
-    pub(super) preallocation: Preallocation,
     pub(super) enospc_retry: Arc<EnospcRetry>,
     /// How often the file was made durable.
     pub(super) syncs: Arc<AtomicU64>,
@@ -34,9 +32,7 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let file = self.file.as_ref();
-        self.enospc_retry
-            .retry(|| self.preallocation.set_len(file, len), lacks)
+        self.enospc_retry.retry(|| self.file.set_len(len), lacks)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -48,9 +44,8 @@ impl StorageBackend for Backend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let file = self.file.as_ref();
         self.enospc_retry
-            .retry(|| self.preallocation.write(file, offset, data), lacks)
+            .retry(|| self.file.write(offset, data), lacks)
     }
 
     forward_close_and_locks!();
