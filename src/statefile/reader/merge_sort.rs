@@ -62,7 +62,7 @@ pub(super) fn require_room(dir: &Path, bytes: u64) -> Result<(), Unsortable> {
 pub(super) struct Sorter {
     file: Arc<File>,
     run_bytes: usize,
-    gathered: Groups,
+    collected: Groups,
     /// Where in the file each run begins and ends.
     runs: Vec<(u64, u64)>,
     /// The thread that writes the last run. It returns its buffer for reuse.
@@ -79,7 +79,7 @@ impl Sorter {
         Self {
             file: Arc::new(file),
             run_bytes,
-            gathered: Groups::default(),
+            collected: Groups::default(),
             runs: Vec::new(),
             writer: None,
         }
@@ -87,13 +87,13 @@ impl Sorter {
 
     /// The next row of the group that [`end_group`](Self::end_group) will end.
     pub(super) fn row(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        self.gathered.row(key, value)
+        self.collected.row(key, value)
     }
 
     /// Ends the group that was read at `place` of the source.
     pub(super) fn end_group(&mut self, place: u64) -> io::Result<()> {
-        self.gathered.end_group(place);
-        match self.gathered.bytes.len() < self.run_bytes {
+        self.collected.end_group(place);
+        match self.collected.bytes.len() < self.run_bytes {
             true => Ok(()),
             false => self.end_run(),
         }
@@ -102,7 +102,7 @@ impl Sorter {
     /// Starts a thread that writes the buffered groups as a run.
     fn end_run(&mut self) -> io::Result<()> {
         let memory = self.written()?;
-        let groups = std::mem::replace(&mut self.gathered, memory);
+        let groups = std::mem::replace(&mut self.collected, memory);
         let start = self.runs.last().map_or(0, |run| run.1);
         self.runs.push((start, start + groups.bytes.len() as u64));
         let (file, keep) = (Arc::clone(&self.file), 2 * self.run_bytes);
@@ -123,7 +123,7 @@ impl Sorter {
     /// Ends the sorting. `order` is the hash of the groups in the order of the source. A scan that
     /// finds them in another order fails.
     pub(super) fn finish(mut self, order: u64) -> io::Result<Sorted> {
-        if !self.gathered.places.is_empty() {
+        if !self.collected.places.is_empty() {
             self.end_run()?;
         }
         self.written()?;
