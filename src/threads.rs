@@ -76,17 +76,17 @@ pub fn require(count: usize) -> Result<(), NoThread> {
 }
 
 /// Gives the process [`STOP_WITHIN`] to end by itself, then ends it with `exit`,
-/// unless `goes_on` was set meanwhile. Only for work that may be killed at any
+/// unless `keep_running` was set meanwhile. Only for work that may be killed at any
 /// moment.
-pub fn end_process_unless(goes_on: &AtomicBool, exit: Exit) {
+pub fn end_process_unless(keep_running: &AtomicBool, exit: Exit) {
     std::thread::sleep(stop_within());
-    if !goes_on.load(Ordering::Relaxed) {
+    if !keep_running.load(Ordering::Relaxed) {
         std::process::exit(exit.code().into());
     }
 }
 
-/// [`STOP_WITHIN`], or a test's override (`ASPEN_TEST_STOP_WITHIN_MS`): such a test checks how work
-/// ends by itself, however busy the machine is.
+/// [`STOP_WITHIN`], unless a test overrides it with `ASPEN_TEST_STOP_WITHIN_MS`. The override lets a
+/// test check how work ends by itself, even on a busy machine.
 fn stop_within() -> Duration {
     #[cfg(debug_assertions)]
     if let Some(limit) = std::env::var("ASPEN_TEST_STOP_WITHIN_MS")

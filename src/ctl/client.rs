@@ -31,16 +31,17 @@ const CONNECT_TIME: Duration = Duration::from_secs(3);
 const ANSWER_TIME: Duration = Duration::from_secs(30);
 /// The answer timeout when the node first reads all its data: enough for 180 GB at 50 MB/s.
 const READ_TIME: Duration = Duration::from_secs(60 * 60);
-/// How long a request is repeated before `aspenctl` gives up: several elections.
+/// How long a request is repeated before `aspenctl` gives up: enough for several elections.
 const REPEAT_TIME: Duration = Duration::from_secs(30);
-/// How long a request is repeated without a message: an election.
+/// How long a request is repeated before the user is told about it: enough for one election.
 const SILENT_TIME: Duration = Duration::from_secs(3);
 /// The pause before all nodes are asked again.
 const PAUSE: Duration = Duration::from_millis(250);
 /// The maximum size of an answer that is read into memory whole. Only answers with the values of
 /// keys can be larger.
 const MAX_BYTES: u64 = 16 << 20;
-/// The path prefix of keys and their values. Legacy data has values of any length.
+/// The path prefix of keys and their values. [`MAX_BYTES`] does not apply to a successful answer
+/// there, because legacy data has values of any length.
 const KEYS: &str = "/api/kv";
 
 /// The characters of a key that are percent-encoded in a path: all but letters, digits and these.
@@ -266,13 +267,13 @@ impl Client {
                 }
             }
             let error = CtlError::of_all(failures);
-            let may_pass = match error {
+            let may_be_temporary = match error {
                 CtlError::Refused { .. } => true,
                 // No node answers at all: a read fails at once.
                 CtlError::NoAnswer(_) => once.is_some(),
                 _ => false,
             };
-            if !may_pass || Instant::now() + PAUSE > until {
+            if !may_be_temporary || Instant::now() + PAUSE > until {
                 return Err(error);
             }
             if !printed && Instant::now() + REPEAT_TIME > until + SILENT_TIME {
@@ -388,7 +389,7 @@ fn read_token(path: &Path) -> Result<String, CtlError> {
         path: path.to_owned(),
         source,
     })?;
-    // Trailing white space is ignored, as in a credential.
+    // Trailing white space is ignored, as it is when the node reads a systemd credential.
     let token = text.trim_ascii_end();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let invisible =

@@ -37,7 +37,7 @@ pub enum LockError {
     #[error(
         "{} is gone, or another file is in its place: it or the data directory was removed, \
          moved or replaced while the node ran, and what it wrote from then on would be lost; \
-         stop whatever does that, put the data back if it was not meant, and start again",
+         stop whatever does that, put the data back if this was a mistake, and start again",
         path.display()
     )]
     Lost {

@@ -31,7 +31,7 @@ const SCRIPT: &str = include_str!("page/page.js");
 
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 const POLICY: HeaderName = header::CONTENT_SECURITY_POLICY;
-/// For a browser without JavaScript: the page's script asks every two seconds by itself.
+/// Meant for a browser without JavaScript. With JavaScript, the page polls every two seconds.
 const RETRY_AFTER: HeaderValue = HeaderValue::from_static("5");
 
 /// The page and its policy.
@@ -40,7 +40,7 @@ struct RenderedPage {
     policy: HeaderValue,
 }
 
-static WHOLE: LazyLock<RenderedPage> = LazyLock::new(|| {
+static RENDERED_PAGE: LazyLock<RenderedPage> = LazyLock::new(|| {
     let page = PAGE.replacen("/*STYLE*/", STYLE, 1);
     let page = page.replacen("/*SCRIPT*/", SCRIPT, 1);
     let policy = format!(
@@ -121,8 +121,11 @@ pub(super) async fn page(
 }
 
 fn html() -> Response {
-    let mut response = answer::with_type(StatusCode::OK, HTML, Body::from(WHOLE.page.clone()));
-    response.headers_mut().insert(POLICY, WHOLE.policy.clone());
+    let mut response =
+        answer::with_type(StatusCode::OK, HTML, Body::from(RENDERED_PAGE.page.clone()));
+    response
+        .headers_mut()
+        .insert(POLICY, RENDERED_PAGE.policy.clone());
     response
 }
 
@@ -149,7 +152,7 @@ mod tests {
 
     #[test]
     fn style_and_script_stand_in_the_page_once_and_as_they_are_hashed() {
-        let page = std::str::from_utf8(&WHOLE.page).unwrap();
+        let page = std::str::from_utf8(&RENDERED_PAGE.page).unwrap();
         assert!(page.contains(&format!("<style>{STYLE}</style>")));
         assert!(page.contains(&format!("<script>{SCRIPT}</script>")));
         assert_eq!(page.matches("<script").count(), 1);
@@ -157,17 +160,17 @@ mod tests {
         for end in ["</script", "</style", "<!--"] {
             assert!(!SCRIPT.contains(end) && !STYLE.contains(end), "{end}");
         }
-        let policy = WHOLE.policy.to_str().unwrap();
+        let policy = RENDERED_PAGE.policy.to_str().unwrap();
         assert!(policy.starts_with("default-src 'none'; script-src 'sha256-"));
         assert!(!policy.contains("unsafe"), "{policy}");
-        // `openssl dgst -sha256 -binary | base64` of nothing.
+        // The output of `openssl dgst -sha256 -binary | base64` for empty input.
         let empty = "sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU=";
         assert_eq!(hash(""), empty);
     }
 
     #[test]
     fn the_page_loads_nothing_external_and_inserts_no_text_as_html() {
-        let page = std::str::from_utf8(&WHOLE.page).unwrap();
+        let page = std::str::from_utf8(&RENDERED_PAGE.page).unwrap();
         let svg = ["http://www.w3.org/2000/svg"; 2];
         let found: Vec<_> = page.match_indices("http").collect();
         let foreign = found.iter().filter(|(at, _)| {

@@ -218,11 +218,11 @@ fn peers_from_files(
     path: PathBuf,
 ) -> Result<Peers, StartError> {
     let mut local = Local::new(options.id);
-    local.reach_by(Arc::clone(&options.transport));
+    local.set_transport(Arc::clone(&options.transport));
     if let Some(protection) = &options.protection {
         network::warn_of(protection, &local.configure_tls(protection)?);
     }
-    local.keep_in(log, path)?;
+    local.load_and_record_in(log, path)?;
     if let Some(identity) = recorded {
         local.join(&identity.cluster_id, identity.provisional);
     }

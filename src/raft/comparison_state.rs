@@ -132,7 +132,7 @@ impl ComparisonState {
             (true, false) => tracing::info!(
                 MESSAGE_ID = events::MEMBERS_AGREE,
                 ASPEN_INDEX = found.at,
-                "All members that were compared hold the same again"
+                "All members that were compared hold the same data again"
             ),
             _ => {}
         }

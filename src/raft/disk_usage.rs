@@ -12,8 +12,8 @@ use crate::blocking::SIZES;
 use crate::storage::disk_reserve::Free;
 use crate::storage::{Sizes, StateMachine};
 
-/// How long the disk may take to answer. It needs microseconds, and checks of the node's health
-/// wait for a second.
+/// How long to wait for the disk. It normally answers in microseconds, and health checks time out
+/// after one second.
 pub(super) const ANSWER_TIME: Duration = Duration::from_millis(100);
 
 /// The sizes of the node's files, and the free space.

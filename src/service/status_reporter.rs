@@ -36,7 +36,7 @@ struct PhaseProgress {
 struct State {
     work: BTreeMap<Phase, PhaseProgress>,
     reported: Option<Instant>,
-    /// Sizes in bytes of the files that are migrated; 0 for a file that is not.
+    /// The sizes in bytes of the redb file and of the Raft log; 0 if that file is not being migrated.
     redb_bytes: u64,
     log_bytes: u64,
     /// The same files, as shown to operators.
@@ -249,7 +249,7 @@ impl Reporter {
     }
 
     /// Reports the progress to `/health`, the service manager and the watchdog.
-    fn tell(&self, state: &State) {
+    fn report_progress(&self, state: &State) {
         let Some((&phase, work)) = state
             .work
             .iter()
@@ -359,11 +359,11 @@ impl Observer for Reporter {
                 if let Some(work) = state.work.get_mut(phase) {
                     work.ended = Some(Instant::now());
                     self.finished(*phase, work);
-                    // As a rule the log is small, and its phases follow each other at once.
+                    // The Raft log is usually small, so its phases end too quickly to report each one.
                     let just_reported =
                         state.reported.is_some_and(|last| last.elapsed() < INTERVAL);
                     if !(phase.of_log() && just_reported) {
-                        self.tell(&state);
+                        self.report_progress(&state);
                     }
                 }
             }
@@ -393,7 +393,7 @@ impl Observer for Reporter {
         (work.done, work.total) = (work.done.max(done), total);
         if moved && state.reported.is_none_or(|last| now - last >= INTERVAL) {
             state.reported = Some(now);
-            self.tell(&state);
+            self.report_progress(&state);
         }
     }
 }

@@ -39,8 +39,8 @@ pub enum StorageError {
         /// The process that holds the lock, as far as this process can find out.
         holder: String,
     },
-    /// A user of the database keeps the write-ahead log from being emptied, or the file from being
-    /// exchanged.
+    /// The write-ahead log cannot be emptied, or the file cannot be replaced, because something is
+    /// using the database.
     #[error(
         "{} cannot be checkpointed or exchanged while {holder} reads an old state of it, writes to it, or \
          has just opened it: wait for that to end, or end it, then try again",
@@ -81,7 +81,7 @@ pub enum StorageError {
     /// Another program has removed or replaced the file that is in use.
     #[error(
         "{} is not the file any more that this node uses: another program has removed or replaced it. \
-         Stop whatever does that, put the data back if it was not meant, and start again",
+         Stop whatever does that, put the data back if this was a mistake, and start again",
         .0.display()
     )]
     Replaced(PathBuf),
@@ -173,7 +173,8 @@ impl StorageError {
         match self {
             Self::Open(error) => error.exit(),
             Self::OpenRedb { source, .. } | Self::Redb { source, .. } => in_place::exit(source),
-            // As with a lost lock: a restart might find no data, and start empty.
+            // Same code as `LockError::Lost`, so that the service manager does not restart the node:
+            // it might find no data, and start empty.
             Self::Replaced(_) => Exit::NoInput,
             Self::Sqlite { .. } => Exit::Io,
             Self::File { source, .. } => Exit::of_io(source),

@@ -23,7 +23,7 @@ use super::handshake::{self, Agreed, HandshakeError};
 use super::peer_error::PeerError;
 use super::peer_identities::Found;
 use super::reachability::Reachability;
-use super::tls::Shown;
+use super::tls::PeerCertificates;
 use super::{CONNECT_TIME, Local};
 use crate::format::entry::Vote;
 use crate::format::peer::{Answer, Call, Process, Purpose, decode, encode};
@@ -266,7 +266,7 @@ impl Peers {
         let local = Arc::clone(self.local());
         // This closes its connections.
         tokio::spawn(async move {
-            if let Err(why) = local.disown(id).await {
+            if let Err(why) = local.mark_data_lost(id).await {
                 tracing::debug!("It is not recorded that node {id} has forgotten: {why}");
             }
         });
@@ -281,7 +281,7 @@ impl Peers {
     /// Connects to member `id`: each node records the other's incarnation, and learns its process.
     pub(in crate::raft) async fn meet(&self, id: u64, stored: &str) {
         // The caller tries again.
-        if !self.local().keep_met(id).await {
+        if !self.local().record_incarnation_if_known(id).await {
             let _ = self.connect(id, &self.address(id, stored)).await;
         } else if self.local().session(id).is_none() {
             let _ = timeout(CONNECT_TIME, self.say(id, Purpose::Requests)).await;
@@ -318,7 +318,7 @@ impl Peers {
         id: u64,
         address: &str,
         purpose: Purpose,
-    ) -> Result<(Box<dyn Connection>, Option<Shown>, Agreed), HandshakeError> {
+    ) -> Result<(Box<dyn Connection>, Option<PeerCertificates>, Agreed), HandshakeError> {
         let local = self.local();
         let greeting = async {
             let stream = handshake::connect(local, address).await?;
@@ -400,7 +400,8 @@ impl Peers {
         let (sender, connection) = connected.map_err(io::Error::other)?;
         let over = Arc::new(AtomicBool::new(false));
         let (unwelcome, over_flag) = (
-            self.local().unwelcome(id, agreed.process.session, shown),
+            self.local()
+                .until_rejected(id, agreed.process.session, shown),
             Arc::clone(&over),
         );
         // The connection ends when it breaks, or when the last sender is dropped.

@@ -4,9 +4,12 @@
 //! `membership_watcher` ensures a handshake with every member. A member that comes back with other data
 //! is refused, and is barred once it learns of the refusal. The remedy is a new member with a new id.
 //!
-//! The same happens to a node whose directory was restored from an older copy: it has too few
-//! starts, or lacks entries that it has confirmed to the leader. And it happens to two processes
+//! The same happens to a node whose directory was restored from an older copy: its start count is
+//! too low, or it lacks entries that it has confirmed to the leader. And it happens to two processes
 //! that run on copies of one directory.
+
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +24,7 @@ use tokio::time::Instant;
 
 use super::peer_identities::{Found, PeerIdentities};
 use super::refusals::Refusals;
-use super::tls::{Secured, Shown, Tls};
+use super::tls::{PeerCertificates, Secured, Tls};
 use crate::blocking::blocking;
 use crate::certificate::TlsError;
 use crate::config::settings::Protection;
@@ -39,7 +42,7 @@ pub(in crate::raft) struct Local {
     tls: Option<Tls>,
     transport: Arc<dyn Transport>,
     process: Process,
-    /// The marks of the last processes on this data.
+    /// The short session ids ([`Process::mark`]) of the latest starts on this data, newest first.
     pub(in crate::raft) history: Vec<u64>,
     /// The log in which changes are recorded.
     pub(in crate::raft) recorded_in: Option<(Log, PathBuf)>,
@@ -58,7 +61,7 @@ pub(in crate::raft) struct Local {
 struct State {
     /// The cluster's id; `None` until it is known. This node needs it to connect to others.
     cluster: Option<String>,
-    /// Whether the cluster has not agreed on that id.
+    /// True while the cluster has not yet agreed on the id in `cluster`.
     provisional: bool,
     /// Whether this node joins the cluster of the first node that connects.
     joins: bool,
@@ -94,7 +97,11 @@ impl Local {
     }
 
     /// Loads the records of this node and its peers from the log, and records later changes there.
-    pub(in crate::raft) fn keep_in(&mut self, log: &Log, path: PathBuf) -> Result<(), StartError> {
+    pub(in crate::raft) fn load_and_record_in(
+        &mut self,
+        log: &Log,
+        path: PathBuf,
+    ) -> Result<(), StartError> {
         self.process.incarnation = identity_records::incarnation(log)?;
         (self.process.starts, self.history) = identity_records::count_start(log, self.process)?;
         let met = identity_records::met(log, &path)?;
@@ -105,20 +112,8 @@ impl Local {
     }
 
     /// Replaces TCP with another transport, for outgoing and incoming connections.
-    pub(in crate::raft) fn reach_by(&mut self, transport: Arc<dyn Transport>) {
+    pub(in crate::raft) fn set_transport(&mut self, transport: Arc<dyn Transport>) {
         self.transport = transport;
-    }
-
-    /// Claims another node id than the one in its certificate.
-    #[cfg(test)]
-    pub(in crate::raft) fn speak_as(&mut self, id: u64) {
-        self.id = id;
-    }
-
-    /// Impersonates another process.
-    #[cfg(test)]
-    pub(in crate::raft) fn pose_as(&mut self, process: Process) {
-        self.process = process;
     }
 
     /// Enables mutual TLS on every connection. Returns warnings about this node's certificate, one
@@ -144,7 +139,7 @@ impl Local {
         let protected = self.tls.is_some();
         reached.retain(|address| protected || address.ip().to_canonical().is_loopback());
         if reached.is_empty() {
-            let why = "it is on another machine, to which nothing is said unprotected: set \
+            let why = "it is on another machine, which needs TLS: set \
                        cluster.secret, or cluster.tls_certificate, cluster.tls_key and cluster.tls_ca";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
@@ -326,7 +321,7 @@ impl Local {
         }
     }
 
-    /// Makes `cluster` this node's cluster, for ever if the cluster has agreed on that id.
+    /// Records `cluster` as this node's cluster id. If the cluster has `agreed` on it, it is final.
     pub(in crate::raft) async fn record_cluster(
         &self,
         cluster: &str,
@@ -340,7 +335,7 @@ impl Local {
                 Some(ours) if definitive && ours == cluster => return Ok(()),
                 Some(ours) if definitive => return Err(format!("this is cluster {ours}")),
                 Some(ours) if !agreed && ours == cluster => return Ok(()),
-                _ => tracing::info!("This node is of cluster {cluster}"),
+                _ => tracing::info!("This node belongs to cluster {cluster}"),
             }
         }
         let identity = Identity {
@@ -360,7 +355,7 @@ impl Local {
         self.state.read().identities.is_recorded(id)
     }
 
-    /// Whether the data of node `id`, a member, is recorded, and its current process known.
+    /// Whether the incarnation of member `id` is recorded and its current session is known.
     pub(in crate::raft) fn knows_process(&self, id: u64) -> bool {
         self.has_met(id) && self.session(id).is_some()
     }
@@ -375,7 +370,8 @@ impl Local {
         self.state.read().identities.session(id)
     }
 
-    /// Makes `process` the current one of node `id`, unless `before` was replaced meanwhile.
+    /// Makes `process` the current process of node `id`. `before` is the session that the caller saw
+    /// earlier. Fails if the current session is now neither `before` nor the session of `process`.
     pub(in crate::raft) async fn meet(
         &self,
         id: u64,
@@ -386,7 +382,7 @@ impl Local {
         let current = self.session(id);
         if current != before && current != Some(process.session) {
             return Err(format!(
-                "node {id} was started meanwhile; this is tried again"
+                "node {id} restarted during the handshake; this is tried again"
             ));
         }
         let is_new = {
@@ -409,7 +405,7 @@ impl Local {
     }
 
     /// Records the incarnation of node `id`, now a member, if it is known. Returns whether that worked.
-    pub(in crate::raft) async fn keep_met(&self, id: u64) -> bool {
+    pub(in crate::raft) async fn record_incarnation_if_known(&self, id: u64) -> bool {
         let _recording = self.recording.lock().await;
         let was_met = self.state.read().identities.incarnation(id).is_some();
         was_met && self.keep(id).await.is_ok()
@@ -432,15 +428,16 @@ impl Local {
     }
 
     /// Notes that two processes run as node `id` at the same time.
-    pub(in crate::raft) fn double(&self, id: u64, sessions: [u128; 2]) {
-        self.state.write().identities.double(id, sessions);
+    pub(in crate::raft) fn mark_duplicates(&self, id: u64, sessions: [u128; 2]) {
+        self.state.write().identities.mark_duplicates(id, sessions);
         self.changes.send_replace(());
     }
 
-    /// Node `id` has lost confirmed entries: from now on, any data that it has counts as other data.
-    pub(in crate::raft) async fn disown(&self, id: u64) -> Result<(), String> {
+    /// Records that node `id` has lost confirmed entries. From now on, every process with that id is
+    /// classified as [`Found::OtherData`].
+    pub(in crate::raft) async fn mark_data_lost(&self, id: u64) -> Result<(), String> {
         let _recording = self.recording.lock().await;
-        self.state.write().identities.disown(id);
+        self.state.write().identities.mark_data_lost(id);
         self.changes.send_replace(());
         let recorded = self.state.read().identities.to_record();
         self.record(move |log, path| identity_records::record_met(log, &recorded, path))
@@ -449,11 +446,11 @@ impl Local {
 
     /// Resolves once a connection to or from node `id` has to close: this session of the node, or
     /// its certificate, is no longer accepted.
-    pub(in crate::raft) fn unwelcome(
+    pub(in crate::raft) fn until_rejected(
         self: &Arc<Self>,
         id: u64,
         session: u128,
-        shown: Option<Shown>,
+        shown: Option<PeerCertificates>,
     ) -> impl Future<Output = ()> + Send + 'static {
         let (local, mut changes) = (Arc::clone(self), self.changes.subscribe());
         let distrusted = self.tls.as_ref().zip(shown);

@@ -180,14 +180,14 @@ impl PeerIdentities {
     }
 
     /// These processes of node `id` run at once.
-    pub(in crate::raft) fn double(&mut self, id: u64, sessions: [u128; 2]) {
+    pub(in crate::raft) fn mark_duplicates(&mut self, id: u64, sessions: [u128; 2]) {
         if let Some(holder) = self.0.get_mut(&id) {
             holder.doubled = sessions.to_vec();
         }
     }
 
     /// Node `id` has lost confirmed entries: from now on, any data that it has counts as other data.
-    pub(in crate::raft) fn disown(&mut self, id: u64) {
+    pub(in crate::raft) fn mark_data_lost(&mut self, id: u64) {
         let holder = self.0.entry(id).or_default();
         (holder.incarnation, holder.recorded) = (LOST, true);
     }
@@ -266,7 +266,7 @@ mod tests {
         identities.take(2, process(7, 2));
         assert_eq!(identities.find(2, process(7, 1), &[]), Found::Earlier);
         assert!(!identities.is_welcome(2, 1) && identities.is_welcome(2, 2));
-        identities.double(2, [1, 2]);
+        identities.mark_duplicates(2, [1, 2]);
         assert_eq!(identities.find(2, process(7, 2), &[]), Found::Doubled);
         assert_eq!(identities.find(2, process(7, 1), &[]), Found::Doubled);
         assert!(!identities.is_welcome(2, 2));
@@ -319,7 +319,7 @@ mod tests {
     fn a_node_that_lost_confirmed_entries_always_counts_as_other_data() {
         let mut identities = PeerIdentities::default();
         identities.take(2, process(7, 1));
-        identities.disown(2);
+        identities.mark_data_lost(2);
         assert_eq!(identities.find(2, process(7, 1), &[]), Found::OtherData);
         assert_eq!(identities.to_record(), BTreeMap::from([(2, LOST)]));
         assert!(!identities.is_welcome(2, 1));

@@ -2,7 +2,7 @@
 //!
 //! Certificates come from files, or from the secret: every node derives the same authority from the
 //! secret, and signs a certificate for itself. Such a certificate proves that the node knows the
-//! secret; nothing else differs. For the reasons, see `docs/design.md`.
+//! secret. In all other ways it works like one from a file. For the reasons, see `docs/design.md`.
 //!
 //! Invariants:
 //!
@@ -58,16 +58,16 @@ struct Current {
 }
 
 /// A connection and the peer's certificates; `None` without TLS.
-pub(in crate::raft) type Secured = (Box<dyn Connection>, Option<Shown>);
+pub(in crate::raft) type Secured = (Box<dyn Connection>, Option<PeerCertificates>);
 
 /// The certificates that a peer has shown, and when.
 #[derive(Clone)]
-pub(in crate::raft) struct Shown {
+pub(in crate::raft) struct PeerCertificates {
     chain: Arc<[CertificateDer<'static>]>,
     at: UnixTime,
 }
 
-impl Shown {
+impl PeerCertificates {
     fn new(chain: Option<&[CertificateDer<'_>]>) -> Self {
         let chain = chain.unwrap_or_default();
         Self {
@@ -99,7 +99,8 @@ impl Tls {
         Ok((tls, doubts))
     }
 
-    /// As [`Self::load`], for new connections, and to find those that would be refused now.
+    /// Loads the configuration again, like [`Self::load`]. New connections use it, and
+    /// [`Self::distrusted`] checks existing connections against it.
     pub(in crate::raft) fn reload(&self, protection: &Protection) -> Result<Vec<String>, TlsError> {
         let (current, doubts) = read(self.id, protection)?;
         self.current.send_replace(Arc::new(current));
@@ -115,7 +116,7 @@ impl Tls {
         let name = ServerName::try_from(name_of(id)).map_err(io::Error::other)?;
         let connector = self.current.borrow().connector.clone();
         let stream = connector.connect(name, stream).await?;
-        let shown = Shown::new(stream.get_ref().1.peer_certificates());
+        let shown = PeerCertificates::new(stream.get_ref().1.peer_certificates());
         Ok((Box::new(stream), Some(shown)))
     }
 
@@ -123,7 +124,7 @@ impl Tls {
     pub(in crate::raft) async fn accept(&self, stream: Box<dyn Connection>) -> io::Result<Secured> {
         let acceptor = self.current.borrow().acceptor.clone();
         let stream = acceptor.accept(stream).await?;
-        let shown = Shown::new(stream.get_ref().1.peer_certificates());
+        let shown = PeerCertificates::new(stream.get_ref().1.peer_certificates());
         Ok((Box::new(stream), Some(shown)))
     }
 
@@ -162,7 +163,7 @@ impl Tls {
     /// expired since then stays accepted: it was valid when it was shown.
     pub(in crate::raft) fn distrusted(
         &self,
-        shown: Shown,
+        shown: PeerCertificates,
     ) -> impl Future<Output = ()> + Send + 'static {
         let mut current = self.current.subscribe();
         async move {
@@ -289,7 +290,8 @@ fn from_secret(id: u64, secret: &Secret, second: Option<&Secret>) -> Result<Mate
     })
 }
 
-/// An error in the derivation. No secret that the configuration accepts can cause it.
+/// Wraps an error from deriving the certificates. This cannot happen with a secret that the
+/// configuration accepts.
 fn derivation(error: &dyn std::fmt::Display) -> TlsError {
     TlsError::Derived(rustls::Error::General(error.to_string()))
 }

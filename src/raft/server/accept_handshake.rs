@@ -9,7 +9,7 @@ use crate::format::peer::{Hello, Process, Purpose, Verdict};
 use crate::format::versions;
 use crate::raft::network::handshake::{Agreed, HandshakeError, cut, read, unfit, write};
 use crate::raft::network::peer_identities::{Found, doubled, older_copy, other_data};
-use crate::raft::network::tls::{Shown, name_of};
+use crate::raft::network::tls::{PeerCertificates, name_of};
 use crate::raft::network::{Local, Peers};
 
 /// The timeout for identifying the process at a node's address: less than the connecting peer waits.
@@ -19,7 +19,7 @@ const IDENTIFY_TIME: Duration = Duration::from_millis(700);
 pub(in crate::raft) async fn answer<S>(
     stream: &mut S,
     peers: &Peers,
-    shown: Option<&Shown>,
+    shown: Option<&PeerCertificates>,
 ) -> Result<Option<(u64, Agreed)>, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -112,7 +112,7 @@ where
         }
     }
     if let Some(beside) = beside.filter(|beside| *beside != process.session) {
-        local.double(from, [beside, process.session]);
+        local.mark_duplicates(from, [beside, process.session]);
         let other = Process {
             session: beside,
             ..process
@@ -158,7 +158,11 @@ fn in_use_already(id: u64) -> String {
 }
 
 /// The protocol that both speak, and the cluster that both belong to.
-fn identities(hello: &Hello, local: &Local, shown: Option<&Shown>) -> Result<Common, Verdict> {
+fn identities(
+    hello: &Hello,
+    local: &Local,
+    shown: Option<&PeerCertificates>,
+) -> Result<Common, Verdict> {
     let refused = |why| Err(Verdict::Refused(why));
     let Some(protocol) = versions::common_protocol(hello.protocols) else {
         let ([lowest, highest], [from, to]) = (hello.protocols, versions::protocols());

@@ -17,7 +17,7 @@ use super::{Service, accept_handshake};
 use crate::format::peer::Process;
 use crate::raft::network::CONNECT_TIME;
 use crate::raft::network::handshake::{Agreed, HandshakeError};
-use crate::raft::network::tls::Shown;
+use crate::raft::network::tls::PeerCertificates;
 use crate::raft::transport::Connection;
 use crate::telemetry::{Chain, events};
 
@@ -30,7 +30,7 @@ pub(super) struct IdentifiedPeer {
     pub(super) id: u64,
     pub(super) process: Process,
     pub(super) stream: Box<dyn Connection>,
-    pub(super) shown: Option<Shown>,
+    pub(super) shown: Option<PeerCertificates>,
 }
 
 /// A handshake that is under way.

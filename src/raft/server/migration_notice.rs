@@ -74,7 +74,7 @@ pub async fn announce_migration(
 
 async fn listen(options: &Options) -> Result<(Arc<Local>, Box<dyn Listener>), StartError> {
     let mut local = Local::new(options.id);
-    local.reach_by(Arc::clone(&options.transport));
+    local.set_transport(Arc::clone(&options.transport));
     let protection = options.protection.clone();
     // On a blocking thread, because this reads certificate files.
     let protected = blocking(move || {

@@ -126,7 +126,7 @@ async fn connection(known: IdentifiedPeer, service: Arc<Service>) {
     // Held until the connection ends: a stop waits for that.
     let _open = service.leaving.subscribe();
     let left = service.left();
-    let unwelcome = service.local().unwelcome(from, process.session, shown);
+    let unwelcome = service.local().until_rejected(from, process.session, shown);
     let (closing, is_closing) = watch::channel(false);
     let leaving = async {
         tokio::select! {

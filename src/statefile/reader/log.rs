@@ -12,7 +12,7 @@ impl Source {
         self.rows_of(tables::RAFT_LOG)
     }
 
-    /// Hands every entry to `sink`, in order, until it returns [`StopScan`].
+    /// Hands every entry to `sink`, in order, until it returns [`StopScan`](super::StopScan).
     pub(crate) fn scan_entries(&self, sink: EntrySink<'_>) -> Result<(), SourceError> {
         match self.redb()?.scan_entries(tables::RAFT_LOG, sink) {
             Ok(()) | Err(EngineError::Stopped) => Ok(()),

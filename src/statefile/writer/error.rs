@@ -7,7 +7,7 @@ use crate::format::sqlite::OpenError;
 use crate::fs::durable::DurableError;
 use crate::statefile::reader::SourceError;
 
-/// Why the copy could not be made or does not agree.
+/// Why the copy could not be made, or does not match its source.
 #[derive(Debug, thiserror::Error)]
 pub enum TargetError {
     /// A file operation failed.

@@ -101,7 +101,7 @@ async fn a_connection_that_is_never_made_is_no_handshake_that_broke_off() {
         }
     }
     let mut local = local(1, "c");
-    local.reach_by(Arc::new(Silent));
+    local.set_transport(Arc::new(Silent));
     let time_limit = Duration::from_secs(60);
     let linked = peers(local).link(2, "127.0.0.1:7000", time_limit).await;
     let why = Chain(&linked.map(drop).unwrap_err()).to_string();
