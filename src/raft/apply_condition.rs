@@ -289,23 +289,38 @@ pub(super) struct DiskProgress {
     pub(super) hangs: bool,
     /// The stall that the text log and `/health` report, unless the reason is a full disk or a lock.
     pub(super) stall: Option<Stall>,
-    /// Set while no leader is known and this node's votes come too late to elect one.
-    pub(super) slow_votes: Option<SlowVotes>,
+    /// A lesser fault of the disk, which holds up no write by itself.
+    pub(super) slow: Option<SlowDisk>,
 }
 
-/// How long a vote takes to become durable.
+/// What a disk is too slow for.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct SlowVotes(pub(super) Duration);
+pub(super) enum SlowDisk {
+    /// No leader is known, and a vote takes this long to become durable: too long to elect one.
+    Votes(Duration),
+    /// No read has ended for this long.
+    Reads(Duration),
+}
 
-impl fmt::Display for SlowVotes {
+impl fmt::Display for SlowDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let took = milliseconds(self.0);
-        write!(
-            f,
-            "the disk is too slow for an election: a vote takes {took} ms to sync. Repair the disk, \
-             or set raft.election_timeout_ms = {} on all nodes and restart them",
-            (5 * took).next_multiple_of(1000).min(ELECTION_MS.1)
-        )
+        match *self {
+            Self::Votes(took) => write!(
+                f,
+                "the disk is too slow for an election: a vote takes {} ms to sync. Repair the disk, \
+                 or set raft.election_timeout_ms = {} on all nodes and restart them",
+                milliseconds(took),
+                // That leaves a third of the time for a vote to spare.
+                (5 * milliseconds(took))
+                    .next_multiple_of(1000)
+                    .min(ELECTION_MS.1)
+            ),
+            Self::Reads(waited) => write!(
+                f,
+                "the disk does not answer: a read has waited for it for {:.1} s",
+                waited.as_secs_f64()
+            ),
+        }
     }
 }
 

@@ -206,8 +206,8 @@ impl WriteGate {
     /// Describes the disk stall, if there is one or was one a moment ago.
     fn stalled(&self) -> Option<String> {
         let disk_progress = self.condition.disk_progress();
-        let slow_votes = disk_progress.slow_votes.map(|slow| self.with_node_id(slow));
-        slow_votes.or_else(|| disk_progress.stall.map(|stall| self.with_node_id(stall)))
+        let stall = disk_progress.stall.map(|stall| self.with_node_id(stall));
+        stall.or_else(|| disk_progress.slow.map(|slow| self.with_node_id(slow)))
     }
 
     /// Resolves with the reason when applying has been blocked for so long that requests give up.

@@ -1,9 +1,9 @@
 //! Detects a disk that hangs or takes seconds for a sync, so that another node can lead.
 //!
-//! The log, the state machine and reads each count requested and completed operations. If one of
-//! them completes nothing for an election timeout while work is pending, this node has *stalled*.
-//! The check costs nothing, and it covers every cause: a disk that hangs, a full disk, a lock held
-//! by another process.
+//! The log and the state machine each count requested and completed operations. If one of them
+//! completes nothing for an election timeout while work is pending, this node has *stalled*. The
+//! check costs nothing, and it covers every cause: a disk that hangs, a full disk, a lock held by
+//! another process.
 //!
 //! - A leader that has stalled, or whose disk is nearly full, hands leadership over if another
 //!   voter could lead, and the voters whose disks accept writes are a majority without the leader.
@@ -13,7 +13,8 @@
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for [`CALM`]
 //!   election timeouts: a disk that takes seconds for each sync is one stall. Full disks and locks
 //!   are logged where they are detected (`apply_condition`).
-//! - Shorter syncs can still be too slow for an election (`votes`). That is reported, too.
+//! - Two lesser faults are only reported: syncs that are too slow for an election (`votes`), and reads
+//!   that do not end. A sound disk may need seconds for many cold keys, so reads stop no write.
 
 use std::cmp::max_by_key;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Raft;
 use super::WriteGate;
-use super::apply_condition::{SlowVotes, Stall};
+use super::apply_condition::{SlowDisk, Stall};
 use super::leadership_transfer::{self, is_leader};
 use super::network::Peers;
 use super::vote_lease::VoteLease;
@@ -41,6 +42,9 @@ const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 const POLLS_PER_TIMEOUT: u32 = 10;
 /// A stall is over after this many stall timeouts in which nothing hangs.
 const CALM: u32 = 3;
+
+/// Reads count as slow when none has ended for this long.
+const SLOW_READ: Duration = Duration::from_secs(5);
 
 /// One part of the node, and for how long it has done nothing.
 struct ProgressTracker {
@@ -120,7 +124,7 @@ impl Watch {
         let stands_from = self.vote_lease.stands_from(self.election);
         let mut log = ProgressTracker::new("the Raft log");
         let mut machine = ProgressTracker::new("the state machine");
-        let mut reads = ProgressTracker::new("a read");
+        let mut reads = ProgressTracker::new("reads");
         let (mut last_poll, mut hung) = (Instant::now(), None);
         let mut next_transfer = last_poll;
         loop {
@@ -133,8 +137,7 @@ impl Watch {
             log.advance(self.gate.log.work(), passed);
             machine.advance(condition.applying.work(), passed);
             reads.advance(condition.reading.work(), passed);
-            let longest_idle = max_by_key(&reads, &machine, |part| part.idle);
-            let longest_idle = max_by_key(longest_idle, &log, |part| part.idle);
+            let longest_idle = max_by_key(&machine, &log, |part| part.idle);
             let (part, idle) = (longest_idle.name, longest_idle.idle);
             let hangs = idle >= longest;
             if hangs {
@@ -142,7 +145,7 @@ impl Watch {
             }
             let is_over = hung.is_none_or(|last| now - last > CALM * longest);
             self.report_stall(part, idle, hangs, is_over);
-            self.report_slow_votes();
+            self.report_slow_disk(reads.idle);
             condition.note(|disk_progress| {
                 disk_progress.falters = idle >= longest / 2;
                 disk_progress.log_falters = log.idle >= longest / 2;
@@ -167,21 +170,34 @@ impl Watch {
         }
     }
 
-    /// Records whether slow votes keep the cluster without a leader, and logs when that begins.
-    fn report_slow_votes(&self) {
+    /// Records whether votes or reads are too slow, and logs when that begins and ends.
+    fn report_slow_disk(&self, reads_idle: Duration) {
+        let (condition, dir) = (&self.gate.condition, self.gate.space.dir().display());
+        let before = condition.disk_progress();
+        // These explain it, and are logged by themselves.
+        if before.stall.is_some() || self.gate.waits_for_space().is_some() {
+            return;
+        }
         let leader = self.raft.server_metrics().borrow_watched().current_leader;
-        let took = self.votes.too_slow(self.election);
-        let slow = took.filter(|_| leader.is_none()).map(SlowVotes);
-        let condition = &self.gate.condition;
-        if let (Some(slow), None) = (slow, condition.disk_progress().slow_votes) {
-            tracing::warn!(
+        let votes = self.votes.too_slow(self.election);
+        let votes = votes.filter(|_| leader.is_none()).map(SlowDisk::Votes);
+        let slow = votes.or((reads_idle >= SLOW_READ).then_some(SlowDisk::Reads(reads_idle)));
+        match (before.slow, slow) {
+            (None, Some(slow)) => tracing::warn!(
                 target: "aspen::storage",
                 MESSAGE_ID = events::DISK_STALLED,
-                ASPEN_DATA_DIR = %self.gate.space.dir().display(),
-                "No leader is elected, and {slow}"
-            );
+                ASPEN_DATA_DIR = %dir,
+                "In {dir}, {slow}"
+            ),
+            (Some(_), None) => tracing::info!(
+                target: "aspen::storage",
+                MESSAGE_ID = events::DISK_ANSWERS,
+                ASPEN_DATA_DIR = %dir,
+                "The disk holds up no election and no read any more"
+            ),
+            _ => {}
         }
-        condition.note(|disk_progress| disk_progress.slow_votes = slow);
+        condition.note(|disk_progress| disk_progress.slow = slow);
     }
 
     /// Records a stall, and logs when it begins and ends.

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::election_timing::VOTE_TIME;
 
-/// Election timeouts without a new vote after which the last ones say nothing about the disk.
+/// Election timeouts after which a vote says nothing about the disk any more.
 const REMEMBERED: u32 = 5;
 
 /// A cheap handle.
@@ -23,10 +23,15 @@ pub(super) struct Votes(Arc<watch::Sender<Saving>>);
 struct Saving {
     /// Votes for other nodes that are not durable yet.
     pending: usize,
-    /// How long the last two votes took to become durable.
-    took: [Duration; 2],
-    /// When the last one did.
-    durable_at: Option<Instant>,
+    /// The last two votes that became durable, the later one last.
+    last: [Option<Saved>; 2],
+}
+
+#[derive(Clone, Copy)]
+struct Saved {
+    at: Instant,
+    /// Without the time in which it waited for the vote before it.
+    took: Duration,
 }
 
 impl Votes {
@@ -37,8 +42,9 @@ impl Votes {
         move || {
             saving.send_modify(|saving| {
                 saving.pending -= usize::from(is_for_other);
-                saving.took = [saving.took[1], began.elapsed()];
-                saving.durable_at = Some(Instant::now());
+                let (at, before) = (Instant::now(), saving.last[1]);
+                let took = at - before.map_or(began, |before| began.max(before.at));
+                saving.last = [before, Some(Saved { at, took })];
             });
         }
     }
@@ -55,9 +61,11 @@ impl Votes {
     /// How long votes take at least, if that is longer than a candidate waits. One slow sync is not
     /// enough.
     pub(super) fn too_slow(&self, election: Duration) -> Option<Duration> {
-        let saving = self.0.borrow();
-        let took = saving.took[0].min(saving.took[1]);
-        let is_recent = saving.durable_at?.elapsed() < took + REMEMBERED * election;
+        let [Some(first), Some(second)] = self.0.borrow().last else {
+            return None;
+        };
+        let took = first.took.min(second.took);
+        let is_recent = first.at.elapsed() < 2 * took + REMEMBERED * election;
         (is_recent && took > VOTE_TIME.of(election)).then_some(took)
     }
 }

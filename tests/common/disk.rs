@@ -270,23 +270,26 @@ pub(crate) fn inject_fault(
     let mut found = Vec::new();
     if names.is_empty() {
         strace.arg("-fp").arg(pid.to_string());
-        found.push(PathBuf::from(format!("/proc/{pid}/status")));
     }
     for task in std::fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
         let task = task.unwrap();
         let name = std::fs::read_to_string(task.path().join("comm")).unwrap_or_default();
         if names.contains(&name.trim()) {
             strace.arg("-p").arg(task.file_name());
-            found.push(task.path().join("status"));
+        } else if !names.is_empty() {
+            continue;
         }
+        found.push(task.path().join("status"));
     }
-    assert_eq!(found.len(), names.len().max(1), "no threads {names:?}");
+    assert!(
+        names.is_empty() || found.len() == names.len(),
+        "no threads {names:?}"
+    );
     let mut faulty = FaultyDisk(strace.spawn().unwrap());
     let is_traced = |status: &PathBuf| {
+        // A thread that has ended is not waited for.
         let status = std::fs::read_to_string(status).unwrap_or_default();
-        status
-            .lines()
-            .any(|line| line.starts_with("TracerPid:") && !line.ends_with("\t0"))
+        !status.lines().any(|line| line == "TracerPid:\t0")
     };
     while !found.iter().all(is_traced) {
         assert_eq!(faulty.0.try_wait().unwrap(), None, "strace ended");

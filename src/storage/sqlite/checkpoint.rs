@@ -52,6 +52,8 @@ const EMPTY_PIECE_TIME: Duration = Duration::from_micros(50);
 const READER_WAIT: Duration = Duration::from_millis(20);
 /// How long a manual checkpoint retries, including the time that it waits for other checkpoints.
 const MANUAL_WAIT: Duration = Duration::from_secs(5);
+/// It tries at least this long: longer than this node's own reads take.
+const MIN_MANUAL_WAIT: Duration = Duration::from_millis(500);
 /// The pause between two tries of a manual checkpoint.
 const MANUAL_PAUSE: Duration = Duration::from_millis(50);
 /// After this time without a commit, the log is emptied.
@@ -247,6 +249,7 @@ impl Database {
         gently: bool,
         began: Instant,
     ) -> Result<Done, StorageError> {
+        let least = Instant::now() + MIN_MANUAL_WAIT;
         loop {
             let done = self.run(files, last, gently)?;
             if done.complete {
@@ -255,7 +258,7 @@ impl Database {
             if self.wal_monitor.stopped() {
                 return Err(StorageError::Closed);
             }
-            if began.elapsed() >= MANUAL_WAIT {
+            if Instant::now() >= least.max(began + MANUAL_WAIT) {
                 return Err(self.pinned());
             }
             std::thread::sleep(MANUAL_PAUSE);

@@ -6,6 +6,7 @@
 //! this process's own locks on it.
 
 use std::collections::BTreeSet;
+use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
@@ -63,7 +64,10 @@ fn named(process: u32) -> String {
 
 #[allow(clippy::disallowed_methods)] // the kernel makes these files
 fn kernel_text(path: &str) -> std::io::Result<String> {
-    std::fs::read_to_string(path)
+    // In few reads: the kernel skips a line if a lock is released between two of them.
+    let mut text = String::with_capacity(64 << 10);
+    std::fs::File::open(path)?.read_to_string(&mut text)?;
+    Ok(text)
 }
 
 /// A POSIX lock on some bytes of a file.
