@@ -2,8 +2,8 @@
 //!
 //! A connection over the limit gets one answer and is closed. If it stayed in the backlog, its
 //! client would wait and not try another node. The answer is 503, except for monitoring: a
-//! supervisor that gets no answer would kill the node. Only a few such connections are answered at
-//! a time, because the handshake is the largest cost; the others are closed without an answer.
+//! supervisor that gets no answer would kill the node. Only a few such connections are open at a
+//! time. A new one closes the oldest, so that silent connections do not keep a probe out.
 //!
 //! Failure points:
 //! - There are no descriptors or no memory for another connection: this is logged now and then, and
@@ -15,6 +15,7 @@
 //! - Accepting fails permanently: [`serve`] returns the error.
 //! - [`serve`] is dropped: accepting ends, and connections stop as in a requested stop.
 
+use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::pin;
@@ -25,7 +26,8 @@ use axum::Router;
 use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
 use super::access::Access;
@@ -38,7 +40,7 @@ use crate::telemetry::{counters, events};
 
 /// The pauses after accepting has failed, first and longest.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
-/// Connections over the limit that get an answer at a time; more are just closed.
+/// Connections over the limit that are open at a time.
 const MAX_OVER: usize = 64;
 /// How often to log that connections are rejected, or cannot be accepted.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -74,6 +76,8 @@ pub(super) async fn serve(
         counters::CONNECTION_LIMIT.set(most as u64);
         if connections.receiver_count() >= most {
             full.answer_once(stream, most);
+            // A connection that was closed for this one frees its descriptor only when its task runs.
+            yield_now().await;
             continue;
         }
         let (router, guard, access) = (router.clone(), Arc::clone(&guard), access.clone());
@@ -174,7 +178,8 @@ where
 struct Full {
     log_limit: RateLimit,
     count: u64,
-    places: Arc<Semaphore>,
+    /// The tasks of these connections, the oldest first.
+    open: VecDeque<AbortHandle>,
     guard: Arc<RequestGuard>,
     router: Router,
     access: Access,
@@ -192,7 +197,7 @@ impl Full {
         Ok(Self {
             log_limit: RateLimit::new(LOG_INTERVAL),
             count: 0,
-            places: Arc::new(Semaphore::new(MAX_OVER)),
+            open: VecDeque::new(),
             guard: Arc::new(guard),
             router: router.clone(),
             access: access.clone(),
@@ -217,18 +222,21 @@ impl Full {
                 self.count
             );
         }
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
+        self.open.retain(|task| !task.is_finished());
+        if self.open.len() >= MAX_OVER
+            && let Some(oldest) = self.open.pop_front()
+        {
+            oldest.abort();
             Code::TooManyConnections.count();
-            return;
-        };
+        }
         let (router, guard) = (self.router.clone(), Arc::clone(&self.guard));
         let (access, times) = (self.access.clone(), self.times);
-        tokio::spawn(async move {
-            let _place = place;
+        let task = tokio::spawn(async move {
             // A server stop does not wait for this connection.
             let (_serving, mut stopping) = watch::channel(false);
             serve_one(stream, router, guard, &access, times, &mut stopping).await;
         });
+        self.open.push_back(task.abort_handle());
     }
 }
 

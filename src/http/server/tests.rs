@@ -311,6 +311,23 @@ async fn over_the_limit_a_connection_is_told_so_and_the_limit_can_be_raised() {
     server.stop().await;
 }
 
+/// They held all places, and most probes of a supervisor got no answer.
+#[tokio::test]
+async fn silent_connections_over_the_limit_keep_no_later_one_from_its_answer() {
+    let mut settings = settings();
+    settings.max_connections = 1;
+    let server = start(LONG_TIMEOUTS, &settings).await;
+    let mut silent = Vec::new();
+    for _ in 0..=MAX_OVER {
+        silent.push(server.connect().await);
+    }
+    let answer = server.ask(GET).await;
+    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    assert_eq!(rest(&mut silent[1]).await, "");
+    drop(silent);
+    server.stop().await;
+}
+
 #[tokio::test]
 async fn a_stop_waits_for_answers_and_for_nothing_else() {
     let times = Timeouts {
