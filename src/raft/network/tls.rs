@@ -227,7 +227,7 @@ fn read(id: u64, protection: &Protection) -> Result<(Current, Vec<String>), TlsE
 }
 
 fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
-    let own = certificate::own(&files.certificate, &files.key, NAMES, SystemTime::now())?;
+    let mut own = certificate::own(&files.certificate, &files.key, NAMES, SystemTime::now())?;
     if !own.chain.first().is_some_and(|own| names(own, id)) {
         return Err(TlsError::NotThisNode {
             path: files.certificate.clone(),
@@ -264,10 +264,23 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
             .verify_client_cert(first, rest, UnixTime::now())
             .err()
     };
-    if refusal(&*without_lists).is_none()
+    let unlisted = refusal(&*without_lists);
+    if unlisted.is_none()
         && refusal(&*clients).is_some_and(|why| why != CertificateError::Revoked.into())
     {
         return Err(TlsError::RevokedByOther(path()));
+    }
+    // Old connections stay open, so this would show only when a node restarts.
+    if let Some(rustls::Error::InvalidCertificate(
+        CertificateError::UnknownIssuer | CertificateError::BadSignature,
+    )) = unlisted
+    {
+        own.doubts.push(format!(
+            "no authority in {} has signed {}: nodes with the same cluster.tls_ca refuse every new \
+             connection of this node",
+            files.ca.display(),
+            files.certificate.display()
+        ));
     }
     Ok(Material {
         own,

@@ -204,6 +204,21 @@ fn a_node_does_not_start_with_a_certificate_that_is_not_its_own() {
     }
 }
 
+/// A reload took it without a word, and the next node that restarted could not come back.
+#[test]
+fn a_certificate_that_no_authority_of_the_node_has_signed_is_warned_of() {
+    let (ours, other) = (Authority::new(), Authority::new());
+    other.sign(1, "node-1.aspen", 4000);
+    let is_warned_of = |files| {
+        let warnings = Local::new(1).configure_tls(&Protection::Certificates(files));
+        warnings.unwrap().concat().contains("no authority in")
+    };
+    let mut files = other.files(1);
+    assert!(!is_warned_of(files.clone()));
+    files.ca = ours.files(1).ca;
+    assert!(is_warned_of(files));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_shows_the_certificate_of_another_one_is_not_connected_to() {
     let cluster = with_tls().await;
