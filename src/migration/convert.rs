@@ -343,6 +343,7 @@ fn copy_and_verify(
     let metadata = source.metadata()?;
     observer.event(&Event::Metadata(&metadata));
     observer.event(&Event::Creating);
+    observer.work(Phase::Copy, 0, rows);
     observer.event(&Event::Copying);
     let copying = Instant::now();
     let (temporary, read) = copy(source, rows, &metadata, request, control)?;
