@@ -1,0 +1,51 @@
+//! The warnings of routine checkpoints.
+
+#![allow(clippy::unwrap_used)]
+use super::*;
+use crate::telemetry::tests::text_of;
+
+/// How many warnings follow a checkpoint that left a log of `bytes`.
+fn warnings(report: &mut Report, complete: bool, bytes: u64) -> usize {
+    let sizes = Sizes {
+        database: 0,
+        wal: Some(bytes),
+    };
+    let done = Done {
+        complete,
+        pages: 1,
+        copied: 1,
+        before: sizes,
+        after: sizes,
+        took: Duration::ZERO,
+        held: Duration::ZERO,
+    };
+    text_of("warn", || report.take(Ok(done), Path::new("s.db"))).len()
+}
+
+#[test]
+fn a_log_that_a_reader_makes_long_is_warned_of_once_until_it_was_short_again() {
+    let mut report = Report::default();
+    assert_eq!(warnings(&mut report, false, PINNED_BYTES), 0);
+    for _ in 0..2 {
+        assert_eq!(warnings(&mut report, false, PINNED_BYTES + 1), 1);
+        assert_eq!(warnings(&mut report, false, PINNED_BYTES + 2), 0);
+        assert_eq!(warnings(&mut report, true, 0), 0);
+    }
+}
+
+#[test]
+fn a_table_of_another_program_is_warned_of_once_while_the_node_serves() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state-machine.db");
+    crate::statefile::writer::sqlite::create_empty(&path).unwrap();
+    let (connection, mut report) = (Connection::open(&path).unwrap(), Report::default());
+    let mut warnings = || {
+        let checked = schema::check(&connection, &path);
+        text_of("warn", || report.warn_of_others(checked, &path)).len()
+    };
+    assert_eq!(warnings(), 0);
+    let tool = Connection::open(&path).unwrap();
+    tool.execute_batch("CREATE TABLE _litestream_lock(id INTEGER)")
+        .unwrap();
+    assert_eq!([warnings(), warnings()], [1, 0]);
+}
