@@ -20,7 +20,7 @@
 //! On a runtime with one thread the caller does the work itself. Then everything happens in one
 //! order, which simulated clusters rely on.
 
-#![allow(clippy::disallowed_methods)] // this is the place for them
+#![allow(clippy::disallowed_methods)] // only this module may call them
 
 use std::cell::Cell;
 use std::ffi::CStr;
@@ -45,25 +45,25 @@ thread_local! {
 pub(crate) struct Lane {
     /// The name of its threads.
     name: &'static CStr,
-    places: Semaphore,
+    permits: Semaphore,
 }
 
 /// Reads for clients. More than `cluster.sqlite.pool_size` of them wait for a connection anyway.
-pub(crate) static READS: Lane = Lane::of(c"read", 64);
+pub(crate) static READS: Lane = Lane::new(c"read", 64);
 /// Pages of keys. Each may hold a value of 8 MiB that the memory budget for answers does not count yet.
-pub(crate) static SCANS: Lane = Lane::of(c"scan", 8);
+pub(crate) static SCANS: Lane = Lane::new(c"scan", 8);
 /// Requests of operators, which may take minutes.
-pub(crate) static OPERATORS: Lane = Lane::of(c"operator", 16);
+pub(crate) static OPERATORS: Lane = Lane::new(c"operator", 16);
 /// Files of the Raft log, and files that are sent to peers or received from them.
-static FILES: Lane = Lane::of(c"files", 64);
+static FILES: Lane = Lane::new(c"files", 64);
 /// Sizes and free space, for status and health. If the disk hangs, it blocks one thread only.
-pub(crate) static SIZES: Lane = Lane::of(c"sizes", 1);
+pub(crate) static SIZES: Lane = Lane::new(c"sizes", 1);
 /// The kernel's information about the process.
-pub(crate) static PROCESS: Lane = Lane::of(c"process", 4);
+pub(crate) static PROCESS: Lane = Lane::new(c"process", 4);
 /// Names of hosts. A name server that does not answer holds a thread for up to half a minute.
-pub(crate) static NAMES: Lane = Lane::of(c"names", 16);
+pub(crate) static NAMES: Lane = Lane::new(c"names", 16);
 /// See [`compute`].
-static COMPUTE: Lane = Lane::of(c"compute", 4);
+static COMPUTE: Lane = Lane::new(c"compute", 4);
 
 /// The sum of the limits of all lanes, plus 32 for background work ([`in_background`]).
 pub(crate) const MAX_THREADS: usize = 64 + 8 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
@@ -72,10 +72,10 @@ pub(crate) const MAX_THREADS: usize = 64 + 8 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
 const SMALL_BYTES: usize = 256 << 10;
 
 impl Lane {
-    const fn of(name: &'static CStr, places: usize) -> Self {
+    const fn new(name: &'static CStr, permits: usize) -> Self {
         Self {
             name,
-            places: Semaphore::const_new(places),
+            permits: Semaphore::const_new(permits),
         }
     }
 
@@ -89,17 +89,17 @@ impl Lane {
             return Ok(work());
         }
         // The semaphore is never closed. The thread keeps its permit even if the caller stops waiting.
-        let place = self.places.acquire().await.ok();
+        let permit = self.permits.acquire().await.ok();
         spawn_blocking(move || {
-            let _place = place;
-            does(self.name, work)
+            let _permit = permit;
+            run_named(self.name, work)
         })
         .await
     }
 }
 
 /// Runs `work` on the current thread, which it names and marks as allowed to block.
-fn does<T>(name: &'static CStr, work: impl FnOnce() -> T) -> T {
+fn run_named<T>(name: &'static CStr, work: impl FnOnce() -> T) -> T {
     if THREAD_NAME.replace(Some(name)) != Some(name) {
         // The name is only for people who inspect the threads.
         let _ = prctl::set_name(name);
@@ -113,7 +113,7 @@ fn does<T>(name: &'static CStr, work: impl FnOnce() -> T) -> T {
 /// Does `work` on this thread, which a test may block.
 #[cfg(test)]
 pub(crate) fn in_a_test<T>(work: impl FnOnce() -> T) -> T {
-    does(c"test", work)
+    run_named(c"test", work)
 }
 
 /// In debug builds, panics on a thread of the event loop. Code that waits for a disk or a lock
@@ -123,8 +123,11 @@ pub(crate) fn in_a_test<T>(work: impl FnOnce() -> T) -> T {
 pub(crate) fn assert_may_wait() {
     #[cfg(debug_assertions)]
     if let Ok(runtime) = Handle::try_current() {
-        let may = CURRENT_WORK.get().is_some() || is_one_thread(&runtime);
-        assert!(may, "this waits on the event loop; use crate::blocking");
+        let may_block = CURRENT_WORK.get().is_some() || is_one_thread(&runtime);
+        assert!(
+            may_block,
+            "this waits on the event loop; use crate::blocking"
+        );
     }
 }
 
@@ -174,7 +177,7 @@ impl Worker {
         Ok(Self { queue: Some(queue) })
     }
 
-    /// Runs `work` after all earlier jobs, and waits for it. The thread then runs `rest`, which
+    /// Runs `work` after all earlier jobs, and waits for it. The thread then runs `afterwards`, which
     /// only later jobs wait for.
     ///
     /// # Errors
@@ -182,18 +185,18 @@ impl Worker {
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-        rest: impl FnOnce() + Send + 'static,
+        afterwards: impl FnOnce() + Send + 'static,
     ) -> Result<T, WorkerGone> {
         let Some(queue) = &self.queue else {
             let done = work();
-            rest();
+            afterwards();
             return Ok(done);
         };
         let (done, result) = oneshot::channel();
         let job = Box::new(move || {
             // The receiver is gone when the node is stopping.
             let _ = done.send(work());
-            rest();
+            afterwards();
         });
         queue.send(job).map_err(|_| WorkerGone)?;
         result.await.map_err(|_| WorkerGone)
@@ -223,7 +226,7 @@ impl<T: Send + 'static> Deref for DropInBackground<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        #[allow(clippy::expect_used)] // nothing takes it but drop
+        #[allow(clippy::expect_used)] // only `drop` takes the value
         self.0.as_ref().expect("it is there until it is dropped")
     }
 }
@@ -240,7 +243,7 @@ impl<T: Send + 'static> Drop for DropInBackground<T> {
 pub(crate) fn in_background(work: impl FnOnce() + Send + 'static) {
     match Handle::try_current() {
         Ok(runtime) if !is_one_thread(&runtime) && CURRENT_WORK.get().is_none() => {
-            drop(runtime.spawn_blocking(move || does(c"files", work)));
+            drop(runtime.spawn_blocking(move || run_named(c"files", work)));
         }
         _ => work(),
     }
@@ -277,8 +280,8 @@ mod tests {
     async fn hanging_work_blocks_neither_other_lanes_nor_the_event_loop() {
         let (hang, hung) = channel::<()>();
         let hung = Arc::new(Mutex::new(hung));
-        let places = OPERATORS.places.available_permits();
-        let hanging: Vec<_> = (0..=places)
+        let permits = OPERATORS.permits.available_permits();
+        let hanging: Vec<_> = (0..=permits)
             .map(|_| {
                 let hung = Arc::clone(&hung);
                 tokio::spawn(OPERATORS.run(move || hung.lock().unwrap().recv()))

@@ -17,7 +17,7 @@ use crate::fs::{durable, shell};
 
 /// How long before a certificate expires the warnings begin. A working renewal happens earlier:
 /// ACME renews 30 days before expiry.
-pub(crate) const SOON: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+pub(crate) const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
 /// The maximum size of a file in bytes. Revocation lists can be long.
 const MAX_BYTES: u64 = 64 << 20;
@@ -65,7 +65,7 @@ pub enum TlsError {
         source: rustls::Error,
     },
     /// A certificate that cannot serve as a certificate authority.
-    #[error("a certificate in {} cannot vouch for others; put those of the cluster's authorities there", path.display())]
+    #[error("a certificate in {} cannot be used as a certificate authority; put the cluster's CA certificates there", path.display())]
     Authority {
         /// The authorities' file.
         path: PathBuf,
@@ -91,13 +91,13 @@ pub enum TlsError {
     /// With this list, every certificate of an authority would be refused.
     #[error(
         "a list of revoked certificates in {} has the name of this node's authority, but is not signed \
-         by it; give each authority a name of its own (-subj), or make the list anew",
+         by it; give each authority a name of its own (-subj), or create the list again",
         .0.display()
     )]
     RevokedByOther(PathBuf),
     /// A list of revoked certificates that cannot be used.
     #[error(
-        "the list of revoked certificates in {} cannot be used; make it anew (openssl ca -gencrl)",
+        "the list of revoked certificates in {} cannot be used; create it again (openssl ca -gencrl)",
         path.display()
     )]
     Revoked {
@@ -136,47 +136,48 @@ pub(crate) struct OwnCertificate {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
     /// When the certificate expires, in seconds since 1970; 0 if unknown.
-    pub(crate) ends: u64,
-    pub(crate) doubts: Vec<String>,
+    pub(crate) expiry: u64,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// What a file should hold, and the key of the configuration that names it.
 type ConfiguredFile = (&'static str, &'static str);
 
 /// Reads a certificate (with its chain) and its key.
-pub(crate) fn own(
+pub(crate) fn read_own(
     certificate: &Path,
     key: &Path,
     names: Names,
     now: SystemTime,
 ) -> Result<OwnCertificate, TlsError> {
-    let chain: Vec<CertificateDer<'static>> = all(certificate, ("certificate", names.certificate))?;
+    let chain: Vec<CertificateDer<'static>> =
+        read_all(certificate, ("certificate", names.certificate))?;
     let first = chain.first();
-    let ends = first.and_then(ends).map_or(0, |ends| {
-        let since = ends.duration_since(SystemTime::UNIX_EPOCH);
+    let expiry = first.and_then(expiry).map_or(0, |expiry| {
+        let since = expiry.duration_since(SystemTime::UNIX_EPOCH);
         since.map_or(0, |since| since.as_secs())
     });
-    let mut doubts: Vec<_> = first
+    let mut warnings: Vec<_> = first
         .and_then(|own| validity_warning(certificate, own, now))
         .into_iter()
         .collect();
 
-    doubts.extend(first.and_then(|own| authority_warning(certificate, own)));
+    warnings.extend(first.and_then(|own| authority_warning(certificate, own)));
     let wanted = ("private key", names.key);
-    let pem = contents(key, wanted)?;
+    let pem = read_file(key, wanted)?;
     let private = PrivateKeyDer::from_pem_slice(&pem);
-    let private = private.map_err(|source| no_pem(key, wanted, source))?;
-    doubts.extend(permission_warning(key));
+    let private = private.map_err(|source| pem_error(key, wanted, source))?;
+    warnings.extend(permission_warning(key));
     Ok(OwnCertificate {
         chain,
         key: private,
-        ends,
-        doubts,
+        expiry,
+        warnings,
     })
 }
 
 /// Whether a certificate says that it is for servers and for clients.
-pub(crate) fn is_for_both_ends(der: &CertificateDer<'_>) -> bool {
+pub(crate) fn allows_server_and_client_auth(der: &CertificateDer<'_>) -> bool {
     let usages = || {
         let parsed = x509_cert::Certificate::from_der(der).ok()?;
         let (_, usages) = parsed
@@ -200,17 +201,20 @@ pub(crate) fn share_an_issuer(lists: &[CertificateRevocationListDer<'_>]) -> boo
 }
 
 /// Reads certificates or revocation lists. The file must hold at least one.
-pub(crate) fn all<T: PemObject>(path: &Path, wanted: ConfiguredFile) -> Result<Vec<T>, TlsError> {
-    let pem = contents(path, wanted)?;
+pub(crate) fn read_all<T: PemObject>(
+    path: &Path,
+    wanted: ConfiguredFile,
+) -> Result<Vec<T>, TlsError> {
+    let pem = read_file(path, wanted)?;
     let read = T::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
-    let read = read.map_err(|source| no_pem(path, wanted, source))?;
+    let read = read.map_err(|source| pem_error(path, wanted, source))?;
     match read.is_empty() {
-        true => Err(no_pem(path, wanted, pem::Error::NoItemsFound)),
+        true => Err(pem_error(path, wanted, pem::Error::NoItemsFound)),
         false => Ok(read),
     }
 }
 
-fn contents(path: &Path, (what, key): ConfiguredFile) -> Result<Vec<u8>, TlsError> {
+fn read_file(path: &Path, (what, key): ConfiguredFile) -> Result<Vec<u8>, TlsError> {
     let read = durable::read_configured(path, MAX_BYTES + 1).and_then(|bytes| {
         // A truncated revocation list could lack a revoked certificate.
         match bytes.len() as u64 > MAX_BYTES {
@@ -228,7 +232,7 @@ fn contents(path: &Path, (what, key): ConfiguredFile) -> Result<Vec<u8>, TlsErro
     })
 }
 
-fn no_pem(path: &Path, (what, key): ConfiguredFile, source: pem::Error) -> TlsError {
+fn pem_error(path: &Path, (what, key): ConfiguredFile, source: pem::Error) -> TlsError {
     TlsError::Pem {
         path: path.to_owned(),
         what,
@@ -238,19 +242,19 @@ fn no_pem(path: &Path, (what, key): ConfiguredFile, source: pem::Error) -> TlsEr
 }
 
 /// When a certificate expires; `None` if this strict parser rejects it.
-fn ends(der: &CertificateDer<'_>) -> Option<SystemTime> {
+fn expiry(der: &CertificateDer<'_>) -> Option<SystemTime> {
     let parsed = x509_cert::Certificate::from_der(der).ok()?;
     let validity = parsed.tbs_certificate().validity();
     Some(validity.not_after.to_system_time())
 }
 
-/// A warning if the certificate in use has expired or expires soon. `ends` is in seconds since 1970.
-pub(crate) fn about_end(path: &Path, ends: u64, now: SystemTime) -> Option<String> {
-    let ends = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(ends))?;
-    let left = ends.duration_since(now).unwrap_or_default();
+/// A warning if the certificate in use has expired or expires soon. `expiry` is in seconds since 1970.
+pub(crate) fn expiry_warning(path: &Path, expiry: u64, now: SystemTime) -> Option<String> {
+    let expiry = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(expiry))?;
+    let left = expiry.duration_since(now).unwrap_or_default();
     let path = path.display();
     match left.as_secs() / (24 * 60 * 60) {
-        _ if left >= SOON => None,
+        _ if left >= EXPIRY_WARNING_TIME => None,
         0 if left.is_zero() => Some(format!(
             "The certificate in use has expired: clients refuse it; put a newer one into {path} \
              and reload the node"
@@ -301,7 +305,10 @@ fn validity_warning(path: &Path, der: &CertificateDer<'_>, now: SystemTime) -> O
              machine's clock",
             validity.not_before
         ))
-    } else if to.duration_since(now).is_ok_and(|left| left < SOON) {
+    } else if to
+        .duration_since(now)
+        .is_ok_and(|left| left < EXPIRY_WARNING_TIME)
+    {
         Some(format!(
             "The certificate in {path} expires at {}; put a newer one there and reload the node",
             validity.not_after
@@ -331,10 +338,10 @@ mod tests {
     #[test]
     fn warnings_begin_two_weeks_before_the_certificate_in_use_expires() {
         let path = Path::new("/etc/aspen/tls.crt");
-        let ends = 1_800_000_000;
+        let expiry = 1_800_000_000;
         let before = |days: u64| {
-            let now = Duration::from_secs(ends - days * 24 * 60 * 60);
-            about_end(path, ends, SystemTime::UNIX_EPOCH + now)
+            let now = Duration::from_secs(expiry - days * 24 * 60 * 60);
+            expiry_warning(path, expiry, SystemTime::UNIX_EPOCH + now)
         };
         assert_eq!(before(14), None);
         let message = before(13).unwrap_or_default();

@@ -6,7 +6,7 @@
 /// The systemd unit lists [`Usage`](Self::Usage), [`Data`](Self::Data),
 /// [`NoInput`](Self::NoInput), [`TargetExists`](Self::TargetExists),
 /// [`Permission`](Self::Permission) and [`Config`](Self::Config) in
-/// `RestartPreventExitStatus`: only a person can cure those.
+/// `RestartPreventExitStatus`: only an operator can fix those.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Exit {
@@ -71,9 +71,9 @@ pub(crate) fn cannot_listen(error: &std::io::Error) -> &'static str {
             "stop the program that listens there, or take another port"
         }
         std::io::ErrorKind::AddrNotAvailable => {
-            "give an address that this machine has (`ip address`), and have it set up before"
+            "give an address that this machine has (`ip address`), and configure that address before the node starts"
         }
-        std::io::ErrorKind::PermissionDenied => "take a port above 1023",
+        std::io::ErrorKind::PermissionDenied => "use a port above 1023",
         _ => "give another address",
     }
 }

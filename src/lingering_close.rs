@@ -13,17 +13,17 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// How long the other end may take to close after this one, or to send the next [`PIECE`].
+/// How long the other end may take to close, or to send the next [`PROGRESS_BYTES`].
 pub(crate) const LINGER_TIME: Duration = Duration::from_secs(1);
 /// Maximum bytes that are drained: many clients send everything before they read.
 const MAX_DRAINED_BYTES: usize = 64 << 20;
 /// The timeout restarts each time this many bytes have been read, so a slower sender is cut off.
-const PIECE: usize = 256 << 10;
+const PROGRESS_BYTES: usize = 256 << 10;
 
 /// Reads and discards incoming data after this end has stopped sending.
 pub(crate) struct Drain {
     time: Duration,
-    until: Option<Pin<Box<Sleep>>>,
+    deadline: Option<Pin<Box<Sleep>>>,
     read: usize,
 }
 
@@ -31,14 +31,14 @@ impl Drain {
     pub(crate) fn new(time: Duration) -> Self {
         Self {
             time,
-            until: None,
+            deadline: None,
             read: 0,
         }
     }
 
     /// Whether this end has begun to wait for the other one.
     fn has_begun(&self) -> bool {
-        self.until.is_some()
+        self.deadline.is_some()
     }
 
     /// Ready once the other end has closed, too, takes too long, or has sent too much.
@@ -47,9 +47,9 @@ impl Drain {
         S: AsyncRead + Unpin,
     {
         let time = self.time;
-        let until = self.until.get_or_insert_with(|| Box::pin(sleep(time)));
+        let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(time)));
         let mut bytes = [0; 16 << 10];
-        while self.read < MAX_DRAINED_BYTES && until.as_mut().poll(cx).is_pending() {
+        while self.read < MAX_DRAINED_BYTES && deadline.as_mut().poll(cx).is_pending() {
             let mut into = ReadBuf::new(&mut bytes);
             let result = ready!(Pin::new(&mut *stream).poll_read(cx, &mut into));
             let length = into.filled().len();
@@ -59,8 +59,8 @@ impl Drain {
             }
             let before = self.read;
             self.read += length;
-            if before / PIECE < self.read / PIECE {
-                until.as_mut().reset(Instant::now() + time);
+            if before / PROGRESS_BYTES < self.read / PROGRESS_BYTES {
+                deadline.as_mut().reset(Instant::now() + time);
             }
         }
         Poll::Ready(())

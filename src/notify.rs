@@ -6,7 +6,7 @@
 //! The environment stays as it is: to change it is undefined behaviour while other threads may read
 //! it. Aspen starts no process that could inherit `NOTIFY_SOCKET`.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sd_notify::NotifyState;
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -53,7 +53,7 @@ struct ManagerSocket {
 struct State {
     phase: ServicePhase,
     /// Messages that the service manager had no room for, at most one of each kind.
-    waiting: VecDeque<String>,
+    unsent: VecDeque<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +96,7 @@ impl Notify {
                 watchdog: watchdog.filter(|interval| !interval.is_zero()),
                 state: Mutex::new(State {
                     phase: ServicePhase::Starting,
-                    waiting: VecDeque::new(),
+                    unsent: VecDeque::new(),
                 }),
                 has_failed_to_send: AtomicBool::new(false),
             }))),
@@ -190,7 +190,7 @@ impl Notify {
     /// ping at half of this interval. `None` if it expects no pings.
     #[must_use]
     pub fn watchdog(&self) -> Option<Duration> {
-        self.0.as_ref().and_then(|line| line.watchdog)
+        self.0.as_ref().and_then(|manager| manager.watchdog)
     }
 
     /// A sign of life (`WATCHDOG=1`). Does nothing where none is expected.
@@ -209,29 +209,30 @@ impl Notify {
     /// ends.
     pub fn finish(&self) {
         let end = Instant::now() + FLUSH_TIMEOUT;
-        let is_waiting = |line: &Arc<ManagerSocket>| !line.lock().waiting.is_empty();
-        while self.0.as_ref().is_some_and(is_waiting) && Instant::now() < end {
+        let has_unsent = |manager: &Arc<ManagerSocket>| !manager.state.lock().unsent.is_empty();
+        while self.0.as_ref().is_some_and(has_unsent) && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(10));
             self.retry();
         }
     }
 
-    /// Sends the assignments that `words` returns as one message. `words` may change the phase.
-    fn send<'a>(&self, words: impl FnOnce(&mut ServicePhase) -> Option<Vec<NotifyState<'a>>>) {
-        let Some(line) = &self.0 else { return };
-        let mut state = line.lock();
-        if let Some(words) = words(&mut state.phase) {
-            let message: String = words.iter().map(spell).collect();
+    /// Calls `assignments`, which may change the phase, and sends its result as one message.
+    fn send<'a>(
+        &self,
+        assignments: impl FnOnce(&mut ServicePhase) -> Option<Vec<NotifyState<'a>>>,
+    ) {
+        let Some(manager) = &self.0 else { return };
+        let mut state = manager.state.lock();
+        if let Some(assignments) = assignments(&mut state.phase) {
+            let message: String = assignments.iter().map(format_assignment).collect();
             // A newer message replaces an older one of its kind.
-            state
-                .waiting
-                .retain(|older| !kind(older).eq(kind(&message)));
-            state.waiting.push_back(message);
+            state.unsent.retain(|older| !kind(older).eq(kind(&message)));
+            state.unsent.push_back(message);
         }
-        let sent = line.send(&mut state.waiting);
+        let sent = manager.send(&mut state.unsent);
         drop(state);
         if let Err(error) = sent
-            && !line.has_failed_to_send.swap(true, Ordering::Relaxed)
+            && !manager.has_failed_to_send.swap(true, Ordering::Relaxed)
         {
             tracing::debug!(target: "aspen::notify", "Cannot tell the service manager: {error}");
         }
@@ -239,14 +240,10 @@ impl Notify {
 }
 
 impl ManagerSocket {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Sends as many messages as there is room for. Messages that cannot be sent at all are dropped.
-    fn send(&self, waiting: &mut VecDeque<String>) -> io::Result<()> {
+    fn send(&self, unsent: &mut VecDeque<String>) -> io::Result<()> {
         let mut result = Ok(());
-        while let Some(message) = waiting.front() {
+        while let Some(message) = unsent.front() {
             // Sent by address each time, because the service manager may be restarted.
             let sent = self.socket.send_to_addr(message.as_bytes(), &self.address);
             match sent {
@@ -255,7 +252,7 @@ impl ManagerSocket {
                 Err(error) => result = Err(error),
                 Ok(_) => {}
             }
-            waiting.pop_front();
+            unsent.pop_front();
         }
         result
     }
@@ -263,7 +260,9 @@ impl ManagerSocket {
 
 /// The kind of a message: the names of its assignments.
 fn kind(message: &str) -> impl Iterator<Item = &str> {
-    message.lines().filter_map(|word| word.split('=').next())
+    message
+        .lines()
+        .filter_map(|assignment| assignment.split('=').next())
 }
 
 /// Parses a path, or `@` and the name of an abstract socket. Addresses of other families (`vsock:`)
@@ -280,9 +279,9 @@ fn socket_address(address: &OsStr) -> io::Result<SocketAddr> {
 }
 
 /// Formats one assignment. A line break in a status would begin another assignment, such as `READY=1`.
-fn spell(word: &NotifyState<'_>) -> String {
-    let NotifyState::Status(status) = word else {
-        return format!("{word}\n");
+fn format_assignment(assignment: &NotifyState<'_>) -> String {
+    let NotifyState::Status(status) = assignment else {
+        return format!("{assignment}\n");
     };
     let mut sanitized = String::new();
     for c in status.chars() {

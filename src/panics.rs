@@ -24,12 +24,12 @@ pub fn report_with(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) 
 /// # Errors
 /// When `work` panicked.
 pub fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    static QUIET: Once = Once::new();
-    QUIET.call_once(|| {
-        let loud = take_hook();
+    static INSTALL_HOOK: Once = Once::new();
+    INSTALL_HOOK.call_once(|| {
+        let previous_hook = take_hook();
         set_hook(Box::new(move |info| {
             if !CONTAINED.get() {
-                loud(info);
+                previous_hook(info);
             }
         }));
     });

@@ -20,16 +20,16 @@ use crate::exit::Exit;
 
 /// The minimum number of descriptors that an Aspen program needs: libraries, log, lock, source,
 /// target, and the files that SQLite and redb open beside them.
-pub const FEWEST_FILES: u64 = 64;
+pub const MIN_OPEN_FILES: u64 = 64;
 
 /// The resource that has run out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exhausted {
-    /// Room on the disk.
+    /// Space on the disk.
     Disk,
     /// Inodes of the disk: no more files can be created, though there may be space.
     Inodes,
-    /// Room in the quota of a user, a project or a subvolume.
+    /// Space in the quota of a user, a project or a subvolume.
     Quota,
     /// The size of one file, which has reached its limit.
     FileSize,
@@ -62,35 +62,35 @@ impl Exhausted {
     }
 
     /// Records which kind of space SQLite ran out of. SQLite's own errors do not report that.
-    pub fn note_for_sqlite(error: Errno) {
-        NO_ROOM.store(error as i32, Ordering::Relaxed);
+    pub fn record_sqlite_space_error(error: Errno) {
+        SQLITE_SPACE_ERRNO.store(error as i32, Ordering::Relaxed);
     }
 
     /// Records whether SQLite lacked space to create or resize a file. In that case SQLite's own
     /// error reports a file that cannot be opened, or a broken disk.
-    pub fn note_length_for_sqlite(no_room: Option<Errno>) {
-        NO_LENGTH.store(no_room.is_some(), Ordering::Relaxed);
-        if let Some(error) = no_room {
-            Self::note_for_sqlite(error);
+    pub fn record_sqlite_resize(space_error: Option<Errno>) {
+        SQLITE_RESIZE_LACKED_SPACE.store(space_error.is_some(), Ordering::Relaxed);
+        if let Some(error) = space_error {
+            Self::record_sqlite_space_error(error);
         }
     }
 
-    /// Whether SQLite lacked room when it last made a file, or changed the length of one.
+    /// Whether SQLite lacked space when it last created or resized a file.
     #[must_use]
-    pub fn kept_length_from_sqlite() -> bool {
-        NO_LENGTH.load(Ordering::Relaxed)
+    pub fn sqlite_resize_lacked_space() -> bool {
+        SQLITE_RESIZE_LACKED_SPACE.load(Ordering::Relaxed)
     }
 
     /// The kind of space that SQLite last ran out of.
     #[must_use]
-    pub fn last_of_sqlite() -> Self {
-        let error = io::Error::from_raw_os_error(NO_ROOM.load(Ordering::Relaxed));
+    pub fn last_sqlite_shortage() -> Self {
+        let error = io::Error::from_raw_os_error(SQLITE_SPACE_ERRNO.load(Ordering::Relaxed));
         Self::of(&error).unwrap_or(Self::Disk)
     }
 
     /// Whether the resource is a kind of space: the same operation succeeds once space is available.
     #[must_use]
-    pub fn is_room(self) -> bool {
+    pub fn is_space(self) -> bool {
         matches!(
             self,
             Self::Disk | Self::Inodes | Self::Quota | Self::FileSize
@@ -112,7 +112,9 @@ impl Exhausted {
             Self::Files => {
                 "raise LimitNOFILE= of the service (systemctl edit), or `ulimit -n` of the shell"
             }
-            Self::SystemFiles => "raise fs.file-max (sysctl), or end what holds so many",
+            Self::SystemFiles => {
+                "raise fs.file-max (sysctl), or stop the processes that keep many files open"
+            }
             Self::Memory => "free some memory, or raise MemoryMax= of the service",
         }
     }
@@ -145,7 +147,7 @@ pub fn cure(error: &io::Error, otherwise: &'static str) -> &'static str {
 /// The process may open too few files to do anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this process may open {found} files, and needs {FEWEST_FILES}; {}",
+    "this process may open {found} files, and needs {MIN_OPEN_FILES}; {}",
     Exhausted::Files.cure()
 )]
 pub struct TooFewFiles {
@@ -166,11 +168,11 @@ impl TooFewFiles {
 /// - It may open as many files as the hard limit allows: the soft one is low for the sake of
 ///   programs that use `select`.
 /// - A write that reaches `ulimit -f` returns an error. By default, SIGXFSZ would kill the process.
-/// - A thread that writes to a mapped file waits until there is room, where SIGBUS would end the
+/// - A thread that writes to a mapped file waits until there is space, where SIGBUS would end the
 ///   process: see [`mapped_files`].
 ///
 /// # Errors
-/// When fewer than [`FEWEST_FILES`] may be open.
+/// When fewer than [`MIN_OPEN_FILES`] may be open.
 pub fn prepare() -> Result<(), TooFewFiles> {
     // If a handler cannot be installed or a limit cannot be raised, the default behaviour remains.
     let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());
@@ -180,16 +182,16 @@ pub fn prepare() -> Result<(), TooFewFiles> {
     };
     let raised = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     let found = if raised.is_ok() { hard } else { soft };
-    match found < FEWEST_FILES {
+    match found < MIN_OPEN_FILES {
         true => Err(TooFewFiles { found }),
         false => Ok(()),
     }
 }
 
 /// The errno of SQLite's last write that failed for lack of space.
-static NO_ROOM: AtomicI32 = AtomicI32::new(libc::ENOSPC);
-/// See [`Exhausted::note_length_for_sqlite`].
-static NO_LENGTH: AtomicBool = AtomicBool::new(false);
+static SQLITE_SPACE_ERRNO: AtomicI32 = AtomicI32::new(libc::ENOSPC);
+/// See [`Exhausted::record_sqlite_resize`].
+static SQLITE_RESIZE_LACKED_SPACE: AtomicBool = AtomicBool::new(false);
 
 #[cfg(test)]
 mod tests {
@@ -204,7 +206,7 @@ mod tests {
         ] {
             let error = io::Error::from_raw_os_error(number);
             assert_eq!(Exhausted::of(&error), Some(why));
-            assert!(why.is_room() && why.cure().contains(word), "{why:?}");
+            assert!(why.is_space() && why.cure().contains(word), "{why:?}");
         }
     }
 
@@ -217,7 +219,7 @@ mod tests {
         ] {
             let error = io::Error::from_raw_os_error(number);
             assert_eq!(Exhausted::of(&error), Some(why));
-            assert!(!why.is_room() && why.cure().contains(word), "{why:?}");
+            assert!(!why.is_space() && why.cure().contains(word), "{why:?}");
         }
         for number in [libc::EACCES, libc::EIO, libc::ENOENT] {
             assert_eq!(Exhausted::of(&io::Error::from_raw_os_error(number)), None);

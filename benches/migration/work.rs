@@ -12,7 +12,7 @@ use aspen::format::Kind;
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
 use aspen::migration::convert::{Conversion, convert, survey};
-use aspen::migration::history::{Begun, Record, Verified};
+use aspen::migration::history::{Record, RunInfo, Verified};
 use aspen::migration::progress::{Control, Event, Observer, Phase};
 use aspen::migration::{Options, prepare};
 use aspen::statefile::overlay::Overlay;
@@ -272,7 +272,7 @@ fn plain(source: &Path, target: &Path, parts: &mut BTreeMap<String, f64>) -> Res
     Ok(seconds)
 }
 
-fn request<'a>(source: &'a Path, target: &'a Path, begun: &'a Begun) -> Conversion<'a> {
+fn request<'a>(source: &'a Path, target: &'a Path, run_info: &'a RunInfo) -> Conversion<'a> {
     Conversion {
         source,
         target,
@@ -280,16 +280,16 @@ fn request<'a>(source: &'a Path, target: &'a Path, begun: &'a Begun) -> Conversi
         for_legacy: false,
         backup: None,
         verify: Verified::None,
-        besides: 0,
+        extra_bytes: 0,
         retires: &[],
-        begun,
+        run_info,
     }
 }
 
 fn dry_run(source: &Path, dir: &Path) -> Result<Record> {
-    let (target, begun) = (dir.join(COPY), Begun::now(PROGRAM));
+    let (target, run_info) = (dir.join(COPY), RunInfo::now(PROGRAM));
     Ok(survey(
-        &request(source, &target, &begun),
+        &request(source, &target, &run_info),
         &Clock::default().control(),
     )?)
 }
@@ -310,12 +310,12 @@ fn copy(
     parts: &mut BTreeMap<String, f64>,
 ) -> Result<f64> {
     aspen::fs::sqlite_vfs::install();
-    let (target, begun) = (&dir.join(COPY), Begun::now(PROGRAM));
+    let (target, run_info) = (&dir.join(COPY), RunInfo::now(PROGRAM));
     let clock = Clock::default();
     let request = Conversion {
         target_kind,
         verify,
-        ..request(source, target, &begun)
+        ..request(source, target, &run_info)
     };
     let converted = convert(&request, &clock.control())?;
     let done = Instant::now();

@@ -15,7 +15,7 @@ fuzz_target!(|bytes: &[u8]| {
         assert_eq!(remembered.encode().expect("encodes"), bytes);
         // However damaged, its numbers do not end the node.
         let next = IdempotencyRecord::after(Some(&remembered), "key", 0, remembered.result.clone());
-        let _ = next.displaces(&remembered);
+        let _ = next.evicts(&remembered);
     }
     if let Ok(vote) = Vote::decode(bytes) {
         assert_eq!(vote.encode().expect("encodes"), bytes);

@@ -4,11 +4,11 @@
 use std::process::ExitCode;
 
 use aspen::exit;
-use aspen::offline::{Arguments, run, stopped_by_signals};
+use aspen::offline::{Arguments, run, stop_on_signals};
 
 fn main() -> ExitCode {
     match exit::command_line::<Arguments>() {
-        Ok(arguments) => run(&arguments, stopped_by_signals()).into(),
+        Ok(arguments) => run(&arguments, stop_on_signals()).into(),
         Err(exit) => exit.into(),
     }
 }

@@ -19,12 +19,12 @@ const PEER_TLS: [&str; 3] = [
 /// Runs the checks that involve more than one value.
 pub(super) fn conflicts(settings: &Settings) -> Vec<Conflict> {
     let mut found = Vec::new();
-    found.extend(half_of_tls(settings));
+    found.extend(incomplete_http_tls(settings));
     found.extend(second_without_first(settings));
     found.extend(unprotected_listener(settings));
-    found.extend(rare_heartbeats(settings));
-    found.extend(part_of_peer_tls(&settings.cluster));
-    found.extend(secret_beside_certificates(&settings.cluster));
+    found.extend(slow_heartbeat(settings));
+    found.extend(incomplete_peer_tls(&settings.cluster));
+    found.extend(both_secret_and_certificates(&settings.cluster));
     found.extend(unprotected_peer_listener(&settings.cluster));
     found.extend(same_listener(settings));
     found.extend(incomplete_members(settings));
@@ -51,7 +51,7 @@ fn address_of_another_member(settings: &Settings) -> Option<Conflict> {
     })?;
     Some(Conflict {
         key: "node.id".into(),
-        with: vec!["cluster.peer_listen".into()],
+        related_keys: vec!["cluster.peer_listen".into()],
         message: format!(
             "found {id}, and cluster.peer_listen is the address of node {other} in \
              cluster.initial_members; expected the id {other} here, or another address there"
@@ -59,7 +59,7 @@ fn address_of_another_member(settings: &Settings) -> Option<Conflict> {
     })
 }
 
-fn half_of_tls(settings: &Settings) -> Option<Conflict> {
+fn incomplete_http_tls(settings: &Settings) -> Option<Conflict> {
     let (certificate, key) = ("http.tls_certificate", "http.tls_key");
     let http = &settings.http;
     let (present, missing) = match (&http.tls_certificate, &http.tls_key) {
@@ -69,7 +69,7 @@ fn half_of_tls(settings: &Settings) -> Option<Conflict> {
     };
     Some(Conflict {
         key: present.into(),
-        with: vec![missing.into()],
+        related_keys: vec![missing.into()],
         message: format!("found this file only, expected {missing} as well"),
     })
 }
@@ -102,7 +102,7 @@ fn second_without_first(settings: &Settings) -> impl Iterator<Item = Conflict> {
         .filter(|(_, second, _, first)| second.is_some() && first.is_none());
     alone.map(|(second, _, first, _)| Conflict {
         key: second.into(),
-        with: vec![first.into()],
+        related_keys: vec![first.into()],
         message: format!("found this alone, expected {first} as well"),
     })
 }
@@ -125,16 +125,16 @@ fn unprotected_listener(settings: &Settings) -> Option<Conflict> {
     };
     let and = if rest.is_empty() { "" } else { " and " };
     // Without TLS, a token would not be enough.
-    let cure = match http.tls() {
+    let needed = match http.tls() {
         Some(_) => &protection[2..],
         None => &protection[..2],
     };
-    let with = cure.iter().chain(&["http.insecure"]);
+    let related_keys = needed.iter().chain(&["http.insecure"]);
     Some(Conflict {
         key: "http.listen".into(),
-        with: with.map(|key| (*key).to_owned()).collect(),
+        related_keys: related_keys.map(|key| (*key).to_owned()).collect(),
         message: format!(
-            "found \"{listen}\", which other machines can reach, so that whoever reaches it could \
+            "found \"{listen}\", which other machines can reach, so anyone there could \
              read and write everything; set {}{and}{last}, or listen on a loopback address such as \
              \"127.0.0.1:{}\", or set http.insecure = true to accept that",
             rest.join(", "),
@@ -143,7 +143,7 @@ fn unprotected_listener(settings: &Settings) -> Option<Conflict> {
     })
 }
 
-fn rare_heartbeats(settings: &Settings) -> Option<Conflict> {
+fn slow_heartbeat(settings: &Settings) -> Option<Conflict> {
     let Raft {
         election_timeout,
         heartbeat,
@@ -151,7 +151,7 @@ fn rare_heartbeats(settings: &Settings) -> Option<Conflict> {
     } = settings.raft;
     (heartbeat * HEARTBEATS_PER_ELECTION >= election_timeout).then(|| Conflict {
         key: "raft.heartbeat_ms".into(),
-        with: vec!["raft.election_timeout_ms".into()],
+        related_keys: vec!["raft.election_timeout_ms".into()],
         message: format!(
             "found {} ms, expected less than a third of raft.election_timeout_ms, which is {} ms",
             heartbeat.as_millis(),
@@ -162,7 +162,7 @@ fn rare_heartbeats(settings: &Settings) -> Option<Conflict> {
 
 /// TLS between nodes is mutual: each node presents a certificate and checks the other's. A
 /// revocation list without the other files would be mistaken for protection.
-fn part_of_peer_tls(cluster: &Cluster) -> Option<Conflict> {
+fn incomplete_peer_tls(cluster: &Cluster) -> Option<Conflict> {
     let files = [
         &cluster.tls_certificate,
         &cluster.tls_key,
@@ -179,15 +179,15 @@ fn part_of_peer_tls(cluster: &Cluster) -> Option<Conflict> {
             "found a part of the settings for TLS between nodes, expected {} as well",
             missing.join(" and ")
         ),
-        with: missing,
+        related_keys: missing,
     })
 }
 
 /// A secret beside certificates would let in nodes that have no certificate.
-fn secret_beside_certificates(cluster: &Cluster) -> Option<Conflict> {
+fn both_secret_and_certificates(cluster: &Cluster) -> Option<Conflict> {
     (cluster.tls().is_some() && cluster.secret.is_some()).then(|| Conflict {
         key: "cluster.secret".into(),
-        with: PEER_TLS.map(str::to_owned).to_vec(),
+        related_keys: PEER_TLS.map(str::to_owned).to_vec(),
         message: "found a secret beside cluster.tls_certificate; nodes authenticate each \
                   other by certificates or by a secret, never by both: remove cluster.secret"
             .into(),
@@ -199,13 +199,13 @@ fn unprotected_peer_listener(cluster: &Cluster) -> Option<Conflict> {
     if cluster.protection().is_some() || listen.ip().to_canonical().is_loopback() {
         return None;
     }
-    let with = PEER_TLS.iter().chain(&["cluster.secret"]);
+    let related_keys = PEER_TLS.iter().chain(&["cluster.secret"]);
     Some(Conflict {
         key: "cluster.peer_listen".into(),
-        with: with.map(|key| (*key).to_owned()).collect(),
+        related_keys: related_keys.map(|key| (*key).to_owned()).collect(),
         message: format!(
-            "found \"{listen}\", which other machines can reach, so that whoever reaches it could \
-             pose as a node; set cluster.secret to the same on all nodes, or {}, or listen on a \
+            "found \"{listen}\", which other machines can reach, so anyone there could \
+             pose as a node; set cluster.secret to the same value on all nodes, or {}, or listen on a \
              loopback address such as \"127.0.0.1:{}\"",
             PEER_TLS.join(", "),
             listen.port()
@@ -216,14 +216,14 @@ fn unprotected_peer_listener(cluster: &Cluster) -> Option<Conflict> {
 fn same_listener(settings: &Settings) -> Option<Conflict> {
     let (http, peers) = (settings.http.listen, settings.cluster.peer_listen);
     // The wildcard address of IPv6, `[::]`, covers all IPv4 addresses too.
-    let takes = |all: SocketAddr, one: SocketAddr| {
+    let covers = |all: SocketAddr, one: SocketAddr| {
         all.ip().is_unspecified() && (all.is_ipv6() || one.is_ipv4())
     };
-    let same_address = http.ip() == peers.ip() || takes(http, peers) || takes(peers, http);
+    let same_address = http.ip() == peers.ip() || covers(http, peers) || covers(peers, http);
     // Port 0 is a different port each time.
     (same_address && http.port() == peers.port() && http.port() != 0).then(|| Conflict {
         key: "cluster.peer_listen".into(),
-        with: vec!["http.listen".into()],
+        related_keys: vec!["http.listen".into()],
         message: format!(
             "found \"{peers}\", which http.listen = \"{http}\" already uses; expected another port"
         ),
@@ -245,7 +245,7 @@ fn incomplete_members(settings: &Settings) -> Vec<Conflict> {
                 "found member {id} with this address only, expected {missing} as well"
             ),
             key: present,
-            with: vec![missing],
+            related_keys: vec![missing],
         });
     }
     found
@@ -266,7 +266,7 @@ fn shared_addresses(settings: &Settings) -> Vec<Conflict> {
                 );
                 found.push(Conflict {
                     key,
-                    with: vec![other],
+                    related_keys: vec![other],
                     message,
                 });
             }

@@ -18,12 +18,12 @@ impl Source {
             let mut dirs = value.as_bytes().split(|byte| *byte == b':');
             if let Some(first) = dirs.find(|dir| !dir.is_empty()) {
                 let origin = Origin::Environment(STATE_DIRECTORY.into());
-                source.take_text(&path, OsStr::from_bytes(first), origin);
+                source.add_text(&path, OsStr::from_bytes(first), origin);
             }
         }
         if source.fragments.is_empty() {
             let dir = format!("./data/node-{id}");
-            source.take_text(&path, OsStr::new(&dir), Origin::Default);
+            source.add_text(&path, OsStr::new(&dir), Origin::Default);
         }
         source
     }

@@ -129,15 +129,15 @@ impl Provider for Fragment {
 /// The values and problems of one source.
 #[derive(Debug, Default)]
 pub(super) struct Source {
-    /// Later ones win.
+    /// A later fragment overrides an earlier one.
     pub(super) fragments: Vec<Fragment>,
     pub(super) problems: Vec<Problem>,
-    /// Where the whole table of members was given, replacing that of weaker sources.
+    /// Where the whole table of members was given, replacing that of sources with lower precedence.
     pub(super) members: Option<Origin>,
     /// Environment variables that belong to other software.
     pub(super) foreign: Vec<String>,
     /// Secrets that the service may have, in a directory that this process may not read.
-    pub(super) hidden: Vec<String>,
+    pub(super) unreadable_secrets: Vec<String>,
 }
 
 impl Source {
@@ -146,7 +146,7 @@ impl Source {
         let mut source = Self::default();
         for key in KEYS {
             if let Some(text) = key.default {
-                source.take(key, key.path.into(), Raw::Text(text), Origin::Default);
+                source.add(key, key.path.into(), Raw::Text(text), Origin::Default);
             }
         }
         source
@@ -205,7 +205,10 @@ impl Source {
             let origin = Origin::Credential(key.path);
             let paths: Vec<_> = match dir {
                 Some((_, dir)) => vec![Path::new(dir).join(key.path)],
-                None => stored.iter().map(|to| with_suffix(to, key.path)).collect(),
+                None => stored
+                    .iter()
+                    .map(|prefix| with_suffix(prefix, key.path))
+                    .collect(),
             };
             let kind = |file: &io::Result<_>| file.as_ref().err().map(io::Error::kind);
             let mut files = paths.iter().map(std::fs::File::open);
@@ -219,12 +222,12 @@ impl Source {
                 Ok(_) => {
                     let text = bytes.trim_ascii_end();
                     let path: Vec<_> = key.path.split('.').collect();
-                    source.take_text(&path, OsStr::from_bytes(text), origin);
+                    source.add_text(&path, OsStr::from_bytes(text), origin);
                 }
                 Err(error)
                     if error.kind() == io::ErrorKind::PermissionDenied && !stored.is_empty() =>
                 {
-                    source.hidden.push(key.path.to_owned());
+                    source.unreadable_secrets.push(key.path.to_owned());
                 }
                 Err(error) => {
                     let message = format!("cannot be read: {error}");
@@ -257,16 +260,18 @@ impl Source {
             let origin = Origin::Environment(shown.clone());
             let Some(path) = name.to_str().and_then(keys::env_path) else {
                 if shown != CONFIG_VARIABLE {
-                    source.refuse(&origin, None, keys::about_unknown_env(&text));
+                    source.refuse(&origin, None, keys::unknown_env_message(&text));
                 } else if value.to_str().is_none() {
                     source.refuse(&origin, None, NOT_UNICODE.into());
                 }
                 continue;
             };
             let path: Vec<_> = path.iter().map(String::as_str).collect();
-            let known = source.problems.len();
-            source.take_text(&path, value, origin);
-            if let Some(problem) = source.problems.get_mut(known).filter(|_| name == RUST_LOG) {
+            let next_problem = source.problems.len();
+            source.add_text(&path, value, origin);
+            if name == RUST_LOG
+                && let Some(problem) = source.problems.get_mut(next_problem)
+            {
                 problem.message.push_str(RUST_LOG_HINT);
             }
         }
@@ -288,14 +293,14 @@ impl Source {
         ];
         for (option, path, value) in options {
             if let Some(value) = value {
-                source.take_text(&path, value, Origin::CommandLine(option));
+                source.add_text(&path, value, Origin::CommandLine(option));
             }
         }
         source
     }
 
     /// Checks and adds a value that is given as text; `path` is the path of a key.
-    pub(super) fn take_text(&mut self, path: &[&str], value: &OsStr, origin: Origin) {
+    pub(super) fn add_text(&mut self, path: &[&str], value: &OsStr, origin: Origin) {
         let Some(KeyLookup::Key(key)) = keys::lookup(path) else {
             return;
         };
@@ -303,7 +308,7 @@ impl Source {
             return self.refuse(&origin, Some(path.join(".")), NOT_UNICODE.into());
         };
         if !matches!(key.kind, Kind::Members) {
-            return self.take_at(key, path, Raw::Text(text), origin);
+            return self.add_at(key, path, Raw::Text(text), origin);
         }
         match text.parse::<toml_edit::Value>() {
             Ok(toml_edit::Value::InlineTable(table)) => {
@@ -317,17 +322,17 @@ impl Source {
     /// Walks a TOML table. Every item is either added or refused.
     fn walk(
         &mut self,
-        above: &[&str],
+        parent: &[&str],
         table: &dyn TableLike,
         place: &dyn Fn(Option<Range<usize>>) -> Origin,
     ) {
         for (name, item) in table.iter() {
-            let path: Vec<&str> = above.iter().copied().chain([name]).collect();
+            let path: Vec<&str> = parent.iter().copied().chain([name]).collect();
             let name_at = || place(table.key(name).and_then(toml_edit::Key::span));
             let value_at = || place(item.span());
             let Some(known) = keys::lookup(&path) else {
-                let message = keys::about_unknown(&path);
-                self.refuse(&name_at(), Some(shown(&path)), message);
+                let message = keys::unknown_key_message(&path);
+                self.refuse(&name_at(), Some(toml_path(&path)), message);
                 continue;
             };
             let members = matches!(known, KeyLookup::Key(key) if matches!(key.kind, Kind::Members));
@@ -338,13 +343,13 @@ impl Source {
                     if inner.is_empty() && is_member(&path.join(".")) =>
                 {
                     let message = "found a member without addresses, expected peer and http";
-                    self.refuse(&name_at(), Some(shown(&path)), message.into());
+                    self.refuse(&name_at(), Some(toml_path(&path)), message.into());
                 }
                 (known, Some(inner), _) if members || matches!(known, KeyLookup::Section) => {
                     self.walk(&path, inner, place);
                 }
                 (KeyLookup::Key(key), None, Some(value)) => {
-                    self.take_at(key, &path, Raw::Toml(value), value_at());
+                    self.add_at(key, &path, Raw::Toml(value), value_at());
                 }
                 (known, _, value) => {
                     let (found, at) = match value {
@@ -353,14 +358,14 @@ impl Source {
                         None => ("an array of tables".into(), name_at()),
                     };
                     let message = format!("found {found}, expected {}", known.expected());
-                    self.refuse(&at, Some(shown(&path)), message);
+                    self.refuse(&at, Some(toml_path(&path)), message);
                 }
             }
         }
     }
 
-    /// Checks the member's id in the path, then calls [`Self::take`].
-    fn take_at(&mut self, key: &'static Key, path: &[&str], raw: Raw<'_>, origin: Origin) {
+    /// Checks the member's id in the path, then calls [`Self::add`].
+    fn add_at(&mut self, key: &'static Key, path: &[&str], raw: Raw<'_>, origin: Origin) {
         let ids = key
             .path
             .split('.')
@@ -374,13 +379,13 @@ impl Source {
             {
                 let message =
                     format!("found the member id {id:?}, expected an integer of at least 1");
-                return self.refuse(&origin, Some(shown(path)), message);
+                return self.refuse(&origin, Some(toml_path(path)), message);
             }
         }
-        self.take(key, path.join("."), raw, origin);
+        self.add(key, path.join("."), raw, origin);
     }
 
-    fn take(&mut self, key: &'static Key, path: String, raw: Raw<'_>, origin: Origin) {
+    fn add(&mut self, key: &'static Key, path: String, raw: Raw<'_>, origin: Origin) {
         match key.kind.accept(raw) {
             Some(value) => self.fragments.push(Fragment {
                 key,
@@ -428,7 +433,7 @@ impl Source {
 /// The only variable of Aspen that other programs read as well.
 const RUST_LOG: &str = "RUST_LOG";
 const RUST_LOG_HINT: &str =
-    "; where it is meant for other programs, take it from this one's environment (env -u RUST_LOG)";
+    "; if it is meant for other programs, unset it for this program (env -u RUST_LOG)";
 const NOT_UNICODE: &str = "found a value that is not Unicode, expected UTF-8";
 
 /// Whether a path is inside the table of members.
@@ -438,7 +443,7 @@ pub(super) fn is_member(path: &str) -> bool {
 }
 
 /// A path as TOML writes it. The result is one line, whatever the path contains.
-fn shown(path: &[&str]) -> String {
+fn toml_path(path: &[&str]) -> String {
     let bare = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let segments = path.iter().map(|segment| {
         if segment.chars().all(bare) && !segment.is_empty() {

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 
-/// A character in a path, name, address or token that a reader does not see: left there by an
-/// editor, a copy from a page, or a file with Windows line ends. A path with one names another
-/// file than the one that was meant.
+/// An invisible character in a path, name, address or token. It may come from an editor, from text
+/// copied from a web page, or from Windows line ends. A path with such a character names the wrong
+/// file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Invisible {
     character: char,
@@ -26,7 +26,7 @@ impl Invisible {
         let place = match at {
             _ if at == last => "ends in",
             0 => "begins with",
-            _ => "has inside",
+            _ => "contains",
         };
         Some(Self { character, place })
     }

@@ -25,7 +25,7 @@ pub struct Key {
     pub path: &'static str,
     /// What it may hold.
     pub kind: Kind,
-    /// One line for people.
+    /// Its description, in one line.
     pub doc: &'static str,
     /// Its default value, as text.
     pub default: Option<&'static str>,
@@ -47,7 +47,7 @@ impl Key {
         }
     }
 
-    const fn or(mut self, default: &'static str) -> Self {
+    const fn with_default(mut self, default: &'static str) -> Self {
         self.default = Some(default);
         self
     }
@@ -70,7 +70,7 @@ impl Key {
     }
 
     /// How many segments this key's path has beyond `path`, if it begins with it.
-    fn beyond(&self, path: &[&str]) -> Option<usize> {
+    fn segments_after(&self, path: &[&str]) -> Option<usize> {
         let mut own = self.path.split('.');
         path.iter()
             .all(|segment| own.next().is_some_and(|o| o == *segment || o == ANY_ID))
@@ -78,7 +78,7 @@ impl Key {
     }
 }
 
-/// Every known key, in the order in which people are shown them.
+/// Every known key, in the order of `--check-config`.
 pub static KEYS: &[Key] = &[
     Key::new(
         "node.id",
@@ -88,7 +88,7 @@ pub static KEYS: &[Key] = &[
         },
         "This node's id in the cluster; it never changes.",
     )
-    .or("1")
+    .with_default("1")
     .short("ASPEN_NODE_ID"),
     Key::new(
         "node.data_dir",
@@ -101,27 +101,27 @@ pub static KEYS: &[Key] = &[
         Kind::Listen,
         "Where the HTTP API listens, an IP address and a port.",
     )
-    .or("127.0.0.1:8080")
+    .with_default("127.0.0.1:8080")
     .short("ASPEN_HTTP_ADDR"),
     Key::new(
         "http.insecure",
         Kind::Bool,
         "Whether http.listen may be an address that other machines reach without TLS and a token.",
     )
-    .or("false"),
+    .with_default("false"),
     Key::new(
         "http.max_connections",
         Kind::Integer {
             min: 1,
             max: MAX_CONNECTIONS,
         },
-        "How many connections the API takes at a time, from 1 to 1000000; more get 503.",
+        "How many connections the API accepts at a time, from 1 to 1000000; more get 503.",
     )
-    .or("1024"),
+    .with_default("1024"),
     Key::new(
         "http.tls_certificate",
         Kind::Path,
-        "The certificate for TLS, with its chain, as PEM; http.tls_key belongs to it.",
+        "The certificate for TLS, with its chain, as PEM; http.tls_key is its private key.",
     ),
     Key::new(
         "http.tls_key",
@@ -137,19 +137,19 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "http.admin_token",
         Kind::Token,
-        "The token that /admin needs; it opens everything else too.",
+        "The token that /admin needs; all other requests accept it too.",
     )
     .secret(),
     Key::new(
         "http.second_token",
         Kind::Token,
-        "As good as http.token, while one takes the place of the other.",
+        "Accepted like http.token, during a token rotation.",
     )
     .secret(),
     Key::new(
         "http.second_admin_token",
         Kind::Token,
-        "As good as http.admin_token, while one takes the place of the other.",
+        "Accepted like http.admin_token, during a token rotation.",
     )
     .secret(),
     Key::new(
@@ -157,30 +157,30 @@ pub static KEYS: &[Key] = &[
         Kind::Choice(Backend::NAMES),
         "Where the state machine lives: sqlite, redb (deprecated) or memory.",
     )
-    .or("sqlite")
+    .with_default("sqlite")
     .short("ASPEN_STORAGE_BACKEND"),
     Key::new(
         "cluster.peer_listen",
         Kind::Listen,
         "Where other nodes connect, an IP address and a port.",
     )
-    .or("127.0.0.1:7000"),
+    .with_default("127.0.0.1:7000"),
     Key::new(
         "cluster.join",
         Kind::Bool,
         "Whether a node without data waits to be added to a cluster instead of forming one.",
     )
-    .or("false"),
+    .with_default("false"),
     Key::new(
         "cluster.secret",
         Kind::Secret,
-        "What only the nodes of the cluster know, 32 to 128 characters, the same on all.",
+        "The shared secret of the cluster, 32 to 128 characters, the same on all nodes.",
     )
     .secret(),
     Key::new(
         "cluster.second_secret",
         Kind::Secret,
-        "Lets nodes in that know this one, while one secret takes the place of the other.",
+        "Nodes with this secret are accepted too, during a secret rotation.",
     )
     .secret(),
     Key::new(
@@ -196,12 +196,12 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "cluster.tls_ca",
         Kind::Path,
-        "The certificates that have signed those of all nodes, as PEM.",
+        "The certificate authorities that signed the nodes' certificates, as PEM.",
     ),
     Key::new(
         "cluster.tls_crl",
         Kind::Path,
-        "Lists of certificates that are revoked, one of each authority at most, as PEM.",
+        "Certificate revocation lists, at most one for each authority, as PEM.",
     ),
     Key::new(
         "cluster.sqlite.pool_size",
@@ -211,7 +211,7 @@ pub static KEYS: &[Key] = &[
         },
         "Number of read connections, from 1 to 1024.",
     )
-    .or("10"),
+    .with_default("10"),
     Key::new(
         "cluster.initial_members",
         Kind::Members,
@@ -238,9 +238,9 @@ pub static KEYS: &[Key] = &[
             min: LOG_KEEP.0,
             max: LOG_KEEP.1,
         },
-        "How much of the log is kept once it is applied, for slow peers and for going back.",
+        "How much of the log is kept once it is applied, for slow peers and for a rollback.",
     )
-    .or("256MiB"),
+    .with_default("256MiB"),
     Key::new(
         "raft.election_timeout_ms",
         Kind::Integer {
@@ -249,31 +249,31 @@ pub static KEYS: &[Key] = &[
         },
         "How long a leader may be silent before another is elected, from 50 to 60000 ms.",
     )
-    .or("1000"),
+    .with_default("1000"),
     Key::new(
         "raft.heartbeat_ms",
         Kind::Integer {
             min: HEARTBEAT_MS.0,
             max: HEARTBEAT_MS.1,
         },
-        "How often a leader is heard of, in ms; less than a third of the election timeout.",
+        "How often the leader sends a heartbeat, in ms; less than a third of the election timeout.",
     )
-    .or("150"),
+    .with_default("150"),
     Key::new(
         "raft.compare_seconds",
         Kind::Integer {
             min: COMPARE_SECONDS.0,
             max: COMPARE_SECONDS.1,
         },
-        "How often members compare what they hold, in seconds; each reads all its data. 0: never.",
+        "How often members compare their data, in seconds; each reads all its data. 0: never.",
     )
-    .or("86400"),
+    .with_default("86400"),
     Key::new(
         "migration.backup",
         Kind::Choice(BackupKind::NAMES),
         "How the legacy database is kept: auto (shared blocks, else a hard link, else a copy), copy, or link.",
     )
-    .or("auto"),
+    .with_default("auto"),
     Key::new(
         "migration.keep_backups",
         Kind::Integer {
@@ -282,26 +282,26 @@ pub static KEYS: &[Key] = &[
         },
         "How many backups are kept; none younger than 7 days is ever removed.",
     )
-    .or("3"),
+    .with_default("3"),
     Key::new(
         "migration.verify",
         Kind::Choice(Verify::NAMES),
         "How much of a migration is compared with its source: full, or sample.",
     )
-    .or("full"),
+    .with_default("full"),
     Key::new(
         "log.filter",
         Kind::Filter,
         "What is logged: a level, or levels by module such as \"info,aspen=debug\".",
     )
-    .or("info")
+    .with_default("info")
     .short("RUST_LOG"),
     Key::new(
         "log.format",
         Kind::Choice(LogFormat::NAMES),
-        "The log's shape: auto (the journal if connected to it, else text), journald, text, json.",
+        "The log format: auto (the journal if connected to it, else text), journald, text, json.",
     )
-    .or("auto"),
+    .with_default("auto"),
     Key::new(
         "log.file",
         Kind::Path,
@@ -329,16 +329,16 @@ impl KeyLookup {
 
 /// Finds the key or section at `path`.
 pub(super) fn lookup(path: &[&str]) -> Option<KeyLookup> {
-    if let Some(key) = KEYS.iter().find(|key| key.beyond(path) == Some(0)) {
+    if let Some(key) = KEYS.iter().find(|key| key.segments_after(path) == Some(0)) {
         return Some(KeyLookup::Key(key));
     }
-    let section = KEYS.iter().any(|key| key.beyond(path).is_some());
+    let section = KEYS.iter().any(|key| key.segments_after(path).is_some());
     section.then_some(KeyLookup::Section)
 }
 
 /// The message for an unknown path. It suggests the most similar known name, or else lists the
 /// known names in the same table.
-pub(super) fn about_unknown(path: &[&str]) -> String {
+pub(super) fn unknown_key_message(path: &[&str]) -> String {
     let sections = KEYS.iter().flat_map(|key| {
         let dots = key.path.match_indices('.');
         dots.map(|(at, _)| &key.path[..at])
@@ -349,7 +349,10 @@ pub(super) fn about_unknown(path: &[&str]) -> String {
     }
     let parent = path.get(..path.len().saturating_sub(1)).unwrap_or_default();
     let mut known: Vec<&str> = Vec::new();
-    for key in KEYS.iter().filter(|key| key.beyond(parent) > Some(0)) {
+    for key in KEYS
+        .iter()
+        .filter(|key| key.segments_after(parent) > Some(0))
+    {
         let name = key.path.split('.').nth(parent.len()).unwrap_or_default();
         if !known.contains(&name) {
             known.push(name);
@@ -386,7 +389,7 @@ const USUAL_NAMES: [(&str, &str); 3] = [
 ];
 
 /// The message for an unknown environment variable.
-pub(super) fn about_unknown_env(name: &str) -> String {
+pub(super) fn unknown_env_message(name: &str) -> String {
     if let Some(invisible) = Invisible::find(name) {
         return format!("unknown name, which {invisible}; remove that");
     }
@@ -458,17 +461,19 @@ mod tests {
     #[test]
     fn names_are_suggested_only_when_they_are_alike() {
         assert!(
-            about_unknown(&["cluster", "storage_backnd"])
+            unknown_key_message(&["cluster", "storage_backnd"])
                 .contains("did you mean cluster.storage_backend?")
         );
-        assert!(about_unknown(&["pool_size"]).contains("did you mean cluster.sqlite.pool_size?"));
-        assert!(about_unknown(&["clutser"]).contains("did you mean cluster?"));
+        assert!(
+            unknown_key_message(&["pool_size"]).contains("did you mean cluster.sqlite.pool_size?")
+        );
+        assert!(unknown_key_message(&["clutser"]).contains("did you mean cluster?"));
         assert_eq!(
-            about_unknown(&["xyz"]),
+            unknown_key_message(&["xyz"]),
             "unknown key, expected one of node, http, cluster, raft, migration, log"
         );
         assert_eq!(
-            about_unknown(&["migration", "qqqqqqqqqqq"]),
+            unknown_key_message(&["migration", "qqqqqqqqqqq"]),
             "unknown key, expected one of backup, keep_backups, verify"
         );
         for (name, meant) in [
@@ -476,11 +481,11 @@ mod tests {
             ("ASPEN_TOKEN", "ASPEN_HTTP__TOKEN"),
             ("ASPEN_LOG_LEVEL", "ASPEN_LOG__FILTER"),
         ] {
-            let about = about_unknown_env(name);
+            let about = unknown_env_message(name);
             assert!(about.contains(&format!("did you mean {meant}?")), "{about}");
         }
         assert!(
-            about_unknown_env("ASPEN_QQQQQQQQQQQQQQQQ")
+            unknown_env_message("ASPEN_QQQQQQQQQQQQQQQQ")
                 .contains("expected ASPEN_ and a key's path")
         );
     }

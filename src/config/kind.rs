@@ -7,15 +7,15 @@ use std::net::SocketAddr;
 use figment::value::Value;
 
 use super::invisible_characters::Invisible;
-use super::settings::{MAX_TOKEN, MIN_DIFFERENT, MIN_SECRET, MIN_TOKEN};
+use super::settings::{MAX_TOKEN, MIN_DISTINCT_CHARS, MIN_SECRET, MIN_TOKEN};
 
-/// Characters of a wrong value that a message shows; enough to recognise it.
-const SHOWN: usize = 80;
+/// How many characters of an invalid value a message shows: enough to recognise it.
+const MAX_SHOWN_CHARS: usize = 80;
 /// The minimum similarity (0 to 1) for suggesting one name for another: three typos in ten letters
 /// still pass, unrelated words do not.
-const SIMILAR: f64 = 0.7;
+const MIN_SIMILARITY: f64 = 0.7;
 /// The least similarity of two names if one contains the other, such as `backend`.
-const CONTAINED: f64 = 0.8;
+const SUBSTRING_SIMILARITY: f64 = 0.8;
 
 /// What a key may hold.
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ pub enum Kind {
     /// A token: [`MIN_TOKEN`] to [`MAX_TOKEN`] visible ASCII characters.
     Token,
     /// A token that is hard to guess: at least [`MIN_SECRET`] characters, of which
-    /// [`MIN_DIFFERENT`] differ.
+    /// [`MIN_DISTINCT_CHARS`] differ.
     Secret,
     /// A log filter: see [`log_filter::parse`](super::log_filter::parse).
     Filter,
@@ -94,7 +94,7 @@ impl Raw<'_> {
 impl fmt::Display for Raw<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(text) = self.text() {
-            let shown: String = text.chars().take(SHOWN).collect();
+            let shown: String = text.chars().take(MAX_SHOWN_CHARS).collect();
             let more = if shown.len() < text.len() { "..." } else { "" };
             return write!(f, "{shown:?}{more}");
         }
@@ -140,7 +140,7 @@ impl Kind {
             Self::Secret => {
                 let is_strong = |t: &&str| {
                     let different: BTreeSet<_> = t.bytes().collect();
-                    t.len() >= MIN_SECRET && different.len() >= MIN_DIFFERENT
+                    t.len() >= MIN_SECRET && different.len() >= MIN_DISTINCT_CHARS
                 };
                 let secret = text.filter(|t| is_token(t)).filter(is_strong);
                 secret.map(Value::from)
@@ -183,8 +183,8 @@ impl Kind {
                 "{MIN_TOKEN} to {MAX_TOKEN} visible ASCII characters, such as `openssl rand -hex 24` makes"
             ),
             Self::Secret => format!(
-                "{MIN_SECRET} to {MAX_TOKEN} visible ASCII characters that nobody guesses, at least \
-                 {MIN_DIFFERENT} of them different, such as `openssl rand -hex 24` makes"
+                "{MIN_SECRET} to {MAX_TOKEN} visible ASCII characters that are hard to guess, at least \
+                 {MIN_DISTINCT_CHARS} of them different, such as `openssl rand -hex 24` makes"
             ),
             Self::Filter => "a log filter, such as \"info\" or \"info,aspen=debug\"".into(),
             Self::Members => {
@@ -248,8 +248,9 @@ pub fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;
     };
-    let in_names = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-    let named = host.starts_with(|c: char| c.is_ascii_alphanumeric()) && host.chars().all(in_names);
+    let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
+    let named =
+        host.starts_with(|c: char| c.is_ascii_alphanumeric()) && host.chars().all(is_name_char);
     // Other software reads a name that ends in a number as an IPv4 address. Here it is an invalid one.
     let numeric = host
         .rsplit('.')
@@ -270,15 +271,15 @@ pub(super) fn closest<'a>(
     let (table, leaf) = split_leaf(word);
     let scored = candidates.filter_map(|candidate| {
         let (its_table, its_leaf) = split_leaf(candidate);
-        let mut alike = strsim::normalized_damerau_levenshtein(leaf, its_leaf);
+        let mut similarity = strsim::normalized_damerau_levenshtein(leaf, its_leaf);
         // A short name is a substring of too many others to mean anything.
         let long = leaf.len().min(its_leaf.len()) > 3;
         if long && (leaf.contains(its_leaf) || its_leaf.contains(leaf)) {
-            alike = alike.max(CONTAINED);
+            similarity = similarity.max(SUBSTRING_SIMILARITY);
         }
         // Among similar candidates, prefer one in the same table.
-        let near = if table == its_table { 1.0 } else { 0.0 };
-        (alike >= SIMILAR).then_some((alike + near, candidate))
+        let same_table_bonus = if table == its_table { 1.0 } else { 0.0 };
+        (similarity >= MIN_SIMILARITY).then_some((similarity + same_table_bonus, candidate))
     });
     scored
         .max_by(|a, b| a.0.total_cmp(&b.0))

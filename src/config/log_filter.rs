@@ -16,7 +16,7 @@ pub struct FilterError {
 /// The consensus library logs every step at `info`, for developers, and every failed attempt to
 /// reach a node at `warn`, several per second. The node itself logs each change once. Operators who
 /// want more name this target in the filter.
-const CHATTY: &str = "openraft";
+const CONSENSUS_TARGET: &str = "openraft";
 
 /// Parses `LEVEL` and `TARGET=LEVEL`, separated by commas. For `openraft`, a level without a target
 /// is capped at `error`. Without such a level, `info` holds: a `RUST_LOG` that names only the targets
@@ -46,12 +46,13 @@ pub fn parse(filter: &str) -> Result<Targets, FilterError> {
             let level = level_of(level).filter(|_| target.is_none_or(is_name));
             match (target, level) {
                 (None, Some(level)) => {
-                    let chatty = level.min(LevelFilter::ERROR);
-                    let own = targets.iter().any(|(target, _)| target == CHATTY);
+                    let capped = level.min(LevelFilter::ERROR);
+                    let has_own_level =
+                        targets.iter().any(|(target, _)| target == CONSENSUS_TARGET);
                     let targets = targets.with_default(level);
-                    Ok(match own {
+                    Ok(match has_own_level {
                         true => targets,
-                        false => targets.with_target(CHATTY, chatty),
+                        false => targets.with_target(CONSENSUS_TARGET, capped),
                     })
                 }
                 (Some(target), Some(level)) => Ok(targets.with_target(target, level)),

@@ -50,8 +50,8 @@ struct Conflict {
     key: String,
     /// The other keys that are involved. If one of them was refused already, the conflict is only a
     /// consequence and is not reported.
-    with: Vec<String>,
-    /// What was found, what was expected, and the way out.
+    related_keys: Vec<String>,
+    /// What was found, what was expected, and how to correct it.
     message: String,
 }
 
@@ -70,7 +70,7 @@ pub enum ConfigError {
     /// missing file's settings would leave as it is.
     #[error(
         "the configuration file {} is a symbolic link to a file that does not exist; \
-         create or mount that, or remove the link", path.display()
+         create or mount that file, or remove the link", path.display()
     )]
     Dangling {
         /// The link.
@@ -87,12 +87,12 @@ pub enum ConfigError {
     /// The configuration is invalid. Holds all problems.
     #[error(
         "the configuration is wrong; correct this and try it with `aspen-node --check-config`:{}",
-        lines(.0)
+        problem_lines(.0)
     )]
     Invalid(Vec<Problem>),
 }
 
-fn lines(problems: &[Problem]) -> String {
+fn problem_lines(problems: &[Problem]) -> String {
     problems
         .iter()
         .map(|problem| format!("\n  {problem}"))
@@ -203,8 +203,8 @@ fn load_with(
 
     let from_file = file.as_ref().map(|(path, bytes)| Source::file(path, bytes));
     let mut from_file = from_file.unwrap_or_default();
-    let read = file.as_ref().map_or(default_file, |(path, _)| path);
-    let stored = stored_credentials(credential_stores, read, default_file);
+    let config_path = file.as_ref().map_or(default_file, |(path, _)| path);
+    let stored = stored_credentials(credential_stores, config_path, default_file);
     let mut credentials = Source::credentials(&variables, &stored);
     let mut environment = Source::environment(&variables);
     let mut command_line = Source::command_line(overrides);
@@ -224,7 +224,12 @@ fn load_with(
     problems.append(&mut environment.problems);
     problems.append(&mut fallback.problems);
     problems.append(&mut command_line.problems);
-    let settings = settings_of(&figment, problems, credentials.hidden, conflicts)?;
+    let settings = settings_of(
+        &figment,
+        problems,
+        credentials.unreadable_secrets,
+        conflicts,
+    )?;
     let mut given = from_file.fragments;
     given.append(&mut credentials.fragments);
     given.append(&mut environment.fragments);
@@ -250,26 +255,26 @@ fn merge(
     let replaced = |fragment: &&Fragment| {
         environment.members.is_some() && fragments::is_member(&fragment.path)
     };
-    let weakest_first = defaults
+    let lowest_precedence_first = defaults
         .fragments
         .iter()
         .chain(from_file.fragments.iter().filter(|f| !replaced(f)))
         .chain(&credentials.fragments)
         .chain(&environment.fragments)
         .chain(&command_line.fragments);
-    weakest_first.fold(Figment::new(), |figment, fragment| figment.merge(fragment))
+    lowest_precedence_first.fold(Figment::new(), |figment, fragment| figment.merge(fragment))
 }
 
 /// The settings, unless something is wrong with a value or between values.
 fn settings_of(
     figment: &Figment,
     mut problems: Vec<Problem>,
-    hidden: Vec<String>,
+    unreadable_secrets: Vec<String>,
     conflicts: fn(&Settings) -> Vec<Conflict>,
 ) -> Result<Settings, ConfigError> {
     let settings = match figment.extract::<Settings>() {
         Ok(settings) => settings,
-        // Every fragment was checked, so this is all but impossible; it is no reason to panic.
+        // Every fragment was checked, so this should not happen. Report it instead of panicking.
         Err(errors) => {
             problems.extend(errors.into_iter().map(|error| {
                 Problem {
@@ -284,25 +289,24 @@ fn settings_of(
         }
     };
     // A conflict is not reported if it only follows from a source that could not be read whole,
-    // from a refused value, or from a secret that the service may have and this process may not
-    // read.
-    let unread = problems.iter().any(|problem| problem.key.is_none());
+    // from a refused value, or from a secret that only the service can read.
+    let has_unparsed_source = problems.iter().any(|problem| problem.key.is_none());
     let refused: Vec<_> = problems
         .iter()
         .filter_map(|problem| problem.key.clone())
         .chain(
-            hidden
+            unreadable_secrets
                 .into_iter()
                 .filter(|key| figment.find_value(key).is_err()),
         )
         .collect();
     for conflict in conflicts(&settings) {
         let consequence = conflict
-            .with
+            .related_keys
             .iter()
             .chain([&conflict.key])
             .any(|key| refused.contains(key));
-        if !unread && !consequence {
+        if !has_unparsed_source && !consequence {
             problems.push(Problem {
                 place: origin_of(figment, &conflict.key),
                 key: Some(conflict.key),

@@ -56,7 +56,7 @@ impl Loaded {
         for name in &self.foreign {
             let _ = writeln!(
                 text,
-                "# Note: {name} tells of a network service, as Kubernetes sets it, and is passed over"
+                "# Note: {name} is ignored: Kubernetes or Docker sets it for a network service"
             );
         }
         text

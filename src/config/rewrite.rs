@@ -31,16 +31,16 @@ const TEMPORARY_SUFFIX: &str = ".aspen-tmp";
 const ACCESS_LIST: &str = "system.posix_acl_access";
 
 /// The maximum number of attempts, when another process saves the file during the edit.
-const TRIES: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 
 /// What a migration did, as `[cluster.migrated]` records it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Migrated {
-    /// The backend that was left.
+    /// The backend before the migration.
     pub from: Backend,
     /// The backend that replaced it; it becomes `cluster.storage_backend`.
     pub to: Backend,
-    /// When, as RFC 3339 in UTC.
+    /// The time of the migration, as RFC 3339 in UTC.
     pub at: String,
     /// The fingerprint of the source.
     pub fingerprint: String,
@@ -63,13 +63,13 @@ pub enum Outcome {
     Unchanged,
 }
 
-/// The file could not be rewritten. It is as it was.
+/// The file could not be rewritten, and is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[error("{} does not record the migration", path.display())]
 pub struct RewriteError {
     /// The file, as it was named.
     pub path: PathBuf,
-    /// The lines that it should hold.
+    /// The lines that the operator should add by hand.
     pub by_hand: String,
     /// What failed.
     #[source]
@@ -121,7 +121,7 @@ pub enum Failure {
     },
     /// It has `cluster` in a form that cannot be extended without rewriting the
     /// operator's own lines.
-    #[error("{key} is written in a form that only a person should change")]
+    #[error("{key} is written in a form that cannot be edited automatically")]
     Form {
         /// The key.
         key: &'static str,
@@ -166,7 +166,7 @@ impl RewriteError {
 /// what a person should write into it.
 pub fn record_migration(path: &Path, migrated: &Migrated) -> Result<Outcome, RewriteError> {
     let mut rewritten = rewrite(path, migrated);
-    for _ in 1..TRIES {
+    for _ in 1..MAX_ATTEMPTS {
         if !matches!(rewritten, Err(Failure::Changed { .. })) {
             break;
         }
@@ -207,8 +207,8 @@ fn rewrite(path: &Path, migrated: &Migrated) -> Result<Outcome, Failure> {
         return Ok(Outcome::Unchanged);
     }
     check_writable(&path, old.file())?;
-    let alike = |new: &File| copy_metadata(new, old.file());
-    match old.replace_content(&path, &temporary, new.as_bytes(), alike) {
+    let copy_old_metadata = |new: &File| copy_metadata(new, old.file());
+    match old.replace_content(&path, &temporary, new.as_bytes(), copy_old_metadata) {
         Ok(true) => Ok(Outcome::Written),
         Ok(false) => Err(Failure::Changed { path }),
         Err(error) => Err(replace(error)),
@@ -252,11 +252,11 @@ fn check_writable(path: &Path, old: &File) -> Result<(), Failure> {
 
 /// Gives the new file the owner, the mode and the extended attributes of the old one.
 fn copy_metadata(new: &File, old: &File) -> io::Result<()> {
-    let (made, metadata) = (new.metadata()?, old.metadata()?);
+    let (new_metadata, metadata) = (new.metadata()?, old.metadata()?);
     // Change the owner only if it differs: a service that may not change owners at all
     // (`@privileged` filtered) can still rewrite its own file.
-    let uid = (made.uid() != metadata.uid()).then(|| Uid::from_raw(metadata.uid()));
-    let gid = (made.gid() != metadata.gid()).then(|| Gid::from_raw(metadata.gid()));
+    let uid = (new_metadata.uid() != metadata.uid()).then(|| Uid::from_raw(metadata.uid()));
+    let gid = (new_metadata.gid() != metadata.gid()).then(|| Gid::from_raw(metadata.gid()));
     if uid.is_some() || gid.is_some() {
         nix::unistd::fchown(new, uid, gid)?;
     }

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-/// The most read connections: each costs a descriptor for the database and one
+/// The maximum number of read connections: each costs a descriptor for the database and one
 /// for its WAL, and the usual limit of descriptors is 1024 soft, 524288 hard.
 pub const MAX_POOL_SIZE: u64 = 1024;
-/// The fewest backups to keep: with none there is no way back.
+/// The minimum number of backups to keep: a rollback needs one.
 pub const MIN_KEEP_BACKUPS: u64 = 1;
 /// The smallest node id: 0 is what an unset id looks like in Raft messages.
 pub const MIN_NODE_ID: u64 = 1;
@@ -22,10 +22,10 @@ pub const MIN_NODE_ID: u64 = 1;
 /// The maximum number of API connections. Each costs a descriptor, and a process is rarely allowed
 /// more descriptors than this.
 pub const MAX_CONNECTIONS: u64 = 1_000_000;
-/// The fewest characters of a token: 16 random hexadecimal digits are 64 bits,
+/// The minimum length of a token: 16 random hexadecimal digits are 64 bits,
 /// too many to be guessed over a network.
 pub const MIN_TOKEN: usize = 16;
-/// The most characters of a token; several times what any generator makes.
+/// The maximum length of a token: several times the length of a generated token.
 pub const MAX_TOKEN: usize = 128;
 /// The minimum length of the secret between nodes, and the minimum number of different characters
 /// in it. An attacker who reaches a node can test guesses offline, as fast as his machine computes.
@@ -33,17 +33,18 @@ pub const MAX_TOKEN: usize = 128;
 /// different characters.
 pub const MIN_SECRET: usize = 32;
 /// See [`MIN_SECRET`].
-pub const MIN_DIFFERENT: usize = 8;
-/// The least and the most bytes of log to keep.
+pub const MIN_DISTINCT_CHARS: usize = 8;
+/// The minimum and maximum of `raft.log_keep`, in bytes.
 pub const LOG_KEEP: (u64, u64) = (1 << 20, 1 << 40);
 /// The shortest and the longest election timeout in milliseconds: a disk's sync
 /// must fit into the shortest, and nobody would wait for more than the longest.
 pub const ELECTION_MS: (u64, u64) = (50, 60_000);
 /// The shortest and the longest interval of heartbeats in milliseconds.
 pub const HEARTBEAT_MS: (u64, u64) = (10, 20_000);
-/// The longest time between comparisons of the members in seconds, a year; 0 is for never.
+/// The range of the interval between comparisons of the members, in seconds: 0 (never) to a year.
 pub const COMPARE_SECONDS: (u64, u64) = (0, 365 * 24 * 60 * 60);
-/// An enum whose variants have names in the configuration, written once.
+
+/// Defines an enum whose variants have names in the configuration.
 macro_rules! choice {
     (
         $(#[$doc:meta])*
@@ -83,7 +84,7 @@ choice! {
         Sqlite = "sqlite",
         /// redb, deprecated.
         Redb = "redb",
-        /// Memory: gone with the process.
+        /// Memory: lost when the process ends.
         Memory = "memory",
     }
 }
@@ -95,7 +96,7 @@ choice! {
         Auto = "auto",
         /// A file of its own: shared blocks where the file system can, else a copy.
         Copy = "copy",
-        /// A hard link, or no migration.
+        /// A hard link. If that is not possible, the migration fails.
         Link = "link",
     }
 }
@@ -111,7 +112,7 @@ choice! {
 }
 
 choice! {
-    /// The shape of the log.
+    /// The format of the text log.
     LogFormat {
         /// The journal where standard error is connected to it, else text.
         Auto = "auto",
@@ -255,7 +256,7 @@ pub struct Raft {
     /// The interval between a leader's heartbeats.
     #[serde(rename = "heartbeat_ms", deserialize_with = "milliseconds")]
     pub heartbeat: Duration,
-    /// How often members compare what they hold; zero for never.
+    /// How often members compare their data; zero for never.
     #[serde(rename = "compare_seconds", deserialize_with = "seconds")]
     pub compare: Duration,
 }

@@ -407,18 +407,18 @@ migration.verify                = "full"           # default
 log.filter                      = "info"           # default
 log.format                      = "auto"           # default
 log.file                        = '/tmp/a "b".log' # environment ASPEN_LOG__FILE
-# http.tls_certificate is not set: The certificate for TLS, with its chain, as PEM; http.tls_key belongs to it.
+# http.tls_certificate is not set: The certificate for TLS, with its chain, as PEM; http.tls_key is its private key.
 # http.tls_key is not set: The private key of the certificate, as PEM.
 # http.token is not set: The token that requests need, 16 to 128 characters; health needs none.
-# http.admin_token is not set: The token that /admin needs; it opens everything else too.
-# http.second_token is not set: As good as http.token, while one takes the place of the other.
-# http.second_admin_token is not set: As good as http.admin_token, while one takes the place of the other.
-# cluster.secret is not set: What only the nodes of the cluster know, 32 to 128 characters, the same on all.
-# cluster.second_secret is not set: Lets nodes in that know this one, while one secret takes the place of the other.
+# http.admin_token is not set: The token that /admin needs; all other requests accept it too.
+# http.second_token is not set: Accepted like http.token, during a token rotation.
+# http.second_admin_token is not set: Accepted like http.admin_token, during a token rotation.
+# cluster.secret is not set: The shared secret of the cluster, 32 to 128 characters, the same on all nodes.
+# cluster.second_secret is not set: Nodes with this secret are accepted too, during a secret rotation.
 # cluster.tls_certificate is not set: This node's certificate for other nodes, with its chain, as PEM; it names node-ID.aspen.
 # cluster.tls_key is not set: The private key of that certificate, as PEM.
-# cluster.tls_ca is not set: The certificates that have signed those of all nodes, as PEM.
-# cluster.tls_crl is not set: Lists of certificates that are revoked, one of each authority at most, as PEM.
+# cluster.tls_ca is not set: The certificate authorities that signed the nodes' certificates, as PEM.
+# cluster.tls_crl is not set: Certificate revocation lists, at most one for each authority, as PEM.
 # Note: cluster.storage_backend is "sqlite" by environment ASPEN_STORAGE_BACKEND, although file FILE line 2 says "redb"
 "##;
     assert_eq!(report.replace(&path, "FILE"), expected);

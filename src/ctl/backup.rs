@@ -13,7 +13,7 @@ use time::OffsetDateTime;
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 
-use super::client::{Client, Request, each};
+use super::client::{Client, Request, ask_in_parallel};
 use super::error::CtlError;
 use super::output_file::{complete, create};
 use super::survey::status_of;
@@ -38,56 +38,56 @@ const LEFTOVER_AGE: Duration = Duration::from_secs(60 * 60);
 /// Options of `aspenctl backup`.
 #[derive(Args, Debug)]
 pub(super) struct Options {
-    /// The file to make, or a directory, where it gets a name with the time
+    /// The file to make, or a directory; there the file gets a name with a timestamp
     #[arg(value_parser = visible_path())]
     path: PathBuf,
     /// Keep this many backups of this cluster in the directory, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Runs after each good backup, which {path} stands for, before older ones are removed
+    /// Command that runs after each good backup, before older ones are removed; {path} is the backup
     #[arg(long, value_name = "COMMAND")]
     hook: Option<String>,
 }
 
 pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<bool, CtlError> {
-    let (path, file) = begin(options)?;
-    let (endpoint, doubt, made) = complete(&path, file, |file, temporary| {
-        let (endpoint, doubt) = download(client, file, temporary)?;
-        let mut made = verify_backup::examine(temporary)?;
+    let (path, file) = create_temporary(options)?;
+    let (endpoint, warning, verified) = complete(&path, file, |file, temporary| {
+        let (endpoint, warning) = download(client, file, temporary)?;
+        let mut verified = verify_backup::examine(temporary)?;
         // A backup without a cluster id is still valid, but no later backup removes it.
         let status = status_of(client, &endpoint).ok();
         let (cluster, differs) = status.map_or((None, None), |status| {
             (status.cluster_id, status.members_differ)
         });
-        made.contents.cluster_id = cluster;
-        let doubt = doubt.or(differs.map(|why| format!("its data may be wrong: {why}")));
-        sqlite::backup::write_contents(temporary, &made.contents)?;
-        Ok((endpoint, doubt, made))
+        verified.contents.cluster_id = cluster;
+        let warning = warning.or(differs.map(|why| format!("its data may be wrong: {why}")));
+        sqlite::backup::write_contents(temporary, &verified.contents)?;
+        Ok((endpoint, warning, verified))
     })?;
-    if doubt.is_none() {
-        let noted: Result<IgnoredAny, _> =
+    if warning.is_none() {
+        let recorded: Result<IgnoredAny, _> =
             client.ask_one(&endpoint, Request::post("/admin/backup", None));
-        if let Err(error) = noted {
-            output::remark(&format!(
+        if let Err(error) = recorded {
+            output::stderr_line(&format!(
                 "aspenctl: the backup is good, but its node could not record it: {error}"
             ));
         }
     }
-    let failed = options.hook.as_ref().and_then(|hook| run(hook, &path));
-    let faults: Vec<_> = doubt.into_iter().chain(failed).collect();
+    let failed = options.hook.as_ref().and_then(|hook| run_hook(hook, &path));
+    let faults: Vec<_> = warning.into_iter().chain(failed).collect();
     if !faults.is_empty() {
         let (path, faults) = (path.display(), faults.join("; and "));
-        return Err(CtlError::Stopped(format!(
-            "{path} is whole and is kept, and no older backup was removed: {faults}"
+        return Err(CtlError::Transient(format!(
+            "{path} is complete and is kept, and no older backup was removed: {faults}"
         )));
     }
     let removed = match options.keep {
         Some(keep) => {
             let keep = usize::try_from(keep).unwrap_or(usize::MAX);
-            let ours = held(&path).map(|(cluster, _)| cluster);
+            let own_cluster = cluster_and_last_entry(&path).map(|(cluster, _)| cluster);
             let last = |other: &Path| {
-                let (cluster, last) = held(other)?;
-                (Some(cluster) == ours).then_some(last)
+                let (cluster, last) = cluster_and_last_entry(other)?;
+                (Some(cluster) == own_cluster).then_some(last)
             };
             prune(&options.path, &path, keep, last)?
         }
@@ -95,16 +95,16 @@ pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<b
     };
     if json {
         output::json(&serde_json::json!({
-            "path": path, "keys": made.keys, "checksum": made.checksum,
-            "last_applied": made.last_applied, "removed": removed,
+            "path": path, "keys": verified.keys, "checksum": verified.checksum,
+            "last_applied": verified.last_applied, "removed": removed,
         }))?;
     } else {
         let path = path.display();
-        let last = made
+        let last = verified
             .last_applied
             .map(|last| format!("; last applied entry: {}", last.index));
         let last = last.unwrap_or_default();
-        output::line(&format!("{path}: {} keys, verified{last}", made.keys))?;
+        output::line(&format!("{path}: {} keys, verified{last}", verified.keys))?;
         for old in &removed {
             output::line(&format!("removed {}", old.display()))?;
         }
@@ -113,19 +113,19 @@ pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<b
 }
 
 /// Creates the temporary file; [`complete`] gives it its final name.
-fn begin(options: &Options) -> Result<(PathBuf, File), CtlError> {
+fn create_temporary(options: &Options) -> Result<(PathBuf, File), CtlError> {
     let path = &options.path;
     if durable::is_dir(path) {
         remove_leftovers(path);
         return create_in(path);
     }
     if options.keep.is_some() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
-        let why = format!("{} is no directory; make it first", path.display());
+        let why = format!("{} is not a directory; make it first", path.display());
         return Err(CtlError::Usage(why));
     }
     // If the database exists, the companions beside it are its own.
     if !durable::exists(path) {
-        verify_backup::require_alone(path)?;
+        verify_backup::require_no_companions(path)?;
     }
     Ok((path.clone(), create(path)?))
 }
@@ -155,10 +155,10 @@ fn create_in(dir: &Path) -> Result<(PathBuf, File), CtlError> {
 fn remove_leftovers(dir: &Path) {
     for name in durable::list(dir).unwrap_or_default() {
         let path = dir.join(&name);
-        let begun = name
+        let final_name = name
             .to_str()
             .and_then(|name| name.strip_suffix(names::TEMPORARY));
-        if begun.is_some_and(is_backup)
+        if final_name.is_some_and(is_backup)
             && let Ok(file) = durable::open_to_write(&path)
             && let Ok(written) = file.metadata().and_then(|metadata| metadata.modified())
             && written.elapsed().is_ok_and(|age| age > LEFTOVER_AGE)
@@ -170,14 +170,14 @@ fn remove_leftovers(dir: &Path) {
 }
 
 /// Runs the operator's hook for a backup. Returns the reason if it failed.
-fn run(hook: &str, path: &Path) -> Option<String> {
+fn run_hook(hook: &str, path: &Path) -> Option<String> {
     let command = hook.replace("{path}", &shell::path(path));
     // Standard output is reserved for the result of `aspenctl`.
     let mut shell = Command::new("sh");
     match shell.args(["-c", &command]).stdout(io::stderr()).status() {
-        Ok(ended) if ended.success() => None,
-        Ok(ended) => Some(format!("the command after it failed: {ended}")),
-        Err(error) => Some(format!("the command after it cannot be run: {error}")),
+        Ok(exit_status) if exit_status.success() => None,
+        Ok(exit_status) => Some(format!("the --hook command failed: {exit_status}")),
+        Err(error) => Some(format!("the --hook command cannot be run: {error}")),
     }
 }
 
@@ -189,7 +189,7 @@ fn download(
     path: &Path,
 ) -> Result<(String, Option<String>), CtlError> {
     // A node answers this once it has applied all earlier writes, and waits for a leader if need be.
-    let reads = each(client.endpoints(), |endpoint| {
+    let reads = ask_in_parallel(client.endpoints(), |endpoint| {
         client.ask_one::<IgnoredAny>(endpoint, Request::get("/api/kv?limit=1"))
     });
     let mut nodes: Vec<_> = client.endpoints().iter().zip(reads).collect();
@@ -217,13 +217,13 @@ fn download(
             failures.push(CtlError::NoAnswer(vec![why]));
             continue;
         }
-        let doubt = read.err().map(|error| {
-            let why = error.of_one();
+        let warning = read.err().map(|error| {
+            let why = error.node_message();
             format!("it may lack the cluster's latest writes, since {why}")
         });
-        return Ok((endpoint.clone(), doubt));
+        return Ok((endpoint.clone(), warning));
     }
-    Err(CtlError::of_all(failures))
+    Err(CtlError::most_informative(failures))
 }
 
 /// Replaces the content of `file` with `body`. The outer error is the file's, the inner the sender's.
@@ -257,7 +257,7 @@ fn is_backup(name: &str) -> bool {
 }
 
 /// The cluster id and the last entry of a backup; `None` if the file has no id or is not a backup.
-fn held(path: &Path) -> Option<(String, Option<LogId>)> {
+fn cluster_and_last_entry(path: &Path) -> Option<(String, Option<LogId>)> {
     let source = Source::open(path, Arc::default()).ok()?;
     let metadata = source.metadata().ok()?;
     Some((metadata.cluster_id()?.to_owned(), metadata.last_applied))
@@ -306,9 +306,9 @@ mod tests {
 
     #[test]
     fn only_what_has_the_name_of_a_backup_is_ever_removed() {
-        let made = name(datetime!(2026-12-18 01:02:03 UTC));
-        assert_eq!(made, "aspen-20261218-010203.db");
-        assert!(is_backup(&made));
+        let file_name = name(datetime!(2026-12-18 01:02:03 UTC));
+        assert_eq!(file_name, "aspen-20261218-010203.db");
+        assert!(is_backup(&file_name));
         for other in [
             "aspen-monday.db",
             "aspen-20261218-010203.db.gz",

@@ -17,24 +17,24 @@ use ureq::{Agent, Body};
 
 use super::Connection;
 use super::error::CtlError;
-use super::idle_timeout::LimitSilence;
+use super::idle_timeout::IdleTimeout;
 use super::output;
-use super::tls::{self, Local, Tls};
+use super::tls::{self, LocalCertificate, Tls};
 use crate::certificate::TlsError;
 use crate::config::{self, Invisible};
 use crate::format::api::answers::Failure;
 use crate::threads;
 
 /// How long a node may take to accept a connection before the next one is asked.
-const CONNECT_TIME: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node may take until its answer begins. It is longer than the node's own timeout.
-const ANSWER_TIME: Duration = Duration::from_secs(30);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The answer timeout when the node first reads all its data: enough for 180 GB at 50 MB/s.
-const READ_TIME: Duration = Duration::from_secs(60 * 60);
+const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// How long a request is repeated before `aspenctl` gives up: enough for several elections.
-const REPEAT_TIME: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request is repeated before the user is told about it: enough for one election.
-const SILENT_TIME: Duration = Duration::from_secs(3);
+const RETRY_NOTICE_DELAY: Duration = Duration::from_secs(3);
 /// The pause before all nodes are asked again.
 const PAUSE: Duration = Duration::from_millis(250);
 /// The maximum size of an answer that is read into memory whole. Only answers with the values of
@@ -42,10 +42,10 @@ const PAUSE: Duration = Duration::from_millis(250);
 const MAX_BYTES: u64 = 16 << 20;
 /// The path prefix of keys and their values. [`MAX_BYTES`] does not apply to a successful answer
 /// there, because legacy data has values of any length.
-const KEYS: &str = "/api/kv";
+const KV_PATH: &str = "/api/kv";
 
 /// The characters of a key that are percent-encoded in a path: all but letters, digits and these.
-const KEY: &AsciiSet = &NON_ALPHANUMERIC
+const ENCODED_IN_KEY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
     .remove(b'.')
@@ -55,7 +55,7 @@ const KEY: &AsciiSet = &NON_ALPHANUMERIC
 /// Percent-encodes `text` for a path or query.
 pub(super) fn encoded(text: &str) -> String {
     // A segment of dots would be interpreted as a directory.
-    let encoded = utf8_percent_encode(text, KEY).to_string();
+    let encoded = utf8_percent_encode(text, ENCODED_IN_KEY).to_string();
     let segments = encoded.split('/').map(|segment| match segment {
         "." => "%2E",
         ".." => "%2E%2E",
@@ -67,7 +67,7 @@ pub(super) fn encoded(text: &str) -> String {
 /// Asks the nodes of one cluster.
 pub(super) struct Client {
     agent: Agent,
-    /// Waits for [`READ_TIME`].
+    /// Waits for [`FULL_SCAN_TIMEOUT`].
     slow_agent: Agent,
     endpoints: Vec<String>,
     /// The other members in the local configuration. Their API may be closed to this machine.
@@ -115,11 +115,11 @@ impl Client {
             .as_deref()
             .map(read_token)
             .transpose()?;
-        let (mut others, mut certified) = (Vec::new(), None);
+        let (mut others, mut tls_pin) = (Vec::new(), None);
         if endpoints.is_empty() {
             let local = local_node()?;
             endpoints.push(local.endpoint);
-            (others, certified) = (local.others, local.certified);
+            (others, tls_pin) = (local.others, local.tls_pin);
             token = token.or(local.token);
         }
         for endpoint in &mut endpoints {
@@ -130,27 +130,27 @@ impl Client {
             *endpoint = endpoint.trim_end_matches('/').to_owned();
             if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
                 let why =
-                    format!("{endpoint} is no address of a node, such as http://10.0.0.1:8080");
+                    format!("{endpoint} is not the URL of a node, such as http://10.0.0.1:8080");
                 return Err(CtlError::Usage(why));
             }
         }
-        let tls = Tls::new(connection.cacert.as_deref(), certified)?;
+        let tls = Tls::new(connection.cacert.as_deref(), tls_pin)?;
         let agent = |answer_time| {
             let config = Agent::config_builder()
                 .http_status_as_error(false)
                 .max_redirects(0)
                 .proxy(None)
-                .timeout_connect(Some(CONNECT_TIME))
+                .timeout_connect(Some(CONNECT_TIMEOUT))
                 .timeout_recv_response(Some(answer_time))
                 .user_agent(concat!("aspenctl/", env!("CARGO_PKG_VERSION")))
                 .build();
-            let connector = ().chain(TcpConnector::default()).chain(LimitSilence);
+            let connector = ().chain(TcpConnector::default()).chain(IdleTimeout);
             let connector = connector.chain(tls.clone());
             Agent::with_parts(config, connector, DefaultResolver::default())
         };
         Ok(Self {
-            agent: agent(ANSWER_TIME),
-            slow_agent: agent(READ_TIME),
+            agent: agent(ANSWER_TIMEOUT),
+            slow_agent: agent(FULL_SCAN_TIMEOUT),
             endpoints,
             others,
             token,
@@ -172,10 +172,10 @@ impl Client {
         &self,
         endpoint: &str,
         request: Request<'_>,
-        once: Option<&str>,
+        idempotency_key: Option<&str>,
     ) -> Result<Response<Body>, CtlError> {
-        let sent = self.send_by(&self.agent, endpoint, request, once);
-        sent.map_err(|error| unreached(endpoint, error))
+        let sent = self.send_by(&self.agent, endpoint, request, idempotency_key);
+        sent.map_err(|error| transport_error(endpoint, error))
     }
 
     /// Sends a request to one node, once, and waits while the node reads all its data. An error
@@ -186,7 +186,10 @@ impl Client {
         request: Request<'_>,
     ) -> Result<Response<Body>, CtlError> {
         let sent = self.send_by(&self.slow_agent, endpoint, request, None);
-        successful(endpoint, sent.map_err(|error| unreached(endpoint, error))?)
+        require_success(
+            endpoint,
+            sent.map_err(|error| transport_error(endpoint, error))?,
+        )
     }
 
     fn send_by(
@@ -194,14 +197,14 @@ impl Client {
         agent: &Agent,
         endpoint: &str,
         request: Request<'_>,
-        once: Option<&str>,
+        idempotency_key: Option<&str>,
     ) -> Result<Response<Body>, ureq::Error> {
         let uri = format!("{endpoint}{}", request.target);
         let mut built = http::Request::builder().method(request.method).uri(uri);
         if let Some(token) = &self.token {
             built = built.header("authorization", format!("Bearer {token}"));
         }
-        if let Some(key) = once {
+        if let Some(key) = idempotency_key {
             built = built.header("idempotency-key", key);
         }
         match request.body {
@@ -219,7 +222,7 @@ impl Client {
         endpoint: &str,
         request: Request<'_>,
     ) -> Result<T, CtlError> {
-        understood(endpoint, request, self.send(endpoint, request, None)?)
+        parse_answer(endpoint, request, self.send(endpoint, request, None)?)
     }
 
     /// Like `ask_one`, but waits while the node reads all its data.
@@ -228,13 +231,13 @@ impl Client {
         endpoint: &str,
         request: Request<'_>,
     ) -> Result<T, CtlError> {
-        understood(endpoint, request, self.send_long(endpoint, request)?)
+        parse_answer(endpoint, request, self.send_long(endpoint, request)?)
     }
 
     /// Returns the answer of the first node that accepts `request`. Only for requests that change
     /// nothing or are idempotent.
     pub(super) fn ask<T: DeserializeOwned>(&self, request: Request<'_>) -> Result<T, CtlError> {
-        Ok(self.repeat(request, None)?.1)
+        Ok(self.ask_with_retries(request, None)?.1)
     }
 
     /// Like `ask`, but also returns the endpoint that answered.
@@ -242,45 +245,45 @@ impl Client {
         &self,
         request: Request<'_>,
     ) -> Result<(&str, T), CtlError> {
-        self.repeat(request, None)
+        self.ask_with_retries(request, None)
     }
 
     /// Like `ask`, for a write. The write is applied once, however often it has to be sent.
     pub(super) fn write<T: DeserializeOwned>(&self, request: Request<'_>) -> Result<T, CtlError> {
         let key = format!("aspenctl-{:032x}", rand::random::<u128>());
-        Ok(self.repeat(request, Some(&key))?.1)
+        Ok(self.ask_with_retries(request, Some(&key))?.1)
     }
 
-    fn repeat<T: DeserializeOwned>(
+    fn ask_with_retries<T: DeserializeOwned>(
         &self,
         request: Request<'_>,
-        once: Option<&str>,
+        idempotency_key: Option<&str>,
     ) -> Result<(&str, T), CtlError> {
-        let (until, mut printed) = (Instant::now() + REPEAT_TIME, false);
+        let (until, mut printed) = (Instant::now() + RETRY_TIMEOUT, false);
         loop {
             let mut failures = Vec::new();
             for endpoint in &self.endpoints {
-                let answer = self.send(endpoint, request, once);
-                match answer.and_then(|answer| understood(endpoint, request, answer)) {
+                let answer = self.send(endpoint, request, idempotency_key);
+                match answer.and_then(|answer| parse_answer(endpoint, request, answer)) {
                     Err(error) if is_retryable(&error) => failures.push(error),
                     answered => return Ok((endpoint, answered?)),
                 }
             }
-            let error = CtlError::of_all(failures);
+            let error = CtlError::most_informative(failures);
             let may_be_temporary = match error {
                 CtlError::Refused { .. } => true,
                 // No node answers at all: a read fails at once.
-                CtlError::NoAnswer(_) => once.is_some(),
+                CtlError::NoAnswer(_) => idempotency_key.is_some(),
                 _ => false,
             };
             if !may_be_temporary || Instant::now() + PAUSE > until {
                 return Err(error);
             }
-            if !printed && Instant::now() + REPEAT_TIME > until + SILENT_TIME {
+            if !printed && Instant::now() + RETRY_TIMEOUT > until + RETRY_NOTICE_DELAY {
                 printed = true;
-                let seconds = REPEAT_TIME.as_secs();
-                let why = error.of_one();
-                output::remark(&format!("aspenctl: trying for {seconds} s, since {why}"));
+                let seconds = RETRY_TIMEOUT.as_secs();
+                let why = error.node_message();
+                output::stderr_line(&format!("aspenctl: trying for {seconds} s, since {why}"));
             }
             sleep(PAUSE);
         }
@@ -288,7 +291,7 @@ impl Client {
 }
 
 /// Calls `ask` for all endpoints in parallel. Returns the answers in the order of the endpoints.
-pub(super) fn each<T: Send>(
+pub(super) fn ask_in_parallel<T: Send>(
     endpoints: &[String],
     ask: impl Fn(&str) -> Result<T, CtlError> + Sync,
 ) -> Vec<Result<T, CtlError>> {
@@ -300,7 +303,7 @@ pub(super) fn each<T: Send>(
         // Start all threads before joining the first.
         let asked: Vec<_> = asked.collect();
         let answers = asked.into_iter().map(|asked| {
-            let asked = asked.map_err(|error| CtlError::Stopped(error.to_string()))?;
+            let asked = asked.map_err(|error| CtlError::Transient(error.to_string()))?;
             let answer = asked.join();
             answer.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });
@@ -314,14 +317,14 @@ pub(super) fn each<T: Send>(
 fn is_retryable(error: &CtlError) -> bool {
     match error {
         CtlError::Refused { status, .. } => matches!(status, 502..=504),
-        CtlError::NoAnswer(_) | CtlError::Unfit { .. } | CtlError::Certificate(_) => true,
+        CtlError::NoAnswer(_) | CtlError::Protocol { .. } | CtlError::Certificate(_) => true,
         _ => false,
     }
 }
 
 /// Why a node could not be asked.
-fn unreached(endpoint: &str, error: ureq::Error) -> CtlError {
-    let unfit = |why| CtlError::Unfit {
+fn transport_error(endpoint: &str, error: ureq::Error) -> CtlError {
+    let protocol_error = |why| CtlError::Protocol {
         endpoint: endpoint.to_owned(),
         why,
     };
@@ -331,10 +334,12 @@ fn unreached(endpoint: &str, error: ureq::Error) -> CtlError {
             Err(error) => error.to_string(),
         },
         ureq::Error::Protocol(_) if endpoint.starts_with("http://") => {
-            return unfit("does not speak HTTP; if it has TLS, name it with https://".to_owned());
+            return protocol_error(
+                "does not speak HTTP; if it has TLS, name it with https://".to_owned(),
+            );
         }
-        ureq::Error::Io(error) => match tls::trouble(&error) {
-            Some(why) => return unfit(why),
+        ureq::Error::Io(error) => match tls::explain_error(&error) {
+            Some(why) => return protocol_error(why),
             None => error.to_string(),
         },
         error => error.to_string(),
@@ -342,14 +347,14 @@ fn unreached(endpoint: &str, error: ureq::Error) -> CtlError {
     CtlError::NoAnswer(vec![format!("{endpoint}: {why}")])
 }
 
-fn body(endpoint: &str, answer: &mut Response<Body>, most: u64) -> Result<Vec<u8>, CtlError> {
-    let read = answer.body_mut().with_config().limit(most);
+fn body(endpoint: &str, answer: &mut Response<Body>, max_bytes: u64) -> Result<Vec<u8>, CtlError> {
+    let read = answer.body_mut().with_config().limit(max_bytes);
     let read = read.read_to_vec();
-    read.map_err(|error| unreached(endpoint, error))
+    read.map_err(|error| transport_error(endpoint, error))
 }
 
 /// Returns a successful answer; converts any other into an error.
-fn successful(endpoint: &str, mut answer: Response<Body>) -> Result<Response<Body>, CtlError> {
+fn require_success(endpoint: &str, mut answer: Response<Body>) -> Result<Response<Body>, CtlError> {
     let status = answer.status();
     if status.is_success() {
         return Ok(answer);
@@ -366,17 +371,17 @@ fn successful(endpoint: &str, mut answer: Response<Body>) -> Result<Response<Bod
 }
 
 /// Parses the body of a successful answer; converts any other answer into an error.
-pub(super) fn understood<T: DeserializeOwned>(
+pub(super) fn parse_answer<T: DeserializeOwned>(
     endpoint: &str,
     request: Request<'_>,
     answer: Response<Body>,
 ) -> Result<T, CtlError> {
-    let most = match request.target.starts_with(KEYS) {
+    let max_bytes = match request.target.starts_with(KV_PATH) {
         true => u64::MAX,
         false => MAX_BYTES,
     };
-    let body = body(endpoint, &mut successful(endpoint, answer)?, most)?;
-    serde_json::from_slice(&body).map_err(|source| CtlError::NotUnderstood {
+    let body = body(endpoint, &mut require_success(endpoint, answer)?, max_bytes)?;
+    serde_json::from_slice(&body).map_err(|source| CtlError::InvalidAnswer {
         endpoint: endpoint.to_owned(),
         source,
     })
@@ -395,7 +400,7 @@ fn read_token(path: &Path) -> Result<String, CtlError> {
         let invisible =
             Invisible::find(token).map(|invisible| format!(", and this text {invisible}"));
         let why = format!(
-            "{} holds no token: one line of letters, digits and signs is wanted{}",
+            "{} holds no token: expected one line of visible ASCII characters{}",
             path.display(),
             invisible.unwrap_or_default()
         );
@@ -407,7 +412,7 @@ fn read_token(path: &Path) -> Result<String, CtlError> {
 struct LocalNode {
     endpoint: String,
     /// Its certificate, where it has TLS.
-    certified: Option<Local>,
+    tls_pin: Option<LocalCertificate>,
     others: Vec<String>,
     token: Option<String>,
 }
@@ -424,11 +429,11 @@ fn local_node() -> Result<LocalNode, CtlError> {
             std::net::SocketAddr::V6(_) => std::net::Ipv6Addr::LOCALHOST.into(),
         });
     }
-    let certified = http.tls().map(|(certificate, _)| Local {
+    let tls_pin = http.tls().map(|(certificate, _)| LocalCertificate {
         address: address.to_string(),
         certificate: certificate.to_owned(),
     });
-    let scheme = match certified {
+    let scheme = match tls_pin {
         Some(_) => "https",
         None => "http",
     };
@@ -438,7 +443,7 @@ fn local_node() -> Result<LocalNode, CtlError> {
     let others = members.filter(|(id, _)| *id != settings.node.id);
     Ok(LocalNode {
         endpoint: format!("{scheme}://{address}"),
-        certified,
+        tls_pin,
         others: others
             .map(|(_, member)| format!("{scheme}://{}", member.http))
             .collect(),

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::client::{Client, Request, each};
+use super::client::{Client, Request, ask_in_parallel};
 use super::error::CtlError;
 use super::output;
 use super::survey::{Node, Survey, are_of_one_cluster};
@@ -37,13 +37,13 @@ pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
         .values()
         .map(|node| node.endpoint.clone())
         .collect();
-    let ready = each(&endpoints, |endpoint| Ok(is_ready(client, endpoint)));
+    let ready = ask_in_parallel(&endpoints, |endpoint| Ok(is_ready(client, endpoint)));
     let ready = survey.nodes.keys().zip(ready);
     let ready = ready.filter(|(_, ready)| matches!(ready, Ok(true)));
     let ready: BTreeSet<_> = ready.map(|(id, _)| *id).collect();
     let mut problems = problems_of_cluster(client, &survey);
-    let nobody = Members::default();
-    let known = survey.members.as_ref().unwrap_or(&nobody);
+    let no_members = Members::default();
+    let known = survey.members.as_ref().unwrap_or(&no_members);
     let ids = known.members.iter().map(|member| member.id);
     let ids: BTreeSet<u64> = ids.chain(survey.nodes.keys().copied()).collect();
     let (mut rows, mut unasked) = (Vec::new(), Vec::new());
@@ -63,7 +63,7 @@ pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
             // The leader reaches the node. Its API may be closed to this machine, as it is by default.
             unasked.push(format!(
                 "node {id} could not be asked: {}",
-                survey.why_silent(id)
+                survey.why_no_answer(id)
             ));
         }
         problems.extend(found.iter().map(|problem| format!("node {id} {problem}")));
@@ -93,7 +93,7 @@ pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
 fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
     let named = client.endpoints().iter();
     let failures = named.filter_map(|endpoint| survey.failures.get(endpoint));
-    let mut problems: Vec<_> = failures.map(CtlError::of_one).collect();
+    let mut problems: Vec<_> = failures.map(CtlError::node_message).collect();
     let nodes = survey.nodes.values();
     if !are_of_one_cluster(nodes.clone().map(|node| &node.status)) {
         let nodes = nodes.clone().map(|node| {
@@ -102,7 +102,7 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
         });
         let nodes: Vec<_> = nodes.collect();
         problems.push(format!(
-            "the endpoints are nodes of different clusters ({}); name those of one with --endpoint",
+            "the endpoints are nodes of different clusters ({}); name only the nodes of one cluster with --endpoint",
             nodes.join(", ")
         ));
     }
@@ -125,12 +125,12 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
             )
         });
         let longest = longest.unwrap_or_default();
-        let but = match is_barred {
+        let exception = match is_barred {
             true => ", unless a barred node says that it holds what the others have forgotten",
             false => "",
         };
         problems.push(format!(
-            "no node leads: nothing can be written{longest}{but}"
+            "no node leads: nothing can be written{longest}{exception}"
         ));
     }
     problems
@@ -206,7 +206,7 @@ fn problems_of_node(node: &Node, ready: bool, is_member: bool) -> Vec<String> {
         .filter(|bytes| *bytes > LARGE_WAL_BYTES)
     {
         problems.push(format!(
-            "has a write-ahead log of {} MB: end what reads the database for long, then run aspenctl \
+            "has a write-ahead log of {} MB: stop the long-running readers of the database, then run aspenctl \
              checkpoint --endpoint {}",
             bytes / 1_000_000,
             node.endpoint
@@ -271,7 +271,7 @@ fn show_members(members: &Members, json: bool) -> Result<bool, CtlError> {
 }
 
 pub(super) fn members(client: &Client, json: bool) -> Result<bool, CtlError> {
-    show_members(Survey::of(client)?.known()?, json)
+    show_members(Survey::of(client)?.require_members()?, json)
 }
 
 pub(super) fn add_member(
@@ -301,7 +301,7 @@ pub(super) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool
             if json {
                 output::json(&json!({ "id": id, "removed": false }))?;
             }
-            output::remark(&format!("aspenctl: node {id} is no member"));
+            output::stderr_line(&format!("aspenctl: node {id} is not a member"));
             Ok(false)
         }
         members => show_members(&members?, json),
@@ -310,11 +310,11 @@ pub(super) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool
 
 pub(super) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<bool, CtlError> {
     let leader = match id {
-        None => Survey::of(client)?.known()?.leader,
+        None => Survey::of(client)?.require_members()?.leader,
         Some(_) => {
             let body = json!(Lead { id });
-            let led: Leader = client.ask(Request::post("/admin/leader", Some(&body)))?;
-            Some(led.leader)
+            let answer: Leader = client.ask(Request::post("/admin/leader", Some(&body)))?;
+            Some(answer.leader)
         }
     };
     match (json, leader) {

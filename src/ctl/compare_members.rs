@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::client::{Client, Request, each, understood};
+use super::client::{Client, Request, ask_in_parallel, parse_answer};
 use super::error::CtlError;
 use super::output;
 use super::survey::{Survey, status_of};
@@ -14,7 +14,7 @@ use crate::format::api::answers::{Digest, NODE_ID_HEADER};
 use crate::telemetry;
 
 /// How long `compare` tries to find all members at one entry, not counting the time to read the data.
-const COMPARE_TIME: Duration = Duration::from_secs(60);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How far the requested entry is ahead of the last one, as time at the current rate of writes. All
 /// nodes get the request well before they reach the entry, and none has to wait long.
 const LEAD_TIME_MS: u64 = 500;
@@ -39,18 +39,18 @@ const APPLY_WAIT: Duration = Duration::from_secs(10);
 
 /// Has the nodes at `endpoints` compute their digests at one entry.
 pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared, CtlError> {
-    let mut until = Instant::now() + COMPARE_TIME;
-    let mut before = None;
+    let mut until = Instant::now() + COMPARE_TIMEOUT;
+    let mut previous_poll = None;
     loop {
         let mut last = 0;
         for endpoint in endpoints {
             let status = status_of(client, endpoint)?;
             last = last.max(status.last_applied.unwrap_or(0));
         }
-        let at = last + ahead(before, last);
-        before = Some((Instant::now(), last));
+        let at = last + lead_entries(previous_poll, last);
+        previous_poll = Some((Instant::now(), last));
         let asked = Instant::now();
-        if let Some(nodes) = all_at(client, endpoints, at)? {
+        if let Some(nodes) = digests_at(client, endpoints, at)? {
             return Ok(Compared { at, nodes });
         }
         // Some nodes may have computed a digest in vain. That time does not count.
@@ -58,30 +58,32 @@ pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared,
         if Instant::now() > until {
             let why = "the nodes could not be compared at one entry of the Raft log: one is far behind, or \
                        the rate of writes changes all the time; `aspenctl status` shows their lag";
-            return Err(CtlError::Stopped(why.to_owned()));
+            return Err(CtlError::Transient(why.to_owned()));
         }
         sleep(PAUSE);
     }
 }
 
-/// How many entries come within [`LEAD_TIME_MS`], judged by the last two polls.
-fn ahead(before: Option<(Instant, u64)>, last: u64) -> u64 {
-    let Some((at, index)) = before else { return 0 };
+/// How many entries will be written within [`LEAD_TIME_MS`], judged by the last two polls.
+fn lead_entries(previous_poll: Option<(Instant, u64)>, last: u64) -> u64 {
+    let Some((at, index)) = previous_poll else {
+        return 0;
+    };
     let passed = telemetry::milliseconds(at.elapsed());
     last.saturating_sub(index).saturating_mul(LEAD_TIME_MS) / passed.max(1)
 }
 
 /// The digests at entry `at`; `None` if a node has passed that entry, or does not reach it.
-fn all_at(
+fn digests_at(
     client: &Client,
     endpoints: &[String],
     at: u64,
 ) -> Result<Option<Vec<(String, Digest)>>, CtlError> {
     let target = &format!("/admin/digest?at={at}");
-    let answers = each(endpoints, |endpoint| {
+    let answers = ask_in_parallel(endpoints, |endpoint| {
         let answer = client.send_long(endpoint, Request::get(target))?;
         let id = answer.headers().get(NODE_ID_HEADER).cloned();
-        Ok((id, understood(endpoint, Request::get(target), answer)?))
+        Ok((id, parse_answer(endpoint, Request::get(target), answer)?))
     });
     let (mut nodes, mut answered) = (Vec::new(), BTreeMap::new());
     for (endpoint, answer) in endpoints.iter().zip(answers) {
@@ -92,9 +94,9 @@ fn all_at(
             answer => answer?,
         };
         if let Some(other) = id.and_then(|id| answered.insert(id, endpoint)) {
-            return Err(CtlError::Stopped(format!(
-                "one node answers at {other} and at {endpoint}, so that another is not compared; \
-                 name the nodes themselves with --endpoint, and no load balancer"
+            return Err(CtlError::Transient(format!(
+                "one node answers at {other} and at {endpoint}, so another node is not compared; \
+                 name the nodes themselves with --endpoint, not a load balancer"
             )));
         }
         nodes.push((endpoint.clone(), digest));
@@ -126,22 +128,24 @@ pub(super) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
     });
     output::table(["NODE", "KEYS", "CHECKSUM"], &rows.collect::<Vec<_>>())?;
     let at = compared.at;
-    let sums = |checksum: fn(&Digest) -> &str| {
-        let sums = compared.nodes.iter().map(|(_, digest)| checksum(digest));
-        sums.collect::<BTreeSet<_>>().len()
+    let distinct = |checksum: fn(&Digest) -> &str| {
+        let distinct = compared.nodes.iter().map(|(_, digest)| checksum(digest));
+        distinct.collect::<BTreeSet<_>>().len()
     };
-    if !same && sums(|digest| &digest.checksum) == 1 {
+    if !same && distinct(|digest| &digest.checksum) == 1 {
         let rows = compared.nodes.iter().map(|(node, digest)| {
             let (count, checksum) = (digest.idempotency_keys, &digest.idempotency_checksum);
             [node.clone(), count.to_string(), checksum.clone()]
         });
-        output::line("The keys are the same. What is remembered of idempotent writes is not:")?;
+        output::line("The keys are the same. The records of idempotent writes differ:")?;
         output::table(["NODE", "WRITES", "CHECKSUM"], &rows.collect::<Vec<_>>())?;
     }
     output::line(&match same {
-        true => format!("All hold the same at entry {at}."),
+        true => format!("All nodes hold the same data at entry {at}."),
         false => {
-            format!("! They differ at entry {at}: see \"When members differ\" in operations.md")
+            format!(
+                "! The nodes differ at entry {at}: see \"When members differ\" in operations.md"
+            )
         }
     })?;
     Ok(same)
@@ -153,11 +157,11 @@ mod tests {
 
     #[test]
     fn nodes_are_asked_as_far_ahead_as_the_cluster_writes_in_half_a_second() {
-        assert_eq!(ahead(None, 1000), 0);
+        assert_eq!(lead_entries(None, 1000), 0);
         // So long ago that a pause of this test changes little.
         let long_ago = Instant::now().checked_sub(Duration::from_secs(1000));
-        let before = long_ago.map(|at| (at, 1000));
-        assert_eq!(ahead(before, 1000), 0);
-        assert!((450..=500).contains(&ahead(before, 1_001_000)));
+        let previous_poll = long_ago.map(|at| (at, 1000));
+        assert_eq!(lead_entries(previous_poll, 1000), 0);
+        assert!((450..=500).contains(&lead_entries(previous_poll, 1_001_000)));
     }
 }

@@ -22,12 +22,12 @@ pub(super) enum CtlError {
     /// No node could be asked.
     #[error("no node answers: {}; check that one runs there (--endpoint names others)", .0.join("; "))]
     NoAnswer(Vec<String>),
-    /// The cluster is not in a state in which this can be done.
+    /// The state of the cluster does not allow the command. Nothing was changed.
     #[error("{0}; nothing was done")]
-    NotNow(String),
+    Precondition(String),
     /// The endpoint answers, but the protocol or TLS fails.
     #[error("{endpoint} {why}")]
-    Unfit {
+    Protocol {
         /// The node.
         endpoint: String,
         /// What is wrong with it, and what to do.
@@ -52,7 +52,7 @@ pub(super) enum CtlError {
     #[error(
         "{endpoint} gave an answer that is not understood; is it an Aspen node of this release?"
     )]
-    NotUnderstood {
+    InvalidAnswer {
         /// The node.
         endpoint: String,
         /// The reason.
@@ -61,26 +61,26 @@ pub(super) enum CtlError {
     /// The command line is wrong.
     #[error("{0}")]
     Usage(String),
-    /// The data is not what it should be.
+    /// The data is invalid, damaged or inconsistent.
     #[error("{0}")]
     Data(String),
     /// An import ended early.
-    #[error("{imported} keys are imported, and no more; the same import may be run again")]
+    #[error("the import stopped after {imported} keys; the same import may be run again")]
     Import {
-        /// How many were confirmed.
+        /// How many keys were confirmed.
         imported: usize,
         /// The reason.
         source: Box<CtlError>,
     },
-    /// It failed this time; another try may succeed.
+    /// The command failed, and a retry may succeed.
     #[error("{0}")]
-    Stopped(String),
+    Transient(String),
     /// The target is there already.
     #[error("{} {reason}", path.display())]
     Exists {
         /// The target.
         path: PathBuf,
-        /// What is the matter, and what to do.
+        /// What is wrong, and what to do.
         reason: &'static str,
     },
     /// A file cannot be read or written.
@@ -125,7 +125,7 @@ pub(super) enum CtlError {
 fn hint(status: u16, code: &str) -> &'static str {
     match (status, code) {
         (401, _) => {
-            "; name the file that holds it with --token-file, or correct the token in that file"
+            "; name the file that holds the token with --token-file, or correct the token in that file"
         }
         (_, "no_leader") => {
             "; bring the other nodes back, or, if a majority is lost for good, see aspenctl \
@@ -138,7 +138,7 @@ fn hint(status: u16, code: &str) -> &'static str {
 impl CtlError {
     /// The error to show if all nodes have failed. Prefers the error of a node that answered, which
     /// is more informative than a missing answer.
-    pub(super) fn of_all(failures: Vec<Self>) -> Self {
+    pub(super) fn most_informative(failures: Vec<Self>) -> Self {
         let mut silent = Vec::new();
         for failure in failures {
             match failure {
@@ -150,7 +150,7 @@ impl CtlError {
     }
 
     /// The message for one node that failed while others answer. It omits "no node answers".
-    pub(super) fn of_one(&self) -> String {
+    pub(super) fn node_message(&self) -> String {
         match self {
             Self::NoAnswer(why) => why.join("; "),
             error => error.to_string(),
@@ -160,7 +160,9 @@ impl CtlError {
     /// The exit code that fits.
     pub(super) fn exit(&self) -> u8 {
         match self {
-            Self::NoAnswer(_) | Self::NotNow(_) | Self::Unfit { .. } => return UNAVAILABLE,
+            Self::NoAnswer(_) | Self::Precondition(_) | Self::Protocol { .. } => {
+                return UNAVAILABLE;
+            }
             Self::Certificate(error) => error.exit(),
             Self::Refused { status, .. } => match status {
                 401 | 403 => Exit::Permission,
@@ -170,8 +172,8 @@ impl CtlError {
                 _ => Exit::Software,
             },
             Self::Usage(_) => Exit::Usage,
-            Self::NotUnderstood { .. } | Self::Data(_) => Exit::Data,
-            Self::Stopped(_) => Exit::Locked,
+            Self::InvalidAnswer { .. } | Self::Data(_) => Exit::Data,
+            Self::Transient(_) => Exit::Locked,
             Self::Import { source, .. } => return source.exit(),
             Self::Exists { .. } => Exit::TargetExists,
             Self::File { source, .. } if source.kind() == io::ErrorKind::NotFound => Exit::NoInput,

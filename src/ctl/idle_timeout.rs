@@ -9,29 +9,29 @@ use std::time::Duration;
 use ureq::Timeout;
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, NextTimeout, Transport};
 
-/// As long as a node waits for a client that reads nothing.
-const MAX_SILENCE: Duration = Duration::from_secs(60);
+/// Equal to a node's timeout for a client that reads nothing.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes a connection fail when a node is silent in the middle of an answer.
 #[derive(Debug)]
-pub(super) struct LimitSilence;
+pub(super) struct IdleTimeout;
 
-impl<T: Transport> Connector<T> for LimitSilence {
-    type Out = Limited<T>;
+impl<T: Transport> Connector<T> for IdleTimeout {
+    type Out = WithIdleTimeout<T>;
 
     fn connect(
         &self,
         _: &ConnectionDetails<'_>,
         connected: Option<T>,
     ) -> Result<Option<Self::Out>, ureq::Error> {
-        Ok(connected.map(Limited))
+        Ok(connected.map(WithIdleTimeout))
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Limited<T>(T);
+pub(super) struct WithIdleTimeout<T>(T);
 
-impl<T: Transport> Transport for Limited<T> {
+impl<T: Transport> Transport for WithIdleTimeout<T> {
     fn buffers(&mut self) -> &mut dyn Buffers {
         self.0.buffers()
     }
@@ -43,7 +43,7 @@ impl<T: Transport> Transport for Limited<T> {
     fn await_input(&mut self, mut timeout: NextTimeout) -> Result<bool, ureq::Error> {
         // Until the response headers have arrived, the client's own timeout applies.
         if timeout.reason != Timeout::RecvResponse {
-            timeout.per_read = Some(MAX_SILENCE.into());
+            timeout.per_read = Some(IDLE_TIMEOUT.into());
         }
         self.0.await_input(timeout)
     }

@@ -55,7 +55,7 @@ pub(super) fn get(client: &Client, key: &str, stale: bool, json: bool) -> Result
         true => output::json(&pair)?,
         // A stored value must not control the terminal. A file or pipe gets it unchanged.
         false if io::stdout().is_terminal() => output::line(&pair.value)?,
-        false => output::exactly(&pair.value)?,
+        false => output::raw_line(&pair.value)?,
     }
     Ok(true)
 }
@@ -68,7 +68,7 @@ fn missing(key: &str, json: bool) -> Result<bool, CtlError> {
     if json {
         output::json(&json!({ "key": key, "value": null }))?;
     }
-    output::remark(&format!("aspenctl: there is no key {key:?}"));
+    output::stderr_line(&format!("aspenctl: there is no key {key:?}"));
     Ok(false)
 }
 
@@ -77,7 +77,7 @@ pub(super) fn put(client: &Client, key: &str, value: &str, json: bool) -> Result
     let value = match value {
         "-" => {
             let from_input = io::stdin().lock().read_to_string(&mut read);
-            from_input.map_err(|source| input(Path::new("standard input"), source))?;
+            from_input.map_err(|source| read_error(Path::new("standard input"), source))?;
             &read
         }
         given => given,
@@ -111,7 +111,7 @@ pub(super) fn delete(client: &Client, key: &str, json: bool) -> Result<bool, Ctl
 
 /// Calls `take` for every pair whose key begins with `prefix`, page by page. A `stale` read needs
 /// only one node, not a majority.
-fn each(
+fn for_each_pair(
     client: &Client,
     prefix: &str,
     stale: bool,
@@ -147,20 +147,20 @@ pub(super) fn list(
     client: &Client,
     prefix: &str,
     stale: bool,
-    shown: ListFormat,
+    list_format: ListFormat,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let count = each(client, prefix, stale, |pair| match (shown, json) {
+    let count = for_each_pair(client, prefix, stale, |pair| match (list_format, json) {
         (ListFormat::Count, _) => Ok(()),
         (ListFormat::Keys, true) => output::json(&json!({ "key": pair.key })),
-        (ListFormat::Keys, false) => output::exactly(&on_one_line(&pair.key)),
+        (ListFormat::Keys, false) => output::raw_line(&on_one_line(&pair.key)),
         (ListFormat::Pairs, true) => output::json(&pair),
         (ListFormat::Pairs, false) => {
             let (key, value) = (on_one_line(&pair.key), on_one_line(&pair.value));
-            output::exactly(&format!("{key}\t{value}"))
+            output::raw_line(&format!("{key}\t{value}"))
         }
     })?;
-    match (shown, json) {
+    match (list_format, json) {
         (ListFormat::Count, true) => output::json(&json!({ "count": count }))?,
         (ListFormat::Count, false) => output::line(&count.to_string())?,
         _ => {}
@@ -183,7 +183,7 @@ pub(super) fn export(
             source,
         };
         let bar = progress::keys();
-        let count = each(client, "", stale, |pair| {
+        let count = for_each_pair(client, "", stale, |pair| {
             bar.inc(1);
             let line = serde_json::to_vec(&pair).map_err(io::Error::from);
             let written = line.and_then(|mut line| {
@@ -205,12 +205,12 @@ pub(super) fn export(
     // If the keys go to standard output, the summary goes to standard error.
     match json && path != Path::new("-") {
         true => output::json(&json!({ "exported": count }))?,
-        false => output::remark(&format!("{count} keys exported")),
+        false => output::stderr_line(&format!("{count} keys exported")),
     }
     Ok(true)
 }
 
-fn input(path: &Path, source: io::Error) -> CtlError {
+fn read_error(path: &Path, source: io::Error) -> CtlError {
     CtlError::File {
         operation: "read",
         path: path.to_owned(),
@@ -226,7 +226,7 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
     let (reader, length): (Box<dyn Read>, _) = match path == Path::new("-") {
         true => (Box::new(io::stdin()), None),
         false => {
-            let file = File::open(path).map_err(|source| input(path, source))?;
+            let file = File::open(path).map_err(|source| read_error(path, source))?;
             // A pipe has no length.
             let length = file
                 .metadata()
@@ -238,7 +238,7 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
     };
     let bar = progress::bytes(length);
     let reader = bar.wrap_read(reader);
-    let (mut batch, mut imported, mut left_out) = (ImportBatch::default(), 0, 0_u64);
+    let (mut batch, mut imported, mut skipped) = (ImportBatch::default(), 0, 0_u64);
     let mut send = |batch: &mut ImportBatch| {
         let sent = batch.send(client);
         imported += sent.map_err(|error| CtlError::Import {
@@ -248,7 +248,7 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
         Ok::<_, CtlError>(imported)
     };
     for (number, line) in (1_u64..).zip(BufReader::new(reader).split(b'\n')) {
-        let line = line.map_err(|source| input(path, source))?;
+        let line = line.map_err(|source| read_error(path, source))?;
         if line.trim_ascii().is_empty() {
             continue;
         }
@@ -265,23 +265,23 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
             }
         };
         if let Err(invalid) = limits::check_pair(&key, &value) {
-            left_out += 1;
+            skipped += 1;
             let why = format!("aspenctl: line {number} cannot be imported: {invalid}");
-            bar.suspend(|| output::remark(&why));
+            bar.suspend(|| output::stderr_line(&why));
             continue;
         }
         let (key, value) = (key.into_owned(), value.into_owned());
         let pair = Pair { key, value };
-        if !batch.takes(&pair) {
+        if !batch.has_space_for(&pair) {
             send(&mut batch)?;
         }
         batch.add(pair);
     }
     let imported = send(&mut batch)?;
     bar.finish_and_clear();
-    if left_out > 0 {
+    if skipped > 0 {
         return Err(CtlError::Data(format!(
-            "{left_out} lines of {} are not imported, for the reasons above; the other {imported} keys are",
+            "{skipped} lines of {} are not imported, for the reasons above; the other {imported} keys are",
             path.display()
         )));
     }
@@ -300,7 +300,7 @@ struct ImportBatch {
 }
 
 impl ImportBatch {
-    fn takes(&self, pair: &Pair) -> bool {
+    fn has_space_for(&self, pair: &Pair) -> bool {
         let bytes = self.bytes + pair.key.len() + pair.value.len();
         self.pairs.is_empty()
             || (self.pairs.len() < PAGE

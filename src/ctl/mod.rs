@@ -38,10 +38,10 @@ use crate::config::{Invisible, is_address, visible_path};
 use crate::format::limits::InvalidWrite;
 use crate::{resources, telemetry};
 
-/// Ask and operate an Aspen cluster, or repair the data of a stopped node.
+/// Query and operate an Aspen cluster, or repair the data of a stopped node.
 ///
 /// Nodes are found by --endpoint, else by $ASPENCTL_ENDPOINTS (separated by commas or blanks), else
-/// by the configuration of the node on this machine. Where one does not answer, the next is asked.
+/// by the configuration of the node on this machine. If a node does not answer, the next is asked.
 #[derive(Debug, Parser)]
 #[command(name = "aspenctl", version, after_help = EXAMPLES)]
 pub struct Arguments {
@@ -78,9 +78,9 @@ impl Connection {
 
 const EXAMPLES: &str = "\
 Examples:
-  aspenctl status                               how every member is
+  aspenctl status                               show the state of every member
   aspenctl put motd 'hello'; aspenctl get motd  write and read a key
-  aspenctl backup /var/backups/aspen --keep 7   verified; the newest 7 stay
+  aspenctl backup /var/backups/aspen --keep 7   make a backup, keep the newest 7
   aspenctl restore --from BACKUP --data-dir /var/lib/aspen --node-id 1
                                                 begin a new cluster with a backup, on one node
 
@@ -100,43 +100,43 @@ Example:
 enum Command {
     /// Show every member: role, version, engine, applied entries, lag; exit 1 if anything is wrong
     Status,
-    /// Print the value of a key; exit 1 where there is none
+    /// Print the value of a key; exit 1 if the key does not exist
     Get {
         /// The key
-        #[arg(value_parser = a_key)]
+        #[arg(value_parser = parse_key)]
         key: String,
-        /// Take what one node has, which may be old: it needs no majority
+        /// Read from one node, without a majority; the data may be out of date
         #[arg(long)]
         stale: bool,
     },
     /// Set a key
     Put {
         /// The key
-        #[arg(value_parser = a_key)]
+        #[arg(value_parser = parse_key)]
         key: String,
         /// The value; - reads it from standard input
         #[arg(allow_hyphen_values = true)]
         value: String,
     },
-    /// Delete a key; exit 1 where there is none
+    /// Delete a key; exit 1 if the key does not exist
     Delete {
         /// The key
-        #[arg(value_parser = a_key)]
+        #[arg(value_parser = parse_key)]
         key: String,
     },
-    /// List keys and values in the byte order of the keys, control characters as \n; --json has them
-    /// exactly
+    /// List keys and values in the byte order of the keys, with control characters escaped (\n);
+    /// --json prints them exactly
     List {
         /// What the keys begin with
         #[arg(default_value = "")]
         prefix: String,
-        /// Print the keys alone
+        /// Print only the keys
         #[arg(long)]
         keys_only: bool,
-        /// Print how many there are
+        /// Print only the number of keys
         #[arg(long, conflicts_with = "keys_only")]
         count: bool,
-        /// Take what one node has, which may be old: it needs no majority
+        /// Read from one node, without a majority; the data may be out of date
         #[arg(long)]
         stale: bool,
     },
@@ -145,7 +145,7 @@ enum Command {
         /// The file to make; - is standard output
         #[arg(value_parser = visible_path())]
         file: PathBuf,
-        /// Take what one node has, which may be old: it needs no majority
+        /// Read from one node, without a majority; the data may be out of date
         #[arg(long)]
         stale: bool,
     },
@@ -160,16 +160,16 @@ enum Command {
         #[command(subcommand)]
         change: Option<MembersCommand>,
     },
-    /// Show who leads, or have another node lead
+    /// Show the leader, or transfer leadership to another node
     Leader {
-        /// The node that shall lead
+        /// The id of the new leader
         id: Option<u64>,
     },
     /// Move the write-ahead log into the database and truncate it, on the first node that answers
     Checkpoint,
     /// Make a Raft snapshot now, on the first node that answers
     Snapshot,
-    /// Compare the data of all members at one entry of the Raft log; exit 1 where it differs
+    /// Compare the data of all members at one entry of the Raft log; exit 1 if it differs
     Digest,
     /// Make a backup of the running cluster, verified before it gets its name
     Backup(backup::Options),
@@ -178,11 +178,11 @@ enum Command {
     /// Migrate all nodes to SQLite, one after another, while the cluster serves
     ///
     /// First every node makes a dry run, and all must hold the same data. Then they are restarted,
-    /// the leader last, and compared after each. The command also has to set storage_backend.
-    /// Stops at the first doubt, and may be run again.
+    /// the leader last, and compared after each. The --restart command must also set storage_backend.
+    /// Stops at the first failed check, and may be run again.
     #[command(after_help = MIGRATE_EXAMPLE)]
     RollingMigrate(rolling::Options),
-    /// Check a state machine or a backup, offline; exit 65 if it is not whole
+    /// Check a state machine or a backup, offline; exit 65 if it is damaged
     Verify {
         /// The file
         #[arg(value_parser = visible_path())]
@@ -193,9 +193,9 @@ enum Command {
     /// The node gets its data in SQLite, in an empty directory. The others join it: they start empty, with
     /// cluster.join = true, and are added with `aspenctl members add`. Each restore begins a cluster of its
     /// own.
-    Restore(restore::FromBackup),
-    /// Have a survivor go on alone as a new cluster after a majority was lost, offline, on one node only
-    NewCluster(restore::Survivor),
+    Restore(restore::RestoreOptions),
+    /// Make a surviving node a new cluster after a majority was lost, offline, on one node only
+    NewCluster(restore::NewClusterOptions),
 }
 
 #[derive(Debug, Subcommand)]
@@ -205,7 +205,7 @@ enum MembersCommand {
         /// Its id
         id: u64,
         /// Where its peers reach it
-        #[arg(value_name = "HOST:PORT", value_parser = an_address)]
+        #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
         peer: String,
         /// Replicate to it without a vote
         #[arg(long)]
@@ -219,7 +219,7 @@ enum MembersCommand {
 }
 
 /// Checks a key before any node is asked.
-fn a_key(text: &str) -> Result<String, InvalidWrite> {
+fn parse_key(text: &str) -> Result<String, InvalidWrite> {
     match text {
         "" => Err(InvalidWrite::EmptyKey),
         key => Ok(key.to_owned()),
@@ -227,7 +227,7 @@ fn a_key(text: &str) -> Result<String, InvalidWrite> {
 }
 
 /// Checks the address of a node before it is sent or written anywhere.
-fn an_address(text: &str) -> Result<String, String> {
+fn parse_address(text: &str) -> Result<String, String> {
     match (Invisible::find(text), is_address(text)) {
         (Some(invisible), _) => Err(format!("it {invisible}; remove that")),
         (None, true) => Ok(text.to_owned()),
@@ -243,7 +243,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     // `aspenctl` opens few files, so a low limit on open files does not matter. It only needs a
     // resource limit to cause an error instead of a signal.
     let _ = resources::prepare();
-    match carry_out(arguments) {
+    match run_command(arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         // The reader of a pipe may close it early.
@@ -265,14 +265,13 @@ pub fn run(arguments: &Arguments) -> ExitCode {
 }
 
 /// Runs the command. `Ok(false)` means exit code 1.
-fn carry_out(arguments: &Arguments) -> Result<bool, CtlError> {
+fn run_command(arguments: &Arguments) -> Result<bool, CtlError> {
     let json = arguments.json;
     let client = || Client::new(&arguments.connection);
     if let Command::Verify { .. } | Command::Restore(_) | Command::NewCluster(_) = arguments.command
         && arguments.connection.is_given()
     {
-        let why =
-            "this works on files and asks no node: leave out --endpoint, --token-file and --cacert";
+        let why = "this command works on files and asks no node: leave out --endpoint, --token-file and --cacert";
         return Err(CtlError::Usage(why.to_owned()));
     }
     match &arguments.command {
@@ -286,8 +285,8 @@ fn carry_out(arguments: &Arguments) -> Result<bool, CtlError> {
             count,
             stale,
         } => {
-            let shown = keys::ListFormat::of(*keys_only, *count);
-            keys::list(&client()?, prefix, *stale, shown, json)
+            let list_format = keys::ListFormat::of(*keys_only, *count);
+            keys::list(&client()?, prefix, *stale, list_format, json)
         }
         Command::Export { file, stale } => keys::export(&client()?, file, *stale, json),
         Command::Import { file } => keys::import(&client()?, file, json),

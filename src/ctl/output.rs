@@ -10,16 +10,16 @@ use crate::telemetry::visible_lines;
 /// Writes a line for people. Control characters become visible: text from a node or a file must not
 /// control the terminal.
 pub(super) fn line(text: &str) -> Result<(), CtlError> {
-    exactly(&visible_lines(text))
+    raw_line(&visible_lines(text))
 }
 
 /// Writes a line for programs, as it is.
-pub(super) fn exactly(text: &str) -> Result<(), CtlError> {
+pub(super) fn raw_line(text: &str) -> Result<(), CtlError> {
     writeln!(io::stdout().lock(), "{text}").map_err(CtlError::Output)
 }
 
-/// Writes a remark to standard error. The command goes on even if that fails.
-pub(super) fn remark(text: &str) {
+/// Writes a line to standard error. The command goes on even if that fails.
+pub(super) fn stderr_line(text: &str) {
     let _ = writeln!(io::stderr(), "{}", visible_lines(text));
 }
 

@@ -22,7 +22,7 @@ pub(super) fn create(path: &Path) -> Result<File, CtlError> {
     if let Ok(left) = durable::open_to_write(&temporary)
         && fs2::FileExt::try_lock_exclusive(&left).is_err()
     {
-        return Err(CtlError::Stopped(format!(
+        return Err(CtlError::Transient(format!(
             "another aspenctl is writing {} at the moment; wait until it is done, or give another name",
             path.display()
         )));

@@ -7,7 +7,7 @@
 //! If it is killed earlier, it leaves a log that only founds a cluster. The next `restore`
 //! recognises that log and replaces it. A marker file exists during the whole restore, so that no
 //! node starts meanwhile without data. If the marker exists, a write-ahead log without its Raft log
-//! is a leftover of such a log.
+//! was left by a killed `restore`.
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, convert};
-use crate::migration::history::{Begun, Verified};
+use crate::migration::history::{RunInfo, Verified};
 use crate::migration::progress::Control;
 use crate::raft::{self, NewCluster, Recovery};
 
@@ -37,7 +37,7 @@ const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
 
 /// Options of `aspenctl restore`.
 #[derive(Args, Debug)]
-pub(super) struct FromBackup {
+pub(super) struct RestoreOptions {
     /// The backup: a state machine in SQLite or redb
     #[arg(long, value_name = "FILE", value_parser = visible_path())]
     from: PathBuf,
@@ -48,35 +48,35 @@ pub(super) struct FromBackup {
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     node_id: u64,
     /// Where its peers will reach it
-    #[arg(long, value_name = "HOST:PORT", value_parser = super::an_address, default_value = DEFAULT_PEER_LISTEN)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = super::parse_address, default_value = DEFAULT_PEER_LISTEN)]
     peer: String,
 }
 
 /// Options of `aspenctl new-cluster`.
 #[derive(Args, Debug)]
-pub(super) struct Survivor {
+pub(super) struct NewClusterOptions {
     /// The data directory of the surviving node
     #[arg(long, value_name = "DIR", value_parser = visible_path())]
     data_dir: PathBuf,
     /// Where its peers will reach it
-    #[arg(long, value_name = "HOST:PORT", value_parser = super::an_address, default_value = DEFAULT_PEER_LISTEN)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = super::parse_address, default_value = DEFAULT_PEER_LISTEN)]
     peer: String,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }
 
-pub(super) fn restore(options: &FromBackup, json: bool) -> Result<bool, CtlError> {
+pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlError> {
     durable::create_dir(&options.data_dir)?;
     let dir = DataDir::new(&options.data_dir);
     let locked = LockedDir::take(dir.clone(), "aspenctl")?;
-    let left = require_empty(&dir)?;
-    let unfinished = Unfinished::begin(&dir)?;
+    let has_leftover_log = require_empty(&dir)?;
+    let marker = RestoreMarker::begin(&dir)?;
     let (target, log) = (dir.sqlite(), dir.raft_log());
-    if left {
+    if has_leftover_log {
         remove_log(&log)?;
     }
-    let begun = Begun::now(PROGRAM);
+    let run_info = RunInfo::now(PROGRAM);
     let steps = Steps::new();
     let control = Control {
         observer: &steps,
@@ -84,7 +84,7 @@ pub(super) fn restore(options: &FromBackup, json: bool) -> Result<bool, CtlError
     };
     // The record is read later, when the current working directory is no longer known.
     let from = std::path::absolute(&options.from).unwrap_or_else(|_| options.from.clone());
-    let from = verify_backup::named(&from)?;
+    let from = verify_backup::resolve_path(&from)?;
     let request = Conversion {
         source: &from,
         target: &target,
@@ -93,8 +93,8 @@ pub(super) fn restore(options: &FromBackup, json: bool) -> Result<bool, CtlError
         backup: None,
         retires: &[],
         verify: Verified::Full,
-        besides: 0,
-        begun: &begun,
+        extra_bytes: 0,
+        run_info: &run_info,
     };
     let converted = convert(&request, &control)?;
     let applied = converted.record.last_applied;
@@ -103,12 +103,12 @@ pub(super) fn restore(options: &FromBackup, json: bool) -> Result<bool, CtlError
     });
     let recovery = Recovery {
         missing: format!("all that was written after {last}, the last one in the backup"),
-        ..recovery("restore", &begun, from.display().to_string())
+        ..recovery("restore", &run_info, from.display().to_string())
     };
     let published = (|| {
         let founded =
             raft::found_cluster(&log, applied, options.node_id, &options.peer, &recovery)?;
-        keep_on_record(&dir, &recovery)?;
+        append_to_history(&dir, &recovery)?;
         let (_, record, _) = converted.publish(&target, false, &control)?;
         Ok::<_, CtlError>((founded, record))
     })();
@@ -116,7 +116,7 @@ pub(super) fn restore(options: &FromBackup, json: bool) -> Result<bool, CtlError
         remove_log(&log)?;
     }
     let (founded, record) = published?;
-    drop((unfinished, locked, steps));
+    drop((marker, locked, steps));
     if json {
         output::json(&json!({
             "cluster_id": founded.cluster_id, "node_id": founded.node_id, "keys": record.keys,
@@ -131,17 +131,17 @@ pub(super) fn restore(options: &FromBackup, json: bool) -> Result<bool, CtlError
         record.keys,
         options.from.display()
     ))?;
-    next_steps(&founded, &options.data_dir, &options.peer, SQLITE)
+    next_steps(&founded, &options.data_dir, &options.peer, SQLITE_SETTING)
 }
 
-fn recovery(command: &str, begun: &Begun, from: String) -> Recovery {
+fn recovery(command: &str, run_info: &RunInfo, from: String) -> Recovery {
     let host = nix::unistd::gethostname().unwrap_or_default();
     Recovery {
         command: command.to_owned(),
         program: PROGRAM.to_owned(),
         uid: nix::unistd::geteuid().as_raw(),
         host: host.to_string_lossy().into_owned(),
-        at: rfc3339(begun.at()),
+        at: rfc3339(run_info.at()),
         from,
         cluster_id: raft::new_cluster_id(),
         missing: String::new(),
@@ -150,7 +150,7 @@ fn recovery(command: &str, begun: &Begun, from: String) -> Recovery {
 
 /// Adds a line to the history, before the commit point: so every new cluster has its line. A
 /// command that is killed in between leaves a line without a cluster.
-fn keep_on_record(dir: &DataDir, recovery: &Recovery) -> Result<(), CtlError> {
+fn append_to_history(dir: &DataDir, recovery: &Recovery) -> Result<(), CtlError> {
     let mut line = serde_json::to_vec(recovery).map_err(|source| CtlError::File {
         operation: "write",
         path: dir.recoveries(),
@@ -161,7 +161,7 @@ fn keep_on_record(dir: &DataDir, recovery: &Recovery) -> Result<(), CtlError> {
 }
 
 /// A restore always creates SQLite, whatever the format of the backup.
-const SQLITE: &str = ", storage_backend = \"sqlite\"";
+const SQLITE_SETTING: &str = ", storage_backend = \"sqlite\"";
 
 fn next_steps(
     founded: &NewCluster,
@@ -175,8 +175,8 @@ fn next_steps(
         .is_ok_and(|peer: SocketAddr| peer.ip().is_loopback());
     let move_first = match is_local {
         true => format!(
-            "Others would look for it at {peer}, where only this machine\n     \
-             reaches it: first aspenctl members add {id} HOST:PORT.\n     "
+            "Other machines cannot reach its address {peer}.\n     \
+             Change it first: aspenctl members add {id} HOST:PORT.\n     "
         ),
         false => String::new(),
     };
@@ -194,9 +194,9 @@ fn next_steps(
 }
 
 /// Prevents the node from starting until the restore has succeeded or failed: see [`names::RESTORING`].
-struct Unfinished(PathBuf);
+struct RestoreMarker(PathBuf);
 
-impl Unfinished {
+impl RestoreMarker {
     fn begin(dir: &DataDir) -> Result<Self, CtlError> {
         let mark = dir.restoring();
         // An existing marker is from a restore that was killed.
@@ -209,7 +209,7 @@ impl Unfinished {
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for RestoreMarker {
     fn drop(&mut self) {
         // A marker that remains beside a state machine does no harm.
         let _ = durable::remove(&self.0).and_then(|_| durable::fsync_parent(&self.0));
@@ -219,26 +219,26 @@ impl Drop for Unfinished {
 /// Fails if the directory holds a node's data. Returns whether a killed `restore` left a log, or a
 /// part of one.
 fn require_empty(dir: &DataDir) -> Result<bool, CtlError> {
-    let holds = |path: PathBuf| CtlError::Exists {
+    let not_empty = |path: PathBuf| CtlError::Exists {
         path,
         reason: "holds data of a node; restore into an empty directory",
     };
     for path in [dir.sqlite(), dir.redb(), dir.memory_snapshot()] {
         if durable::exists(&path) {
-            return Err(holds(path));
+            return Err(not_empty(path));
         }
     }
     let log = dir.raft_log();
     if durable::exists(&log) {
         if !raft::owner(&log)?.only_founded {
-            return Err(holds(log));
+            return Err(not_empty(log));
         }
         return Ok(true);
     }
-    let journal = names::raft_log_wal(&log);
-    match durable::exists(&journal) {
+    let wal = names::raft_log_wal(&log);
+    match durable::exists(&wal) {
         // The write-ahead log belongs to a Raft log that was moved away, and holds its newest entries.
-        true if !durable::exists(&dir.restoring()) => Err(holds(journal)),
+        true if !durable::exists(&dir.restoring()) => Err(not_empty(wal)),
         is_left => Ok(is_left),
     }
 }
@@ -249,10 +249,10 @@ fn remove_log(log: &Path) -> Result<(), CtlError> {
     Ok(durable::fsync_parent(log)?)
 }
 
-pub(super) fn new_cluster(options: &Survivor, json: bool) -> Result<bool, CtlError> {
+pub(super) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<bool, CtlError> {
     let dir = DataDir::new(&options.data_dir);
     let log = dir.raft_log();
-    let absent = |operation, path: &Path| {
+    let file_error = |operation, path: &Path| {
         let path = path.to_owned();
         move |source| CtlError::File {
             operation,
@@ -260,8 +260,8 @@ pub(super) fn new_cluster(options: &Survivor, json: bool) -> Result<bool, CtlErr
             source,
         }
     };
-    durable::require_dir(&options.data_dir).map_err(absent("find", &options.data_dir))?;
-    durable::metadata(&log).map_err(absent("find the Raft log", &log))?;
+    durable::require_dir(&options.data_dir).map_err(file_error("find", &options.data_dir))?;
+    durable::metadata(&log).map_err(file_error("find the Raft log", &log))?;
     let locked = LockedDir::take(dir.clone(), "aspenctl")?;
     let Some((node_id, cluster_id)) = raft::owner(&log)?.node else {
         let log = log.display();
@@ -278,17 +278,17 @@ pub(super) fn new_cluster(options: &Survivor, json: bool) -> Result<bool, CtlErr
     );
     if !options.yes && !confirmed(&question)? {
         let why = "nothing was changed: the question was not answered with yes (--yes answers it)";
-        return Err(CtlError::Stopped(why.to_owned()));
+        return Err(CtlError::Transient(why.to_owned()));
     }
     let recovery = Recovery {
         missing: missing.to_owned(),
         ..recovery(
             "new-cluster",
-            &Begun::now(PROGRAM),
+            &RunInfo::now(PROGRAM),
             format!("cluster {cluster_id}"),
         )
     };
-    keep_on_record(&dir, &recovery)?;
+    append_to_history(&dir, &recovery)?;
     let founded = raft::found_cluster(&log, None, node_id, &options.peer, &recovery)?;
     drop(locked);
     if json {
@@ -301,7 +301,7 @@ pub(super) fn new_cluster(options: &Survivor, json: bool) -> Result<bool, CtlErr
 
 /// Asks for confirmation on the terminal. Returns `false` if there is no terminal.
 fn confirmed(question: &str) -> Result<bool, CtlError> {
-    output::remark(question);
+    output::stderr_line(question);
     if !std::io::stdin().is_terminal() || write!(std::io::stderr(), "Go on? [y/N] ").is_err() {
         return Ok(false);
     }

@@ -35,7 +35,7 @@ pub(super) struct Options {
     /// endpoint
     #[arg(long, value_name = "COMMAND", required_unless_present = "dry_run")]
     restart: Option<String>,
-    /// Look at everything and restart nothing
+    /// Run all checks and restart nothing
     #[arg(long)]
     dry_run: bool,
     /// Seconds to wait for a node, each time
@@ -59,17 +59,17 @@ pub(super) fn restart(client: &Client, options: &Options, json: bool) -> Result<
     let rolling = Rolling::new(client, options, false, json);
     let nodes = rolling.survey()?;
     // This request needs the admin token, as the handover of leadership does.
-    for id in rolling.left_out(&nodes)? {
+    for id in rolling.members_without_endpoint(&nodes)? {
         rolling.print(&format!(
             "Node {id} is a member, but is not restarted: no endpoint leads to it"
         ));
     }
-    let done = rolling.one_by_one(rolling.endpoints.clone())?;
+    let done = rolling.restart_in_turn(rolling.endpoints.clone())?;
     rolling.finish(
         &done,
         match options.dry_run {
-            true => "All could be restarted; nothing was done",
-            false => "All are restarted",
+            true => "All nodes can be restarted; nothing was done",
+            false => "All nodes are restarted",
         },
     )
 }
@@ -78,18 +78,18 @@ pub(super) fn migrate(client: &Client, options: &Options, json: bool) -> Result<
     let rolling = Rolling::new(client, options, true, json);
     let nodes = rolling.survey()?;
     rolling.require_all_members(&nodes)?;
-    let left = rolling.rehearse()?;
-    let not_now = |error: CtlError| CtlError::NotNow(error.to_string());
-    rolling.require_same().map_err(not_now)?;
-    if left.is_empty() {
-        return rolling.finish(&[], "All serve from SQLite already; nothing was done");
+    let remaining = rolling.dry_run_all()?;
+    let precondition = |error: CtlError| CtlError::Precondition(error.to_string());
+    rolling.require_same_data().map_err(precondition)?;
+    if remaining.is_empty() {
+        return rolling.finish(&[], "All nodes serve from SQLite already; nothing was done");
     }
-    let done = rolling.one_by_one(left)?;
+    let done = rolling.restart_in_turn(remaining)?;
     rolling.finish(
         &done,
         match options.dry_run {
-            true => "All could be migrated; nothing was done",
-            false => "All serve from SQLite and hold the same",
+            true => "All nodes can be migrated; nothing was done",
+            false => "All nodes serve from SQLite and hold the same data",
         },
     )
 }
@@ -109,12 +109,12 @@ impl<'a> Rolling<'a> {
     /// Prints progress. Ignores errors: the restarts must continue even if the reader has gone.
     fn print(&self, text: &str) {
         if self.json {
-            return output::remark(text);
+            return output::stderr_line(text);
         }
         let _ = output::line(text);
     }
 
-    /// Prints the result: all went well with the nodes `done`.
+    /// Prints the result of a successful run. `done` has the ids of the restarted nodes.
     fn finish(&self, done: &[u64], text: &str) -> Result<bool, CtlError> {
         self.print(text);
         if self.json {
@@ -128,10 +128,10 @@ impl<'a> Rolling<'a> {
         let mut seen: Vec<Status> = Vec::new();
         for endpoint in &self.endpoints {
             let status = status_of(self.client, endpoint);
-            let status = status.map_err(|error| CtlError::NotNow(error.of_one()))?;
+            let status = status.map_err(|error| CtlError::Precondition(error.node_message()))?;
             if !are_of_one_cluster(seen.iter().chain([&status])) {
-                return Err(CtlError::NotNow(format!(
-                    "{endpoint} is of another cluster"
+                return Err(CtlError::Precondition(format!(
+                    "{endpoint} belongs to another cluster"
                 )));
             }
             let id = status.node_id;
@@ -147,15 +147,17 @@ impl<'a> Rolling<'a> {
                 .flatten()
                 .next();
             if let Some(why) = problem.filter(|_| self.endpoints.len() > 1) {
-                return Err(CtlError::NotNow(format!("node {id} at {endpoint}: {why}")));
+                return Err(CtlError::Precondition(format!(
+                    "node {id} at {endpoint}: {why}"
+                )));
             }
             if seen.iter().any(|other| other.node_id == id) {
-                return Err(CtlError::NotNow(format!(
+                return Err(CtlError::Precondition(format!(
                     "{endpoint} is node {id}, and so is another endpoint; give each node once"
                 )));
             }
             self.may_restart(endpoint).map_err(|why| {
-                CtlError::NotNow(format!(
+                CtlError::Precondition(format!(
                     "node {id} at {endpoint} must not restart now: {why}"
                 ))
             })?;
@@ -167,7 +169,7 @@ impl<'a> Rolling<'a> {
     }
 
     /// The members that are not among `nodes`.
-    fn left_out(&self, nodes: &[Status]) -> Result<Vec<u64>, CtlError> {
+    fn members_without_endpoint(&self, nodes: &[Status]) -> Result<Vec<u64>, CtlError> {
         let known: Members = self.client.ask(Request::get("/admin/members"))?;
         let is_asked = |id: &u64| nodes.iter().any(|node| node.node_id == *id);
         let ids = known.members.iter().map(|member| member.id);
@@ -176,9 +178,9 @@ impl<'a> Rolling<'a> {
 
     /// Fails unless every member is among `nodes`: a member that is not asked may hold different data.
     fn require_all_members(&self, nodes: &[Status]) -> Result<(), CtlError> {
-        match self.left_out(nodes)?.first() {
+        match self.members_without_endpoint(nodes)?.first() {
             None => Ok(()),
-            Some(id) => Err(CtlError::NotNow(format!(
+            Some(id) => Err(CtlError::Precondition(format!(
                 "node {id} is a member, but no endpoint leads to it; add one with --endpoint"
             ))),
         }
@@ -186,14 +188,14 @@ impl<'a> Rolling<'a> {
 
     /// Has every node make a dry run. Returns the endpoints of the nodes that must be migrated, or
     /// the problems of all nodes together.
-    fn rehearse(&self) -> Result<Vec<String>, CtlError> {
-        let (mut left, mut problems) = (Vec::new(), Vec::new());
+    fn dry_run_all(&self) -> Result<Vec<String>, CtlError> {
+        let (mut remaining, mut problems) = (Vec::new(), Vec::new());
         for endpoint in &self.endpoints {
             let asked = self
                 .client
                 .ask_long(endpoint, Request::get("/admin/migration"));
             let found: MigrationCheck =
-                asked.map_err(|error: CtlError| CtlError::NotNow(error.of_one()))?;
+                asked.map_err(|error: CtlError| CtlError::Precondition(error.node_message()))?;
             let (backend, keys) = (&found.backend, found.keys);
             if backend == "sqlite" {
                 self.print(&format!("{endpoint} serves from SQLite already"));
@@ -205,60 +207,55 @@ impl<'a> Rolling<'a> {
             let found = found.problems.iter();
             problems.extend(found.map(|problem| format!("{endpoint}: {problem}")));
             self.print(&format!("{endpoint}: dry run over {keys} keys"));
-            left.push(endpoint.clone());
+            remaining.push(endpoint.clone());
         }
         match problems.is_empty() {
-            true => Ok(left),
-            false => Err(CtlError::NotNow(problems.join("; "))),
+            true => Ok(remaining),
+            false => Err(CtlError::Precondition(problems.join("; "))),
         }
     }
 
-    /// Fails unless all nodes hold the same at one entry of the Raft log.
-    fn require_same(&self) -> Result<(), CtlError> {
+    /// Fails unless all nodes hold the same data at one entry of the Raft log.
+    fn require_same_data(&self) -> Result<(), CtlError> {
         let compared = compare(self.client, &self.endpoints)?;
         let at = compared.at;
         if !compared.same() {
             return Err(CtlError::Data(format!(
                 "the nodes hold different data at entry {at}; `aspenctl digest` shows which, and \
-                 \"When members differ\" in operations.md what to do"
+                 \"When members differ\" in operations.md says what to do"
             )));
         }
-        self.print(&format!("  all hold the same at entry {at}"));
+        self.print(&format!("  all nodes hold the same data at entry {at}"));
         Ok(())
     }
 
-    /// Restarts the nodes in `left`. After a failure, the error names those that are done.
-    fn one_by_one(&self, mut left: Vec<String>) -> Result<Vec<u64>, CtlError> {
+    /// Restarts the nodes in `remaining`. After a failure, the error names those that are done.
+    fn restart_in_turn(&self, mut remaining: Vec<String>) -> Result<Vec<u64>, CtlError> {
         let mut done: Vec<u64> = Vec::new();
-        while !left.is_empty() {
-            let restarted = (|| {
-                let endpoint = self.next(&mut left)?;
-                self.restart_one(&endpoint, &mut done)
-            })();
-            match restarted {
-                Ok(()) => {}
-                Err(error) => {
-                    let done: Vec<_> = done.iter().map(u64::to_string).collect();
-                    let done = match done.is_empty() {
-                        true => "none".to_owned(),
-                        false => done.join(", "),
-                    };
-                    let why = format!("{}; done so far: {done}", error.of_one());
-                    return Err(CtlError::Stopped(why));
-                }
+        while !remaining.is_empty() {
+            let next = self.take_next(&mut remaining);
+            let restarted = next.and_then(|endpoint| self.restart_one(&endpoint, &mut done));
+            if let Err(error) = restarted {
+                let done: Vec<_> = done.iter().map(u64::to_string).collect();
+                let done = match done.is_empty() {
+                    true => "none".to_owned(),
+                    false => done.join(", "),
+                };
+                let why = format!("{}; done so far: {done}", error.node_message());
+                return Err(CtlError::Transient(why));
             }
         }
         Ok(done)
     }
 
-    /// Takes a follower out of `left`, or the leader if that is all there is.
-    fn next(&self, left: &mut Vec<String>) -> Result<String, CtlError> {
-        for (at, endpoint) in left.iter().enumerate() {
+    /// Takes a follower out of `remaining`, or the leader if that is all there is.
+    fn take_next(&self, remaining: &mut Vec<String>) -> Result<String, CtlError> {
+        for (at, endpoint) in remaining.iter().enumerate() {
             if status_of(self.client, endpoint)?.role != "leader" {
-                return Ok(left.remove(at));
+                return Ok(remaining.remove(at));
             }
         }
-        Ok(left.remove(0))
+        Ok(remaining.remove(0))
     }
 
     /// Restarts a node. Adds its id to `done` once it is back and, in a migration, serves from SQLite.
@@ -266,7 +263,7 @@ impl<'a> Rolling<'a> {
         let status = status_of(self.client, endpoint)?;
         let (id, role) = (status.node_id, &status.role);
         self.print(&format!("Node {id} at {endpoint} ({role})"));
-        self.wait("it may restart", || self.may_restart(endpoint))?;
+        self.wait_until("it may restart", || self.may_restart(endpoint))?;
         let command = self.options.restart.as_deref().unwrap_or_default();
         let command = command
             .replace("{host}", host(endpoint))
@@ -282,26 +279,26 @@ impl<'a> Rolling<'a> {
             return Ok(());
         }
         if role == "leader" {
-            self.hand_over(endpoint)?;
+            self.transfer_leadership(endpoint)?;
         }
         self.print(&format!("  {command}"));
-        let asked = Instant::now();
+        let restart_time = Instant::now();
         // The command's output goes to standard error: it is not a result of `aspenctl`.
         let mut shell = Command::new("sh");
         let shell = shell.args(["-c", &command]).stdout(std::io::stderr());
-        let ended = shell.status();
-        let ended = ended.map_err(|source| CtlError::File {
+        let exit_status = shell.status();
+        let exit_status = exit_status.map_err(|source| CtlError::File {
             operation: "run",
             path: "sh".into(),
             source,
         })?;
-        if !ended.success() {
-            return Err(CtlError::Stopped(format!(
-                "the command for node {id} failed: {ended}"
+        if !exit_status.success() {
+            return Err(CtlError::Transient(format!(
+                "the command for node {id} failed: {exit_status}"
             )));
         }
-        self.wait("it serves and has caught up", || {
-            self.is_back(endpoint, asked)
+        self.wait_until("it serves and has caught up", || {
+            self.is_back(endpoint, restart_time)
         })?;
         self.print("  back");
         if self.migrates {
@@ -309,27 +306,27 @@ impl<'a> Rolling<'a> {
         }
         done.push(id);
         match self.migrates {
-            true => self.require_same(),
+            true => self.require_same_data(),
             false => Ok(()),
         }
     }
 
-    fn hand_over(&self, endpoint: &str) -> Result<(), CtlError> {
+    fn transfer_leadership(&self, endpoint: &str) -> Result<(), CtlError> {
         let body = json!(Lead { id: None });
         let request = Request::post("/admin/leader", Some(&body));
-        self.wait("another one leads", || {
+        self.wait_until("another node leads", || {
             match status_of(self.client, endpoint) {
                 Ok(status) if status.role != "leader" => Ok(()),
                 // The handover request may have to be repeated.
                 Ok(_) => Err(match self.client.ask_one::<IgnoredAny>(endpoint, request) {
                     Ok(_) => "it still leads".to_owned(),
-                    Err(error) => error.of_one(),
+                    Err(error) => error.node_message(),
                 }),
                 Err(error) => Err(error.to_string()),
             }
         })?;
         self.print("  leadership handed over");
-        self.wait("it may restart", || self.may_restart(endpoint))
+        self.wait_until("it may restart", || self.may_restart(endpoint))
     }
 
     fn require_migrated(&self, endpoint: &str) -> Result<(), CtlError> {
@@ -337,21 +334,25 @@ impl<'a> Rolling<'a> {
         let (id, backend) = (status.node_id, &status.storage.backend);
         match backend.as_str() {
             "sqlite" => Ok(()),
-            _ => Err(CtlError::Stopped(format!(
+            _ => Err(CtlError::Transient(format!(
                 "node {id} has restarted and still serves from {backend}: set storage_backend = \
                  \"sqlite\" in its configuration before it restarts, by hand or in --restart"
             ))),
         }
     }
 
-    /// Waits until `is_so` succeeds. After the timeout, fails with the last reason that it gave.
-    fn wait(&self, what: &str, is_so: impl Fn() -> Result<(), String>) -> Result<(), CtlError> {
+    /// Waits until `condition` succeeds. After the timeout, fails with the last reason that it gave.
+    fn wait_until(
+        &self,
+        what: &str,
+        condition: impl Fn() -> Result<(), String>,
+    ) -> Result<(), CtlError> {
         let until = Instant::now() + self.timeout;
         let mut printed = false;
-        while let Err(why) = is_so() {
+        while let Err(why) = condition() {
             if Instant::now() > until {
                 let why = format!("gave up waiting until {what}: {why}");
-                return Err(CtlError::Stopped(why));
+                return Err(CtlError::Transient(why));
             }
             if !std::mem::replace(&mut printed, true) {
                 self.print(&format!("  waiting until {what}"));
@@ -361,7 +362,7 @@ impl<'a> Rolling<'a> {
         Ok(())
     }
 
-    /// Whether the others can do without the node, or why not.
+    /// Checks that the cluster can work without the node. The error says why it cannot.
     fn may_restart(&self, endpoint: &str) -> Result<(), String> {
         let request = Request::get("/readyz?verbose&restart");
         let answer = self.client.send(endpoint, request, None);
@@ -378,10 +379,10 @@ impl<'a> Rolling<'a> {
         Err(not_ready.or(failure).unwrap_or_else(unexplained))
     }
 
-    /// Whether the node serves, in a process that began after `asked`.
-    fn is_back(&self, endpoint: &str, asked: Instant) -> Result<(), String> {
+    /// Whether the node serves, in a process that began after `restart_time`.
+    fn is_back(&self, endpoint: &str, restart_time: Instant) -> Result<(), String> {
         let status = status_of(self.client, endpoint).map_err(|error| error.to_string())?;
-        if status.uptime_seconds > asked.elapsed().as_secs_f64() {
+        if status.uptime_seconds > restart_time.elapsed().as_secs_f64() {
             return Err("it has not restarted: the same process answers".to_owned());
         }
         match is_ready(self.client, endpoint) {

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::client::{Client, Request, each};
+use super::client::{Client, Request, ask_in_parallel};
 use super::error::CtlError;
 use crate::format::api::answers::{Member, Members, Status};
 
@@ -76,12 +76,12 @@ impl Survey {
     pub(super) fn of(client: &Client) -> Result<Self, CtlError> {
         let mut survey = Self::default();
         survey.ask(client, client.endpoints());
-        let others = survey.others(client);
+        let others = survey.unasked_urls(client);
         survey.ask(client, &others);
         if survey.nodes.is_empty() {
             let named = client.endpoints().iter();
             let failures = named.filter_map(|endpoint| survey.failures.remove(endpoint));
-            return Err(CtlError::of_all(failures.collect()));
+            return Err(CtlError::most_informative(failures.collect()));
         }
         let members = survey.nodes.values().filter(|node| node.is_member());
         let best = members.max_by_key(|Node { status, .. }| {
@@ -94,20 +94,22 @@ impl Survey {
     }
 
     fn ask(&mut self, client: &Client, endpoints: &[String]) {
-        let answers = each(endpoints, |endpoint| status_of(client, endpoint));
+        let answers = ask_in_parallel(endpoints, |endpoint| status_of(client, endpoint));
         for (endpoint, answer) in endpoints.iter().cloned().zip(answers) {
             match answer {
                 Ok(status) => {
                     let node = Node { endpoint, status };
                     self.nodes.entry(node.status.node_id).or_insert(node);
                 }
-                Err(error) => drop(self.failures.insert(endpoint, error)),
+                Err(error) => {
+                    self.failures.insert(endpoint, error);
+                }
             }
         }
     }
 
     /// The possible URLs of members that were not asked yet.
-    fn others(&self, client: &Client) -> Vec<String> {
+    fn unasked_urls(&self, client: &Client) -> Vec<String> {
         let reported = self.nodes.values().flat_map(|node| {
             let members = node.status.members.iter();
             let missing = members.filter(|member| !self.nodes.contains_key(&member.id));
@@ -121,32 +123,32 @@ impl Survey {
     }
 
     /// The members, and who leads them.
-    pub(super) fn known(&self) -> Result<&Members, CtlError> {
+    pub(super) fn require_members(&self) -> Result<&Members, CtlError> {
         self.members.as_ref().ok_or_else(|| {
             let why =
                 "none of the nodes that answer is a member of a cluster; name one with --endpoint";
-            CtlError::NotNow(why.to_owned())
+            CtlError::Precondition(why.to_owned())
         })
     }
 
     /// The endpoint of each member. Fails unless all members answer.
     pub(super) fn all_members(&self) -> Result<Vec<String>, CtlError> {
-        let members = self.known()?.members.iter();
+        let members = self.require_members()?.members.iter();
         let endpoints = members.map(|member| match self.nodes.get(&member.id) {
             Some(node) => Ok(node.endpoint.clone()),
-            None => Err(CtlError::NotNow(format!(
+            None => Err(CtlError::Precondition(format!(
                 "all members have to answer, and node {} does not: {}",
                 member.id,
-                self.why_silent(member.id)
+                self.why_no_answer(member.id)
             ))),
         });
         endpoints.collect()
     }
 
-    pub(super) fn why_silent(&self, id: u64) -> String {
+    pub(super) fn why_no_answer(&self, id: u64) -> String {
         match self.failure_of(id) {
-            Some(error) => error.of_one(),
-            None => "it is at none of the endpoints; name it with --endpoint".to_owned(),
+            Some(error) => error.node_message(),
+            None => "no endpoint leads to it; name it with --endpoint".to_owned(),
         }
     }
 

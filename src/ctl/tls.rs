@@ -32,12 +32,12 @@ use crate::fs::durable;
 pub(super) struct Tls {
     /// For all nodes but the local one.
     verified: Arc<ClientConfig>,
-    local: Option<Local>,
+    local: Option<LocalCertificate>,
 }
 
 /// The node on this machine.
 #[derive(Clone, Debug)]
-pub(super) struct Local {
+pub(super) struct LocalCertificate {
     /// Host and port, as its URL has them.
     pub(super) address: String,
     /// The file of its certificate.
@@ -46,7 +46,10 @@ pub(super) struct Local {
 
 impl Tls {
     /// Trusts the authorities in a PEM file, or those that this machine trusts.
-    pub(super) fn new(authorities: Option<&Path>, local: Option<Local>) -> Result<Self, CtlError> {
+    pub(super) fn new(
+        authorities: Option<&Path>,
+        local: Option<LocalCertificate>,
+    ) -> Result<Self, CtlError> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(match authorities {
             Some(path) => read(path)?,
@@ -55,7 +58,7 @@ impl Tls {
         });
         let verified = config(|_, builder| builder.with_root_certificates(roots));
         Ok(Self {
-            verified: verified.map_err(|error| CtlError::Stopped(error.to_string()))?,
+            verified: verified.map_err(|error| CtlError::Transient(error.to_string()))?,
             local,
         })
     }
@@ -67,16 +70,16 @@ impl Tls {
         // Read the certificate each time: it may be renewed while a command runs.
         let wanted = ("certificate", "http.tls_certificate");
         let chain: Result<Vec<CertificateDer<'static>>, _> =
-            certificate::all(&local.certificate, wanted);
+            certificate::read_all(&local.certificate, wanted);
         let mut chain = chain.map_err(|error| ureq::Error::Other(error.into()))?;
         let certificate = chain.swap_remove(0);
         let config = config(|provider, builder| {
-            let exactly = PinnedCertificate {
+            let verifier = PinnedCertificate {
                 certificate,
                 provider,
             };
             let builder = builder.dangerous();
-            builder.with_custom_certificate_verifier(Arc::new(exactly))
+            builder.with_custom_certificate_verifier(Arc::new(verifier))
         });
         config.map_err(failed)
     }
@@ -125,13 +128,13 @@ struct PinnedCertificate {
 impl ServerCertVerifier for PinnedCertificate {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         _intermediates: &[CertificateDer<'_>],
         _name: &ServerName<'_>,
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        match *shown == self.certificate {
+        match *presented == self.certificate {
             true => Ok(ServerCertVerified::assertion()),
             false => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
@@ -240,16 +243,16 @@ impl<T: Transport> fmt::Debug for Encrypted<T> {
 }
 
 /// Explains a failed connection to a node, and what to do; `None` if TLS is not the reason.
-pub(super) fn trouble(error: &io::Error) -> Option<String> {
+pub(super) fn explain_error(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
     Some(match error {
         rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
-            "shows another certificate than http.tls_certificate holds on this machine; if that one \
-             is newer, systemctl reload aspen-node"
+            "presents a certificate that differs from http.tls_certificate on this machine; if that \
+             file is newer, run systemctl reload aspen-node"
                 .to_owned()
         }
         rustls::Error::InvalidCertificate(why) if why.to_string().contains("CaUsedAsEndEntity") => {
-            "has the certificate of an authority, which is accepted for no node; make one with \
+            "has the certificate of an authority, which a node must not use; make one with \
              basicConstraints = CA:false"
                 .to_owned()
         }
@@ -257,7 +260,7 @@ pub(super) fn trouble(error: &io::Error) -> Option<String> {
             "has a certificate that is not accepted ({why}); --cacert names the authority to trust, \
              and the URL has to name the node as its certificate does"
         ),
-        rustls::Error::InvalidMessage(_) => "speaks no TLS; name it with http://".to_owned(),
+        rustls::Error::InvalidMessage(_) => "does not speak TLS; name it with http://".to_owned(),
         error => format!("cannot be reached by TLS: {error}"),
     })
 }

@@ -31,7 +31,7 @@ pub(super) struct VerifiedBackup {
     pub(super) cluster_id: Option<String>,
     /// Its members.
     pub(super) members: Vec<u64>,
-    /// When it was made, if it is a backup.
+    /// When the file was made, if it is a backup.
     pub(super) backed_up_at: Option<String>,
     /// The program that last copied all this from another file, by a migration or a restore, and when.
     pub(super) migrated_by: Option<String>,
@@ -41,8 +41,8 @@ pub(super) struct VerifiedBackup {
 }
 
 /// Resolves the symbolic links of a path from the command line. A backup must have no companions
-/// beside it: see [alone](require_alone).
-pub(super) fn named(path: &Path) -> Result<PathBuf, CtlError> {
+/// beside it: see [`require_no_companions`].
+pub(super) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
     let path = durable::follow(path).map_err(|source| CtlError::File {
         operation: "read",
         path: path.to_owned(),
@@ -50,32 +50,32 @@ pub(super) fn named(path: &Path) -> Result<PathBuf, CtlError> {
     })?;
     let marked = durable::open(&path).and_then(|file| backup::is_marked(&file));
     if marked.unwrap_or(false) {
-        require_alone(&path)?;
+        require_no_companions(&path)?;
     }
     Ok(path)
 }
 
 /// Fails if there are companions beside `path`, which SQLite would replay into a backup at that
 /// path. A backup has no companions of its own.
-pub(super) fn require_alone(path: &Path) -> Result<(), CtlError> {
-    let mut beside = names::sqlite_companions(path).to_vec();
-    beside.retain(|path| durable::exists(path));
-    let Some(first) = beside.first() else {
+pub(super) fn require_no_companions(path: &Path) -> Result<(), CtlError> {
+    let mut companions = names::sqlite_companions(path).to_vec();
+    companions.retain(|path| durable::exists(path));
+    let Some(first) = companions.first() else {
         return Ok(());
     };
     Err(CtlError::Data(format!(
-        "{} belongs to another database, and SQLite would play it into the backup {}; if that database \
-         is of no use any more: {}",
+        "{} belongs to another database, and SQLite would replay it into the backup {}; if that database \
+         is no longer needed, run: {}",
         first.display(),
         path.display(),
-        shell::remove(&beside)
+        shell::remove(&companions)
     )))
 }
 
 /// Reads all of `path`, checksums and indexes included.
 pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     crate::fs::sqlite_vfs::install();
-    let path = &named(path)?;
+    let path = &resolve_path(path)?;
     let mut source = Source::open(path, Arc::default())?;
     source.sort_in(durable::parent(path));
     source.check_integrity(FileRole::StateMachine)?;
@@ -84,12 +84,12 @@ pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
         source.fall_back_to_engine(error)?;
         digest_of_pairs(&source)
     })?;
-    let mut remembered = Digester::default();
+    let mut idempotency_digest = Digester::default();
     source.scan_idempotency(&mut |index, key, record| {
-        idempotency::digest(&mut remembered, index, key, record);
+        idempotency::digest(&mut idempotency_digest, index, key, record);
         Ok(())
     })?;
-    let remembered = remembered.finish();
+    let idempotency_digest = idempotency_digest.finish();
     let rows = source.rows()?;
     if rows != pairs.rows {
         let (path, found) = (path.display(), pairs.rows);
@@ -97,8 +97,8 @@ pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
             "{path} is damaged: it counts {rows} keys and holds {found}"
         )));
     }
-    let contents = metadata.contents(pairs, remembered);
-    metadata.require_same(path, &contents)?;
+    let contents = metadata.contents(pairs, idempotency_digest);
+    metadata.require_intact_backup(path, &contents)?;
     let identity = source.identity();
     let record = source.newest_record()?;
     let record = record.and_then(|text| serde_json::from_str::<serde_json::Value>(&text).ok());
@@ -112,13 +112,13 @@ pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
         },
         keys: pairs.rows,
         checksum: pairs.to_string(),
-        idempotency_keys: remembered.rows,
-        idempotency_checksum: remembered.to_string(),
+        idempotency_keys: idempotency_digest.rows,
+        idempotency_checksum: idempotency_digest.to_string(),
         last_applied: metadata.last_applied.map(Position::from),
         cluster_id,
         members: members.map_or(Vec::new(), |nodes| nodes.into_keys().collect()),
         contents,
-        backed_up_at: metadata.backup.map(|held| held.made_at),
+        backed_up_at: metadata.backup.map(|backup_info| backup_info.made_at),
         migrated_by: record.and_then(|record| {
             let (program, at) = (
                 record["program"].as_str()?,
@@ -165,6 +165,6 @@ pub(super) fn verify(path: &Path, json: bool) -> Result<bool, CtlError> {
     for (name, value) in rows.iter().filter(|(_, value)| !value.is_empty()) {
         output::line(&format!("{name:<14}{value}"))?;
     }
-    output::line("Every checksum and index was verified: the file is whole.")?;
+    output::line("Every checksum and index was verified: the file is intact.")?;
     Ok(true)
 }

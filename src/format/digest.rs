@@ -10,7 +10,7 @@ use std::fmt;
 use xxhash_rust::xxh3::Xxh3;
 
 /// Bytes of the length before each key and each value.
-const LENGTH: usize = size_of::<u64>();
+const LENGTH_BYTES: usize = size_of::<u64>();
 /// The minimum size of a batch that [`Digester::drain`] hashes. This many bytes stay in the
 /// processor's cache.
 const DRAIN_BYTES: usize = 64 << 10;
@@ -100,8 +100,8 @@ impl Batch {
         let &(key_end, end) = self.rows.get(n)?;
         let start = n.checked_sub(1).map_or(0, |before| self.rows[before].1);
         Some((
-            &self.bytes[start + LENGTH..key_end],
-            &self.bytes[key_end + LENGTH..end],
+            &self.bytes[start + LENGTH_BYTES..key_end],
+            &self.bytes[key_end + LENGTH_BYTES..end],
         ))
     }
 

@@ -22,7 +22,7 @@ pub const WAL_MARK: &str = "aspen_journal";
 /// that was closed.
 pub const WAL_FLUSHED: &str = "aspen_journal_flushed";
 
-/// Whom this node voted for, or which leader it follows.
+/// The candidate that this node voted for, or the leader that it follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
     /// The term of the vote.
@@ -53,7 +53,7 @@ pub enum Payload {
     Membership(Membership),
 }
 
-/// What a write asks for. It was validated before it entered the log: applying
+/// A write request. It was validated before it entered the log: applying
 /// it cannot fail.
 pub type Request = Change<Box<Idempotent>>;
 
@@ -113,7 +113,7 @@ pub enum Change<O> {
     },
 }
 
-/// A change that is made once, however often it is asked for.
+/// A change that is applied once, even if the client repeats the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Idempotent {
     /// The client's name for this request, in the form that [`idempotency`](super::idempotency)
@@ -166,25 +166,28 @@ impl Request {
     /// Bytes of its keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes_with(|once| {
-            let change = once.change.bytes_with(|never| match *never {});
-            once.key.len() + change
+        self.bytes_with(|idempotent| {
+            let change = idempotent.change.bytes_with(|never| match *never {});
+            idempotent.key.len() + change
         })
     }
 }
 
 impl<O> Change<O> {
-    fn bytes_with(&self, other: impl FnOnce(&O) -> usize) -> usize {
-        let all = |pairs: &[(String, String)]| pairs.iter().map(|(k, v)| k.len() + v.len()).sum();
+    fn bytes_with(&self, wrapped_bytes: impl FnOnce(&O) -> usize) -> usize {
+        let pair_bytes =
+            |pairs: &[(String, String)]| pairs.iter().map(|(k, v)| k.len() + v.len()).sum();
         match self {
             Self::Set { key, value } => key.len() + value.len(),
-            Self::SetMulti { pairs } => all(pairs),
+            Self::SetMulti { pairs } => pair_bytes(pairs),
             Self::Delete { key } => key.len(),
             Self::CompareAndSet { key, expect, value } => {
                 key.len() + expect.as_ref().map_or(0, String::len) + value.len()
             }
-            Self::Batch { set, delete } => all(set) + delete.iter().map(String::len).sum::<usize>(),
-            Self::Idempotent(once) => other(once),
+            Self::Batch { set, delete } => {
+                pair_bytes(set) + delete.iter().map(String::len).sum::<usize>()
+            }
+            Self::Idempotent(idempotent) => wrapped_bytes(idempotent),
             Self::Name { cluster, .. } => cluster.len(),
             Self::Level { .. } => 0,
         }
@@ -202,7 +205,7 @@ impl<O: fmt::Display> fmt::Display for Change<O> {
             Self::Batch { set, delete } => {
                 write!(f, "batch of {} keys", set.len() + delete.len())
             }
-            Self::Idempotent(once) => once.fmt(f),
+            Self::Idempotent(idempotent) => idempotent.fmt(f),
             Self::Name { .. } => f.write_str("name of the cluster"),
             Self::Level { level } => write!(f, "feature level {level}"),
         }
@@ -260,7 +263,7 @@ pub enum Outcome {
     },
 }
 
-/// Most bytes of a value that a conflict returns. Thousands of entries are applied at once, and
+/// Maximum bytes of a value that a conflict returns. Thousands of entries are applied at once, and
 /// again after a crash: with values of 8 MiB, their outcomes would not fit into memory. Longer
 /// values would also let a few conflicts make the node forget thousands of idempotent writes.
 pub const MAX_CONFLICT_VALUE_BYTES: usize = 4 << 10;
@@ -384,12 +387,12 @@ mod tests {
             &[&2_u32.to_le_bytes(), &[0; 16]],
         );
         let delete = Change::Delete { key: "k".into() };
-        let once = Idempotent::new("once".into(), delete).unwrap();
+        let idempotent = Idempotent::new("once".into(), delete).unwrap();
         let fingerprint = [
             101, 1, 202, 205, 96, 6, 65, 19, 210, 226, 133, 245, 205, 39, 107, 80,
         ];
         golden(
-            Payload::Normal(Request::Idempotent(Box::new(once))),
+            Payload::Normal(Request::Idempotent(Box::new(idempotent))),
             &[
                 &normal(5),
                 &text("once"),
@@ -410,11 +413,11 @@ mod tests {
     /// A record that nests without end would be read until the stack is used up.
     #[test]
     fn a_request_that_is_to_happen_once_holds_a_plain_one() {
-        let once = [&5_u32.to_le_bytes()[..], &text(""), &[0; 16]].concat();
+        let idempotent = [&5_u32.to_le_bytes()[..], &text(""), &[0; 16]].concat();
         let nested = [
             position(),
             1_u32.to_le_bytes().to_vec(),
-            once.repeat(100_000),
+            idempotent.repeat(100_000),
         ];
         assert!(Entry::decode(&nested.concat()).is_err());
     }
@@ -422,8 +425,8 @@ mod tests {
     #[test]
     fn the_fingerprint_depends_on_every_part_of_the_change_and_not_on_the_key() {
         let fingerprint = |key: &str, change: Plain| {
-            let once = Idempotent::new(key.to_owned(), change);
-            once.unwrap().fingerprint
+            let idempotent = Idempotent::new(key.to_owned(), change);
+            idempotent.unwrap().fingerprint
         };
         let set = |key: &str, value: &str| Change::Set {
             key: key.to_owned(),

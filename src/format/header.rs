@@ -47,7 +47,7 @@ const TRANSACTION_ID_OFFSET: usize = 104;
 /// The checksum of everything before it.
 const CHECKSUM_OFFSET: usize = 112;
 
-/// A commit slot whose checksum holds.
+/// A commit slot whose checksum is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Commit {
     /// The file format version: 2 or 3 are read by this release.
@@ -71,12 +71,12 @@ impl Commit {
 const REGION_PAGES: u64 = 1 << 20;
 /// The maximum number of header pages of a region. Since format 3 there may be none.
 const MAX_REGION_HEADER_PAGES: u64 = 130;
-/// How often the page at [`TRACKER_OFFSET`] may be doubled: up to 1 MiB. A file of 16 TiB needs 32 KiB.
-const MAX_TRACKER_DOUBLINGS: u64 = 8;
+/// The highest order of the page at [`TRACKER_OFFSET`], which is 1 MiB. A file of 16 TiB needs 32 KiB.
+const MAX_TRACKER_ORDER: u64 = 8;
 
 /// Up to this length, a file may be a hole except for its header. redb allocates memory for all
 /// regions of a file, 270 KB for each 4 GiB, whatever they contain.
-const MAX_HOLLOW_BYTES: u64 = 1 << 30;
+const MAX_SPARSE_BYTES: u64 = 1 << 30;
 /// For a longer file, the maximum ratio of its length to its size on the disk. redb doubles a file
 /// that is full, and a file system may compress it.
 const MAX_SPARSE_RATIO: u64 = 1024;
@@ -87,7 +87,7 @@ pub struct Layout {
     /// Bytes of the smallest page.
     pub page_bytes: u64,
     /// Header pages of each region.
-    region_head: u64,
+    region_header_pages: u64,
     /// Pages of a full region.
     region_pages: u64,
     /// The number at [`TRACKER_OFFSET`].
@@ -100,36 +100,36 @@ impl Layout {
     /// Whether the region layout is one that a release of redb writes. No checksum protects these
     /// numbers, and redb 2.6.4 allocates as much memory as they ask for.
     #[must_use]
-    pub fn has_usual_regions(&self) -> bool {
+    pub fn has_standard_regions(&self) -> bool {
         self.region_pages == REGION_PAGES
-            && self.region_head <= MAX_REGION_HEADER_PAGES
-            && doubled(self.tracker) <= MAX_TRACKER_DOUBLINGS
+            && self.region_header_pages <= MAX_REGION_HEADER_PAGES
+            && page_order(self.tracker) <= MAX_TRACKER_ORDER
     }
 
     /// The offset and the length of the page `number`; `None` if the file has no such page. A page
     /// number has 20 bits for the index in the region and 20 bits for the region. Its top 5 bits
-    /// say how often the smallest page was doubled.
+    /// are the order of the page.
     #[must_use]
     pub fn place(&self, number: u64) -> Option<(u64, u64)> {
-        const PLACE: u64 = 0xf_ffff;
-        let doubled = doubled(number);
-        let (region, nth) = ((number >> 20) & PLACE, number & (PLACE >> doubled));
-        let first = nth << doubled;
-        if first + (1 << doubled) > self.region_pages {
+        const INDEX_MASK: u64 = 0xf_ffff;
+        let order = page_order(number);
+        let (region, index) = ((number >> 20) & INDEX_MASK, number & (INDEX_MASK >> order));
+        let first = index << order;
+        if first + (1 << order) > self.region_pages {
             return None;
         }
-        let regions = region.checked_mul(self.region_head + self.region_pages)?;
-        let page = regions.checked_add(1 + self.region_head + first)?;
+        let regions = region.checked_mul(self.region_header_pages + self.region_pages)?;
+        let page = regions.checked_add(1 + self.region_header_pages + first)?;
         let (at, length) = (
             page.checked_mul(self.page_bytes)?,
-            self.page_bytes.checked_mul(1 << doubled)?,
+            self.page_bytes.checked_mul(1 << order)?,
         );
         (at.checked_add(length)? <= self.file_bytes).then_some((at, length))
     }
 }
 
-/// How often the smallest page was doubled to make the page `number`.
-pub(super) fn doubled(number: u64) -> u64 {
+/// The order of the page `number`: the page is 2^order times as long as the smallest page.
+pub(super) fn page_order(number: u64) -> u64 {
     number >> 59
 }
 
@@ -165,12 +165,12 @@ pub enum HeaderError {
     },
     /// Nearly all of the file is a hole.
     #[error(
-        "it is {length} bytes long, and nearly all of that is a hole: it has {on_disk} bytes on the disk"
+        "the file is almost completely sparse: it is {length} bytes long, but uses only {on_disk} bytes on the disk"
     )]
-    Hollow {
+    Sparse {
         /// Its length.
         length: u64,
-        /// What it has on the disk.
+        /// The bytes that are allocated for it on the disk.
         on_disk: u64,
     },
     /// The file ends before its last page.
@@ -193,11 +193,11 @@ impl Header {
     pub fn read(file: &File) -> Result<Self, HeaderError> {
         let metadata = file.metadata().map_err(HeaderError::Read)?;
         let (length, on_disk) = (metadata.len(), metadata.blocks() * 512);
-        let fewest = length / MAX_SPARSE_RATIO;
+        let min_on_disk = length / MAX_SPARSE_RATIO;
         // Some file systems always report zero blocks. Others update the count late.
-        let seems_hollow = length > MAX_HOLLOW_BYTES && on_disk > 0 && on_disk < fewest;
-        if seems_hollow && !durable::has_data(file, fewest) {
-            return Err(HeaderError::Hollow { length, on_disk });
+        let seems_sparse = length > MAX_SPARSE_BYTES && on_disk > 0 && on_disk < min_on_disk;
+        if seems_sparse && !durable::has_data(file, min_on_disk) {
+            return Err(HeaderError::Sparse { length, on_disk });
         }
         let mut bytes = [0; HEADER_BYTES];
         match file.read_exact_at(&mut bytes, 0) {
@@ -266,13 +266,13 @@ impl Header {
         let slot = &self.bytes[SLOT_OFFSETS[n]..SLOT_OFFSETS[n] + SLOT_BYTES];
         let (content, checksum) = slot.split_at(CHECKSUM_OFFSET);
         if checksum == xxh3_128(content).to_le_bytes() {
-            Ok(self.unverified(n))
+            Ok(self.unverified_slot(n))
         } else {
             Err(HeaderError::SlotDamaged(n))
         }
     }
 
-    fn unverified(&self, n: usize) -> Commit {
+    fn unverified_slot(&self, n: usize) -> Commit {
         let slot = &self.bytes[SLOT_OFFSETS[n]..SLOT_OFFSETS[n] + SLOT_BYTES];
         let mut id = [0; 8];
         id.copy_from_slice(&slot[TRANSACTION_ID_OFFSET..TRANSACTION_ID_OFFSET + 8]);
@@ -291,7 +291,7 @@ impl Header {
 
     /// The commit that a reader of this file must see:
     ///
-    /// - In a file that was not closed, the newer one whose checksum holds. A process may have died
+    /// - In a file that was not closed, the newer one whose checksum is valid. A process may have died
     ///   after it wrote a commit and before it changed the primary flag.
     /// - In a file that was closed cleanly, and after a two-phase commit, the one that the primary
     ///   flag names, as in redb. No checksum protects the flag. So a newer commit with different
@@ -331,7 +331,7 @@ impl Header {
             return None;
         }
         let current = self.commit().ok()?;
-        let slots = [self.primary(), self.primary() ^ 1].map(|n| self.unverified(n));
+        let slots = [self.primary(), self.primary() ^ 1].map(|n| self.unverified_slot(n));
         slots.into_iter().find(|slot| *slot != current)
     }
 
@@ -353,19 +353,19 @@ impl Header {
     /// Where the pages are.
     #[must_use]
     pub fn layout(&self) -> Layout {
-        let [page_bytes, region_head, region_pages, ..] = self.numbers();
+        let [page_bytes, region_header_pages, region_pages, ..] = self.layout_fields();
         let mut tracker = [0; 8];
         tracker.copy_from_slice(&self.bytes[TRACKER_OFFSET..TRACKER_OFFSET + 8]);
         Layout {
             page_bytes,
-            region_head,
+            region_header_pages,
             region_pages,
             tracker: u64::from_le_bytes(tracker),
             file_bytes: self.length,
         }
     }
 
-    fn numbers(&self) -> [u64; 5] {
+    fn layout_fields(&self) -> [u64; 5] {
         [0, 1, 2, 3, 4].map(|n| {
             let mut bytes = [0; 4];
             bytes.copy_from_slice(&self.bytes[LAYOUT_OFFSET + 4 * n..LAYOUT_OFFSET + 4 * (n + 1)]);
@@ -375,11 +375,22 @@ impl Header {
 
     /// The length of all regions and the page before them.
     fn expected_length(&self) -> u64 {
-        let [page, head, data, full, last] = self.numbers();
-        let last = if last == 0 { 0 } else { head + last };
-        full.saturating_mul(head + data)
+        let [
+            page_bytes,
+            header_pages,
+            data_pages,
+            full_regions,
+            last_pages,
+        ] = self.layout_fields();
+        let last = if last_pages == 0 {
+            0
+        } else {
+            header_pages + last_pages
+        };
+        full_regions
+            .saturating_mul(header_pages + data_pages)
             .saturating_add(last + 1)
-            .saturating_mul(page)
+            .saturating_mul(page_bytes)
     }
 
     /// Identifies the content without reading it: the commit slots hold the

@@ -34,7 +34,7 @@ pub const MAX_BYTES: u64 = 64 << 20;
 pub const MAX_BYTES: u64 = 40 << 10;
 
 /// Bytes that are counted for a record in addition to its key and value.
-const RECORD_BYTES: usize = 64;
+const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// The record of one idempotent write, without its key and the index of its entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +81,7 @@ impl IdempotencyRecord {
             } => value.len(),
             _ => 0,
         };
-        let bytes = (RECORD_BYTES + key.len() + value) as u64;
+        let bytes = (RECORD_OVERHEAD_BYTES + key.len() + value) as u64;
         let (total_count, total_bytes) =
             newest.map_or((0, 0), |newest| (newest.total_count, newest.total_bytes));
         Self {
@@ -94,7 +94,7 @@ impl IdempotencyRecord {
 
     /// Whether `oldest` must be removed once this is the newest record.
     #[must_use]
-    pub fn displaces(&self, oldest: &Self) -> bool {
+    pub fn evicts(&self, oldest: &Self) -> bool {
         self.total_count.saturating_sub(oldest.total_count) >= MAX_RECORDS
             || self.total_bytes.saturating_sub(oldest.total_bytes) > MAX_BYTES
     }
@@ -213,9 +213,9 @@ mod tests {
             total_bytes,
             ..first.clone()
         };
-        assert!(!nth(MAX_RECORDS, 65).displaces(&first));
-        assert!(nth(MAX_RECORDS + 1, 65).displaces(&first));
-        assert!(!nth(2, 65 + MAX_BYTES).displaces(&first));
-        assert!(nth(2, 66 + MAX_BYTES).displaces(&first));
+        assert!(!nth(MAX_RECORDS, 65).evicts(&first));
+        assert!(nth(MAX_RECORDS + 1, 65).evicts(&first));
+        assert!(!nth(2, 65 + MAX_BYTES).evicts(&first));
+        assert!(nth(2, 66 + MAX_BYTES).evicts(&first));
     }
 }

@@ -33,28 +33,28 @@ pub enum InvalidWrite {
     #[error("a key must not be empty")]
     EmptyKey,
     /// A key holds U+0000.
-    #[error("a key must not hold U+0000, where many programs end it")]
+    #[error("a key must not hold U+0000: many programs treat it as the end of a string")]
     NulInKey,
     /// A key is too long. The field is its length in bytes.
-    #[error("the key has {0} bytes; at most {MAX_KEY_BYTES} are taken")]
+    #[error("the key has {0} bytes; at most {MAX_KEY_BYTES} are allowed")]
     LongKey(usize),
     /// A value is too large. The field is its size in bytes.
-    #[error("a value has {0} bytes; at most {MAX_VALUE_BYTES} are taken")]
+    #[error("a value has {0} bytes; at most {MAX_VALUE_BYTES} are allowed")]
     LargeValue(usize),
     /// A batch names too many keys. The field is their number.
-    #[error("the batch names {0} keys; at most {MAX_BATCH_KEYS} are taken")]
+    #[error("the batch names {0} keys; at most {MAX_BATCH_KEYS} are allowed")]
     ManyKeys(usize),
     /// A batch is too large. The field is its size in bytes.
-    #[error("the batch holds {0} bytes; at most {MAX_BATCH_BYTES} are taken")]
+    #[error("the batch holds {0} bytes; at most {MAX_BATCH_BYTES} are allowed")]
     LargeBatch(usize),
     /// A batch names a key twice.
-    #[error("the batch names a key twice, and it is unclear which change is to come last")]
+    #[error("the batch names a key twice, so the order of its changes is ambiguous")]
     DuplicateKey,
     /// The client's name for a request is empty or too long.
     #[error("the idempotency key must have 1 to {MAX_IDEMPOTENCY_KEY_BYTES} bytes")]
     IdempotencyKey,
     /// The write changes the cluster itself, not the cluster's data.
-    #[error("only a leader gives the cluster its id and its feature level, by itself")]
+    #[error("only a leader sets the cluster's id and feature level; a request cannot change them")]
     Cluster,
 }
 
@@ -104,17 +104,17 @@ pub fn check_plain(change: &Plain) -> Result<(), InvalidWrite> {
 /// # Errors
 /// When it may not enter the log.
 pub fn check_request(request: &Request) -> Result<(), InvalidWrite> {
-    check_change(request, |once| {
-        if !(1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&once.key.len()) {
+    check_change(request, |idempotent| {
+        if !(1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&idempotent.key.len()) {
             return Err(InvalidWrite::IdempotencyKey);
         }
-        check_plain(&once.change)
+        check_plain(&idempotent.change)
     })
 }
 
 fn check_change<O>(
     change: &Change<O>,
-    other: impl FnOnce(&O) -> Result<(), InvalidWrite>,
+    check_wrapped: impl FnOnce(&O) -> Result<(), InvalidWrite>,
 ) -> Result<(), InvalidWrite> {
     match change {
         Change::Set { key, value } => check_pair(key, value),
@@ -125,7 +125,7 @@ fn check_change<O>(
         Change::Delete { .. } => Ok(()),
         Change::SetMulti { pairs } => check_batch(pairs, &[]),
         Change::Batch { set, delete } => check_batch(set, delete),
-        Change::Idempotent(once) => other(once),
+        Change::Idempotent(idempotent) => check_wrapped(idempotent),
         Change::Name { .. } | Change::Level { .. } => Err(InvalidWrite::Cluster),
     }
 }

@@ -14,7 +14,7 @@ use super::write_result::WriteResult;
 
 /// From this version on, a node reports its last vote: [`Call::ReadIndexWithVote`] and
 /// [`Call::LastVote`].
-pub const TELLS_VOTES: u32 = 3;
+pub const LAST_VOTE_PROTOCOL: u32 = 3;
 
 /// Identifies a node's data, and the process that runs on that data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,8 +34,8 @@ pub struct Process {
 impl Process {
     /// A short form of the session.
     #[must_use]
-    #[allow(clippy::cast_possible_truncation)] // as random as the rest
-    pub fn mark(&self) -> u64 {
+    #[allow(clippy::cast_possible_truncation)] // the low 64 bits are random, too
+    pub fn short_session(&self) -> u64 {
         self.session as u64
     }
 }
@@ -74,7 +74,7 @@ pub struct Hello {
     /// Whether this process has led, or followed a leader: a majority has admitted it.
     #[serde(default)]
     pub admitted: bool,
-    /// The [marks](Process::mark) of the last processes on its data, its own first.
+    /// The [short sessions](Process::short_session) of the latest starts on its data, newest first.
     #[serde(default)]
     pub history: Vec<u64>,
 }
@@ -146,13 +146,13 @@ pub struct Candidacy {
 /// A request with one answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
-    /// Vote for me; answered by [`Answer::Voted`].
+    /// Asks for a vote; answered by [`Answer::Voted`].
     Vote(Candidacy),
-    /// Would you vote for me; answered by [`Answer::Voted`].
+    /// Asks whether the receiver would grant a vote; answered by [`Answer::Voted`].
     PreVote(Candidacy),
-    /// The leader hands over; answered by [`Answer::Transferred`].
+    /// Transfers leadership; answered by [`Answer::Transferred`].
     Transfer {
-        /// The leader that hands over.
+        /// The current leader.
         from: Vote,
         /// The next leader.
         to: u64,
@@ -221,7 +221,7 @@ pub enum HeldData {
 /// What an operator wants the leader to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Hand leadership over: to this voter, or to the best one.
+    /// Transfer leadership to this voter, or to the best one.
     Lead(Option<u64>),
     /// List the members and their states.
     Members,

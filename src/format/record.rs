@@ -112,7 +112,7 @@ pub enum RecordError {
     /// The cluster's feature level is higher than this release reads.
     #[error(
         "its cluster uses feature level {found}, and this release reads up to {known}: install the \
-         release that the node had, or a later one"
+         release that the node ran before, or a later one"
     )]
     LaterRelease {
         /// The cluster's feature level.

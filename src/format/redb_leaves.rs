@@ -16,7 +16,7 @@ use std::io;
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::redb_page::{self, LEAF, Next, PAGE_BYTES, PageSet, ReadAt, Tree};
+use super::redb_page::{self, LEAF, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree};
 
 /// Bytes read at once, unless a leaf is longer.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -131,7 +131,7 @@ impl Leaves {
     }
 
     /// Records the tree's next leaf, which lies within the file.
-    pub(super) fn add(&mut self, leaf: &Next) {
+    pub(super) fn add(&mut self, leaf: &PendingPage) {
         self.tree = self.tree.or(Some(leaf.tree));
         self.depth = self.depth.or(Some(leaf.depth));
         if leaf.length > LONGEST_LEAF_BYTES {
@@ -164,14 +164,14 @@ impl Leaves {
             return Ok(self.tree.is_none());
         };
         let (mut sum, mut chunk) = (0_u128, Vec::new());
-        let mut next = self.next(0);
+        let mut next = self.next_leaf(0);
         while let Some(start) = next {
-            let wanted = self.length(start).max(CHUNK_BYTES);
-            chunk.resize(index(wanted.min(self.file_bytes - start))?, 0);
+            let wanted = self.leaf_length(start).max(CHUNK_BYTES);
+            chunk.resize(to_usize(wanted.min(self.file_bytes - start))?, 0);
             read(start, &mut chunk)?;
             while let Some(at) = next {
-                let length = self.length(at);
-                let page = chunk.get(index(at - start)?..index(at - start + length)?);
+                let length = self.leaf_length(at);
+                let page = chunk.get(to_usize(at - start)?..to_usize(at - start + length)?);
                 let Some(page) = page else { break };
                 let content = redb_page::content(page, tree);
                 let Some(content) = content.filter(|_| page.first() == Some(&LEAF)) else {
@@ -179,7 +179,7 @@ impl Leaves {
                 };
                 sum = sum.wrapping_add(leaf_hash(at, length, xxh3_128(content)));
                 sink(&Leaf { at, page, tree })?;
-                next = self.next(at + length);
+                next = self.next_leaf(at + length);
             }
             if next == Some(start) {
                 // Pages that overlap reach beyond the file.
@@ -189,24 +189,24 @@ impl Leaves {
         Ok(sum == self.sum)
     }
 
-    /// Where each leaf begins, and its length.
+    /// Calls `each` with the offset and the length of every leaf.
     #[cfg(test)]
-    pub(crate) fn each_place(&self, each: &mut dyn FnMut(u64, u64)) {
-        let mut next = self.next(0);
+    pub(crate) fn for_each_leaf(&self, each: &mut dyn FnMut(u64, u64)) {
+        let mut next = self.next_leaf(0);
         while let Some(at) = next {
-            each(at, self.length(at));
-            next = self.next(at + self.length(at));
+            each(at, self.leaf_length(at));
+            next = self.next_leaf(at + self.leaf_length(at));
         }
     }
 
     /// Where the first leaf at or after byte `at` begins.
-    fn next(&self, at: u64) -> Option<u64> {
+    fn next_leaf(&self, at: u64) -> Option<u64> {
         let page = self.first_pages.first_from(at / PAGE_BYTES)?;
         Some(page * PAGE_BYTES)
     }
 
     /// Bytes of the leaf that begins at byte `at`.
-    fn length(&self, at: u64) -> u64 {
+    fn leaf_length(&self, at: u64) -> u64 {
         let first = at / PAGE_BYTES;
         let mut end = first + 1;
         while self.continuation_pages.contains(end) {
@@ -225,6 +225,6 @@ fn leaf_hash(at: u64, length: u64, checksum: u128) -> u128 {
     xxh3_128(&bytes)
 }
 
-fn index(n: u64) -> io::Result<usize> {
+fn to_usize(n: u64) -> io::Result<usize> {
     usize::try_from(n).map_err(io::Error::other)
 }

@@ -16,8 +16,8 @@ pub(super) const PAGE_BYTES: u64 = 4096;
 pub(super) const LEAF: u8 = 1;
 pub(super) const BRANCH: u8 = 2;
 /// Bytes before the arrays of a leaf and of a branch.
-const LEAF_HEAD: usize = 4;
-pub(super) const BRANCH_HEAD: usize = 8;
+const LEAF_HEADER_BYTES: usize = 4;
+pub(super) const BRANCH_HEADER_BYTES: usize = 8;
 /// Checksum and page number of a child.
 const CHILD_BYTES: usize = 16 + 8;
 
@@ -28,7 +28,7 @@ pub(super) struct Tree {
     pub(super) key: Option<usize>,
     /// Bytes of a value, if values have a fixed width.
     pub(super) value: Option<usize>,
-    pub(super) holds: ValueKind,
+    pub(super) value_kind: ValueKind,
 }
 
 /// What the values of a tree are.
@@ -37,18 +37,18 @@ pub(super) enum ValueKind {
     /// Opaque bytes.
     Rows,
     /// Opaque bytes, in leaves that are read later.
-    RowsForLater,
+    DeferredRows,
     /// Opaque bytes; only the root page of the tree is checked.
-    RowsUnread,
+    SkippedRows,
     /// Definitions of the user's tables or of redb's own, each with the root of its tree. The trees of
     /// the user's tables are not followed if only the list of tables is needed.
-    Tables { follow: bool, of_user: bool },
+    Tables { follow: bool, is_user_table: bool },
     /// Sets of values of this width, each inline or as a tree.
-    Sets { value: Option<usize> },
+    Multimap { value: Option<usize> },
 }
 
 /// A page that is still to be visited.
-pub(super) struct Next {
+pub(super) struct PendingPage {
     pub(super) at: u64,
     pub(super) length: u64,
     pub(super) checksum: u128,
@@ -102,7 +102,7 @@ pub(super) fn content(page: &[u8], tree: Tree) -> Option<&[u8]> {
     let end = match *page.first()? {
         LEAF => pair_end(page, tree, last)?,
         BRANCH => {
-            let keys = BRANCH_HEAD + CHILD_BYTES * (last + 2);
+            let keys = BRANCH_HEADER_BYTES + CHILD_BYTES * (last + 2);
             match tree.key {
                 Some(width) => width.checked_mul(last + 1)?.checked_add(keys)?,
                 None => offset(page, keys + 4 * last)?,
@@ -116,9 +116,9 @@ pub(super) fn content(page: &[u8], tree: Tree) -> Option<&[u8]> {
 /// Where the `n`-th value of a leaf ends.
 fn pair_end(page: &[u8], tree: Tree, n: usize) -> Option<usize> {
     let pairs = count(page);
-    let ends = |fixed: Option<usize>| if fixed.is_none() { 4 * pairs } else { 0 };
+    let offset_bytes = |fixed: Option<usize>| if fixed.is_none() { 4 * pairs } else { 0 };
     match tree.value {
-        None => offset(page, LEAF_HEAD + ends(tree.key) + 4 * n),
+        None => offset(page, LEAF_HEADER_BYTES + offset_bytes(tree.key) + 4 * n),
         Some(width) => width.checked_mul(n + 1)?.checked_add(keys_end(page, tree)?),
     }
 }
@@ -127,10 +127,12 @@ fn pair_end(page: &[u8], tree: Tree, n: usize) -> Option<usize> {
 fn keys_end(page: &[u8], tree: Tree) -> Option<usize> {
     let pairs = count(page);
     match tree.key {
-        None => offset(page, LEAF_HEAD + 4 * pairs.checked_sub(1)?),
+        None => offset(page, LEAF_HEADER_BYTES + 4 * pairs.checked_sub(1)?),
         Some(width) => {
-            let ends = if tree.value.is_none() { 4 * pairs } else { 0 };
-            width.checked_mul(pairs)?.checked_add(LEAF_HEAD + ends)
+            let offset_bytes = if tree.value.is_none() { 4 * pairs } else { 0 };
+            width
+                .checked_mul(pairs)?
+                .checked_add(LEAF_HEADER_BYTES + offset_bytes)
         }
     }
 }
@@ -138,10 +140,10 @@ fn keys_end(page: &[u8], tree: Tree) -> Option<usize> {
 /// The `n`-th key of a leaf.
 pub(super) fn key(page: &[u8], tree: Tree, n: usize) -> Option<&[u8]> {
     let pairs = count(page);
-    let ends = |fixed: Option<usize>| if fixed.is_none() { 4 * pairs } else { 0 };
-    let first = LEAF_HEAD + ends(tree.key) + ends(tree.value);
+    let offset_bytes = |fixed: Option<usize>| if fixed.is_none() { 4 * pairs } else { 0 };
+    let first = LEAF_HEADER_BYTES + offset_bytes(tree.key) + offset_bytes(tree.value);
     let end = |n: usize| match tree.key {
-        None => offset(page, LEAF_HEAD + 4 * n),
+        None => offset(page, LEAF_HEADER_BYTES + 4 * n),
         Some(width) => width.checked_mul(n + 1)?.checked_add(first),
     };
     let start = match n {

@@ -20,11 +20,11 @@ use std::io;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::header::{Commit, Header, Layout, ROOT_BYTES, doubled};
+use super::header::{Commit, Header, Layout, ROOT_BYTES, page_order};
 use super::redb_leaves::Leaves;
 use super::redb_page::{
-    BRANCH, BRANCH_HEAD, Next, PAGE_BYTES, PageSet, ReadAt, Tree, ValueKind, checksum, content,
-    count, key, number, value,
+    BRANCH, BRANCH_HEADER_BYTES, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree, ValueKind,
+    checksum, content, count, key, number, value,
 };
 
 /// Maximum number of pages between a root and a leaf, both included. redb 4.6.0 has the same limit. A
@@ -58,11 +58,11 @@ pub enum TreeError {
     #[error("a tree in it is too deep: more than {MAX_DEPTH} levels, at byte {0}")]
     TooDeep(u64),
     /// A page has two parents.
-    #[error("two pages refer to the one at byte {0}, so that its pages form no tree")]
-    Shared(u64),
+    #[error("its pages form no tree: two pages refer to the page at byte {0}")]
+    TwoParents(u64),
     /// A page number lies outside the file, or outside its regions.
     #[error("a page refers to page {0:#x}, which is not in the file")]
-    Outside(u64),
+    OutsideFile(u64),
     /// A page has a valid checksum but invalid content.
     #[error("the page at byte {at} is malformed, though its checksum is valid: it {what}")]
     Malformed {
@@ -86,11 +86,11 @@ pub enum TreeError {
         length: u64,
     },
     /// A page is longer than [`LONGEST_PAGE_BYTES`].
-    #[error("the page at byte {0} is longer than any row that a node takes")]
+    #[error("the page at byte {0} is longer than any row that a node accepts")]
     TooLong(u64),
     /// It has more trees than Aspen makes.
     #[error(
-        "it has savepoints, sets of values, or more than {MAX_TABLES} tables, as no release of Aspen makes"
+        "it has savepoints, multimap tables, or more than {MAX_TABLES} tables; no release of Aspen makes such a file"
     )]
     Foreign,
     /// The header describes regions that no redb makes.
@@ -161,19 +161,19 @@ pub fn children(page: &[u8]) -> impl Iterator<Item = u64> {
         Some(&BRANCH) => count(page) + 1,
         _ => 0,
     };
-    let numbers = BRANCH_HEAD + 16 * children;
+    let numbers = BRANCH_HEADER_BYTES + 16 * children;
     (0..children).filter_map(move |child| number(page, numbers + 8 * child))
 }
 
 /// Bytes of the longest page that `page` refers to; 0 if it is not a branch.
 #[must_use]
 pub fn longest_child(page: &[u8]) -> u64 {
-    let lengths = children(page).map(|number| PAGE_BYTES << doubled(number));
+    let lengths = children(page).map(|number| PAGE_BYTES << page_order(number));
     lengths.max().unwrap_or(0)
 }
 
 /// Walks everything except the leaves of the user's table `name`, and returns where
-/// these are. They are not verified until [`Leaves::read`] has read them all. `ahead` is told the
+/// these are. They are not verified until [`Leaves::read`] has read them all. `prefetch` receives the
 /// offset and the length of branches that will be read soon.
 ///
 /// # Errors
@@ -183,7 +183,7 @@ pub fn walk_to_leaves(
     layout: Layout,
     name: &str,
     read: ReadAt<'_>,
-    ahead: &dyn Fn(u64, u64),
+    prefetch: &dyn Fn(u64, u64),
 ) -> Result<Leaves, TreeError> {
     let mut leaves = Leaves::new(layout.file_bytes, name);
     match walk_trees(
@@ -192,7 +192,7 @@ pub fn walk_to_leaves(
         Scope::Everything,
         Some(&mut leaves),
         read,
-        ahead,
+        prefetch,
     )? {
         None => Ok(leaves),
         Some(page) => Err(TreeError::Checksum(page)),
@@ -203,36 +203,39 @@ fn walk_trees(
     commit: &Commit,
     layout: Layout,
     scope: Scope,
-    later: Option<&mut Leaves>,
+    deferred: Option<&mut Leaves>,
     read: ReadAt<'_>,
-    ahead: &dyn Fn(u64, u64),
+    prefetch: &dyn Fn(u64, u64),
 ) -> Result<Option<u64>, TreeError> {
     let length = layout.file_bytes;
     if layout.page_bytes != PAGE_BYTES || length > MAX_FILE_BYTES {
         let page_bytes = layout.page_bytes;
         return Err(TreeError::Layout { page_bytes, length });
     }
-    if !layout.has_usual_regions() {
+    if !layout.has_standard_regions() {
         return Err(TreeError::Regions);
     }
     let mut walk = Walk {
         layout,
         seen: PageSet::new(length),
         pending: Vec::new(),
-        later,
-        is_own: scope == Scope::OwnTables,
+        deferred,
+        must_be_own: scope == Scope::OwnTables,
         tables: 0,
         damaged: None,
     };
-    let tables = |follow, of_user| Tree {
+    let tables = |follow, is_user_table| Tree {
         key: None,
         value: None,
-        holds: ValueKind::Tables { follow, of_user },
+        value_kind: ValueKind::Tables {
+            follow,
+            is_user_table,
+        },
     };
     let freed = Tree {
         key: Some(16),
         value: None,
-        holds: ValueKind::Rows,
+        value_kind: ValueKind::Rows,
     };
     let everything = scope == Scope::Everything;
     // In the order of `Commit::roots`: the user's tables, redb's own, freed pages (format 2).
@@ -244,7 +247,7 @@ fn walk_trees(
     }
     let mut page = Vec::new();
     while let Some(next) = walk.pending.pop() {
-        if walk.is_for_later(&next) {
+        if walk.defer_if_leaf(&next) {
             continue;
         }
         let length = usize::try_from(next.length).map_err(io::Error::other)?;
@@ -256,11 +259,11 @@ fn walk_trees(
         read(next.at, &mut page)?;
         let content = content(&page, next.tree);
         if content.is_some_and(|content| xxh3_128(content) == next.checksum) {
-            let known = walk.pending.len();
+            let pending_before = walk.pending.len();
             walk.follow(&page, &next)?;
-            if walk.later.as_ref().and_then(|leaves| leaves.depth()) > Some(next.depth + 1) {
-                let branches = walk.pending[known..].iter().rev();
-                branches.for_each(|branch| ahead(branch.at, branch.length.min(PAGE_BYTES)));
+            if walk.deferred.as_ref().and_then(|leaves| leaves.depth()) > Some(next.depth + 1) {
+                let branches = walk.pending[pending_before..].iter().rev();
+                branches.for_each(|branch| prefetch(branch.at, branch.length.min(PAGE_BYTES)));
             }
         } else {
             walk.damaged = walk.damaged.or(Some(next.at));
@@ -273,10 +276,10 @@ struct Walk<'a> {
     layout: Layout,
     /// The pages that something refers to.
     seen: PageSet,
-    pending: Vec<Next>,
-    later: Option<&'a mut Leaves>,
+    pending: Vec<PendingPage>,
+    deferred: Option<&'a mut Leaves>,
     /// Whether the file must be one that Aspen made: [`Scope::OwnTables`].
-    is_own: bool,
+    must_be_own: bool,
     /// The user's tables so far.
     tables: usize,
     /// The offset of the first page that does not match its checksum.
@@ -284,11 +287,11 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// Whether the page is a leaf to be read later. A page as deep as the first leaf is assumed to be a
-    /// leaf and is not read now; [`Leaves::read`] detects a page that is not a leaf.
-    fn is_for_later(&mut self, next: &Next) -> bool {
-        match (&mut self.later, next.tree.holds) {
-            (Some(leaves), ValueKind::RowsForLater) if leaves.depth() == Some(next.depth) => {
+    /// Records the page and returns true if it is a leaf to read later. A page as deep as the first
+    /// leaf is assumed to be a leaf; [`Leaves::read`] detects a page that is not a leaf.
+    fn defer_if_leaf(&mut self, next: &PendingPage) -> bool {
+        match (&mut self.deferred, next.tree.value_kind) {
+            (Some(leaves), ValueKind::DeferredRows) if leaves.depth() == Some(next.depth) => {
                 leaves.add(next);
                 true
             }
@@ -310,23 +313,23 @@ impl Walk<'_> {
         tree: Tree,
     ) -> Result<(), TreeError> {
         let Some((at, length)) = self.layout.place(number) else {
-            if self.is_own {
-                // After a power cut, a file may lack its new length and have the commit that needs it.
+            if self.must_be_own {
+                // After a power cut, a commit may be durable while the file still has its old length.
                 self.damaged = self.damaged.or(Some(self.layout.file_bytes));
                 return Ok(());
             }
-            return Err(TreeError::Outside(number));
+            return Err(TreeError::OutsideFile(number));
         };
-        if self.is_own && length > LONGEST_PAGE_BYTES {
+        if self.must_be_own && length > LONGEST_PAGE_BYTES {
             return Err(TreeError::TooLong(at));
         }
         if depth > MAX_DEPTH {
             return Err(TreeError::TooDeep(at));
         }
         if !self.seen.insert(at / PAGE_BYTES) {
-            return Err(TreeError::Shared(at));
+            return Err(TreeError::TwoParents(at));
         }
-        self.pending.push(Next {
+        self.pending.push(PendingPage {
             at,
             length,
             checksum,
@@ -338,17 +341,17 @@ impl Walk<'_> {
 
     /// Queues the pages that a page refers to. Its checksum was right. Like redb, this function parses
     /// the whole page, though the checksum may cover only a part of it.
-    fn follow(&mut self, page: &[u8], from: &Next) -> Result<(), TreeError> {
+    fn follow(&mut self, page: &[u8], from: &PendingPage) -> Result<(), TreeError> {
         let malformed = |what| TreeError::Malformed { at: from.at, what };
-        if matches!(from.tree.holds, ValueKind::RowsUnread) {
+        if matches!(from.tree.value_kind, ValueKind::SkippedRows) {
             return Ok(());
         }
         if page.first() == Some(&BRANCH) {
             let children = count(page) + 1;
             // Pushed from the last to the first, so that `pop` visits them in their order.
             for child in (0..children).rev() {
-                let checksum = checksum(page, BRANCH_HEAD + 16 * child);
-                let number = number(page, BRANCH_HEAD + 16 * children + 8 * child);
+                let checksum = checksum(page, BRANCH_HEADER_BYTES + 16 * child);
+                let number = number(page, BRANCH_HEADER_BYTES + 16 * children + 8 * child);
                 let (Some(checksum), Some(number)) = (checksum, number) else {
                     return Err(malformed("ends before its children"));
                 };
@@ -356,9 +359,9 @@ impl Walk<'_> {
             }
             return Ok(());
         }
-        match (from.tree.holds, &mut self.later) {
-            (ValueKind::RowsForLater, Some(leaves)) => leaves.add(from),
-            (ValueKind::Tables { .. } | ValueKind::Sets { .. }, _) => {
+        match (from.tree.value_kind, &mut self.deferred) {
+            (ValueKind::DeferredRows, Some(leaves)) => leaves.add(from),
+            (ValueKind::Tables { .. } | ValueKind::Multimap { .. }, _) => {
                 self.follow_values(page, from)?
             }
             _ => {}
@@ -367,32 +370,39 @@ impl Walk<'_> {
     }
 
     /// Queues the trees that the values of a leaf refer to.
-    fn follow_values(&mut self, page: &[u8], from: &Next) -> Result<(), TreeError> {
+    fn follow_values(&mut self, page: &[u8], from: &PendingPage) -> Result<(), TreeError> {
         let malformed = |what| TreeError::Malformed { at: from.at, what };
         for n in 0..count(page) {
             let value = value(page, from.tree, n);
             let value = value.ok_or_else(|| malformed("has a value that lies outside the page"))?;
-            let subtree = match from.tree.holds {
-                ValueKind::Tables { follow, of_user } => {
+            let subtree = match from.tree.value_kind {
+                ValueKind::Tables {
+                    follow,
+                    is_user_table,
+                } => {
                     let table = tree_of_table(value);
                     let table = table.ok_or_else(|| malformed("defines an invalid table"))?;
                     let name = key(page, from.tree, n);
-                    if self.is_own {
-                        self.require_own(of_user, name, table.as_ref().map(|(_, tree)| *tree))?;
+                    if self.must_be_own {
+                        self.require_own(
+                            is_user_table,
+                            name,
+                            table.as_ref().map(|(_, tree)| *tree),
+                        )?;
                     }
-                    let is_for_later = of_user && self.is_wanted_later(name);
-                    let table = table.filter(|_| follow || self.is_own);
+                    let is_deferred = is_user_table && self.is_deferred_table(name);
+                    let table = table.filter(|_| follow || self.must_be_own);
                     table.map(|(root, tree)| {
-                        let holds = match tree.holds {
-                            _ if !follow => ValueKind::RowsUnread,
-                            ValueKind::Rows if is_for_later => ValueKind::RowsForLater,
-                            holds => holds,
+                        let value_kind = match tree.value_kind {
+                            _ if !follow => ValueKind::SkippedRows,
+                            ValueKind::Rows if is_deferred => ValueKind::DeferredRows,
+                            value_kind => value_kind,
                         };
-                        (root, Tree { holds, ..tree })
+                        (root, Tree { value_kind, ..tree })
                     })
                 }
-                ValueKind::Sets { value: width } => tree_of_values(value, width),
-                ValueKind::Rows | ValueKind::RowsForLater | ValueKind::RowsUnread => None,
+                ValueKind::Multimap { value: width } => tree_of_values(value, width),
+                ValueKind::Rows | ValueKind::DeferredRows | ValueKind::SkippedRows => None,
             };
             if let Some((root, tree)) = subtree {
                 self.push_root(root, tree)?;
@@ -401,16 +411,16 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Fails if Aspen makes no file with such a table. `of_user` is false for redb's own tables.
+    /// Fails if Aspen makes no file with such a table. `is_user_table` is false for redb's own tables.
     fn require_own(
         &mut self,
-        of_user: bool,
+        is_user_table: bool,
         name: Option<&[u8]>,
         tree: Option<Tree>,
     ) -> Result<(), TreeError> {
-        self.tables += usize::from(of_user);
+        self.tables += usize::from(is_user_table);
         let is_foreign = match tree {
-            Some(tree) if of_user => matches!(tree.holds, ValueKind::Sets { .. }),
+            Some(tree) if is_user_table => matches!(tree.value_kind, ValueKind::Multimap { .. }),
             Some(_) => name == Some(SAVEPOINTS),
             None => false,
         };
@@ -420,8 +430,8 @@ impl Walk<'_> {
         }
     }
 
-    fn is_wanted_later(&self, table: Option<&[u8]>) -> bool {
-        let wanted = self.later.as_ref().map(|leaves| leaves.table());
+    fn is_deferred_table(&self, table: Option<&[u8]>) -> bool {
+        let wanted = self.deferred.as_ref().map(|leaves| leaves.table());
         wanted.is_some() && wanted == table
     }
 }
@@ -443,12 +453,12 @@ fn tree_of_table(definition: &[u8]) -> Option<Option<(&[u8; ROOT_BYTES], Tree)>>
         TABLE => Tree {
             key,
             value,
-            holds: ValueKind::Rows,
+            value_kind: ValueKind::Rows,
         },
         MULTIMAP_TABLE => Tree {
             key,
             value: None,
-            holds: ValueKind::Sets { value },
+            value_kind: ValueKind::Multimap { value },
         },
         _ => return None,
     };
@@ -462,7 +472,7 @@ fn tree_of_values(values: &[u8], width: Option<usize>) -> Option<(&[u8; ROOT_BYT
     let tree = Tree {
         key: width,
         value: Some(0),
-        holds: ValueKind::Rows,
+        value_kind: ValueKind::Rows,
     };
     root.map(|root| (root, tree))
 }

@@ -1,6 +1,6 @@
 //! The SQLite state machine: its schema and how it is opened.
 //!
-//! The three tables are those of legacy nodes, so that old and new files and
+//! Three tables are those of legacy nodes, so that old and new files and
 //! every query in the `sqlite3` shell go on working. `aspen_migrations` and
 //! `aspen_idempotency` are ours; a file that a legacy node made lacks them.
 //!
@@ -80,7 +80,7 @@ CREATE TABLE IF NOT EXISTS aspen_idempotency(
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The file is missing, or its permissions deny access.
-    #[error("Failed to open SQLite database {}; {}", path.display(), cure(source, "check that it is there and that this user may read and write it and its directory (ls -l)"))]
+    #[error("Failed to open SQLite database {}; {}", path.display(), cure(source, "check that it exists and that this user may read and write it and its directory (ls -l)"))]
     File {
         /// The database.
         path: PathBuf,
@@ -100,17 +100,17 @@ pub enum OpenError {
     },
     /// The write-ahead log belongs to an older or newer state of the database.
     #[error(
-        "{} belongs to another state of {} than the one that is there: an older copy was put back, or one \
-         of the two files was copied at another time. Together they would mix old and new values. Put \
-         back the database that the log belongs to. Or, to go on from the one that is there: mv -n {} {} && \
-         rm -f {}; a node then takes what is missing from its Raft log, or says that it cannot",
+        "{} belongs to another state of {}: an older copy was put back, or the two files were copied at \
+         different times. Together they would mix old and new values. Put back the database that the \
+         write-ahead log belongs to. Or, to continue with the present database: mv -n {} {} && \
+         rm -f {}; a node then replays the missing entries from its Raft log, or reports that it cannot",
         log.display(),
         path.display(),
         shell::path(log),
         shell::path(&unused(with_suffix(log, ".set-aside"))),
         shell::path(index)
     )]
-    OtherLog {
+    MismatchedWal {
         /// The database.
         path: PathBuf,
         /// The write-ahead log.
@@ -141,7 +141,7 @@ pub enum OpenError {
 /// What to do about a file that SQLite refuses.
 fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
     if is_full(error) {
-        return Exhausted::last_of_sqlite().cure();
+        return Exhausted::last_sqlite_shortage().cure();
     }
     if error.sqlite_error().map(|error| error.extended_code) == Some(ffi::SQLITE_IOERR_SHMMAP) {
         return "its file system cannot map files into the memory of several processes: move the data \
@@ -159,7 +159,7 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
             "check that this user may read and write it and its directory (ls -l)"
         }
         Some(DatabaseBusy | DatabaseLocked | FileLockingProtocolFailed) => {
-            "another process uses it: stop that, then try again"
+            "another process uses it: stop that process, then try again"
         }
         Some(SystemIoFailure) => "check the disk and the space on it (df -h)",
         Some(OutOfMemory) => Exhausted::Memory.cure(),
@@ -175,7 +175,7 @@ pub fn is_full(error: &rusqlite::Error) -> bool {
             // The log's index is a file as well, and has its own code for no space.
             ffi::SQLITE_IOERR_SHMSIZE => true,
             ffi::SQLITE_CANTOPEN | ffi::SQLITE_IOERR_SHMOPEN | ffi::SQLITE_IOERR_TRUNCATE => {
-                Exhausted::kept_length_from_sqlite()
+                Exhausted::sqlite_resize_lacked_space()
             }
             _ => error.code == rusqlite::ErrorCode::DiskFull,
         }
@@ -183,6 +183,14 @@ pub fn is_full(error: &rusqlite::Error) -> bool {
 }
 
 impl OpenError {
+    /// Adds the file to a SQLite error.
+    pub(crate) fn sqlite(path: &Path) -> impl Fn(rusqlite::Error) -> Self + Copy {
+        move |source| Self::Sqlite {
+            path: path.to_owned(),
+            source,
+        }
+    }
+
     /// The exit code that fits.
     #[must_use]
     pub fn exit(&self) -> Exit {
@@ -201,7 +209,7 @@ impl OpenError {
                 _ => Exit::Io,
             },
             Self::Empty(_)
-            | Self::OtherLog { .. }
+            | Self::MismatchedWal { .. }
             | Self::NoTable { .. }
             | Self::Foreign { .. } => Exit::Data,
         }
@@ -243,10 +251,7 @@ pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
         Access::Write => OpenFlags::SQLITE_OPEN_READ_WRITE,
         Access::Read => OpenFlags::SQLITE_OPEN_READ_ONLY,
     };
-    let sqlite = |source| OpenError::Sqlite {
-        path: path.to_owned(),
-        source,
-    };
+    let sqlite = OpenError::sqlite(path);
     let connection = connect(path, mode).map_err(sqlite)?;
     configure(&connection, access).map_err(sqlite)?;
     require_tables(&connection, path)?;
@@ -313,10 +318,7 @@ pub fn recover(path: &Path) -> Result<(), OpenError> {
         connection.query_row(count, [], |_| Ok(()))?;
         connection.close().map_err(|(_, error)| error)
     })();
-    recovered.map_err(|source| OpenError::Sqlite {
-        path: path.to_owned(),
-        source,
-    })
+    recovered.map_err(OpenError::sqlite(path))
 }
 
 fn configure(connection: &Connection, access: Access) -> rusqlite::Result<()> {
@@ -335,10 +337,7 @@ fn configure(connection: &Connection, access: Access) -> rusqlite::Result<()> {
 /// When one is missing or the schema cannot be read.
 pub fn require_tables(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     for table in [KV, META] {
-        let found = has_table(connection, table).map_err(|source| OpenError::Sqlite {
-            path: path.to_owned(),
-            source,
-        })?;
+        let found = has_table(connection, table).map_err(OpenError::sqlite(path))?;
         if !found {
             return Err(OpenError::NoTable {
                 path: path.to_owned(),

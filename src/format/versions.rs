@@ -28,12 +28,12 @@ pub fn feature_level() -> u32 {
     FEATURE_LEVEL + releases_ahead()
 }
 
-/// The version to use with a peer that supports the range `others`, if there is a common one.
+/// The version to use with a peer that supports the range `theirs`, if there is a common one.
 #[must_use]
-pub fn common_protocol(others: [u32; 2]) -> Option<u32> {
+pub fn common_protocol(theirs: [u32; 2]) -> Option<u32> {
     let ours = protocols();
-    let highest = ours[1].min(others[1]);
-    (highest >= ours[0].max(others[0])).then_some(highest)
+    let highest = ours[1].min(theirs[1]);
+    (highest >= ours[0].max(theirs[0])).then_some(highest)
 }
 
 /// For tests: how many releases ahead this process pretends to be (`ASPEN_TEST_RELEASES_AHEAD`). Only

@@ -27,7 +27,7 @@ use crate::blocking::assert_may_wait;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, RenameFlags, openat, readlinkat, renameat2};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, linkat, unlinkat};
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 
 #[cfg(test)]
 mod tests;
@@ -37,9 +37,9 @@ static HELD: RwLock<Vec<Weak<HeldDirectory>>> = RwLock::new(Vec::new());
 
 /// How long to try to open a file on which another program has a lease. The kernel ends the lease
 /// after 45 seconds (/proc/sys/fs/lease-break-time).
-const LEASE: Duration = Duration::from_secs(60);
+const LEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two such tries.
-const PAUSE: Duration = Duration::from_millis(5);
+const LEASE_POLL: Duration = Duration::from_millis(5);
 
 /// Device and inode: what a name leads to.
 type FileId = (u64, u64);
@@ -51,10 +51,6 @@ fn identity(metadata: &Metadata) -> FileId {
 /// The names that are [watched](watch), each with its directory, and the file that it must lead to.
 /// An operation that changes such a name holds the lock until it is done.
 static WATCHED: Mutex<BTreeMap<(FileId, OsString), FileId>> = Mutex::new(BTreeMap::new());
-
-fn watched() -> MutexGuard<'static, BTreeMap<(FileId, OsString), FileId>> {
-    WATCHED.lock()
-}
 
 /// A directory that stays open, and is used by every operation on a path in it.
 #[derive(Debug)]
@@ -80,11 +76,11 @@ impl HeldDirectory {
 
     /// Whether the path that was given to `open` still leads to this directory.
     #[allow(clippy::disallowed_methods)] // as above
-    pub(super) fn has_its_path(&self) -> io::Result<bool> {
+    pub(super) fn is_at_its_path(&self) -> io::Result<bool> {
         assert_may_wait();
         let held = self.handle.metadata()?;
         match self.paths[0].metadata() {
-            Ok(there) => Ok((there.dev(), there.ino()) == (held.dev(), held.ino())),
+            Ok(found) => Ok(identity(&found) == identity(&held)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
         }
@@ -99,7 +95,7 @@ impl HeldDirectory {
         };
         for ((_, name), file) in watched.iter().filter(|((of, _), _)| *of == dir) {
             match metadata_at(self.handle.as_fd(), name) {
-                Ok(there) if identity(&there) == *file => {}
+                Ok(found) if identity(&found) == *file => {}
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => return Ok(Some(name.clone())),
             }
@@ -118,7 +114,9 @@ impl HeldDirectory {
 impl Drop for HeldDirectory {
     fn drop(&mut self) {
         if let Ok(metadata) = self.handle.metadata() {
-            watched().retain(|(dir, _), _| *dir != identity(&metadata));
+            WATCHED
+                .lock()
+                .retain(|(dir, _), _| *dir != identity(&metadata));
         }
     }
 }
@@ -135,7 +133,7 @@ fn metadata_at(dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<Metadata> {
 pub(super) fn watch(path: &Path) -> io::Result<()> {
     let entry = Entry::of(path)?;
     if let Directory::Held(_) = entry.directory {
-        let mut watched = watched();
+        let mut watched = WATCHED.lock();
         match entry.metadata() {
             Ok(metadata) => watched.insert(entry.key()?, identity(&metadata)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -145,17 +143,17 @@ pub(super) fn watch(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A path of at most `room` bytes for a library that opens files by path. If the directory is held,
-/// or if the plain path is longer than `room`, the result leads through a handle that is never
+/// A path of at most `max_bytes` for a library that opens files by path. If the directory is held,
+/// or if the plain path is too long, the result leads through a handle that is never
 /// closed: the library may use the path until the process ends.
 #[allow(clippy::disallowed_methods)] // the path of a directory may contain links, as /proc does
-pub(super) fn lasting_path(path: &Path, room: usize) -> io::Result<PathBuf> {
+pub(super) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf> {
     static KEPT: Mutex<Vec<File>> = Mutex::new(Vec::new());
     let entry = Entry::of(path)?;
     let full = super::durable::parent(path)
         .canonicalize()?
         .join(entry.name);
-    if matches!(entry.directory, Directory::Opened(_)) && full.as_os_str().len() <= room {
+    if matches!(entry.directory, Directory::Opened(_)) && full.as_os_str().len() <= max_bytes {
         return Ok(full);
     }
     let dir = identity(&entry.directory.file().metadata()?);
@@ -176,7 +174,7 @@ pub(super) fn lasting_path(path: &Path, room: usize) -> io::Result<PathBuf> {
     };
     let through = PathBuf::from(format!("/proc/self/fd/{handle}"));
     match through.metadata() {
-        Ok(there) if identity(&there) == dir => Ok(through.join(entry.name)),
+        Ok(found) if identity(&found) == dir => Ok(through.join(entry.name)),
         // There is no /proc.
         _ => Ok(full),
     }
@@ -275,12 +273,14 @@ impl<'p> Entry<'p> {
         let opened = loop {
             match openat(self.dir(), self.name, access | safe, Mode::empty()) {
                 // Samba or an NFS server has a lease on the file, and the kernel is taking it back.
-                Err(nix::Error::EAGAIN) if began.elapsed() < LEASE => std::thread::sleep(PAUSE),
+                Err(nix::Error::EAGAIN) if began.elapsed() < LEASE_TIMEOUT => {
+                    std::thread::sleep(LEASE_POLL)
+                }
                 opened => break opened,
             }
         };
         let file = match opened {
-            Err(nix::Error::ELOOP) => return Err(self.link_refused()),
+            Err(nix::Error::ELOOP) => return Err(self.link_error()),
             opened => File::from(opened?),
         };
         if access.intersects(OFlag::O_WRONLY | OFlag::O_RDWR) {
@@ -306,7 +306,7 @@ impl<'p> Entry<'p> {
     pub(super) fn require_file(&self) -> io::Result<Metadata> {
         match self.metadata()? {
             metadata if metadata.is_file() => Ok(metadata),
-            metadata if metadata.is_symlink() => Err(self.link_refused()),
+            metadata if metadata.is_symlink() => Err(self.link_error()),
             _ => Err(not_regular()),
         }
     }
@@ -366,8 +366,8 @@ impl<'p> Entry<'p> {
     /// Makes the directory's owner the owner of a file or directory that root has made.
     fn give_to_owner(&self, made: &File) -> io::Result<()> {
         if nix::unistd::geteuid().is_root() {
-            let (dir, made_as) = (self.directory.file().metadata()?, made.metadata()?);
-            if dir.uid() != made_as.uid() {
+            let (dir, created) = (self.directory.file().metadata()?, made.metadata()?);
+            if dir.uid() != created.uid() {
                 let given = std::os::unix::fs::fchown(made, Some(dir.uid()), Some(dir.gid()));
                 return given.map_err(|error| match error.raw_os_error() {
                     Some(nix::libc::EINVAL) => refused(
@@ -411,7 +411,7 @@ impl<'p> Entry<'p> {
     /// and `RENAME_EXCHANGE` swaps the two.
     pub(super) fn rename(&self, to: &Entry<'_>, flags: RenameFlags) -> io::Result<()> {
         let (old, new, metadata) = (self.key()?, to.key()?, self.metadata()?);
-        let mut watched = watched();
+        let mut watched = WATCHED.lock();
         renameat2(self.dir(), self.name, to.dir(), to.name, flags)?;
         watched.remove(&old);
         if let Some(file) = watched.get_mut(&new) {
@@ -436,7 +436,7 @@ impl<'p> Entry<'p> {
     /// Removes the name.
     pub(super) fn unlink(&self) -> io::Result<()> {
         let key = self.key()?;
-        let mut watched = watched();
+        let mut watched = WATCHED.lock();
         unlinkat(self.dir(), self.name, UnlinkatFlags::NoRemoveDir)?;
         watched.remove(&key);
         Ok(())
@@ -461,7 +461,7 @@ impl<'p> Entry<'p> {
     }
 
     /// Returns the error that says: root does not follow another user's link.
-    pub(super) fn others_link_refused(&self, user: u32) -> io::Error {
+    pub(super) fn foreign_link_error(&self, user: u32) -> io::Error {
         let target = self.target().unwrap_or_default();
         refused(format!(
             "it is a symbolic link to {} that belongs to uid {user}, and root follows only its \
@@ -471,7 +471,7 @@ impl<'p> Entry<'p> {
     }
 
     /// Returns the error that says: a link is not followed.
-    pub(super) fn link_refused(&self) -> io::Error {
+    pub(super) fn link_error(&self) -> io::Error {
         let target = self.target().unwrap_or_default();
         refused(format!(
             "it is not a regular file but a symbolic link to {}, and links to files are not \

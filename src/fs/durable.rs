@@ -36,8 +36,8 @@ use crate::exit::Exit;
 use crate::resources::Exhausted;
 
 pub use self::copy::{
-    COPY_CHUNK, Copied, copy, drop_page_cache, forget, has_data, read_again, read_ahead,
-    read_in_sequence, read_no_more_than_asked, start_writeback, write_back,
+    COPY_CHUNK, Copied, advise_random, advise_sequential, copy, drop_page_cache, forget, has_data,
+    read_again, read_ahead, start_writeback, write_back,
 };
 pub use self::existing::{
     exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open, open_log,
@@ -106,7 +106,7 @@ pub(super) fn crash_point(operation: &str, path: &Path) {
     use nix::sys::signal::{Signal, kill, raise};
     use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
     /// Long enough for a signal to be noticed, so that a test sees what it changes.
-    const NOTICED: std::time::Duration = std::time::Duration::from_millis(50);
+    const SIGNAL_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
     static PASSED: AtomicU64 = AtomicU64::new(0);
     static PAUSED: AtomicBool = AtomicBool::new(false);
     let n = PASSED.fetch_add(1, Ordering::SeqCst) + 1;
@@ -137,7 +137,7 @@ pub(super) fn crash_point(operation: &str, path: &Path) {
     }
     if is_chosen("ASPEN_TEST_STOP_AT") {
         let _ = kill(nix::unistd::getpid(), Signal::SIGTERM);
-        std::thread::sleep(NOTICED);
+        std::thread::sleep(SIGNAL_DELAY);
     }
 }
 
@@ -178,7 +178,7 @@ pub fn create_unnamed(dir: &Path) -> Result<File> {
 /// # Errors
 /// When the file's metadata cannot be read.
 pub fn watch(path: &Path) -> Result<()> {
-    context(directory::watch(path), "look at", path)
+    context(directory::watch(path), "read the metadata of", path)
 }
 
 /// Fails unless the name still leads to the file that was examined.
@@ -186,8 +186,8 @@ fn require_name_of(path: &Path, examined: &File) -> io::Result<()> {
     match is_name_of(path, examined)? {
         true => Ok(()),
         false => Err(io::Error::other(
-            "another file has its name now, or none: it was replaced or removed after it was \
-             examined; stop whatever does that, then try again",
+            "another program replaced or removed the file after it was examined; stop that program, \
+             then try again",
         )),
     }
 }
@@ -223,7 +223,7 @@ pub fn rename_examined(from: &Path, to: &Path, examined: &File) -> Result<()> {
 pub fn create_spare(path: &Path) -> Result<File> {
     remove_spare(path)?;
     let file = context(create(path), "create", path)?;
-    sync_names(parent(path))?;
+    sync_directory(parent(path))?;
     watch(path)?;
     Ok(file)
 }
@@ -288,10 +288,10 @@ pub fn wait_for_disk(file: &File) {
 pub fn fsync_parent(path: &Path) -> Result<()> {
     let dir = parent(path);
     crash_point("fsync directory", dir);
-    sync_names(dir)
+    sync_directory(dir)
 }
 
-fn sync_names(dir: &Path) -> Result<()> {
+fn sync_directory(dir: &Path) -> Result<()> {
     let synced = directory::open_to_read(dir).and_then(|dir| match dir.sync_all() {
         // Some remote file systems (CIFS, shared folders) cannot sync a directory: their server decides
         // when names are durable.
@@ -358,7 +358,7 @@ pub fn remove(path: &Path) -> Result<bool> {
 pub fn append(path: &Path, bytes: &[u8]) -> Result<()> {
     crash_point("append", path);
     let mut file = context(open_to_append(path, FILE_MODE), "open", path)?;
-    let before = context(file.metadata(), "look at", path)?.len();
+    let before = context(file.metadata(), "read the metadata of", path)?.len();
     let written = context(file.write_all(bytes), "append to", path);
     if written.is_err() {
         // Removes the part that was written before the error.
@@ -372,7 +372,7 @@ pub fn append(path: &Path, bytes: &[u8]) -> Result<()> {
 /// Whether the error means a lack of space: a full disk, an exhausted quota or a file size limit.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
-    Exhausted::of(error).is_some_and(Exhausted::is_room)
+    Exhausted::of(error).is_some_and(Exhausted::is_space)
 }
 
 /// Bytes free for this process on the file system that holds `dir`; `None` if the file system does not

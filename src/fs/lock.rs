@@ -38,7 +38,7 @@ pub enum LockError {
     /// A file that is in use, or the whole directory, was taken away.
     #[error(
         "{} is gone, or another file is in its place: it or the data directory was removed, \
-         moved or replaced while the node ran, and what it wrote from then on would be lost; \
+         moved or replaced while the node ran, and later writes would be lost; \
          stop whatever does that, put the data back if this was a mistake, and start again",
         path.display()
     )]
@@ -133,8 +133,8 @@ impl LockedDir {
     /// too. If a file cannot be checked for another reason, it counts as present.
     pub fn check(&self) -> Result<(), LockError> {
         let path = self.dir.lock();
-        let has_its_path = self.held.has_its_path().unwrap_or(true);
-        if !has_its_path || !durable::is_name_of(&path, &self.file).unwrap_or(true) {
+        let is_at_its_path = self.held.is_at_its_path().unwrap_or(true);
+        if !is_at_its_path || !durable::is_name_of(&path, &self.file).unwrap_or(true) {
             return Err(LockError::Lost { path });
         }
         if let Some(note) = &self.note
@@ -168,7 +168,7 @@ impl LockedDir {
         match fs2::FileExt::try_lock_exclusive(&file) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                let owner = owner(&file).unwrap_or_else(|| "it left no name".to_owned());
+                let owner = owner(&file).unwrap_or_else(|| "it did not record its name".to_owned());
                 return Err(LockError::Held {
                     path: dir.path().to_owned(),
                     owner,

@@ -15,7 +15,7 @@ use super::durable::{FILE_MODE, parent};
 
 /// Why a file can be neither renamed, removed nor replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fixed {
+pub enum Obstacle {
     /// Something is mounted on it.
     Mount,
     /// It has the attribute `i` (`chattr +i`).
@@ -43,15 +43,15 @@ pub fn is_on_network_fs(file: &File) -> bool {
 /// makes the same check as for the rename itself. Also `None` if only the rename would reveal the
 /// obstacle.
 #[must_use]
-pub fn fixed(path: &Path) -> Option<Fixed> {
+pub fn of_file(path: &Path) -> Option<Obstacle> {
     let found = attributes(path)?;
-    let of_file = [
-        (StatxAttributes::MOUNT_ROOT, Fixed::Mount),
-        (StatxAttributes::IMMUTABLE, Fixed::Immutable),
-        (StatxAttributes::APPEND, Fixed::AppendOnly),
+    let flags = [
+        (StatxAttributes::MOUNT_ROOT, Obstacle::Mount),
+        (StatxAttributes::IMMUTABLE, Obstacle::Immutable),
+        (StatxAttributes::APPEND, Obstacle::AppendOnly),
     ];
-    let of_file = of_file.into_iter().find(|(flag, _)| found.contains(*flag));
-    of_file.map(|(_, why)| why).or_else(|| refused(path))
+    let flag = flags.into_iter().find(|(flag, _)| found.contains(*flag));
+    flag.map(|(_, why)| why).or_else(|| refused(path))
 }
 
 /// Whether something is mounted on `path`.
@@ -62,11 +62,11 @@ pub fn is_mount(path: &Path) -> bool {
 
 /// Why no file in `dir` can be renamed or removed, whatever the mode of `dir` allows.
 #[must_use]
-pub fn fixed_inside(dir: &Path) -> Option<Fixed> {
+pub fn of_directory(dir: &Path) -> Option<Obstacle> {
     let found = attributes(dir)?;
     match () {
-        () if found.contains(StatxAttributes::IMMUTABLE) => Some(Fixed::Immutable),
-        () if found.contains(StatxAttributes::APPEND) => Some(Fixed::AppendOnly),
+        () if found.contains(StatxAttributes::IMMUTABLE) => Some(Obstacle::Immutable),
+        () if found.contains(StatxAttributes::APPEND) => Some(Obstacle::AppendOnly),
         () => None,
     }
 }
@@ -81,22 +81,22 @@ fn attributes(path: &Path) -> Option<StatxAttributes> {
     metadata.ok().map(|metadata| metadata.stx_attributes)
 }
 
-fn refused(path: &Path) -> Option<Fixed> {
+fn refused(path: &Path) -> Option<Obstacle> {
     let asked = Entry::of(path).and_then(|entry| entry.may_unlink());
     // EACCES is about the directory, which is checked separately.
     let is_refused = asked.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM));
     let dir = directory::open_directory(parent(path)).and_then(|dir| dir.metadata());
     let is_sticky = dir.is_ok_and(|dir| dir.mode() & libc::S_ISVTX != 0);
     is_refused.then_some(match is_sticky {
-        true => Fixed::Sticky,
-        false => Fixed::Refused,
+        true => Obstacle::Sticky,
+        false => Obstacle::Refused,
     })
 }
 
 /// Why `file` cannot get a hard link in the directory of `spare`; `None` if it can. Tests this by
 /// creating the link `spare` and removing it at once.
 #[must_use]
-pub fn no_link(file: &File, spare: &Path) -> Option<io::Error> {
+pub fn link_error(file: &File, spare: &Path) -> Option<io::Error> {
     let tried = Entry::of(spare).and_then(|spare| {
         spare.link_to(file)?;
         spare.unlink()
@@ -124,12 +124,12 @@ pub fn quota_left(dir: &Path) -> Option<u64> {
     };
     let left = [(libc::USRQUOTA, user.as_raw()), (libc::GRPQUOTA, group)];
     left.into_iter()
-        .filter_map(|(kind, id)| left_of(&dir, kind, id))
+        .filter_map(|(kind, id)| quota_left_of(&dir, kind, id))
         .min()
 }
 
 /// See `quotactl_fd(2)`.
-fn left_of(dir: &File, kind: libc::c_int, id: u32) -> Option<u64> {
+fn quota_left_of(dir: &File, kind: libc::c_int, id: u32) -> Option<u64> {
     /// Bytes in which limits are counted.
     const BLOCK: u64 = 1024;
     // SAFETY: plain numbers, for which zeros are valid.
@@ -196,14 +196,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, spare) = (dir.path().join("file"), dir.path().join("spare"));
         std::fs::write(&path, "").unwrap();
-        assert_eq!((fixed(&path), fixed_inside(dir.path())), (None, None));
+        assert_eq!((of_file(&path), of_directory(dir.path())), (None, None));
         assert!(shares_memory(dir.path(), &spare) && !spare.exists());
         let file = File::open(&path).unwrap();
-        assert!(no_link(&file, &spare).is_none() && !spare.exists());
+        assert!(link_error(&file, &spare).is_none() && !spare.exists());
         assert_eq!(std::fs::read(&path).unwrap(), b"");
         // A file that a running node is creating.
         std::fs::write(&spare, "kept").unwrap();
-        assert!(no_link(&file, &spare).is_none());
+        assert!(link_error(&file, &spare).is_none());
         assert_eq!(std::fs::read(&spare).unwrap(), b"kept");
     }
 
@@ -214,7 +214,7 @@ mod tests {
         let unnamed = durable::create_unnamed(dir.path()).unwrap();
         let elsewhere = File::open("/proc/self/comm").unwrap();
         for file in [unnamed, elsewhere] {
-            let why = no_link(&file, &dir.path().join("spare")).unwrap();
+            let why = link_error(&file, &dir.path().join("spare")).unwrap();
             assert!(why.raw_os_error().is_some(), "{why}");
         }
         assert!(durable::list(dir.path()).unwrap().is_empty());
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_mount_and_a_file_that_cannot_be_mapped_are_found_out() {
-        assert_eq!(fixed(Path::new("/proc")), Some(Fixed::Mount));
+        assert_eq!(of_file(Path::new("/proc")), Some(Obstacle::Mount));
         // A kind of file that cannot be mapped.
         let mut options = OpenOptions::new();
         let file = options

@@ -10,6 +10,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use nix::fcntl::RenameFlags;
+use nix::libc::{EINVAL, ENOSYS};
 
 use super::directory::Entry;
 use super::durable::{self, DurableError, FILE_MODE, context, crash_point};
@@ -75,7 +76,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When its metadata cannot be read.
-    pub fn names(&self) -> io::Result<u64> {
+    pub fn link_count(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.nlink())
     }
 
@@ -98,7 +99,7 @@ impl ExaminedFile {
     /// # Errors
     /// When it belongs to another user, or the directory cannot be read.
     pub fn keep_private(&self, path: &Path) -> Result<(), DurableError> {
-        let metadata = context(self.file.metadata(), "look at", path)?;
+        let metadata = context(self.file.metadata(), "read the metadata of", path)?;
         if metadata.mode() & 0o077 == 0 {
             return Ok(());
         }
@@ -122,7 +123,7 @@ impl ExaminedFile {
     /// When `from` does not exist, `to` exists, or the file system refuses.
     pub fn rename(&self, from: &Path, to: &Path) -> Result<bool, DurableError> {
         durable::rename_new(from, to)?;
-        if context(self.is_at(to), "look at", to)? {
+        if context(self.is_at(to), "read the metadata of", to)? {
             return Ok(true);
         }
         durable::rename_new(to, from)?;
@@ -136,7 +137,7 @@ impl ExaminedFile {
     /// # Errors
     /// When the file system refuses.
     pub fn replace(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
-        if !context(self.is_at(path), "look at", path)? {
+        if !context(self.is_at(path), "read the metadata of", path)? {
             return Ok(false);
         }
         crash_point("rename over", path);
@@ -148,7 +149,7 @@ impl ExaminedFile {
             }
             exchanged => context(exchanged, "rename over", path)?,
         }
-        if context(self.is_at(new), "look at", new)? {
+        if context(self.is_at(new), "read the metadata of", new)? {
             return Ok(true);
         }
         context(exchange(new, path), "rename over", path)?;
@@ -160,7 +161,7 @@ impl ExaminedFile {
     ///
     /// # Errors
     /// When the file system refuses.
-    pub fn give_way(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
+    pub fn replace_and_unlink(&self, path: &Path, new: &Path) -> Result<bool, DurableError> {
         let replaced = self.replace(path, new)?;
         if replaced {
             // `new` is a temporary name: if this call fails, the next start removes the file.
@@ -224,8 +225,12 @@ impl ExaminedFile {
         let replaced = (|| {
             fill(&file)?;
             durable::fsync(&file, temporary)?;
-            let is_new = context(durable::is_name_of(temporary, &file), "look at", temporary)?;
-            let is_unchanged = context(self.is_unchanged(), "look at", path)?;
+            let is_new = context(
+                durable::is_name_of(temporary, &file),
+                "read the metadata of",
+                temporary,
+            )?;
+            let is_unchanged = context(self.is_unchanged(), "read the metadata of", path)?;
             Ok(is_new && is_unchanged && self.replace(path, temporary)?)
         })();
         // The reason of a failure matters more than that of a failed clean-up.
@@ -236,9 +241,6 @@ impl ExaminedFile {
         Ok(replaced)
     }
 }
-
-const EINVAL: i32 = nix::libc::EINVAL;
-const ENOSYS: i32 = nix::libc::ENOSYS;
 
 /// Exchanges the names of two files atomically.
 fn exchange(a: &Path, b: &Path) -> io::Result<()> {
@@ -308,7 +310,7 @@ mod tests {
         std::fs::remove_file(&link).unwrap();
         held.link(&link).unwrap();
         assert!(held.is_at(&link).unwrap());
-        assert_eq!(held.names().unwrap(), 2);
+        assert_eq!(held.link_count().unwrap(), 2);
     }
 
     #[test]

@@ -221,11 +221,11 @@ unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: c_int) -> c_i
     answer(opened.map(|file| file.into_raw_fd()))
 }
 
-/// See [`Exhausted::note_length_for_sqlite`].
+/// See [`Exhausted::record_sqlite_resize`].
 fn note_length(error: Option<&io::Error>) {
     let no_room = error.filter(|error| durable::is_full(error));
     let number = no_room.and_then(io::Error::raw_os_error);
-    Exhausted::note_length_for_sqlite(number.map(Errno::from_raw));
+    Exhausted::record_sqlite_resize(number.map(Errno::from_raw));
 }
 
 /// `ftruncate(2)`, which also makes files longer.
@@ -296,8 +296,8 @@ fn noted(written: isize) -> isize {
     if written < 0 {
         let error = Errno::last();
         let why = Exhausted::of(&error.into());
-        if why.is_some_and(Exhausted::is_room) {
-            Exhausted::note_for_sqlite(error);
+        if why.is_some_and(Exhausted::is_space) {
+            Exhausted::record_sqlite_space_error(error);
             Errno::ENOSPC.set();
         }
     }

@@ -63,8 +63,8 @@ impl Access {
         } = &*self.0;
         auth.set(settings);
         // A limit that does not fit into `usize` is the same as no limit.
-        let most = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
-        max_connections.store(most, Ordering::Relaxed);
+        let limit = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
+        max_connections.store(limit, Ordering::Relaxed);
     }
 
     /// `http` or `https`.

@@ -18,35 +18,35 @@ struct Admission {
     shared: AppState,
     series: Series,
     /// Whether the route is served even under overload: monitoring matters most when the node is busy.
-    always: bool,
+    overload_exempt: bool,
 }
 
 /// Adds admission control to all methods of a route, including those that it refuses.
-pub(super) fn before(
+pub(super) fn wrap(
     methods: MethodRouter<AppState>,
     shared: &AppState,
     template: &str,
-    always: bool,
+    overload_exempt: bool,
 ) -> MethodRouter<AppState> {
     let admission = Arc::new(Admission {
         shared: shared.clone(),
         series: shared.metrics().route(template),
-        always,
+        overload_exempt,
     });
-    methods.layer(middleware::from_fn_with_state(admission, pass))
+    methods.layer(middleware::from_fn_with_state(admission, admit))
 }
 
-async fn pass(State(admission): State<Arc<Admission>>, request: Request, next: Next) -> Response {
+async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: Next) -> Response {
     let began = Instant::now();
-    let method = metrics::index(request.method());
+    let method = metrics::method_index(request.method());
     // Dropped when the client goes away too.
     let (_in_flight, too_many) = admission.shared.limits().enter();
-    let response = match too_many && !admission.always {
+    let response = match too_many && !admission.overload_exempt {
         false => next.run(request).await,
         true => ApiError::overloaded().into_response(),
     };
     admission
         .series
-        .answered(method, response.status(), began.elapsed());
+        .record_answer(method, response.status(), began.elapsed());
     response
 }

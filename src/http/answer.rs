@@ -13,11 +13,11 @@ pub(super) type Share = OwnedSemaphorePermit;
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// Initial buffer size: most answers fit, and need only one allocation.
-const USUAL_BYTES: usize = 256;
+const INITIAL_CAPACITY: usize = 256;
 
 /// `value` as JSON. It must be of a type that always encodes: the keys of its maps are text.
 pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(USUAL_BYTES);
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     if let Err(error) = serde_json::to_writer(&mut bytes, value) {
         debug_assert!(false, "{error}");
     }

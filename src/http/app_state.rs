@@ -17,6 +17,8 @@ use crate::config::settings::BackupKind;
 use crate::migration::history::Record;
 use crate::raft::{Node, Status};
 
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// What the node is doing, as the API reports it.
 #[derive(Clone, Default)]
 pub enum Phase {
@@ -29,20 +31,20 @@ pub enum Phase {
     Migrating(Progress),
     /// Requests are served.
     Serving(Node),
-    /// The node is on its way down; requests that still come are served.
-    Leaving(Node),
-    /// The node is on its way down.
+    /// The node is stopping, and still serves requests.
+    Draining(Node),
+    /// The node is stopping, and serves no more requests.
     Stopping,
 }
 
 impl Phase {
-    /// One word.
+    /// The name of the phase in answers and metrics.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Starting | Self::Locked(_) => "starting",
             Self::Migrating(_) => "migrating",
             Self::Serving(_) => "serving",
-            Self::Leaving(_) | Self::Stopping => "stopping",
+            Self::Draining(_) | Self::Stopping => "stopping",
         }
     }
 }
@@ -50,7 +52,7 @@ impl Phase {
 /// The progress of a migration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Progress {
-    /// One word.
+    /// The name of the current phase.
     pub phase: &'static str,
     /// Of the whole migration, 0 to 100.
     pub percent: u8,
@@ -75,7 +77,7 @@ pub struct Step {
     pub state: &'static str,
     /// Bytes, keys or entries that are done.
     pub done: u64,
-    /// The same in all; 0 until it is known.
+    /// The total, in the same unit; 0 until it is known.
     pub total: u64,
     /// How long it has taken.
     pub seconds: f64,
@@ -93,30 +95,12 @@ pub struct KeptFile {
     pub backup: Option<String>,
 }
 
-/// What is known when the process starts.
-#[derive(Clone, Copy, Debug)]
-pub struct ProcessInfo {
-    /// The program's version.
-    pub version: &'static str,
-    /// When the process started.
-    pub started: Instant,
-}
-
-impl Default for ProcessInfo {
-    fn default() -> Self {
-        Self {
-            version: env!("CARGO_PKG_VERSION"),
-            started: Instant::now(),
-        }
-    }
-}
-
 /// A handle that may be cloned; all clones share the same state.
 #[derive(Clone, Default)]
 pub struct AppState(Arc<Inner>);
 
 struct Inner {
-    about: ProcessInfo,
+    started: Instant,
     phase: RwLock<Phase>,
     migration: OnceLock<Record>,
     backup: OnceLock<BackupKind>,
@@ -129,13 +113,9 @@ struct Inner {
 
 impl Default for Inner {
     fn default() -> Self {
-        let about = ProcessInfo::default();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let started = now
-            .unwrap_or_default()
-            .saturating_sub(about.started.elapsed());
         Self {
-            about,
+            started: Instant::now(),
             phase: RwLock::default(),
             migration: OnceLock::new(),
             backup: OnceLock::new(),
@@ -143,7 +123,7 @@ impl Default for Inner {
             description: OnceLock::new(),
             stop: Notify::new(),
             limits: Limits::default(),
-            metrics: Metrics::new(about.version, started.as_secs_f64()),
+            metrics: Metrics::new(VERSION, now.unwrap_or_default().as_secs_f64()),
         }
     }
 }
@@ -193,7 +173,7 @@ impl AppState {
     /// The node, once it serves.
     pub(super) fn node(&self) -> Result<Node, ApiError> {
         match &*self.0.phase.read() {
-            Phase::Serving(node) | Phase::Leaving(node) => Ok(node.clone()),
+            Phase::Serving(node) | Phase::Draining(node) => Ok(node.clone()),
             Phase::Starting => Err(ApiError::unavailable("the node is starting")),
             Phase::Locked(lock) => Err(ApiError::unavailable(format!(
                 "the node is starting, and waits: {lock}"
@@ -209,16 +189,16 @@ impl AppState {
     /// The status of the serving node.
     pub(super) async fn status(&self) -> Result<Status, ApiError> {
         let node = self.node()?;
-        node.ask_disk().await;
+        node.refresh_disk_usage().await;
         Ok(node.status())
     }
 
     pub(super) fn uptime(&self) -> Duration {
-        self.0.about.started.elapsed()
+        self.0.started.elapsed()
     }
 
     pub(super) fn version(&self) -> &'static str {
-        self.0.about.version
+        VERSION
     }
 
     pub(super) fn migration(&self) -> Option<&Record> {
@@ -231,7 +211,7 @@ impl AppState {
     }
 
     /// Sets the content of `/openapi.json`.
-    pub(super) fn describe(&self, description: Bytes) {
+    pub(super) fn set_description(&self, description: Bytes) {
         // Every router sets the same description.
         let _ = self.0.description.set(description);
     }

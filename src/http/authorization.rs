@@ -25,9 +25,9 @@ use crate::config::settings::{Http, MAX_TOKEN, Secret};
 /// A token, padded with zero bytes to one length. Tokens hold no zero byte, so that different ones
 /// stay different.
 #[derive(Clone)]
-struct Padded([u8; MAX_TOKEN]);
+struct PaddedToken([u8; MAX_TOKEN]);
 
-impl Padded {
+impl PaddedToken {
     /// `None` if the input is longer than any valid token.
     fn new(token: &[u8]) -> Option<Self> {
         let mut bytes = [0; MAX_TOKEN];
@@ -35,7 +35,7 @@ impl Padded {
         Some(Self(bytes))
     }
 
-    fn is(&self, other: Option<&Self>) -> Choice {
+    fn matches(&self, other: Option<&Self>) -> Choice {
         other.map_or(Choice::from(0), |other| self.0.ct_eq(&other.0))
     }
 }
@@ -43,8 +43,8 @@ impl Padded {
 /// The tokens in effect: at most two of each kind.
 #[derive(Clone, Default)]
 struct Tokens {
-    token: Vec<Padded>,
-    admin: Vec<Padded>,
+    token: Vec<PaddedToken>,
+    admin: Vec<PaddedToken>,
 }
 
 /// Authorizes requests; the tokens can be replaced at any time.
@@ -53,13 +53,13 @@ pub(super) struct Auth(RwLock<Tokens>);
 
 /// What a path needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Need {
+enum Requirement {
     Nothing,
     Token,
     Admin,
 }
 
-impl Need {
+impl Requirement {
     fn of(path: &str) -> Self {
         match path {
             "/" | "/health" | "/livez" | "/readyz" => Self::Nothing,
@@ -82,20 +82,26 @@ enum AuthFailure {
 }
 
 impl Tokens {
-    fn decide(&self, need: Need, presented: Option<&Padded>) -> Result<(), AuthFailure> {
+    fn decide(
+        &self,
+        requirement: Requirement,
+        presented: Option<&PaddedToken>,
+    ) -> Result<(), AuthFailure> {
         // All are compared, even after a match, so that the timing reveals nothing.
-        let has = |expected: &[Padded]| {
+        let has = |expected: &[PaddedToken]| {
             let none = Choice::from(0);
-            let same = |found, expected: &Padded| found | expected.is(presented);
+            let same = |found, expected: &PaddedToken| found | expected.matches(presented);
             bool::from(expected.iter().fold(none, same))
         };
         let (is_token, is_admin) = (has(&self.token), has(&self.admin));
-        match (need, self.token.is_empty(), self.admin.is_empty()) {
-            (Need::Nothing, _, _) | (_, true, true) | (Need::Token, true, _) => Ok(()),
+        match (requirement, self.token.is_empty(), self.admin.is_empty()) {
+            (Requirement::Nothing, _, _) | (_, true, true) | (Requirement::Token, true, _) => {
+                Ok(())
+            }
             _ if is_admin => Ok(()),
-            (Need::Token, _, _) if is_token => Ok(()),
-            (Need::Admin, _, true) if is_token => Err(AuthFailure::NoAdmin),
-            (Need::Admin, _, false) if is_token => Err(AuthFailure::NotAdmin),
+            (Requirement::Token, _, _) if is_token => Ok(()),
+            (Requirement::Admin, _, true) if is_token => Err(AuthFailure::NoAdmin),
+            (Requirement::Admin, _, false) if is_token => Err(AuthFailure::NotAdmin),
             _ => Err(AuthFailure::Unknown),
         }
     }
@@ -107,7 +113,7 @@ impl Auth {
         let padded = |tokens: [&Option<Secret>; 2]| {
             let tokens = tokens.into_iter().flatten();
             // A secret of the configuration is never longer than the array.
-            let padded = tokens.filter_map(|token| Padded::new(token.reveal().as_bytes()));
+            let padded = tokens.filter_map(|token| PaddedToken::new(token.reveal().as_bytes()));
             padded.collect()
         };
         *self.0.write() = Tokens {
@@ -118,13 +124,13 @@ impl Auth {
 
     /// Whether a request may pass.
     pub(super) fn admit(&self, path: &str, headers: &HeaderMap) -> Result<(), ApiError> {
-        let need = Need::of(path);
-        if need == Need::Nothing {
+        let requirement = Requirement::of(path);
+        if requirement == Requirement::Nothing {
             return Ok(());
         }
         let tokens = self.0.read();
-        let presented = presented(headers).and_then(Padded::new);
-        let decided = tokens.decide(need, presented.as_ref());
+        let presented = presented(headers).and_then(PaddedToken::new);
+        let decided = tokens.decide(requirement, presented.as_ref());
         decided.map_err(|refused| match refused {
             AuthFailure::Unknown => ApiError::unauthorized(),
             AuthFailure::NotAdmin => ApiError::forbidden("this needs the admin token"),
@@ -153,10 +159,10 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used)]
     use super::*;
     use AuthFailure::{NoAdmin, NotAdmin, Unknown};
-    use Need::{Admin, Nothing, Token};
+    use Requirement::{Admin, Nothing, Token};
 
-    fn padded(text: &str) -> Padded {
-        Padded::new(text.as_bytes()).unwrap()
+    fn padded(text: &str) -> PaddedToken {
+        PaddedToken::new(text.as_bytes()).unwrap()
     }
 
     /// Tokens of which each is set or not.
@@ -195,10 +201,13 @@ mod tests {
             (Token, true, true, [no, no, Ok(()), Ok(())]),
             (Admin, true, true, [no, no, Err(NotAdmin), Ok(())]),
         ];
-        for (need, token, admin, expected) in table {
+        for (requirement, token, admin, expected) in table {
             for (shown, expected) in shown.iter().zip(expected) {
-                let decided = tokens(token, admin).decide(need, shown.map(padded).as_ref());
-                assert_eq!(decided, expected, "{need:?} {token} {admin} {shown:?}");
+                let decided = tokens(token, admin).decide(requirement, shown.map(padded).as_ref());
+                assert_eq!(
+                    decided, expected,
+                    "{requirement:?} {token} {admin} {shown:?}"
+                );
             }
         }
     }
@@ -206,10 +215,10 @@ mod tests {
     #[test]
     fn whatever_is_not_named_as_open_needs_a_token() {
         for path in ["/", "/health", "/livez", "/readyz"] {
-            assert_eq!(Need::of(path), Nothing);
+            assert_eq!(Requirement::of(path), Nothing);
         }
         for path in ["/admin", "/admin/", "/admin/shutdown", "/admin//members"] {
-            assert_eq!(Need::of(path), Admin);
+            assert_eq!(Requirement::of(path), Admin);
         }
         for path in [
             "",
@@ -226,7 +235,7 @@ mod tests {
             "/livez/../api/kv/x",
             "/administer",
         ] {
-            assert_eq!(Need::of(path), Token, "{path}");
+            assert_eq!(Requirement::of(path), Token, "{path}");
         }
     }
 
@@ -236,7 +245,7 @@ mod tests {
         for wrong in ["the-token-of-client", "the-token-of-clientss", "x", ""] {
             assert_eq!(all.decide(Token, Some(&padded(wrong))), Err(Unknown));
         }
-        assert!(Padded::new(&[b'x'; MAX_TOKEN + 1]).is_none());
+        assert!(PaddedToken::new(&[b'x'; MAX_TOKEN + 1]).is_none());
     }
 
     #[test]

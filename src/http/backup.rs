@@ -1,6 +1,6 @@
 //! `GET /admin/backup`: a consistent SQLite file, streamed while the node serves.
 //!
-//! Only a few chunks are in memory. A client that reads nothing for [`STALL_TIME`] is disconnected: it
+//! Only a few chunks are in memory. A client that reads nothing for [`STALL_TIMEOUT`] is disconnected: it
 //! must not occupy one of the few backup slots and the disk space of the copy for ever.
 //!
 //! The answer declares its length, so that clients notice a stream that breaks off.
@@ -23,7 +23,7 @@ use utoipa::ToSchema;
 use super::AppState;
 use super::answer::{self, Share};
 use super::error::ApiError;
-use super::openapi::{Files, Inner};
+use super::openapi::{CommonErrors, StorageErrors};
 use crate::blocking::{DropInBackground, blocking};
 use crate::raft::RequestError;
 use crate::telemetry::{counters, events, milliseconds};
@@ -33,7 +33,7 @@ const CHUNK_BYTES: u64 = 256 << 10;
 /// Chunks that wait for the connection.
 const WAITING_CHUNKS: usize = 2;
 /// How long a client may read nothing.
-const STALL_TIME: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const SQLITE: HeaderValue = HeaderValue::from_static("application/vnd.sqlite3");
 /// Index of the last entry that the copy holds.
@@ -46,7 +46,7 @@ const LAST_APPLIED: HeaderName = HeaderName::from_static("aspen-last-applied");
 #[allow(dead_code)]
 pub(super) struct Database(Vec<u8>);
 
-/// A consistent copy of the state machine as a SQLite database. Members alone make one.
+/// A consistent copy of the state machine as a SQLite database. Only a member of the cluster makes one.
 #[utoipa::path(get, path = "/admin/backup", tag = "storage",
     responses(
         (status = 200, description = "The database", content_type = "application/vnd.sqlite3", body = inline(Database),
@@ -54,7 +54,7 @@ pub(super) struct Database(Vec<u8>);
                 ("Content-Disposition" = String, description = "A file name with the node's id and the last applied index"),
                 ("Aspen-Last-Applied" = u64, description = "Index of the last entry in it; absent when there is none"),
             )),
-        Files,
+        StorageErrors,
     ))]
 pub(super) async fn backup(
     State(shared): State<AppState>,
@@ -78,12 +78,12 @@ pub(super) async fn backup(
         );
     })?;
     let applied = backup.last_applied.map(|id| id.index);
-    let sending = BackupTransfer {
+    let transfer = BackupTransfer {
         began,
         applied,
         _slot: slot,
     };
-    let body = Body::new(Stream::of(backup.file, backup.length, sending));
+    let body = Body::new(Stream::of(backup.file, backup.length, transfer));
     let mut response = answer::with_type(StatusCode::OK, SQLITE, body);
     let headers = response.headers_mut();
     let name = format!(
@@ -99,17 +99,17 @@ pub(super) async fn backup(
     Ok(response)
 }
 
-/// A backup is kept.
+/// The record that a backup was verified and kept.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Kept {
-    /// When that was noted, in seconds since 1970.
+    /// When the node recorded it, in seconds since 1970.
     kept_at: u64,
 }
 
-/// Notes that a backup of this node was verified and is kept, for the metric that tells the age of
-/// the newest one.
+/// Records that a backup of this node was verified and kept. A metric shows the time of the newest
+/// such backup.
 #[utoipa::path(post, path = "/admin/backup", tag = "storage",
-    responses((status = 200, description = "It is noted", body = Kept), Inner))]
+    responses((status = 200, description = "The backup is recorded", body = Kept), CommonErrors))]
 pub(super) async fn kept(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -125,9 +125,9 @@ struct Stream {
 }
 
 impl Stream {
-    fn of(file: DropInBackground<File>, length: u64, sending: BackupTransfer) -> Self {
+    fn of(file: DropInBackground<File>, length: u64, transfer: BackupTransfer) -> Self {
         let (sender, chunks) = mpsc::channel(WAITING_CHUNKS);
-        tokio::spawn(send(file, length, sender, sending));
+        tokio::spawn(send(file, length, sender, transfer));
         let left = length;
         Self { chunks, left }
     }
@@ -138,7 +138,7 @@ async fn send(
     mut file: DropInBackground<File>,
     length: u64,
     sender: mpsc::Sender<io::Result<Bytes>>,
-    sending: BackupTransfer,
+    transfer: BackupTransfer,
 ) {
     let mut left = length;
     while left > 0 {
@@ -154,15 +154,15 @@ async fn send(
         file = same;
         left -= chunk as u64;
         let failed = read.as_ref().err().map(ToString::to_string);
-        if sender.send_timeout(read, STALL_TIME).await.is_err() {
-            let why = "its client went away or took nothing for too long";
-            return sending.broke_off(why);
+        if sender.send_timeout(read, STALL_TIMEOUT).await.is_err() {
+            let reason = "the client disconnected, or read nothing for too long";
+            return transfer.abort(reason);
         }
         if let Some(error) = failed {
-            return sending.broke_off(&format!("its file cannot be read: {error}"));
+            return transfer.abort(&format!("its file cannot be read: {error}"));
         }
     }
-    sending.complete(length);
+    transfer.complete(length);
 }
 
 /// The values that are logged at the end of a backup, and the slot that the backup holds until then.
@@ -186,11 +186,11 @@ impl BackupTransfer {
         );
     }
 
-    fn broke_off(self, why: &str) {
+    fn abort(self, reason: &str) {
         counters::BACKUPS_FAILED.inc();
         tracing::warn!(
             MESSAGE_ID = events::BACKUP_FAILED,
-            "A backup broke off: {why}"
+            "A backup broke off: {reason}"
         );
     }
 }
@@ -211,7 +211,7 @@ impl HttpBody for Stream {
             }
             Some(Err(error)) => Some(Err(error)),
             None if self.left == 0 => None,
-            // Given up: the connection must not be used for another answer.
+            // The transfer was aborted: the connection must not be used for another answer.
             None => Some(Err(io::Error::other("the backup was given up"))),
         })
     }
@@ -241,7 +241,7 @@ mod tests {
         DropInBackground::new(file)
     }
 
-    fn sending(slot: Share) -> BackupTransfer {
+    fn transfer(slot: Share) -> BackupTransfer {
         BackupTransfer {
             began: Instant::now(),
             applied: None,
@@ -254,8 +254,8 @@ mod tests {
         let limits = Limits::default();
         for length in [0, 1, 262_144, 1_000_000_u32] {
             let bytes: Vec<u8> = (0..length).map(|n| n.to_le_bytes()[1]).collect();
-            let sending = sending(limits.backup().unwrap());
-            let body = Body::new(Stream::of(file(&bytes), length.into(), sending));
+            let transfer = transfer(limits.backup().unwrap());
+            let body = Body::new(Stream::of(file(&bytes), length.into(), transfer));
             assert_eq!(body.size_hint().exact(), Some(length.into()));
             let sent = axum::body::to_bytes(body, usize::MAX).await.unwrap();
             assert_eq!(sent, bytes);
@@ -268,8 +268,8 @@ mod tests {
     #[tokio::test]
     async fn a_file_that_is_shorter_than_it_was_breaks_the_stream_off() {
         let limits = Limits::default();
-        let sending = sending(limits.backup().unwrap());
-        let body = Body::new(Stream::of(file(&[7; 1000]), 2000, sending));
+        let transfer = transfer(limits.backup().unwrap());
+        let body = Body::new(Stream::of(file(&[7; 1000]), 2000, transfer));
         assert!(axum::body::to_bytes(body, usize::MAX).await.is_err());
     }
 
@@ -278,11 +278,11 @@ mod tests {
         let limits = Limits::default();
         let _other = limits.backup().unwrap();
         let bytes = vec![7; 4 << 20];
-        let sending = sending(limits.backup().unwrap());
-        let mut stream = Stream::of(file(&bytes), 4 << 20, sending);
+        let transfer = transfer(limits.backup().unwrap());
+        let mut stream = Stream::of(file(&bytes), 4 << 20, transfer);
         assert_eq!(limits.backup().unwrap_err().code(), Code::Busy);
         while limits.backup().is_err() {
-            tokio::time::sleep(STALL_TIME).await;
+            tokio::time::sleep(STALL_TIMEOUT).await;
         }
         // The queued chunks arrive first, then an error instead of a normal end.
         let mut last = None;

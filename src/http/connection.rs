@@ -7,8 +7,8 @@
 //! | does not finish the head of a request (the first one included) | `head` | closed |
 //! | sends no next request | `idle` | closed |
 //! | does not send the rest of a body that is asked for | `stall` | the body ends in an error of the kind [`TimedOut`](io::ErrorKind::TimedOut), so that the route can answer; if it does not, closed |
-//! | does not take the bytes of an answer | `stall` | closed |
-//! | takes them slowly, although they hold a part of the memory for all answers | `stall`, and `mebibyte` for each MiB | closed |
+//! | does not read the bytes of an answer | `stall` | closed |
+//! | reads an answer slowly that holds a share of the memory budget | `stall`, and `mebibyte` for each MiB | closed |
 //!
 //! Invariants:
 //! - [`Activity`] knows what the client has to do only from the transferred bytes and the calls of the
@@ -95,7 +95,7 @@ pub(super) async fn drive<S>(
     stream: S,
     router: Router,
     guard: Arc<RequestGuard>,
-    times: Timeouts,
+    timeouts: Timeouts,
     stop: impl Future<Output = ()>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -105,16 +105,16 @@ pub(super) async fn drive<S>(
         stream,
         activity: activity.clone(),
         drain: None,
-        linger: times.linger,
+        linger: timeouts.linger,
     });
-    let of_service = activity.clone();
+    let service_activity = activity.clone();
     let service = service_fn(move |request| {
         answer(
             request,
             router.clone(),
             Arc::clone(&guard),
-            of_service.clone(),
-            times,
+            service_activity.clone(),
+            timeouts,
         )
     });
     let mut connection = pin!(
@@ -127,8 +127,8 @@ pub(super) async fn drive<S>(
             .serve_connection(io, service)
     );
     let mut stop = pin!(stop);
-    let mut armed = Instant::now() + times.head;
-    let mut timer = pin!(tokio::time::sleep_until(armed));
+    let mut timer_deadline = Instant::now() + timeouts.head;
+    let mut timer = pin!(tokio::time::sleep_until(timer_deadline));
     let mut stopping = false;
     poll_fn(|cx| {
         loop {
@@ -141,26 +141,26 @@ pub(super) async fn drive<S>(
             }
             if !stopping && stop.as_mut().poll(cx).is_ready() {
                 stopping = true;
-                if activity.lock().half_sent() {
+                if activity.lock().has_partial_head() {
                     return Poll::Ready(());
                 }
                 connection.as_mut().graceful_shutdown();
                 continue;
             }
-            let owed = loop {
-                let Some((deadline, owed)) = activity.lock().deadline(&times, stopping) else {
+            let missed = loop {
+                let Some((deadline, missed)) = activity.lock().deadline(&timeouts, stopping) else {
                     return Poll::Pending;
                 };
-                if deadline < armed {
-                    (armed, _) = (deadline, timer.as_mut().reset(deadline));
+                if deadline < timer_deadline {
+                    (timer_deadline, _) = (deadline, timer.as_mut().reset(deadline));
                 }
                 ready!(timer.as_mut().poll(cx));
                 if deadline <= Instant::now() {
-                    break owed;
+                    break missed;
                 }
-                (armed, _) = (deadline, timer.as_mut().reset(deadline));
+                (timer_deadline, _) = (deadline, timer.as_mut().reset(deadline));
             };
-            if !activity.lock().expire(owed) {
+            if !activity.lock().expire(missed) {
                 return Poll::Ready(());
             }
         }
@@ -183,15 +183,15 @@ fn answer(
     mut router: Router,
     guard: Arc<RequestGuard>,
     activity: SharedActivity,
-    times: Timeouts,
-) -> impl Future<Output = Result<Response<Download>, Infallible>> + use<> {
-    let whole = request.body().is_end_stream();
-    activity.lock().begin(whole);
+    timeouts: Timeouts,
+) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
+    let has_no_body = request.body().is_end_stream();
+    activity.lock().begin(has_no_body);
     let routed = match guard.admit(&mut request) {
-        Ok(()) => Ok(router.call(request.map(|body| match whole {
+        Ok(()) => Ok(router.call(request.map(|body| match has_no_body {
             // An empty body needs no allocation, unlike a boxed one.
             true => Body::empty(),
-            false => Body::new(Upload {
+            false => Body::new(RequestBody {
                 body,
                 activity: activity.clone(),
             }),
@@ -203,13 +203,13 @@ fn answer(
             Ok(future) => future.await.unwrap_or_else(|never| match never {}),
             Err(refused) => refused,
         };
-        guard.seal(response.headers_mut());
+        guard.add_response_headers(response.headers_mut());
         let holds_memory = response.extensions().get::<HoldsMemory>().is_some();
-        let times = holds_memory.then_some(times);
-        Ok(response.map(|body| Download {
+        let timeouts = holds_memory.then_some(timeouts);
+        Ok(response.map(|body| ResponseBody {
             body,
             activity,
-            times,
+            timeouts,
         }))
     }
 }
@@ -236,7 +236,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if buffer.filled().len() > before {
-            self.activity.lock().received();
+            self.activity.lock().record_read();
         }
         polled
     }
@@ -249,7 +249,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.activity.lock().wrote(&polled);
+        self.activity.lock().record_write(&polled);
         polled
     }
 
@@ -259,7 +259,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.activity.lock().wrote(&polled);
+        self.activity.lock().record_write(&polled);
         polled
     }
 
@@ -269,7 +269,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_flush(cx);
-        self.activity.lock().flushed(&polled);
+        self.activity.lock().record_flush(&polled);
         polled
     }
 
@@ -280,9 +280,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
             None => {
                 let polled = Pin::new(&mut this.stream).poll_shutdown(cx);
                 let mut activity = this.activity.lock();
-                activity.sent(&polled);
+                activity.record_progress(&polled);
                 ready!(polled)?;
-                if !activity.unread {
+                if !activity.has_unread_input {
                     return Poll::Ready(Ok(()));
                 }
                 activity.enter(Stage::Closing);
@@ -294,12 +294,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
 }
 
 /// The body of a request. It records when the route waits for more bytes.
-struct Upload {
+struct RequestBody {
     body: Incoming,
     activity: SharedActivity,
 }
 
-impl HttpBody for Upload {
+impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = axum::BoxError;
 
@@ -307,7 +307,7 @@ impl HttpBody for Upload {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::BoxError>>> {
-        if self.activity.lock().expired {
+        if self.activity.lock().body_expired {
             let reason = "the rest of the request's body did not come";
             let error = io::Error::new(io::ErrorKind::TimedOut, reason);
             return Poll::Ready(Some(Err(error.into())));
@@ -316,11 +316,11 @@ impl HttpBody for Upload {
         let mut activity = self.activity.lock();
         match &polled {
             Poll::Pending => {
-                activity.upload.get_or_insert_with(Instant::now);
+                activity.body_awaited_since.get_or_insert_with(Instant::now);
             }
             Poll::Ready(_) => {
-                activity.upload = None;
-                activity.unread = !self.body.is_end_stream();
+                activity.body_awaited_since = None;
+                activity.has_unread_input = !self.body.is_end_stream();
             }
         }
         polled.map(|frame| Some(frame?.map_err(Into::into)))
@@ -335,25 +335,25 @@ impl HttpBody for Upload {
     }
 }
 
-impl Drop for Upload {
+impl Drop for RequestBody {
     fn drop(&mut self) {
         let mut activity = self.activity.lock();
         // After the error, the route still has to answer in time.
-        if !activity.expired {
-            activity.upload = None;
+        if !activity.body_expired {
+            activity.body_awaited_since = None;
         }
     }
 }
 
 /// The body of an answer; once it is dropped, the next request may come.
-struct Download {
+struct ResponseBody {
     body: Body,
     activity: SharedActivity,
     /// Set if the answer holds a share of the memory budget for answers.
-    times: Option<Timeouts>,
+    timeouts: Option<Timeouts>,
 }
 
-impl HttpBody for Download {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -362,9 +362,9 @@ impl HttpBody for Download {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
-        if let (Some(times), Poll::Ready(Some(Ok(frame)))) = (&self.times, &polled) {
+        if let (Some(timeouts), Poll::Ready(Some(Ok(frame)))) = (&self.timeouts, &polled) {
             let bytes = frame.data_ref().map_or(0, Bytes::len);
-            self.activity.lock().hold(bytes, times);
+            self.activity.lock().extend_read_deadline(bytes, timeouts);
         }
         polled
     }
@@ -378,10 +378,10 @@ impl HttpBody for Download {
     }
 }
 
-impl Drop for Download {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
         let mut activity = self.activity.lock();
-        activity.upload = None;
+        activity.body_awaited_since = None;
         activity.enter(Stage::Idle);
     }
 }

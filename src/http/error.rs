@@ -54,7 +54,7 @@ macro_rules! codes {
             }
 
             /// How many answers had this code.
-            pub(super) fn counted(self) -> u64 {
+            pub(super) fn total(self) -> u64 {
                 COUNTS[self as usize].get()
             }
 
@@ -69,8 +69,8 @@ macro_rules! codes {
 codes! {
     BadRequest = BAD_REQUEST "bad_request" "The path, the query or the body is not understood.";
     InvalidKey = BAD_REQUEST "invalid_key" "The key to be written is empty or holds U+0000.";
-    InvalidIdempotencyKey = BAD_REQUEST "invalid_idempotency_key" "The Idempotency-Key is none: see the description of the header.";
-    DuplicateKey = BAD_REQUEST "duplicate_key" "A key stands twice in the batch.";
+    InvalidIdempotencyKey = BAD_REQUEST "invalid_idempotency_key" "The Idempotency-Key is not valid: see the description of the header.";
+    DuplicateKey = BAD_REQUEST "duplicate_key" "A key occurs twice in the batch.";
     Unauthorized = UNAUTHORIZED "unauthorized" "A token is needed, or the one given is not known.";
     Forbidden = FORBIDDEN "forbidden" "The token does not allow this.";
     HostNotAllowed = FORBIDDEN "host_not_allowed" "The request names a host that is not this machine's own, or comes from a web page of another site.";
@@ -80,31 +80,31 @@ codes! {
     MethodNotAllowed = METHOD_NOT_ALLOWED "method_not_allowed" "The path does not take this method; Allow says which.";
     BodyTooSlow = REQUEST_TIMEOUT "body_too_slow" "The body did not arrive in time.";
     Conflict = CONFLICT "conflict" "The key does not hold what was expected; nothing was changed.";
-    Refused = CONFLICT "refused" "The cluster must not change like that now; nothing was done.";
-    NotThere = CONFLICT "not_there" "The node is not at the entry that was asked about: it has applied more already, or does not get there soon. Ask about a later one.";
+    Refused = CONFLICT "refused" "The cluster refuses this change in its current state; nothing was done.";
+    NotThere = CONFLICT "not_there" "The node is not at the requested entry: it has already applied later entries, or does not reach the entry soon. Ask about a later entry.";
     BodyTooLarge = PAYLOAD_TOO_LARGE "body_too_large" "The body is too large.";
     KeyTooLong = PAYLOAD_TOO_LARGE "key_too_long" "A key in the batch is too long.";
     ValueTooLarge = PAYLOAD_TOO_LARGE "value_too_large" "A value is too large.";
-    BatchTooLarge = PAYLOAD_TOO_LARGE "batch_too_large" "The batch holds too many keys, or too much altogether.";
+    BatchTooLarge = PAYLOAD_TOO_LARGE "batch_too_large" "The batch holds too many keys, or too many bytes.";
     PathTooLong = URI_TOO_LONG "key_too_long" "The key in the path is too long to be written.";
     HeadTooLarge = REQUEST_HEADER_FIELDS_TOO_LARGE "head_too_large" "The request's line and headers are too large.";
     NotJson = UNSUPPORTED_MEDIA_TYPE "unsupported_media_type" "The body is not declared as application/json.";
-    Compressed = UNSUPPORTED_MEDIA_TYPE "unsupported_encoding" "The body has a Content-Encoding: send it as it is.";
+    Compressed = UNSUPPORTED_MEDIA_TYPE "unsupported_encoding" "The body has a Content-Encoding: send it uncompressed.";
     IdempotencyKeyReused = UNPROCESSABLE_ENTITY "idempotency_key_reused" "Another request was sent with the same Idempotency-Key; nothing was done.";
-    Busy = TOO_MANY_REQUESTS "busy" "As many of these as the node carries out at a time are under way.";
+    Busy = TOO_MANY_REQUESTS "busy" "The node already runs the maximum number of such operations.";
     Storage = INTERNAL_SERVER_ERROR "storage_failed" "The state machine failed; the reason is in the node's log.";
     Unavailable = SERVICE_UNAVAILABLE "unavailable" "The node is starting, migrating or stopping.";
-    TooManyConnections = SERVICE_UNAVAILABLE "too_many_connections" "The node has as many connections as it may.";
-    NoLeader = SERVICE_UNAVAILABLE "no_leader" "Nobody leads the cluster, or the leader reaches no majority; nothing was done.";
+    TooManyConnections = SERVICE_UNAVAILABLE "too_many_connections" "The node has reached its connection limit.";
+    NoLeader = SERVICE_UNAVAILABLE "no_leader" "The cluster has no leader, or the leader reaches no majority; nothing was done.";
     StorageLocked = SERVICE_UNAVAILABLE "storage_locked" "Another process holds a lock on the leader's database; nothing was done, and reads go on.";
     DiskStalled = SERVICE_UNAVAILABLE "disk_stalled" "The disk of the node that the message names does not answer; nothing was done.";
-    CheckpointBusy = SERVICE_UNAVAILABLE "checkpoint_busy" "Something reads an old state or writes, so that the write-ahead log cannot be emptied; the message names it.";
+    CheckpointBusy = SERVICE_UNAVAILABLE "checkpoint_busy" "A reader of an old state, or a writer, keeps the write-ahead log from being emptied; the message names it.";
     NotMember = SERVICE_UNAVAILABLE "not_member" "This node waits to be added to a cluster, was removed, or is barred; nothing was done. Ask another node.";
-    NotYet = SERVICE_UNAVAILABLE "not_yet" "It is under way and not done yet; the same request again goes on with it.";
-    Overloaded = SERVICE_UNAVAILABLE "overloaded" "The node has as much to do as its memory allows; nothing was done.";
+    NotYet = SERVICE_UNAVAILABLE "not_yet" "The change has begun and is not complete; repeat the request to continue it.";
+    Overloaded = SERVICE_UNAVAILABLE "overloaded" "The node has reached its limit of requests or of memory; nothing was done.";
     Timeout = GATEWAY_TIMEOUT "timeout" "The read was not confirmed in time.";
     Unconfirmed = GATEWAY_TIMEOUT "unconfirmed" "The write was not confirmed in time: it may still happen. Read before writing again, or use an Idempotency-Key.";
-    CommandUnconfirmed = GATEWAY_TIMEOUT "unconfirmed" "The leader did not answer in time: it may still happen. Look at /status before asking again.";
+    CommandUnconfirmed = GATEWAY_TIMEOUT "unconfirmed" "The leader did not answer in time: the change may still happen. Look at /status before asking again.";
     DiskFull = INSUFFICIENT_STORAGE "disk_full" "The disk is nearly full; nothing was done, and reads go on.";
 }
 
@@ -140,7 +140,7 @@ impl ApiError {
         Self::new(Code::NoSuchRoute, "there is nothing at this path")
     }
 
-    pub(super) fn method() -> Self {
+    pub(super) fn method_not_allowed() -> Self {
         let message = "this path does not take this method; the Allow header says which";
         Self::new(Code::MethodNotAllowed, message)
     }
@@ -153,14 +153,14 @@ impl ApiError {
         Self::new(Code::BadRequest, message)
     }
 
-    pub(super) fn host() -> Self {
+    pub(super) fn host_not_allowed() -> Self {
         let message = "the Host header names neither this machine's loopback address nor localhost";
         Self::new(Code::HostNotAllowed, message)
     }
 
-    pub(super) fn origin() -> Self {
+    pub(super) fn origin_not_allowed() -> Self {
         let message = "the Origin header names another site than Host does; a proxy that changes Host \
-                       has to say in X-Forwarded-Host what it was";
+                       must send the original value in X-Forwarded-Host";
         Self::new(Code::HostNotAllowed, message)
     }
 
@@ -182,13 +182,13 @@ impl ApiError {
     }
 
     pub(super) fn too_many_connections() -> Self {
-        let message = "the node has as many connections as it may; try again";
+        let message = "the node has reached its connection limit; try again";
         Self::new(Code::TooManyConnections, message)
     }
 
     /// Whether the answer says when to try again. Not 504: whether to write again is the client's
     /// decision.
-    pub(super) fn asks_to_come_back(status: StatusCode) -> bool {
+    pub(super) fn has_retry_after(status: StatusCode) -> bool {
         matches!(
             status,
             StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS
@@ -241,7 +241,7 @@ impl IntoResponse for ApiError {
         let (error, status) = (Reason { code, message }, self.code.status());
         let mut response = answer::json(status, &Failure { error });
         let headers = response.headers_mut();
-        if Self::asks_to_come_back(status) {
+        if Self::has_retry_after(status) {
             headers.insert(header::RETRY_AFTER, RETRY_AFTER);
         }
         if status == StatusCode::UNAUTHORIZED {

@@ -2,7 +2,7 @@
 //!
 //! Health is about this node alone; `/readyz` checks whether a majority answers.
 //!
-//! - Healthy: nothing here keeps requests from being served, nor is about to.
+//! - Healthy: no problem on this node blocks requests, or is about to block them.
 //! - Degraded: some requests are not served (a disk that is full or does not answer), a limit is near,
 //!   or members hold different data. The problem may resolve by itself.
 //! - Unhealthy: an operator has to act.
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::error::ApiError;
-use super::openapi::{Always, Outer, OuterQuery};
+use super::openapi::{LivezErrors, PublicErrors, PublicQueryErrors};
 use super::{AppState, KeptFile, Phase, Progress, Step, answer, input};
 use crate::format::api::answers::{Check, Checks, Ready};
 use crate::format::limits::LARGE_WAL_BYTES;
@@ -29,9 +29,9 @@ use crate::raft::{Node, RequestError, Status};
 /// A node with a longer write-ahead log is unhealthy: opening and reading the database become slow.
 const WAL_UNHEALTHY_BYTES: u64 = 500_000_000;
 /// How long a majority may take to confirm the leader: less than the usual timeout of probes.
-const READY_TIME: Duration = Duration::from_secs(2);
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The node as a whole, or one thing about it; worst last.
+/// The health of the node, or the result of one check. Ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 enum Standing {
@@ -41,7 +41,8 @@ enum Standing {
     Unhealthy,
 }
 
-/// How the node is. In the order in which operators know it.
+/// The health of the node.
+// The fields are in the order in which the guide shows them.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Health {
     status: Standing,
@@ -52,16 +53,16 @@ pub(super) struct Health {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u64>)]
     last_applied: Option<Option<u64>>,
-    /// What a migration is at.
+    /// The current phase of a migration.
     #[serde(skip_serializing_if = "Option::is_none")]
     phase: Option<&'static str>,
-    /// How far a migration is.
+    /// The progress of a migration, 0 to 100.
     #[serde(skip_serializing_if = "Option::is_none")]
     percent: Option<u8>,
-    /// About how many seconds a migration still takes, once that can be told.
+    /// Estimated seconds until a migration ends, once an estimate is possible.
     #[serde(skip_serializing_if = "Option::is_none")]
     seconds_left: Option<u64>,
-    /// What there is to say when the node is not healthy.
+    /// The result of each check, if the node is not healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     checks: Option<Checks>,
 }
@@ -76,7 +77,7 @@ pub(super) struct Live {
     phase: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     uptime_seconds: Option<f64>,
-    /// Of a migration that is under way, in their order.
+    /// The steps of a running migration, in order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     steps: Vec<Step>,
     /// The files that a migration reads, and keeps.
@@ -103,28 +104,28 @@ impl Standing {
     }
 }
 
-/// Whether the node is well, on what storage, and how far it has applied.
+/// Whether the node is healthy, its engine, and its last applied entry.
 #[utoipa::path(get, path = "/health", tag = "health", responses(
     (status = 200, description = "Healthy", body = Health,
         example = json!({"status": "healthy", "storage": "sqlite", "last_applied": 1234})),
     (status = 503, description = "Degraded, unhealthy, or migrating", body = Health,
         headers(("Retry-After" = u32, description = "Seconds after which to ask again"))),
-    Outer,
+    PublicErrors,
 ))]
 pub(super) async fn health(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let health = match shared.phase() {
         Phase::Serving(_) => serving(&shared.status().await?),
         phase => not_serving(phase),
     };
-    Ok(answered(health.status == Standing::Healthy, &health))
+    Ok(probe_answer(health.status == Standing::Healthy, &health))
 }
 
 /// Whether the process answers at all.
 #[utoipa::path(get, path = "/livez", tag = "health",
-    params(("verbose" = Option<bool>, Query, description = "Tells more; the name alone means `true`")),
+    params(("verbose" = Option<bool>, Query, description = "Adds details; without a value it means `true`")),
     responses(
-        (status = 200, description = "It does", body = Live, example = json!({"status": "live"})),
-        Always,
+        (status = 200, description = "The process answers", body = Live, example = json!({"status": "live"})),
+        LivezErrors,
     ))]
 pub(super) async fn livez(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let verbose = input::verbose(uri.query())?;
@@ -144,63 +145,62 @@ pub(super) async fn livez(State(shared): State<AppState>, uri: Uri) -> Result<Re
     Ok(answer::json(StatusCode::OK, &live))
 }
 
-/// Whether linearizable requests are served; with `restart`, whether the cluster
-/// also goes on without this node: all other voters take part and have caught up,
-/// and are a majority.
+/// Whether the node serves linearizable requests. With `restart`, also whether the cluster can
+/// continue without this node: all other voters take part, have caught up, and form a majority.
 #[utoipa::path(get, path = "/readyz", tag = "health",
-    params(("restart" = Option<bool>, Query, description = "Asks about a restart; the name alone means `true`"),
-        ("verbose" = Option<bool>, Query, description = "Tells more; the name alone means `true`")),
+    params(("restart" = Option<bool>, Query, description = "Also checks whether a restart is safe; without a value it means `true`"),
+        ("verbose" = Option<bool>, Query, description = "Adds details; without a value it means `true`")),
     responses(
-        (status = 200, description = "They are", body = Ready, example = json!({"status": "ready"})),
-        (status = 503, description = "They are not", body = Ready,
+        (status = 200, description = "The node is ready", body = Ready, example = json!({"status": "ready"})),
+        (status = 503, description = "The node is not ready", body = Ready,
             headers(("Retry-After" = u32, description = "Seconds after which to ask again"))),
-        OuterQuery,
+        PublicQueryErrors,
     ))]
 pub(super) async fn readyz(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
-    let (verbose, about_restart) = input::probe(uri.query())?;
+    let (verbose, check_restart) = input::readyz_flags(uri.query())?;
     let (is_ready, checks) = match shared.phase() {
         Phase::Serving(node) => {
-            let restart = match about_restart {
-                true => Some(may_restart(&node).await),
+            let restart = match check_restart {
+                true => Some(restart_obstacle(&node).await),
                 false => None,
             };
-            let may = restart.as_ref().is_none_or(|why_not| why_not.is_none());
+            let restart_ok = restart.as_ref().is_none_or(|obstacle| obstacle.is_none());
             let restart = restart.map(restart_check);
             // Only a verbose answer needs the status.
             if verbose {
                 let (status, ready) = status_and_readiness(&shared, &node).await?;
                 let (_, mut checks) = checks(&status, Some(&ready));
                 checks.restart = restart;
-                (ready.is_ok() && may, Some(checks))
+                (ready.is_ok() && restart_ok, Some(checks))
             } else {
-                (may && confirmed(&node).await.is_ok(), None)
+                (restart_ok && readiness(&node).await.is_ok(), None)
             }
         }
         phase => (false, not_serving(phase).checks),
     };
     let status = if is_ready { "ready" } else { "not_ready" }.into();
     let checks = checks.filter(|_| verbose);
-    Ok(answered(is_ready, &Ready { status, checks }))
+    Ok(probe_answer(is_ready, &Ready { status, checks }))
 }
 
 /// Why the node must not restart now, or why that is unknown; `None` if it may restart.
-async fn may_restart(node: &Node) -> Option<String> {
-    match timeout(READY_TIME, node.may_restart()).await {
-        Ok(Ok(why_not)) => why_not,
+async fn restart_obstacle(node: &Node) -> Option<String> {
+    match timeout(READY_TIMEOUT, node.may_restart()).await {
+        Ok(Ok(obstacle)) => obstacle,
         Ok(Err(error)) => Some(error.to_string()),
         Err(_) => Some("the leader did not answer in time".to_owned()),
     }
 }
 
-fn restart_check(why_not: Option<String>) -> Check {
-    match why_not {
+fn restart_check(obstacle: Option<String>) -> Check {
+    match obstacle {
         None => Standing::Healthy.check(None),
-        why_not => Standing::Degraded.check(why_not),
+        obstacle => Standing::Degraded.check(obstacle),
     }
 }
 
-async fn confirmed(node: &Node) -> Result<(), RequestError> {
-    let confirmed = timeout(READY_TIME, node.ready()).await;
+async fn readiness(node: &Node) -> Result<(), RequestError> {
+    let confirmed = timeout(READY_TIMEOUT, node.ready()).await;
     confirmed.unwrap_or(Err(RequestError::Timeout))
 }
 
@@ -208,12 +208,12 @@ async fn status_and_readiness(
     shared: &AppState,
     node: &Node,
 ) -> Result<(Status, Result<(), RequestError>), ApiError> {
-    let (status, ready) = tokio::join!(shared.status(), confirmed(node));
+    let (status, ready) = tokio::join!(shared.status(), readiness(node));
     Ok((status?, ready))
 }
 
-fn answered<T: Serialize>(well: bool, value: &T) -> Response {
-    if well {
+fn probe_answer<T: Serialize>(is_ok: bool, value: &T) -> Response {
+    if is_ok {
         return answer::json(StatusCode::OK, value);
     }
     let mut response = answer::json(StatusCode::SERVICE_UNAVAILABLE, value);
@@ -245,13 +245,13 @@ fn checks(status: &Status, ready: Option<&Result<(), RequestError>>) -> (Standin
     };
     let raft = ready.map(|ready| match ready {
         Ok(()) => Healthy.check(None),
-        Err(RequestError::NoLeader) if !status.unreached.is_empty() => {
-            let reasons = status.unreached.join("; ");
+        Err(RequestError::NoLeader) if !status.peer_errors.is_empty() => {
+            let reasons = status.peer_errors.join("; ");
             Degraded.check(Some(format!(
                 "the cluster has no leader, or this node does not reach it: {reasons}"
             )))
         }
-        Err(why_not) => Degraded.check(Some(why_not.to_string())),
+        Err(error) => Degraded.check(Some(error.to_string())),
     });
     let wal = status.sizes.wal.map(|bytes| match bytes {
         bytes if bytes > WAL_UNHEALTHY_BYTES => (Unhealthy, bytes),
@@ -259,21 +259,10 @@ fn checks(status: &Status, ready: Option<&Result<(), RequestError>>) -> (Standin
         bytes => (Healthy, bytes),
     });
     let disk_problem = status.full.clone().or_else(|| status.stalled.clone());
-    let disk = if disk_problem.is_some() {
-        Degraded
-    } else {
-        Healthy
-    };
-    let lock = if status.locked.is_some() {
-        Degraded
-    } else {
-        Healthy
-    };
-    let data = if status.difference.is_some() {
-        Degraded
-    } else {
-        Healthy
-    };
+    let degraded_if = |has_problem: bool| if has_problem { Degraded } else { Healthy };
+    let disk = degraded_if(disk_problem.is_some());
+    let lock = degraded_if(status.locked.is_some());
+    let data = degraded_if(status.difference.is_some());
     let wal_standing = wal.map_or(Healthy, |(wal, _)| wal);
     let all = [storage, wal_standing, lock, disk, data];
     let worst = all.into_iter().max().unwrap_or(Healthy);
@@ -284,7 +273,7 @@ fn checks(status: &Status, ready: Option<&Result<(), RequestError>>) -> (Standin
         wal: wal.map(|(wal, bytes)| {
             let large = wal != Healthy;
             let message = large.then(|| {
-                "the write-ahead log grows: end what reads the database for long, \
+                "the write-ahead log grows: end long-running reads of the database, \
                  then POST /admin/checkpoint"
                     .to_owned()
             });

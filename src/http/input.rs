@@ -15,7 +15,7 @@ use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
 use super::error::{ApiError, Code};
-use super::limits::{MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES, USUAL_PAGE};
+use super::limits::{DEFAULT_PAGE, MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES};
 use crate::config::settings::MIN_NODE_ID;
 use crate::config::{Invisible, is_address};
 use crate::format::api::requests::{self, Object, Role};
@@ -24,7 +24,7 @@ use crate::format::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
 use crate::raft::Consistency;
 use crate::storage::Range;
 
-/// What precedes the key in a path.
+/// The part of a path before the key.
 const PREFIX: &str = "/api/kv/";
 
 /// The member that a request asks for.
@@ -41,7 +41,7 @@ pub struct NewMember {
 /// Requires the JSON content type. Any web page can make a browser send this node a form, or a body
 /// without a type. For JSON the browser first asks the node (CORS), and the node does not allow the
 /// request.
-pub(super) fn declared_json(headers: &HeaderMap) -> Result<(), ApiError> {
+pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
     let declared = headers.get(header::CONTENT_TYPE);
     let declared = declared.map(|value| value.as_bytes());
     let media_type = declared.and_then(|value| value.split(|byte| *byte == b';').next());
@@ -57,13 +57,13 @@ pub(super) fn declared_json(headers: &HeaderMap) -> Result<(), ApiError> {
 
 /// Refuses a body with a content encoding. Otherwise a compressed body would be reported as JSON with a
 /// syntax error in its first byte.
-pub(super) fn not_encoded(headers: &HeaderMap) -> Result<(), ApiError> {
+pub(super) fn refuse_content_encoding(headers: &HeaderMap) -> Result<(), ApiError> {
     let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
-    let is_none = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"identity");
-    match encodings.all(is_none) {
+    let is_identity = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"identity");
+    match encodings.all(is_identity) {
         true => Ok(()),
         false => {
-            let message = "the body has a Content-Encoding, and none is taken: send it as it is";
+            let message = "the node accepts no Content-Encoding; send the body uncompressed";
             Err(ApiError::new(Code::Compressed, message))
         }
     }
@@ -71,7 +71,7 @@ pub(super) fn not_encoded(headers: &HeaderMap) -> Result<(), ApiError> {
 
 fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     if bytes.is_empty() {
-        let message = "the body is empty; JSON is wanted, such as {\"value\":\"...\"} for a key";
+        let message = "the body is empty; send JSON, such as {\"value\":\"...\"} for a key";
         return Err(ApiError::bad_request(message));
     }
     requests::read(bytes)
@@ -90,7 +90,8 @@ pub fn key(path: &str) -> Result<String, ApiError> {
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
     };
     if !encoded.split('%').skip(1).all(is_escape) {
-        let message = "% in a path begins an escape of two hexadecimal digits; itself it is %25";
+        let message =
+            "% in a path must be followed by two hexadecimal digits; write %25 for a percent sign";
         return Err(ApiError::bad_request(message));
     }
     let key = percent_decode_str(encoded).decode_utf8();
@@ -104,14 +105,14 @@ pub fn key(path: &str) -> Result<String, ApiError> {
 /// When the key must not be written, the body is not understood, or a value is
 /// over its limit.
 pub fn set(key: String, bytes: &[u8]) -> Result<Plain, ApiError> {
-    let refused = |invalid| refused(invalid, Code::PathTooLong);
-    limits::check_key(&key).map_err(refused)?;
+    let to_error = |invalid| invalid_write(invalid, Code::PathTooLong);
+    limits::check_key(&key).map_err(to_error)?;
     let requests::Set { value, expect } = body(bytes)?;
     let change = match expect {
         None => Plain::Set { key, value },
         Some(expect) => Plain::CompareAndSet { key, expect, value },
     };
-    limits::check_plain(&change).map_err(refused)?;
+    limits::check_plain(&change).map_err(to_error)?;
     Ok(change)
 }
 
@@ -120,18 +121,18 @@ pub fn set(key: String, bytes: &[u8]) -> Result<Plain, ApiError> {
 /// # Errors
 /// When the body is not understood, a key must not be written or occurs twice, or a limit is exceeded.
 pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
-    let requests::ReadBatch { set, delete } = body(bytes)?;
-    let refused = |invalid| refused(invalid, Code::KeyTooLong);
-    let others = set.others + delete.others;
+    let requests::CappedBatch { set, delete } = body(bytes)?;
+    let to_error = |invalid| invalid_write(invalid, Code::KeyTooLong);
+    let others = set.excess + delete.excess;
     if others > 0 {
         let count = set.items.len() + delete.items.len() + others;
-        return Err(refused(InvalidWrite::ManyKeys(count)));
+        return Err(to_error(InvalidWrite::ManyKeys(count)));
     }
     let set = set.items.into_iter();
     let set = set.map(|Object(pair)| (pair.key, pair.value)).collect();
     let delete = delete.items;
     let change = Plain::Batch { set, delete };
-    limits::check_plain(&change).map_err(refused)?;
+    limits::check_plain(&change).map_err(to_error)?;
     Ok(change)
 }
 
@@ -142,7 +143,7 @@ pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
 /// When it is neither, empty, or over [`MAX_IDEMPOTENCY_KEY_BYTES`].
 pub fn idempotency_key(field: &[u8]) -> Result<String, ApiError> {
     let key = match field {
-        [b'"', quoted @ .., b'"'] => unquoted(quoted),
+        [b'"', quoted @ .., b'"'] => unescape(quoted),
         bare => {
             let is_bare = |byte: &u8| byte.is_ascii_graphic() && !b"\"\\,;".contains(byte);
             bare.iter().all(is_bare).then(|| bare.to_vec())
@@ -151,17 +152,16 @@ pub fn idempotency_key(field: &[u8]) -> Result<String, ApiError> {
     let key = key.filter(|key| (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&key.len()));
     key.and_then(|key| String::from_utf8(key).ok())
         .ok_or_else(|| {
-            let most = MAX_IDEMPOTENCY_KEY_BYTES;
             let message = format!(
-                "the Idempotency-Key is no string of 1 to {most} printable ASCII characters, \
-                 such as \"8e03978e-40d5-43dd-bc93-6894a57f9324\""
+                "the Idempotency-Key must have 1 to {MAX_IDEMPOTENCY_KEY_BYTES} printable ASCII \
+                 characters, such as \"8e03978e-40d5-43dd-bc93-6894a57f9324\""
             );
             ApiError::new(Code::InvalidIdempotencyKey, message)
         })
 }
 
 /// Unescapes the text between the quotes of a string.
-fn unquoted(quoted: &[u8]) -> Option<Vec<u8>> {
+fn unescape(quoted: &[u8]) -> Option<Vec<u8>> {
     let mut key = Vec::with_capacity(quoted.len());
     let mut bytes = quoted.iter();
     while let Some(&byte) = bytes.next() {
@@ -179,7 +179,7 @@ fn unquoted(quoted: &[u8]) -> Option<Vec<u8>> {
 ///
 /// # Errors
 /// When the body is not understood.
-pub fn lead(bytes: &[u8]) -> Result<Option<u64>, ApiError> {
+pub fn next_leader(bytes: &[u8]) -> Result<Option<u64>, ApiError> {
     let requests::Lead { id } = body(bytes)?;
     Ok(id)
 }
@@ -208,7 +208,7 @@ pub fn member(bytes: &[u8]) -> Result<NewMember, ApiError> {
 }
 
 /// The answer to a write that may not enter the log; `too_long` is the code for a key that is too long.
-fn refused(invalid: InvalidWrite, too_long: Code) -> ApiError {
+fn invalid_write(invalid: InvalidWrite, too_long: Code) -> ApiError {
     let code = match invalid {
         InvalidWrite::EmptyKey | InvalidWrite::NulInKey | InvalidWrite::Cluster => Code::InvalidKey,
         InvalidWrite::LongKey(_) => too_long,
@@ -238,7 +238,7 @@ pub fn range(query: Option<&str>) -> Result<(Range, Consistency), ApiError> {
     let [prefix, after, limit, consistency, max_lag] = parameters(query, names)?;
     let consistency = parse_consistency(consistency.as_deref(), max_lag.as_deref())?;
     let limit = match limit {
-        None => USUAL_PAGE,
+        None => DEFAULT_PAGE,
         Some(text) => {
             let limit = text.parse().ok();
             let limit = limit.filter(|limit| (1..=MAX_PAGE).contains(limit));
@@ -265,11 +265,11 @@ pub fn verbose(query: Option<&str>) -> Result<bool, ApiError> {
     flag("verbose", verbose.as_deref())
 }
 
-/// Whether a probe asks for details, and whether it is about a restart.
+/// The flags `verbose` and `restart` of `/readyz`, in this order.
 ///
 /// # Errors
 /// When the query is not understood.
-pub fn probe(query: Option<&str>) -> Result<(bool, bool), ApiError> {
+pub fn readyz_flags(query: Option<&str>) -> Result<(bool, bool), ApiError> {
     let [verbose, restart] = parameters(query, ["verbose", "restart"])?;
     Ok((
         flag("verbose", verbose.as_deref())?,
@@ -291,7 +291,7 @@ fn flag(name: &str, value: Option<&str>) -> Result<bool, ApiError> {
 ///
 /// # Errors
 /// When the query is not understood.
-pub fn at(query: Option<&str>) -> Result<Option<u64>, ApiError> {
+pub fn digest_index(query: Option<&str>) -> Result<Option<u64>, ApiError> {
     let [at] = parameters(query, ["at"])?;
     let at = at.map(|text| text.parse()).transpose();
     at.map_err(|_| ApiError::bad_request("at is not the index of an entry"))
@@ -301,7 +301,7 @@ pub fn at(query: Option<&str>) -> Result<Option<u64>, ApiError> {
 ///
 /// # Errors
 /// When there is one.
-pub fn nothing(query: Option<&str>) -> Result<(), ApiError> {
+pub fn no_parameters(query: Option<&str>) -> Result<(), ApiError> {
     let [] = parameters(query, [])?;
     Ok(())
 }
@@ -325,10 +325,10 @@ fn parse_consistency(
             })
         }
         (None | Some("linearizable" | "lease"), Some(_)) => Err(ApiError::bad_request(
-            "max_lag means something with consistency=stale only: other reads have no lag",
+            "max_lag needs consistency=stale: other reads have no lag",
         )),
         (Some(_), _) => Err(ApiError::bad_request(
-            "consistency is neither linearizable nor lease nor stale",
+            "consistency must be linearizable, lease or stale",
         )),
     }
 }
@@ -345,7 +345,7 @@ fn parameters<const N: usize>(
         let (name, value) = (decode(name)?, decode(value)?);
         let Some(at) = names.iter().position(|known| *known == name) else {
             let message = match N {
-                0 => "the query has a parameter, and none is known here".to_owned(),
+                0 => "this request takes no query parameters".to_owned(),
                 _ => format!(
                     "the query has an unknown parameter; known: {}",
                     names.join(", ")

@@ -6,9 +6,11 @@ use axum::response::Response;
 use tokio::time::timeout;
 
 use super::error::ApiError;
-use super::kv::{asked, computed, idempotency_key, json_body, marked, sized, written};
-use super::limits::{NODE_TIME, ReceivedBody};
-use super::openapi::{Freshness, OnceHeader, ReadPage, WriteBatch};
+use super::kv::{
+    budgeted_answer, build_write, idempotency_key, json_body, mark_if_replayed, offload, submit,
+};
+use super::limits::{NODE_TIMEOUT, ReceivedBody};
+use super::openapi::{BatchErrors, ConsistencyParams, IdempotencyKeyHeader, ListErrors};
 use super::{AppState, answer, input};
 use crate::format::api::answers::{BatchDone, KeyValue, Page};
 use crate::format::api::requests;
@@ -18,20 +20,20 @@ use crate::raft::RequestError;
 /// A page of keys and values.
 #[utoipa::path(get, path = "/api/kv", tag = "keys",
     params(
-        ("prefix" = Option<String>, Query, description = "What the keys begin with", example = "user/"),
+        ("prefix" = Option<String>, Query, description = "Only keys that begin with this prefix", example = "user/"),
         ("after" = Option<String>, Query, description = "The key after which the page begins; it need not exist", example = "user/17"),
-        ("limit" = Option<u16>, Query, description = "The most pairs, 100 unless told; a page ends sooner at 1 MiB", minimum = 1, maximum = 1000, example = 100),
-        Freshness,
+        ("limit" = Option<u16>, Query, description = "The maximum number of pairs, 100 by default; a page also ends at 1 MiB", minimum = 1, maximum = 1000, example = 100),
+        ConsistencyParams,
     ),
     responses(
         (status = 200, description = "The page, in one consistent view", body = Page,
             example = json!({"pairs": [{"key": "user/18", "value": "hello"}], "next": null})),
-        ReadPage,
+        ListErrors,
     ))]
 pub(super) async fn list(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let (range, consistency) = input::range(uri.query())?;
-    let read = timeout(NODE_TIME, node.scan(range, consistency)).await;
+    let read = timeout(NODE_TIMEOUT, node.scan(range, consistency)).await;
     let page = read.unwrap_or(Err(RequestError::Timeout))?;
     let last = page.pairs.last().filter(|_| page.more);
     let next = last.map(|(key, _)| key.clone().into());
@@ -42,19 +44,19 @@ pub(super) async fn list(State(shared): State<AppState>, uri: Uri) -> Result<Res
     let pairs: Vec<_> = pairs.collect();
     let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len());
     let bytes = bytes.sum();
-    sized(&shared, StatusCode::OK, bytes, Page { pairs, next }).await
+    budgeted_answer(&shared, StatusCode::OK, bytes, Page { pairs, next }).await
 }
 
 /// Sets and deletes keys, all or none.
 #[utoipa::path(post, path = "/api/kv", tag = "keys",
-    params(OnceHeader),
+    params(IdempotencyKeyHeader),
     request_body(content = requests::Batch,
         example = json!({"set": [{"key": "greeting", "value": "hello"}], "delete": ["user/17"]})),
     responses(
-        (status = 200, description = "Durable on a majority", body = BatchDone,
+        (status = 200, description = "The batch is durable on a majority", body = BatchDone,
             headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
             example = json!({"index": 1237, "set": 1, "deleted": 1})),
-        WriteBatch,
+        BatchErrors,
     ))]
 pub(super) async fn batch(
     State(shared): State<AppState>,
@@ -62,19 +64,19 @@ pub(super) async fn batch(
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let (parts, body) = request.into_parts();
-    let once = idempotency_key(&parts.headers)?;
+    let idempotency = idempotency_key(&parts.headers)?;
     let ReceivedBody { bytes, share } = json_body(&shared, &parts, body).await?;
-    let understood = computed(bytes.len(), move || {
+    let parsed = offload(bytes.len(), move || {
         let write = input::batch(&bytes)?;
         drop(bytes);
         let set = match &write {
             Plain::Batch { set, .. } => set.len(),
             _ => 0,
         };
-        Ok((asked(write, once)?, set))
+        Ok((build_write(write, idempotency)?, set))
     });
-    let (write, set) = understood.await?;
-    let written = written(&shared, &node, write).await?;
+    let (write, set) = parsed.await?;
+    let written = submit(&shared, &node, write).await?;
     drop(share);
     let deleted = match written.outcome {
         Outcome::Done { deleted } => deleted,
@@ -87,6 +89,6 @@ pub(super) async fn batch(
         set,
         deleted,
     };
-    let answered = Ok(answer::json(StatusCode::OK, &done));
-    Ok(marked(answered, written.replayed))
+    let result = Ok(answer::json(StatusCode::OK, &done));
+    Ok(mark_if_replayed(result, written.replayed))
 }

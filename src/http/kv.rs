@@ -11,8 +11,10 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use super::error::{ApiError, Code, Conflict};
-use super::limits::{NODE_TIME, ReceivedBody};
-use super::openapi::{Freshness, OnceHeader, ReadKey, RemoveKey, WriteKey};
+use super::limits::{NODE_TIMEOUT, ReceivedBody};
+use super::openapi::{
+    ConsistencyParams, DeleteKeyErrors, IdempotencyKeyHeader, ReadKeyErrors, WriteKeyErrors,
+};
 use super::{AppState, answer, input};
 use crate::blocking::compute;
 use crate::format::api::answers::{self, KeyValue, Reason, Removed};
@@ -29,13 +31,13 @@ const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-repl
 /// The value of a key.
 #[utoipa::path(get, path = "/api/kv/{*key}", tag = "keys",
     params(
-        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded", example = "greeting"),
-        Freshness,
+        ("key" = String, Path, description = "The key. Percent-encode it; slashes may stay", example = "greeting"),
+        ConsistencyParams,
     ),
     responses(
         (status = 200, description = "The key exists", body = KeyValue,
             example = json!({"key": "greeting", "value": "hello"})),
-        ReadKey,
+        ReadKeyErrors,
     ))]
 pub(super) async fn get(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let node = shared.node()?;
@@ -43,29 +45,34 @@ pub(super) async fn get(State(shared): State<AppState>, uri: Uri) -> Result<Resp
     let consistency = input::consistency(uri.query())?;
     let value = read(&node, &key, consistency).await?;
     let value = value.ok_or_else(ApiError::no_key)?;
-    let stored = key.len() + value.len();
+    let stored_bytes = key.len() + value.len();
     let (key, value) = (key.into(), value.into());
-    sized(&shared, StatusCode::OK, stored, KeyValue { key, value }).await
+    let pair = KeyValue { key, value };
+    budgeted_answer(&shared, StatusCode::OK, stored_bytes, pair).await
 }
 
-async fn read(node: &Node, key: &str, how: Consistency) -> Result<Option<String>, RequestError> {
-    let read = timeout(NODE_TIME, node.get(key.to_owned(), how)).await;
+async fn read(
+    node: &Node,
+    key: &str,
+    consistency: Consistency,
+) -> Result<Option<String>, RequestError> {
+    let read = timeout(NODE_TIMEOUT, node.get(key.to_owned(), consistency)).await;
     read.unwrap_or(Err(RequestError::Timeout))
 }
 
 /// Sets a key.
 #[utoipa::path(post, path = "/api/kv/{*key}", operation_id = "post", tag = "keys",
     params(
-        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded; at most 4096 bytes without U+0000", example = "greeting"),
-        OnceHeader,
+        ("key" = String, Path, description = "The key: at most 4096 bytes, without U+0000. Percent-encode it; slashes may stay", example = "greeting"),
+        IdempotencyKeyHeader,
     ),
     request_body(content = requests::Set, example = json!({"value": "hello"})),
     responses(
-        (status = 200, description = "Durable on a majority", body = answers::Written,
+        (status = 200, description = "The write is durable on a majority", body = answers::Written,
             headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
             example = json!({"key": "greeting", "value": "hello", "index": 1235})),
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
-        WriteKey,
+        WriteKeyErrors,
     ))]
 pub(super) async fn post(
     State(shared): State<AppState>,
@@ -77,16 +84,16 @@ pub(super) async fn post(
 /// Sets a key; the same as POST.
 #[utoipa::path(put, path = "/api/kv/{*key}", operation_id = "put", tag = "keys",
     params(
-        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded; at most 4096 bytes without U+0000", example = "greeting"),
-        OnceHeader,
+        ("key" = String, Path, description = "The key: at most 4096 bytes, without U+0000. Percent-encode it; slashes may stay", example = "greeting"),
+        IdempotencyKeyHeader,
     ),
     request_body(content = requests::Set, example = json!({"value": "hello"})),
     responses(
-        (status = 200, description = "Durable on a majority", body = answers::Written,
+        (status = 200, description = "The write is durable on a majority", body = answers::Written,
             headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
             example = json!({"key": "greeting", "value": "hello", "index": 1235})),
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
-        WriteKey,
+        WriteKeyErrors,
     ))]
 pub(super) async fn put(
     State(shared): State<AppState>,
@@ -98,14 +105,14 @@ pub(super) async fn put(
 /// Removes a key.
 #[utoipa::path(delete, path = "/api/kv/{*key}", tag = "keys",
     params(
-        ("key" = String, Path, description = "May hold slashes; anything else percent-encoded", example = "greeting"),
-        OnceHeader,
+        ("key" = String, Path, description = "The key. Percent-encode it; slashes may stay", example = "greeting"),
+        IdempotencyKeyHeader,
     ),
     responses(
-        (status = 200, description = "It existed and is gone, durably on a majority", body = Removed,
+        (status = 200, description = "The key existed, and its removal is durable on a majority", body = Removed,
             headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
             example = json!({"key": "greeting", "deleted": true, "index": 1236})),
-        RemoveKey,
+        DeleteKeyErrors,
     ))]
 pub(super) async fn delete(
     State(shared): State<AppState>,
@@ -114,17 +121,17 @@ pub(super) async fn delete(
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let key = input::key(uri.path())?;
-    input::nothing(uri.query())?;
+    input::no_parameters(uri.query())?;
     let length = headers.get(header::CONTENT_LENGTH);
     if headers.contains_key(header::TRANSFER_ENCODING) || length.is_some_and(|bytes| bytes != "0") {
-        let message = "a DELETE has no body, and nothing was done; it has no condition either";
+        let message = "a DELETE takes no body and no condition; nothing was done";
         return Err(ApiError::bad_request(message));
     }
-    let once = idempotency_key(&headers)?;
-    let write = asked(Plain::Delete { key: key.clone() }, once)?;
-    let written = written(&shared, &node, write).await?;
+    let idempotency = idempotency_key(&headers)?;
+    let write = build_write(Plain::Delete { key: key.clone() }, idempotency)?;
+    let written = submit(&shared, &node, write).await?;
     let index = written.index;
-    let answered = match written.outcome {
+    let result = match written.outcome {
         Outcome::Done { deleted: 0 } => Err(ApiError::no_key()),
         _ => {
             let deleted = true;
@@ -138,24 +145,24 @@ pub(super) async fn delete(
             ))
         }
     };
-    Ok(marked(answered, written.replayed))
+    Ok(mark_if_replayed(result, written.replayed))
 }
 
 async fn set(shared: &AppState, request: Request) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let (parts, body) = request.into_parts();
     let key = input::key(parts.uri.path())?;
-    let once = idempotency_key(&parts.headers)?;
+    let idempotency = idempotency_key(&parts.headers)?;
     let ReceivedBody { bytes, share } = json_body(shared, &parts, body).await?;
-    let understood = computed(bytes.len(), move || {
+    let parsed = offload(bytes.len(), move || {
         let write = input::set(key, &bytes)?;
         drop(bytes);
         let answer_body = AnswerBody::of(&write);
-        Ok((asked(write, once)?, answer_body))
+        Ok((build_write(write, idempotency)?, answer_body))
     });
-    let (write, answer_body) = understood.await?;
-    let written = written(shared, &node, write).await?;
-    let answered = match written.outcome {
+    let (write, answer_body) = parsed.await?;
+    let written = submit(shared, &node, write).await?;
+    let result = match written.outcome {
         Outcome::Conflict { current } => conflict(shared, current).await,
         Outcome::LargeConflict => {
             let key = input::key(parts.uri.path())?;
@@ -169,7 +176,7 @@ async fn set(shared: &AppState, request: Request) -> Result<Response, ApiError> 
             share,
         )),
     };
-    Ok(marked(answered, written.replayed))
+    Ok(mark_if_replayed(result, written.replayed))
 }
 
 /// The answer to a compare-and-set that found `current` and changed nothing.
@@ -180,8 +187,8 @@ async fn conflict(shared: &AppState, current: Option<String>) -> Result<Response
         code: code.name().into(),
         message: message.into(),
     };
-    let stored = current.as_ref().map_or(0, String::len);
-    let answer = sized(shared, status, stored, Conflict { error, current }).await?;
+    let stored_bytes = current.as_ref().map_or(0, String::len);
+    let answer = budgeted_answer(shared, status, stored_bytes, Conflict { error, current }).await?;
     code.count();
     Ok(answer)
 }
@@ -212,8 +219,8 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Api
 }
 
 /// Marks an answer that repeats the answer to an earlier request.
-pub(super) fn marked(answered: Result<Response, ApiError>, replayed: bool) -> Response {
-    let mut response = answered.into_response();
+pub(super) fn mark_if_replayed(result: Result<Response, ApiError>, replayed: bool) -> Response {
+    let mut response = result.into_response();
     if replayed {
         let flag = HeaderValue::from_static("true");
         response.headers_mut().insert(IDEMPOTENT_REPLAYED, flag);
@@ -227,14 +234,14 @@ pub(super) async fn json_body(
     parts: &Parts,
     body: Body,
 ) -> Result<ReceivedBody, ApiError> {
-    input::nothing(parts.uri.query())?;
-    input::declared_json(&parts.headers)?;
-    input::not_encoded(&parts.headers)?;
+    input::no_parameters(parts.uri.query())?;
+    input::require_json(&parts.headers)?;
+    input::refuse_content_encoding(&parts.headers)?;
     shared.limits().body(body).await
 }
 
 /// Runs `work`, which processes `bytes` bytes, on a thread where it delays no other request.
-pub(super) async fn computed<T: Send + 'static>(
+pub(super) async fn offload<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
@@ -242,44 +249,44 @@ pub(super) async fn computed<T: Send + 'static>(
     done.map_err(|_| RequestError::Stopping)?
 }
 
-/// The write that a client asks for: an idempotent one if there is a key for it.
-pub(super) fn asked(write: Plain, once: Option<String>) -> Result<Write, ApiError> {
-    let Some(key) = once else {
+/// Builds the write, which is idempotent if the client sent an idempotency key.
+pub(super) fn build_write(write: Plain, key: Option<String>) -> Result<Write, ApiError> {
+    let Some(key) = key else {
         return Ok(write.into());
     };
-    let once = Idempotent::new(key, write);
-    let once = once.map_err(|error| ApiError::bad_request(error.to_string()))?;
-    Ok(Write::Idempotent(Box::new(once)))
+    let write = Idempotent::new(key, write);
+    let write = write.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    Ok(Write::Idempotent(Box::new(write)))
 }
 
 /// Submits a write to the node, and records it in the metrics.
-pub(super) async fn written(
+pub(super) async fn submit(
     shared: &AppState,
     node: &Node,
     write: Write,
 ) -> Result<Written, ApiError> {
     let began = Instant::now();
-    let written = timeout(NODE_TIME, node.write(write)).await;
-    shared.metrics().wrote(began.elapsed());
+    let written = timeout(NODE_TIMEOUT, node.write(write)).await;
+    shared.metrics().record_write(began.elapsed());
     Ok(written.unwrap_or(Err(RequestError::Unconfirmed))?)
 }
 
-/// An answer with `stored` bytes of stored data, which may be of any size.
-pub(super) async fn sized<T: Serialize + Send + 'static>(
+/// Encodes an answer that holds `stored_bytes` of keys and values, within the budget for answers.
+pub(super) async fn budgeted_answer<T: Serialize + Send + 'static>(
     shared: &AppState,
     status: StatusCode,
-    stored: usize,
+    stored_bytes: usize,
     value: T,
 ) -> Result<Response, ApiError> {
     // The share is reserved first, because encoding takes as much memory again.
-    let share = shared.limits().answer(stored)?;
-    let encoded = computed(stored, move || {
+    let share = shared.limits().answer(stored_bytes)?;
+    let encoded = offload(stored_bytes, move || {
         let bytes = answer::encode(&value);
         drop(share);
         Ok(bytes)
     });
     let bytes = encoded.await?;
-    // An escape can have six times the length of what it stands for.
+    // JSON escapes can make the encoded text six times as long as the data.
     let share = shared.limits().answer(bytes.len())?;
     Ok(answer::with_share(status, bytes, share))
 }
@@ -300,7 +307,7 @@ impl AnswerBody {
 
     fn with_index(self, index: u64) -> Vec<u8> {
         let Self(mut bytes) = self;
-        // The brace that closes the pair.
+        // Removes the closing brace.
         bytes.pop();
         bytes.extend_from_slice(b",\"index\":");
         bytes.extend_from_slice(index.to_string().as_bytes());
@@ -328,7 +335,7 @@ mod tests {
         let declared = |value: Option<&'static str>| {
             let value = value.map(HeaderValue::from_static);
             let headers = value.map(|value| (header::CONTENT_TYPE, value));
-            input::declared_json(&headers.into_iter().collect())
+            input::require_json(&headers.into_iter().collect())
         };
         for good in [
             "application/json",

@@ -31,7 +31,7 @@ use crate::format::limits::MAX_VALUE_BYTES;
 pub const MAX_BODY_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// Pairs per page when the client gives no limit.
-pub const USUAL_PAGE: usize = 100;
+pub const DEFAULT_PAGE: usize = 100;
 /// Maximum pairs per page.
 pub const MAX_PAGE: usize = 1000;
 /// Maximum bytes of a page's keys and values, unless a single pair is larger.
@@ -46,10 +46,10 @@ pub const MAX_LAG_MS: u64 = 24 * 60 * 60 * 1000;
 pub const MAX_REQUESTS: usize = 1024;
 /// Maximum size of a body or an answer that needs no share.
 const SMALL_BYTES: usize = 16 << 10;
-/// Bytes of all larger bodies: two of the largest.
-const BODIES_BYTES: usize = 2 * MAX_BODY_BYTES;
-/// Bytes of all larger answers: 64 of a megabyte.
-const ANSWERS_BYTES: usize = 64 << 20;
+/// The memory budget of all larger bodies: two bodies of the maximum size.
+const BODY_BUDGET_BYTES: usize = 2 * MAX_BODY_BYTES;
+/// The memory budget of all larger answers: 64 answers of 1 MiB.
+const ANSWER_BUDGET_BYTES: usize = 64 << 20;
 /// Backups at the same time; each reads and writes the whole state machine.
 const MAX_BACKUPS: usize = 2;
 /// Digests at the same time; each reads the whole state machine, and holds on to its view.
@@ -58,15 +58,15 @@ const MAX_DIGESTS: usize = 1;
 /// Descriptors reserved for storage, peers and backups, however many clients connect: connections
 /// of both listeners, a pool of usual size with two files for each reader, and files that are open
 /// for a moment.
-const OWN_DESCRIPTORS: usize = 256;
+const RESERVED_DESCRIPTORS: usize = 256;
 
 /// How long a body may take to arrive: 16 MiB at 5 Mbit/s.
-const BODY_TIME: Duration = Duration::from_secs(30);
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a large request waits for others to finish.
-const SHARE_TIME: Duration = Duration::from_secs(5);
+const SHARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the node may take to read or write. The node's own timeouts are shorter and give better
 /// errors; this timeout is for a disk that does not respond.
-pub(super) const NODE_TIME: Duration = Duration::from_secs(30);
+pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The limits that all requests share.
 pub(super) struct Limits {
@@ -98,8 +98,8 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             requests: AtomicUsize::new(0),
-            bodies: Arc::new(Semaphore::new(BODIES_BYTES)),
-            answers: Arc::new(Semaphore::new(ANSWERS_BYTES)),
+            bodies: Arc::new(Semaphore::new(BODY_BUDGET_BYTES)),
+            answers: Arc::new(Semaphore::new(ANSWER_BUDGET_BYTES)),
             backups: Arc::new(Semaphore::new(MAX_BACKUPS)),
             digests: Arc::new(Semaphore::new(MAX_DIGESTS)),
         }
@@ -143,14 +143,14 @@ impl Limits {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
-        let permits = permits(bytes, ANSWERS_BYTES);
+        let permits = permits(bytes, ANSWER_BUDGET_BYTES);
         let share = Arc::clone(&self.answers).try_acquire_many_owned(permits);
         share.map(Some).map_err(|_| ApiError::overloaded())
     }
 
     /// Receives a body, within the size limit and the time limit.
     pub(super) async fn body(&self, body: Body) -> Result<ReceivedBody, ApiError> {
-        let arrived = timeout(BODY_TIME, self.collect(body)).await;
+        let arrived = timeout(BODY_TIMEOUT, self.collect(body)).await;
         arrived.unwrap_or_else(|_| Err(body_too_slow()))
     }
 
@@ -163,7 +163,7 @@ impl Limits {
         let mut share = self.body_share(min_length, max_length).await?;
         let (mut first, mut rest) = (Bytes::new(), Vec::new());
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-            let frame = frame.map_err(|error| broke_off(&error))?;
+            let frame = frame.map_err(|error| body_error(&error))?;
             let Ok(data) = frame.into_data() else {
                 continue;
             };
@@ -212,19 +212,19 @@ impl Limits {
         if length <= SMALL_BYTES {
             return Ok(None);
         }
-        let permits = permits(max_length.max(length), BODIES_BYTES);
+        let permits = permits(max_length.max(length), BODY_BUDGET_BYTES);
         let share = Arc::clone(&self.bodies).acquire_many_owned(permits);
-        match timeout(SHARE_TIME, share).await {
+        match timeout(SHARE_TIMEOUT, share).await {
             Ok(Ok(share)) => Ok(Some(share)),
             _ => Err(ApiError::overloaded()),
         }
     }
 }
 
-/// Connections that the limit of open files has room for.
+/// How many client connections the limit of open files allows.
 pub(super) fn connections_that_fit() -> usize {
     match getrlimit(Resource::RLIMIT_NOFILE) {
-        Ok((limit, _)) => fitting_into(usize::try_from(limit).unwrap_or(usize::MAX)),
+        Ok((limit, _)) => connections_for_file_limit(usize::try_from(limit).unwrap_or(usize::MAX)),
         // An unknown limit counts as none.
         Err(_) => usize::MAX,
     }
@@ -232,8 +232,8 @@ pub(super) fn connections_that_fit() -> usize {
 
 /// How many connections clients may have if `limit` files may be open: at least half of `limit`,
 /// even if it is very low.
-fn fitting_into(limit: usize) -> usize {
-    limit.saturating_sub(OWN_DESCRIPTORS).max(limit / 2)
+fn connections_for_file_limit(limit: usize) -> usize {
+    limit.saturating_sub(RESERVED_DESCRIPTORS).max(limit / 2)
 }
 
 /// One permit is a byte. Data of legacy nodes may be larger than the whole
@@ -243,7 +243,7 @@ fn permits(bytes: usize, budget: usize) -> u32 {
 }
 
 /// Why a body ended early: `TimedOut` means that the connection has given up a stalled client.
-fn broke_off(error: &axum::Error) -> ApiError {
+fn body_error(error: &axum::Error) -> ApiError {
     let mut cause: Option<&(dyn Error + 'static)> = Some(error);
     while let Some(error) = cause {
         let io = error.downcast_ref::<io::Error>().map(io::Error::kind);
@@ -309,7 +309,7 @@ mod tests {
             assert_eq!(taken.bytes, expected);
             assert_eq!(taken.share.is_some(), expected.len() > SMALL_BYTES);
         }
-        assert_eq!(limits.bodies.available_permits(), BODIES_BYTES);
+        assert_eq!(limits.bodies.available_permits(), BODY_BUDGET_BYTES);
     }
 
     #[tokio::test]
@@ -326,7 +326,7 @@ mod tests {
             let refused = limits.body(body).await.unwrap_err();
             assert_eq!(refused.code(), Code::BodyTooLarge);
         }
-        assert_eq!(limits.bodies.available_permits(), BODIES_BYTES);
+        assert_eq!(limits.bodies.available_permits(), BODY_BUDGET_BYTES);
     }
 
     #[tokio::test(start_paused = true)]
@@ -414,8 +414,8 @@ mod tests {
     /// connections then failed for lack of descriptors.
     #[test]
     fn clients_cannot_take_all_descriptors() {
-        for (limit, room) in [(0, 0), (64, 32), (1024, 768), (65_536, 65_280)] {
-            assert_eq!(fitting_into(limit), room, "{limit}");
+        for (limit, expected) in [(0, 0), (64, 32), (1024, 768), (65_536, 65_280)] {
+            assert_eq!(connections_for_file_limit(limit), expected, "{limit}");
         }
     }
 }

@@ -26,9 +26,9 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::Response;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 
-pub(super) use self::requests::{Metrics, Series, index};
+pub(super) use self::requests::{Metrics, Series, method_index};
 use super::error::ApiError;
-use super::openapi::Watched;
+use super::openapi::MetricsErrors;
 use super::{AppState, Phase, answer};
 use crate::blocking::PROCESS;
 use crate::raft::Status;
@@ -51,9 +51,9 @@ impl Metrics {
 
 /// Metrics for Prometheus.
 #[utoipa::path(get, path = "/metrics", tag = "node", responses(
-    (status = 200, description = "OpenMetrics text where `Accept` names it, else the text format of Prometheus",
+    (status = 200, description = "OpenMetrics text if `Accept` names it, otherwise the text format of Prometheus",
         content((String = "application/openmetrics-text"), (String = "text/plain"))),
-    Watched,
+    MetricsErrors,
 ))]
 pub(super) async fn metrics(
     State(shared): State<AppState>,
@@ -93,14 +93,22 @@ mod tests {
         let series = metrics.route("/api/kv/{key}");
         let time = Duration::from_micros(300);
         for _ in 0..3 {
-            series.answered(index(&Method::GET), StatusCode::OK, time);
+            series.record_answer(method_index(&Method::GET), StatusCode::OK, time);
         }
-        series.answered(index(&Method::PUT), StatusCode::INSUFFICIENT_STORAGE, time);
-        series.answered(index(&Method::PATCH), StatusCode::METHOD_NOT_ALLOWED, time);
-        metrics.wrote(time);
+        series.record_answer(
+            method_index(&Method::PUT),
+            StatusCode::INSUFFICIENT_STORAGE,
+            time,
+        );
+        series.record_answer(
+            method_index(&Method::PATCH),
+            StatusCode::METHOD_NOT_ALLOWED,
+            time,
+        );
+        metrics.record_write(time);
         metrics
             .route("/health")
-            .answered(0, StatusCode::SERVICE_UNAVAILABLE, time);
+            .record_answer(0, StatusCode::SERVICE_UNAVAILABLE, time);
         let recent = metrics.recent();
         assert_eq!((recent.total, recent.failed), (5, 1));
         let text = metrics.text(&shared, None).unwrap();

@@ -49,14 +49,14 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
 pub use self::access::Access;
-pub use self::app_state::{AppState, KeptFile, Phase, ProcessInfo, Progress, Step};
+pub use self::app_state::{AppState, KeptFile, Phase, Progress, Step};
 pub use self::connection::Timeouts;
 #[doc(hidden)]
 pub use self::error::{ApiError, Code};
 pub use self::tls::TlsError;
 
 /// The route under which metrics count requests that match none.
-const NOWHERE: &str = "none";
+const NO_ROUTE: &str = "none";
 
 /// Serves until `stop` resolves, then finishes the requests under way.
 ///
@@ -74,35 +74,38 @@ pub async fn serve(
 /// All routes, including `/openapi.json`, which describes them. Their protection is in [`server`]
 /// and [`request_guard`].
 fn router(shared: AppState) -> Router {
-    let at = |methods, always| with_admission(methods, &shared, always);
+    let route = |methods, overload_exempt| with_admission(methods, &shared, overload_exempt);
     let (routes, description) = OpenApiRouter::with_openapi(openapi::base())
-        .routes(at(routes!(page::page), true))
-        .routes(at(routes!(health::health), true))
-        .routes(at(routes!(health::livez), true))
-        .routes(at(routes!(health::readyz), true))
-        .routes(at(routes!(metrics::metrics), true))
-        .routes(at(routes!(status::status), true))
-        .routes(at(routes!(openapi::document), false))
-        .routes(at(routes!(kv::get, kv::post, kv::put, kv::delete), false))
-        .routes(at(routes!(key_list::list, key_list::batch), false))
-        .routes(at(routes!(admin::shutdown), true))
-        .routes(at(routes!(admin::checkpoint), false))
-        .routes(at(routes!(admin::checkpoint_wal), false))
-        .routes(at(routes!(admin::snapshot), false))
-        .routes(at(routes!(admin::transfer_leadership::transfer), false))
-        .routes(at(
+        .routes(route(routes!(page::page), true))
+        .routes(route(routes!(health::health), true))
+        .routes(route(routes!(health::livez), true))
+        .routes(route(routes!(health::readyz), true))
+        .routes(route(routes!(metrics::metrics), true))
+        .routes(route(routes!(status::status), true))
+        .routes(route(routes!(openapi::document), false))
+        .routes(route(
+            routes!(kv::get, kv::post, kv::put, kv::delete),
+            false,
+        ))
+        .routes(route(routes!(key_list::list, key_list::batch), false))
+        .routes(route(routes!(admin::shutdown), true))
+        .routes(route(routes!(admin::checkpoint), false))
+        .routes(route(routes!(admin::checkpoint_wal), false))
+        .routes(route(routes!(admin::snapshot), false))
+        .routes(route(routes!(admin::transfer_leadership::transfer), false))
+        .routes(route(
             routes!(admin::members::list, admin::members::set),
             false,
         ))
-        .routes(at(routes!(admin::members::remove), false))
-        .routes(at(routes!(backup::backup, backup::kept), false))
-        .routes(at(routes!(admin::digest), false))
-        .routes(at(routes!(admin::migration::check), false))
+        .routes(route(routes!(admin::members::remove), false))
+        .routes(route(routes!(backup::backup, backup::kept), false))
+        .routes(route(routes!(admin::digest), false))
+        .routes(route(routes!(admin::migration::check), false))
         .split_for_parts();
-    shared.describe(openapi::finish(description));
-    let nowhere = admission::before(any(nowhere), &shared, NOWHERE, false);
+    shared.set_description(openapi::finish(description));
+    let fallback = admission::wrap(any(no_such_route), &shared, NO_ROUTE, false);
     routes
-        .fallback_service(nowhere.with_state(shared.clone()))
+        .fallback_service(fallback.with_state(shared.clone()))
         .with_state(shared)
 }
 
@@ -110,19 +113,19 @@ fn router(shared: AppState) -> Router {
 fn with_admission(
     (schemas, paths, methods): UtoipaMethodRouter<AppState>,
     shared: &AppState,
-    always: bool,
+    overload_exempt: bool,
 ) -> UtoipaMethodRouter<AppState> {
     let path = paths.paths.keys().next();
-    let path = path.map_or(NOWHERE.to_owned(), |path| openapi::template(path));
-    let methods = methods.fallback(|| async { ApiError::method() });
+    let path = path.map_or(NO_ROUTE.to_owned(), |path| openapi::template(path));
+    let methods = methods.fallback(|| async { ApiError::method_not_allowed() });
     (
         schemas,
         paths,
-        admission::before(methods, shared, &path, always),
+        admission::wrap(methods, shared, &path, overload_exempt),
     )
 }
 
-async fn nowhere(State(shared): State<AppState>) -> Result<Response, ApiError> {
+async fn no_such_route(State(shared): State<AppState>) -> Result<Response, ApiError> {
     shared.node()?;
     Err(ApiError::no_route())
 }

@@ -28,14 +28,14 @@ use crate::format::limits::MAX_IDEMPOTENCY_KEY_BYTES;
         title = "Aspen",
         description = "A Raft key-value node.\n\n\
             A connection over the node's limit gets 503 `too_many_connections` and is closed. \
-            Every answer to a request that is well-formed HTTP is described here; one that is not \
-            gets 400 or 431 without a body and the connection is closed. A method that a path does not \
-            take gets 405 with `Allow`, a path that is none 404, both with an error as everywhere. Where \
-            GET is taken, HEAD is as well: the same answer without its body.\n\n\
+            This document describes every answer to a well-formed HTTP request. A malformed request \
+            gets 400 or 431 without a body, and the connection is closed. An unsupported method gets \
+            405 with `Allow`, and an unknown path gets 404; both have the usual error body. Every path \
+            that accepts GET also accepts HEAD, and gives the same answer without its body.\n\n\
             A write is answered once it is durable on a majority of the members. Reads are \
             linearizable unless `consistency` says otherwise.\n\n\
-            Under `/v1` nothing is ever taken away or changes its meaning; names are added to answers, \
-            and clients pass over those that they do not know.",
+            Under `/v1` nothing is ever removed or changes its meaning. Answers may get new fields; \
+            clients must ignore fields that they do not know.",
         license(name = "Apache-2.0", identifier = "Apache-2.0"),
     ),
     components(schemas(Failure)),
@@ -97,7 +97,7 @@ pub(super) fn template(path: &str) -> String {
 /// This description.
 #[utoipa::path(get, path = "/openapi.json", tag = "node", responses(
     (status = 200, description = "This description", body = Object),
-    Inner,
+    CommonErrors,
 ))]
 pub(super) async fn document(State(shared): State<AppState>) -> Result<Response, ApiError> {
     shared.node()?;
@@ -105,9 +105,9 @@ pub(super) async fn document(State(shared): State<AppState>) -> Result<Response,
 }
 
 /// The header that makes a write happen once.
-pub(super) struct OnceHeader;
+pub(super) struct IdempotencyKeyHeader;
 
-impl IntoParams for OnceHeader {
+impl IntoParams for IdempotencyKeyHeader {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
         let schema = ObjectBuilder::new()
             .schema_type(Type::String)
@@ -116,11 +116,11 @@ impl IntoParams for OnceHeader {
             .pattern(Some(
                 r#"^("([ !#-\[\]-~]|\\["\\]){1,255}"|[!#-+\-.-:<-\[\]-~]{1,255})$"#,
             ));
-        let about = format!(
-            "The client's name for this request: however often it is sent, it happens once, and \
-             every answer is the first one's, marked by `Idempotent-Replayed: true`. A string as in \
-             RFC 8941, in quotes or without, of at most {} bytes; the last {} such requests are \
-             remembered.",
+        let description = format!(
+            "The client's name for this request. The request is applied only once: a retry gets the \
+             first answer, marked by `Idempotent-Replayed: true`. The key is a string as in RFC 8941, \
+             with or without quotes, of at most {} bytes. The cluster remembers the last {} such \
+             requests.",
             MAX_IDEMPOTENCY_KEY_BYTES,
             idempotency::MAX_RECORDS,
         );
@@ -128,33 +128,33 @@ impl IntoParams for OnceHeader {
             .name("Idempotency-Key")
             .parameter_in(ParameterIn::Header)
             .required(Required::False)
-            .description(Some(about))
+            .description(Some(description))
             .schema(Some(schema))
             .build();
         vec![header]
     }
 }
 
-/// How fresh a read is.
-pub(super) struct Freshness;
+/// The query parameters that say how fresh a read must be.
+pub(super) struct ConsistencyParams;
 
-impl IntoParams for Freshness {
+impl IntoParams for ConsistencyParams {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
-        let query = |name: &str, about: String, schema: ObjectBuilder, example: Value| {
+        let query = |name: &str, description: String, schema: ObjectBuilder, example: Value| {
             ParameterBuilder::new()
                 .name(name)
                 .parameter_in(ParameterIn::Query)
                 .required(Required::False)
-                .description(Some(about))
+                .description(Some(description))
                 .schema(Some(schema))
                 .example(Some(example))
                 .build()
         };
-        let consistency = "`linearizable`, the default: confirmed by a majority for this read. `lease`: the \
-             same, confirmed by what a majority has told the leader in the last third of an election timeout, \
-             which relies on clocks that run at similar rates. `stale`: what this node has applied.";
-        let max_lag = "With `consistency=stale`: milliseconds before the request from which on a \
-             write may be missing. A node that does not know that it holds all the older ones asks the leader.";
+        let consistency = "`linearizable`, the default: a majority confirms the leader for this read. \
+             `lease`: as fresh, but a confirmation from the last third of an election timeout is enough; \
+             this relies on clocks that run at similar rates. `stale`: the data that this node has applied.";
+        let max_lag = "With `consistency=stale`: the read may miss only writes of the last `max_lag` \
+             milliseconds. A node that is not sure that it has all older writes asks the leader.";
         let text = ObjectBuilder::new()
             .schema_type(Type::String)
             .enum_values(Some(["linearizable", "lease", "stale"]));
@@ -169,84 +169,88 @@ impl IntoParams for Freshness {
     }
 }
 
-/// Sets of errors, as the routes name them.
+/// Defines the sets of errors that routes refer to. Each set has the codes of `$common` and its own.
 macro_rules! failures {
-    ($($(#[$doc:meta])* $name:ident = $($code:ident)*;)*) => {$(
+    ($common:expr; $($(#[$doc:meta])* $name:ident = $($code:ident)*;)*) => {$(
         $(#[$doc])*
         pub(super) struct $name;
 
         impl IntoResponses for $name {
             fn responses() -> BTreeMap<String, RefOr<openapi::Response>> {
-                described(&[$(Code::$code),*])
+                error_responses($common, &[$(Code::$code),*])
             }
         }
     )*};
 }
 
 failures! {
+    &[];
     /// Of routes that are open to all.
-    Outer = HostNotAllowed;
-    /// Of the same, where they take a query.
-    OuterQuery = HostNotAllowed BadRequest;
+    PublicErrors = HostNotAllowed;
+    /// Of routes that are open to all and take a query.
+    PublicQueryErrors = HostNotAllowed BadRequest;
     /// Of a route that is answered in every phase.
-    Always = HostNotAllowed TooManyConnections BadRequest;
+    LivezErrors = HostNotAllowed TooManyConnections BadRequest;
     /// Of a route that is answered in every phase and is not open to all.
-    Watched = HostNotAllowed TooManyConnections Unauthorized Forbidden Overloaded;
-    /// Of routes that need a serving node.
-    Inner = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded;
+    MetricsErrors = HostNotAllowed TooManyConnections Unauthorized Forbidden Overloaded;
+}
+
+/// The errors of every route that needs a serving node.
+const COMMON: &[Code] = &[
+    Code::HostNotAllowed,
+    Code::TooManyConnections,
+    Code::Unauthorized,
+    Code::Forbidden,
+    Code::Unavailable,
+    Code::Overloaded,
+];
+
+failures! {
+    COMMON;
+    /// Of routes that have no other errors.
+    CommonErrors = ;
     /// Of a read of one key.
-    ReadKey = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        BadRequest KeyNotFound NoLeader NotMember Timeout DiskStalled Storage;
+    ReadKeyErrors = BadRequest KeyNotFound NoLeader NotMember Timeout DiskStalled Storage;
     /// Of a page.
-    ReadPage = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        BadRequest NoLeader NotMember Timeout DiskStalled Storage;
-    /// Of a write of one key, but for the conflict, which tells more.
-    WriteKey = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow BodyTooLarge ValueTooLarge PathTooLong
+    ListErrors = BadRequest NoLeader NotMember Timeout DiskStalled Storage;
+    /// Of a write of one key, except the conflict, which has a body of its own.
+    WriteKeyErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow BodyTooLarge ValueTooLarge PathTooLong
         NotJson Compressed IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
     /// Of a removal.
-    RemoveKey = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Unconfirmed
+    DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Unconfirmed
         DiskFull StorageLocked DiskStalled Storage;
     /// Of a batch.
-    WriteBatch = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        BadRequest InvalidKey InvalidIdempotencyKey DuplicateKey BodyTooSlow BodyTooLarge KeyTooLong
+    BatchErrors = BadRequest InvalidKey InvalidIdempotencyKey DuplicateKey BodyTooSlow BodyTooLarge KeyTooLong
         ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused NoLeader NotMember Unconfirmed DiskFull StorageLocked DiskStalled Storage;
-    /// Of what works on the files.
-    Files = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        Busy NoLeader NotMember Timeout DiskFull Storage;
+    /// Of a backup, a snapshot, or a dry run of a migration.
+    StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage;
     /// Of a digest.
-    Digesting = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        BadRequest NotThere Busy Storage;
+    DigestErrors = BadRequest NotThere Busy Storage;
     /// Of a checkpoint.
-    Checkpointing = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        CheckpointBusy DiskFull Storage;
+    CheckpointErrors = CheckpointBusy DiskFull Storage;
     /// Of a removal of a member.
-    RemoveMember = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        BadRequest NoSuchMember Refused NotYet NoLeader NotMember CommandUnconfirmed;
-    /// Of an addition or a change of one.
-    ChangeMembers = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        BadRequest BodyTooSlow BodyTooLarge NotJson Compressed Refused NotYet NoLeader NotMember CommandUnconfirmed;
+    RemoveMemberErrors = BadRequest NoSuchMember Refused NotYet NoLeader NotMember CommandUnconfirmed;
+    /// Of adding or changing a member.
+    SetMemberErrors = BadRequest BodyTooSlow BodyTooLarge NotJson Compressed Refused NotYet NoLeader NotMember CommandUnconfirmed;
     /// Of a transfer of leadership.
-    Lead = HostNotAllowed TooManyConnections Unauthorized Forbidden Unavailable Overloaded
-        BadRequest BodyTooSlow BodyTooLarge NotJson Compressed NoSuchMember Refused NotYet NoLeader NotMember
+    TransferErrors = BadRequest BodyTooSlow BodyTooLarge NotJson Compressed NoSuchMember Refused NotYet NoLeader NotMember
         CommandUnconfirmed;
 }
 
-/// The answers that codes stand for, one for each status.
-fn described(codes: &[Code]) -> BTreeMap<String, RefOr<openapi::Response>> {
+/// Describes the error answers, one for each status.
+fn error_responses(common: &[Code], codes: &[Code]) -> BTreeMap<String, RefOr<openapi::Response>> {
     let mut by_status = BTreeMap::<StatusCode, Vec<String>>::new();
-    for code in codes {
+    for code in common.iter().chain(codes) {
         let line = format!("`{}`: {}", code.name(), code.meaning());
         by_status.entry(code.status()).or_default().push(line);
     }
-    let described = by_status.into_iter().map(|(status, lines)| {
+    let responses = by_status.into_iter().map(|(status, lines)| {
         let schema = Ref::from_schema_name(Failure::name());
         let content = ContentBuilder::new().schema(Some(schema)).build();
         let mut response = ResponseBuilder::new()
             .description(lines.join("\n\n"))
             .content("application/json", content);
-        if ApiError::asks_to_come_back(status) {
+        if ApiError::has_retry_after(status) {
             let seconds = ObjectBuilder::new().schema_type(Type::Integer).build();
             let header = HeaderBuilder::new().schema(Some(seconds));
             let header = header.description(Some("Seconds after which to try again"));
@@ -254,5 +258,5 @@ fn described(codes: &[Code]) -> BTreeMap<String, RefOr<openapi::Response>> {
         }
         (status.as_str().to_owned(), response.build().into())
     });
-    described.collect()
+    responses.collect()
 }

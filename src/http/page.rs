@@ -21,7 +21,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::error::ApiError;
-use super::openapi::Outer;
+use super::openapi::PublicErrors;
 use super::{AppState, Phase, answer};
 use crate::format::api::answers::Failure;
 
@@ -65,12 +65,12 @@ fn hash(text: &str) -> String {
     )
 }
 
-/// Where to go.
+/// The main paths of the API.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Index {
     /// `aspen-node`
     program: &'static str,
-    /// What this is to people.
+    /// A hint for people.
     message: &'static str,
     /// Paths that answer.
     see: [&'static str; 7],
@@ -92,12 +92,12 @@ const INDEX: Index = Index {
 
 /// The status page, for a browser; for others a list of paths.
 #[utoipa::path(get, path = "/", tag = "node", responses(
-    (status = 200, description = "The page where `Accept` names `text/html`, else where to go",
+    (status = 200, description = "The page if `Accept` names `text/html`, otherwise a list of paths",
         content((Index = "application/json"), (String = "text/html"))),
-    (status = 503, description = "The same page, which tells how far a migration is; or an error",
+    (status = 503, description = "The node does not serve: the same page, which shows the progress of a migration, or an error",
         content((Failure = "application/json"), (String = "text/html")),
         headers(("Retry-After" = u32, description = "Seconds after which to ask again"))),
-    Outer,
+    PublicErrors,
 ))]
 pub(super) async fn page(
     State(shared): State<AppState>,

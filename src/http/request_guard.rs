@@ -49,10 +49,10 @@ impl RequestGuard {
                 .iter()
                 .all(|host| host.as_deref().is_some_and(is_loopback))
         {
-            return Err(ApiError::host());
+            return Err(ApiError::host_not_allowed());
         }
-        if is_of_another_site(&hosts, request.headers()) {
-            return Err(ApiError::origin());
+        if is_cross_site(&hosts, request.headers()) {
+            return Err(ApiError::origin_not_allowed());
         }
         let path = request.uri().path();
         if self.over_the_limit && !PROBES.contains(&path) {
@@ -62,8 +62,8 @@ impl RequestGuard {
         // does not see the answer, but the node may read all its data to answer. Browsers send
         // `Sec-Fetch-Site` only to loopback and over TLS; elsewhere, `http.insecure` has allowed
         // all pages.
-        let of_page = request.headers().get("sec-fetch-site");
-        if path.starts_with("/admin") && of_page.is_some_and(|site| site == "cross-site") {
+        let fetch_site = request.headers().get("sec-fetch-site");
+        if path.starts_with("/admin") && fetch_site.is_some_and(|site| site == "cross-site") {
             let message =
                 "this request comes from a web page of another site; open the address directly";
             return Err(ApiError::new(Code::HostNotAllowed, message));
@@ -72,7 +72,7 @@ impl RequestGuard {
     }
 
     /// Sets the headers of every answer: no guessing of the type by browsers, and no caching.
-    pub(super) fn seal(&self, headers: &mut HeaderMap) {
+    pub(super) fn add_response_headers(&self, headers: &mut HeaderMap) {
         if self.over_the_limit {
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
@@ -92,12 +92,12 @@ fn hosts(target: &Uri, headers: &HeaderMap) -> Vec<Option<String>> {
     let target = target.authority().map(|host| Some(name(host)));
     target
         .into_iter()
-        .chain(named(headers, header::HOST.as_str()))
+        .chain(hosts_in_header(headers, header::HOST.as_str()))
         .collect()
 }
 
 /// The names of the hosts in all headers of one kind.
-fn named<'a>(
+fn hosts_in_header<'a>(
     headers: &'a HeaderMap,
     header: &str,
 ) -> impl Iterator<Item = Option<String>> + use<'a> {
@@ -109,7 +109,7 @@ fn named<'a>(
 
 /// Whether a browser sends this for a web page of another site. Such a page can post a form to any
 /// address that its reader can reach, and the browser adds the page's origin.
-fn is_of_another_site(hosts: &[Option<String>], headers: &HeaderMap) -> bool {
+fn is_cross_site(hosts: &[Option<String>], headers: &HeaderMap) -> bool {
     let mut origins = headers.get_all(header::ORIGIN).iter().map(|origin| {
         let text = origin.to_str().ok()?;
         let origin = text.parse::<Uri>().ok()?.into_parts().authority?;
@@ -118,7 +118,7 @@ fn is_of_another_site(hosts: &[Option<String>], headers: &HeaderMap) -> bool {
     origins.any(|origin| {
         let Some(origin) = origin else { return true };
         let is_own = |host: String| host == origin || is_loopback(&host) && is_loopback(&origin);
-        let forwarded = named(headers, FORWARDED_HOST);
+        let forwarded = hosts_in_header(headers, FORWARDED_HOST);
         !hosts.iter().cloned().chain(forwarded).flatten().any(is_own)
     })
 }
@@ -180,7 +180,7 @@ mod tests {
             if !forwarded.is_empty() {
                 headers.insert(FORWARDED_HOST, HeaderValue::from_static(forwarded));
             }
-            is_of_another_site(&hosts(&Uri::from_static("/"), &headers), &headers)
+            is_cross_site(&hosts(&Uri::from_static("/"), &headers), &headers)
         };
         for (own, origin, forwarded) in [
             ("localhost:8080", "http://localhost:8080", ""),
@@ -203,6 +203,6 @@ mod tests {
                 assert!(is_foreign(own, origin, ""), "{own} {origin}");
             }
         }
-        assert!(!is_of_another_site(&[], &HeaderMap::new()));
+        assert!(!is_cross_site(&[], &HeaderMap::new()));
     }
 }

@@ -39,9 +39,9 @@ use crate::telemetry::log_limit::RateLimit;
 use crate::telemetry::{counters, events};
 
 /// The pauses after accepting has failed, first and longest.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 /// Connections over the limit that are open at a time.
-const MAX_OVER: usize = 64;
+const MAX_OVER_LIMIT: usize = 64;
 /// How often to log that connections are rejected, or cannot be accepted.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -50,32 +50,32 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// closed. The caller must limit how long requests may take.
 ///
 /// # Errors
-/// When the listener fails for good.
+/// When the listener fails permanently.
 pub(super) async fn serve(
     listener: TcpListener,
     router: Router,
     access: Access,
-    times: Timeouts,
+    timeouts: Timeouts,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let guard = Arc::new(RequestGuard::new(listener.local_addr()?, access.clone()));
     // Each connection holds a receiver. So the sender counts the connections, signals them to stop,
     // and detects when the last one has closed.
     let (connections, _) = watch::channel(false);
-    let mut full = Full::new(&listener, &router, &access, times)?;
-    let mut shortage = RateLimit::new(LOG_INTERVAL);
-    let room = limits::connections_that_fit();
+    let mut over_limit = OverLimit::new(&listener, &router, &access, timeouts)?;
+    let mut accept_log_limit = RateLimit::new(LOG_INTERVAL);
+    let descriptor_limit = limits::connections_that_fit();
     let mut stop = pin!(stop);
     loop {
         let stream = tokio::select! {
             biased;
             () = &mut stop => break,
-            accepted = accept(|| listener.accept(), &mut shortage) => accepted?,
+            accepted = accept(|| listener.accept(), &mut accept_log_limit) => accepted?,
         };
-        let most = access.max_connections().min(room);
-        counters::CONNECTION_LIMIT.set(most as u64);
-        if connections.receiver_count() >= most {
-            full.answer_once(stream, most);
+        let limit = access.max_connections().min(descriptor_limit);
+        counters::CONNECTION_LIMIT.set(limit as u64);
+        if connections.receiver_count() >= limit {
+            over_limit.answer_once(stream, limit);
             // A connection that was closed for this one frees its descriptor only when its task runs.
             yield_now().await;
             continue;
@@ -83,10 +83,10 @@ pub(super) async fn serve(
         let (router, guard, access) = (router.clone(), Arc::clone(&guard), access.clone());
         let stopping = connections.subscribe();
         tokio::spawn(async move {
-            let _open = counters::CONNECTIONS.held();
+            let _open = counters::CONNECTIONS.inc_guard();
             // Kept to the end: this receiver counts the connection.
             let mut counted = stopping;
-            serve_one(stream, router, guard, &access, times, &mut counted).await;
+            serve_one(stream, router, guard, &access, timeouts, &mut counted).await;
         });
     }
     drop(listener);
@@ -100,21 +100,21 @@ async fn serve_one(
     router: Router,
     guard: Arc<RequestGuard>,
     access: &Access,
-    times: Timeouts,
+    timeouts: Timeouts,
     stopping: &mut watch::Receiver<bool>,
 ) {
-    prepare(&stream, times);
+    set_socket_options(&stream, timeouts);
     let mut stop = pin!(async {
         // The sender is gone only when the server is.
         let _ = stopping.wait_for(|stop| *stop).await;
     });
     let Some(tls) = access.tls() else {
-        return drive(stream, router, guard, times, stop).await;
+        return drive(stream, router, guard, timeouts, stop).await;
     };
     let handshake = tls.acceptor().accept(stream);
     let stream = tokio::select! {
         () = &mut stop => return,
-        done = timeout(times.head, handshake) => match done {
+        done = timeout(timeouts.head, handshake) => match done {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
                 counters::HANDSHAKES_FAILED.inc();
@@ -126,15 +126,15 @@ async fn serve_one(
             }
         },
     };
-    drive(stream, router, guard, times, stop).await;
+    drive(stream, router, guard, timeouts, stop).await;
 }
 
 /// Sets options of a socket. If that fails the connection is gone, which its first use shows.
-fn prepare(stream: &TcpStream, times: Timeouts) {
+fn set_socket_options(stream: &TcpStream, timeouts: Timeouts) {
     let _ = stream.set_nodelay(true);
     // After a close, the kernel still sends the remaining data. This option limits for how long.
-    let give_up = u32::try_from(2 * times.stall.as_millis()).unwrap_or(u32::MAX);
-    let _ = setsockopt(stream, sockopt::TcpUserTimeout, &give_up);
+    let user_timeout = u32::try_from(2 * timeouts.stall.as_millis()).unwrap_or(u32::MAX);
+    let _ = setsockopt(stream, sockopt::TcpUserTimeout, &user_timeout);
 }
 
 /// Returns the next connection from `next`, and retries after errors that are not permanent.
@@ -142,7 +142,7 @@ async fn accept<F>(next: impl Fn() -> F, rate_limit: &mut RateLimit) -> io::Resu
 where
     F: Future<Output = io::Result<(TcpStream, std::net::SocketAddr)>>,
 {
-    let mut pause = PAUSES.0;
+    let mut pause = BACKOFF.0;
     loop {
         let error = match next().await {
             Ok((stream, _)) => return Ok(stream),
@@ -160,7 +160,7 @@ where
             _ if rate_limit.allow().is_none() => {}
             Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOBUFS | Errno::ENOMEM) => tracing::warn!(
                 MESSAGE_ID = events::DESCRIPTORS_EXHAUSTED,
-                "No connection can be accepted: {error}; they wait until others end. \
+                "No connection can be accepted: {error}; new connections wait until others close. \
                  Raise the limit of open files (LimitNOFILE=), or lower http.max_connections"
             ),
             // It may be the fault of one connection (see accept(2)), or happen to all.
@@ -170,12 +170,12 @@ where
             ),
         }
         sleep(pause).await;
-        pause = (2 * pause).min(PAUSES.1);
+        pause = (2 * pause).min(BACKOFF.1);
     }
 }
 
 /// Gives each connection over the limit one answer, and logs a rate-limited warning.
-struct Full {
+struct OverLimit {
     log_limit: RateLimit,
     count: u64,
     /// The tasks of these connections, the oldest first.
@@ -183,15 +183,15 @@ struct Full {
     guard: Arc<RequestGuard>,
     router: Router,
     access: Access,
-    times: Timeouts,
+    timeouts: Timeouts,
 }
 
-impl Full {
+impl OverLimit {
     fn new(
         listener: &TcpListener,
         router: &Router,
         access: &Access,
-        times: Timeouts,
+        timeouts: Timeouts,
     ) -> io::Result<Self> {
         let guard = RequestGuard::over_the_limit(listener.local_addr()?, access.clone());
         Ok(Self {
@@ -202,39 +202,39 @@ impl Full {
             router: router.clone(),
             access: access.clone(),
             // Short limits: a client that has a request sends it at once.
-            times: Timeouts {
-                head: times.linger,
-                stall: times.linger,
-                ..times
+            timeouts: Timeouts {
+                head: timeouts.linger,
+                stall: timeouts.linger,
+                ..timeouts
             },
         })
     }
 
-    fn answer_once(&mut self, stream: TcpStream, most: usize) {
+    fn answer_once(&mut self, stream: TcpStream, limit: usize) {
         self.count += 1;
         if self.log_limit.allow().is_some() {
             tracing::warn!(
                 MESSAGE_ID = events::CONNECTIONS_EXHAUSTED,
-                ASPEN_CONNECTIONS = most,
-                "There are {most} connections and no more are taken; {} turned away so far. \
+                ASPEN_CONNECTIONS = limit,
+                "There are {limit} connections and no more are taken; {} turned away so far. \
                  Find out who opens so many, or raise http.max_connections \
                  (and LimitNOFILE= where that allows no more)",
                 self.count
             );
         }
         self.open.retain(|task| !task.is_finished());
-        if self.open.len() >= MAX_OVER
+        if self.open.len() >= MAX_OVER_LIMIT
             && let Some(oldest) = self.open.pop_front()
         {
             oldest.abort();
             Code::TooManyConnections.count();
         }
         let (router, guard) = (self.router.clone(), Arc::clone(&self.guard));
-        let (access, times) = (self.access.clone(), self.times);
+        let (access, timeouts) = (self.access.clone(), self.timeouts);
         let task = tokio::spawn(async move {
             // A server stop does not wait for this connection.
             let (_serving, mut stopping) = watch::channel(false);
-            serve_one(stream, router, guard, &access, times, &mut stopping).await;
+            serve_one(stream, router, guard, &access, timeouts, &mut stopping).await;
         });
         self.open.push_back(task.abort_handle());
     }

@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 
 use super::error::ApiError;
-use super::openapi::Inner;
+use super::openapi::CommonErrors;
 use super::{AppState, answer};
 use crate::format::api::answers;
 use crate::format::rfc3339;
@@ -15,7 +15,7 @@ use crate::telemetry::recent::{RecentEvent, recent};
 
 /// The state of this node, and what it knows of the others.
 #[utoipa::path(get, path = "/status", tag = "node",
-    responses((status = 200, description = "The state of this node", body = answers::Status), Inner))]
+    responses((status = 200, description = "The state of this node", body = answers::Status), CommonErrors))]
 pub(super) async fn status(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let status = shared.status().await?;
     let seconds = shared.uptime().as_secs_f64();

@@ -67,7 +67,7 @@ pub(super) fn status() -> Status {
         locked: None,
         stalled: None,
         difference: None,
-        unreached: Vec::new(),
+        peer_errors: Vec::new(),
         recovery: None,
         failed: None,
     }

@@ -52,7 +52,7 @@ fn read(
     key: &Path,
     now: SystemTime,
 ) -> Result<(Arc<ServerConfig>, Vec<String>), TlsError> {
-    let own = certificate::own(certificate, key, NAMES, now)?;
+    let own = certificate::read_own(certificate, key, NAMES, now)?;
     let unusable = |source| TlsError::Unusable {
         certificate: certificate.to_owned(),
         key: key.to_owned(),
@@ -66,8 +66,8 @@ fn read(
         .with_single_cert(own.chain, own.key)
         .map_err(unusable)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    counters::CERTIFICATE_EXPIRY.set(own.ends);
-    Ok((Arc::new(config), own.doubts))
+    counters::CERTIFICATE_EXPIRY.set(own.expiry);
+    Ok((Arc::new(config), own.warnings))
 }
 
 #[cfg(test)]

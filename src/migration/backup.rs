@@ -32,26 +32,26 @@ pub struct Backup {
     pub path: PathBuf,
     /// Whether this run made it; if not, this run found an earlier backup.
     pub new: bool,
-    held: Arc<ExaminedFile>,
+    handle: Arc<ExaminedFile>,
 }
 
 impl Backup {
     /// Whether the path still names the same file that was made or found.
     #[must_use]
-    pub fn is_there(&self) -> bool {
-        self.held.is_at(&self.path).unwrap_or(false)
+    pub fn is_present(&self) -> bool {
+        self.handle.is_at(&self.path).unwrap_or(false)
     }
 
-    /// Its path, while it is there.
-    pub(super) fn still_at(&self) -> Option<&Path> {
-        self.is_there().then_some(&self.path)
+    /// Its path, if that still names the backup.
+    pub(super) fn path_if_present(&self) -> Option<&Path> {
+        self.is_present().then_some(&self.path)
     }
 
     /// Whether `original` still has its name and all content of the backup. If not, the backup is
     /// all that remains of the original.
     pub(super) fn is_redundant(&self, original: &Original) -> bool {
-        let is_link = self.held.is_same(original.held());
-        original.has_its_name().unwrap_or(false) && (is_link || original.check_content().is_ok())
+        let is_link = self.handle.is_same(original.handle());
+        original.is_at_its_path().unwrap_or(false) && (is_link || original.check_content().is_ok())
     }
 
     /// Removes it, if it is still there.
@@ -59,7 +59,7 @@ impl Backup {
     /// # Errors
     /// When it cannot be removed.
     pub fn discard(&self) -> Result<(), DurableError> {
-        if self.is_there() {
+        if self.is_present() {
             durable::remove(&self.path)?;
             durable::fsync_parent(&self.path)?;
         }
@@ -70,30 +70,31 @@ impl Backup {
 /// Opens and identifies the redb file at `path`. A symbolic link does not count.
 pub(super) fn identify_redb(path: &Path) -> Option<(ExaminedFile, Identity)> {
     let (file, identity) = identify(path).ok()?;
-    let held = ExaminedFile::new(file).ok()?;
+    let handle = ExaminedFile::new(file).ok()?;
     let is_redb = identity.kind == Kind::Redb;
-    (is_redb && held.is_at(path).ok()?).then_some((held, identity))
+    (is_redb && handle.is_at(path).ok()?).then_some((handle, identity))
 }
 
 /// Finds a backup of `source` whose header matches `fingerprint`.
 #[must_use]
-pub fn of(source: &Path, fingerprint: &str) -> Option<PathBuf> {
+pub fn with_fingerprint(source: &Path, fingerprint: &str) -> Option<PathBuf> {
     let mut backups = list(source).ok()?.into_iter().map(|(_, path)| path);
     backups
         .find(|path| identify_redb(path).is_some_and(|(_, found)| found.fingerprint == fingerprint))
 }
 
-/// Whether `leftover` is a file that an interrupted run displaced from `path` with the copy of another
-/// file. That happens if another program had just renamed it into place. Such a file has no backup.
+/// Whether `leftover` is another program's file: that program renamed it to `path` just before an
+/// interrupted run exchanged `path` with its copy. Such a file has no backup.
 #[must_use]
 pub(super) fn was_displaced(path: &Path, leftover: &Path) -> bool {
-    let (Some((_, left)), Some((_, named))) = (identify_redb(leftover), identify_redb(path)) else {
+    let (Some((_, old)), Some((_, current))) = (identify_redb(leftover), identify_redb(path))
+    else {
         return false;
     };
     // If `path` still names a legacy file, no file has been displaced yet.
-    !named.is_legacy()
-        && left.fingerprint != named.fingerprint
-        && of(path, &left.fingerprint).is_none()
+    !current.is_legacy()
+        && old.fingerprint != current.fingerprint
+        && with_fingerprint(path, &old.fingerprint).is_none()
 }
 
 /// The time stamp in a backup's name; `None` for other files.
@@ -127,8 +128,7 @@ pub fn list(source: &Path) -> Result<Vec<(OffsetDateTime, PathBuf)>, BackupError
 }
 
 /// A free name for a backup made at `at`.
-pub(super) fn free_name(source: &Path, at: OffsetDateTime) -> PathBuf {
-    let mut at = at;
+pub(super) fn free_name(source: &Path, mut at: OffsetDateTime) -> PathBuf {
     loop {
         let stamp = at
             .format(STAMP)
@@ -144,18 +144,18 @@ pub(super) fn free_name(source: &Path, at: OffsetDateTime) -> PathBuf {
 
 /// Bytes of a file on disk, holes not counted.
 #[must_use]
-pub fn bytes_needed(metadata: &Metadata) -> u64 {
+pub fn allocated_bytes(metadata: &Metadata) -> u64 {
     (metadata.blocks() * 512).min(metadata.len())
 }
 
 /// Bytes that a new backup of `source` will take on disk. A copy counts in full: a reflink needs no
 /// space, but the file system may refuse it.
 #[must_use]
-pub fn bytes_of_new(kind: Option<BackupKind>, source: &Path, metadata: &Metadata) -> u64 {
+pub fn estimate_bytes(kind: Option<BackupKind>, source: &Path, metadata: &Metadata) -> u64 {
     match kind {
         None | Some(BackupKind::Link) => 0,
         Some(BackupKind::Auto) if can_be_linked(source, metadata) => 0,
-        Some(BackupKind::Auto | BackupKind::Copy) => bytes_needed(metadata),
+        Some(BackupKind::Auto | BackupKind::Copy) => allocated_bytes(metadata),
     }
 }
 
@@ -175,19 +175,19 @@ fn can_be_linked(source: &Path, metadata: &Metadata) -> bool {
 /// Makes the backup of `original`, or finds one that an earlier run or the operator made. An
 /// existing backup counts only after a byte-by-byte comparison.
 ///
-/// `halt` is set when the migration has failed elsewhere.
+/// `cancelled` is set when the migration has failed elsewhere.
 ///
 /// # Errors
-/// When it cannot be made; nothing half-made is left then.
+/// When it cannot be made; no partial file is left then.
 pub fn make(
     original: &Original,
     kind: BackupKind,
     at: OffsetDateTime,
     control: &Control<'_>,
-    halt: &AtomicBool,
+    cancelled: &AtomicBool,
 ) -> Result<Backup, BackupError> {
-    let stopped = || control.stopped() || halt.load(Ordering::Relaxed);
-    let length = original.held().file().metadata();
+    let stopped = || control.stopped() || cancelled.load(Ordering::Relaxed);
+    let length = original.handle().file().metadata();
     control.observer.work(
         Phase::Backup,
         0,
@@ -198,14 +198,14 @@ pub fn make(
             return Ok(backup);
         }
         let path = free_name(original.path(), at);
-        let held = Arc::new(match kind {
+        let handle = Arc::new(match kind {
             BackupKind::Link => link(original, &path)?,
             _ => copy(original, kind, &path, control, &stopped)?,
         });
         let backup = Backup {
             path,
             new: true,
-            held,
+            handle,
         };
         if let Err(error) = durable::fsync_parent(&backup.path) {
             let _ = backup.discard();
@@ -226,12 +226,12 @@ pub fn make(
 /// Makes `path` a hard link to the original. From now on, nothing may write to the file until its
 /// first name is removed.
 fn link(original: &Original, path: &Path) -> Result<ExaminedFile, BackupError> {
-    let file = original.held().file();
+    let file = original.handle().file();
     // The file may have been put there a moment ago, and not be durable yet.
     durable::fsync(file, path)?;
-    let held = hold(path, file.try_clone())?;
-    held.link(path)?;
-    Ok(held)
+    let handle = into_handle(path, file.try_clone())?;
+    handle.link(path)?;
+    Ok(handle)
 }
 
 /// Copies the original. If `kind` is `Auto` and a reflink fails, tries a hard link first.
@@ -244,7 +244,7 @@ fn copy(
 ) -> Result<ExaminedFile, BackupError> {
     let (temporary, file) = (
         names::temporary_backup(original.path()),
-        original.held().file(),
+        original.handle().file(),
     );
     durable::remove(&temporary)?;
     let target = durable::create_new(&temporary)?;
@@ -277,12 +277,12 @@ fn copy(
         durable::remove(&temporary)?;
     }
     made?;
-    hold(path, Ok(target))
+    into_handle(path, Ok(target))
 }
 
-fn hold(path: &Path, file: io::Result<File>) -> Result<ExaminedFile, BackupError> {
-    let held = file.and_then(ExaminedFile::new);
-    held.map_err(|source| BackupError::Read {
+fn into_handle(path: &Path, file: io::Result<File>) -> Result<ExaminedFile, BackupError> {
+    let handle = file.and_then(ExaminedFile::new);
+    handle.map_err(|source| BackupError::Read {
         path: path.to_owned(),
         source,
     })
@@ -298,23 +298,23 @@ pub(crate) fn find(
     stopped: &dyn Fn() -> bool,
 ) -> Result<Option<Backup>, BackupError> {
     for (_, path) in list(original.path())? {
-        let Some((held, identity)) = identify_redb(&path) else {
+        let Some((handle, identity)) = identify_redb(&path) else {
             continue;
         };
         if identity.fingerprint != original.fingerprint() {
             continue;
         }
-        let same = same_bytes(original.held(), &held, control, stopped);
+        let same = same_bytes(original.handle(), &handle, control, stopped);
         if stopped() {
             return Err(BackupError::Stopped);
         }
         // An unreadable file does not count as a backup.
         if same.unwrap_or(false) {
             // A manual copy and its directory entry may not be durable yet.
-            durable::fsync(held.file(), &path)?;
+            durable::fsync(handle.file(), &path)?;
             durable::fsync_parent(&path)?;
-            let (new, held) = (false, Arc::new(held));
-            return Ok(Some(Backup { path, new, held }));
+            let (new, handle) = (false, Arc::new(handle));
+            return Ok(Some(Backup { path, new, handle }));
         }
     }
     Ok(None)
@@ -328,7 +328,7 @@ fn same_bytes(
 ) -> io::Result<bool> {
     if a.is_same(b) {
         // A hard link outlives the first name; a bind mount of the file does not.
-        return Ok(a.names()? > 1);
+        return Ok(a.link_count()? > 1);
     }
     let (a, b) = (a.file(), b.file());
     let length = a.metadata()?.len();
@@ -342,13 +342,13 @@ fn same_bytes(
         if stopped() {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        let now = usize::try_from((length - at).min(step as u64)).map_err(io::Error::other)?;
-        a.read_exact_at(&mut left[..now], at)?;
-        b.read_exact_at(&mut right[..now], at)?;
-        if left[..now] != right[..now] {
+        let len = usize::try_from((length - at).min(step as u64)).map_err(io::Error::other)?;
+        a.read_exact_at(&mut left[..len], at)?;
+        b.read_exact_at(&mut right[..len], at)?;
+        if left[..len] != right[..len] {
             return Ok(false);
         }
-        at += now as u64;
+        at += len as u64;
         control.observer.work(Phase::Backup, at, length);
     }
     Ok(true)
@@ -400,9 +400,9 @@ mod tests {
         let source = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&source, [1; 8192]).unwrap();
         let metadata = source.path().metadata().unwrap();
-        let needed = |kind| bytes_of_new(Some(kind), source.path(), &metadata);
+        let needed = |kind| estimate_bytes(Some(kind), source.path(), &metadata);
         assert_eq!(needed(BackupKind::Auto), 0);
-        assert_eq!(needed(BackupKind::Copy), bytes_needed(&metadata));
+        assert_eq!(needed(BackupKind::Copy), allocated_bytes(&metadata));
     }
 
     #[test]
@@ -413,8 +413,8 @@ mod tests {
         let needed = |mode| {
             std::fs::set_permissions(&source, Permissions::from_mode(mode)).unwrap();
             let about = source.path().metadata().unwrap();
-            let estimate = || bytes_of_new(Some(BackupKind::Auto), source.path(), &about);
-            unprivileged(USER, estimate).map(|bytes| (bytes, bytes_needed(&about)))
+            let estimate = || estimate_bytes(Some(BackupKind::Auto), source.path(), &about);
+            unprivileged(USER, estimate).map(|bytes| (bytes, allocated_bytes(&about)))
         };
         for (mode, is_linked) in [(0o644, false), (0o622, false), (0o666, true)] {
             let Some((bytes, of_copy)) = needed(mode) else {

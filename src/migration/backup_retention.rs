@@ -8,8 +8,8 @@ use super::backup::{identify_redb, list};
 use super::step_error::BackupError;
 use crate::fs::durable;
 
-/// No backup is removed before it is this old by its name: the guide's advice of 7 days, and one
-/// more, since the names of backups made by hand are in local time.
+/// The minimum age of a backup that is removed, by the time stamp in its name. The guide advises
+/// 7 days; one day is added because the names of manual backups are in local time.
 pub const KEEP_AT_LEAST: Duration = Duration::days(8);
 
 /// Removes all but the `keep` newest backups of `source`. Never removes a backup that is younger

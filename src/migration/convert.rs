@@ -6,10 +6,10 @@
 //! 4. Copy into a temporary file beside the target.
 //! 5. Verify the copy.
 //! 6. Write the record into it, fsync it.
-//! 7. Only once the backup is durable: hand it over as [`Converted`], to be published.
+//! 7. Only once the backup is durable: return the copy as [`Converted`], to be published.
 //!
 //! Safe to fail at any point: until [`Converted::publish`] renames, every file
-//! of this run is temporary or a redundant backup, and is removed on the way out.
+//! of this run is temporary or a redundant backup, and is removed on failure.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use std::time::Instant;
 use super::MigrationError;
 use super::backup::{self, Backup};
 use super::examined_source::Original;
-use super::history::{self, Begun, CopyDetails, Record, Seconds, Verified};
-use super::preflight::{self, PlannedWrites, Problem, Problems, Room};
+use super::history::{self, CopyDetails, Record, RunInfo, Seconds, Verified};
+use super::preflight::{self, FreeSpace, PlannedWrites, Problem, Problems};
 use super::progress::{Control, Event, Phase};
 use super::redb_progress;
 use super::temporary::Temporary;
@@ -51,11 +51,11 @@ pub struct Conversion<'a> {
     /// How the copy is verified.
     pub verify: Verified,
     /// Bytes that will be written in addition to the backup and the copy.
-    pub besides: u64,
+    pub extra_bytes: u64,
     /// Files that are renamed, removed or replaced once the copy is published.
     pub retires: &'a [PathBuf],
     /// The program that began the conversion, and when.
-    pub begun: &'a Begun,
+    pub run_info: &'a RunInfo,
 }
 
 impl<'a> Conversion<'a> {
@@ -64,7 +64,7 @@ impl<'a> Conversion<'a> {
             target: self.target,
             kind: self.target_kind,
             backup: self.backup,
-            besides: self.besides,
+            extra_bytes: self.extra_bytes,
             retires: self.retires,
         }
     }
@@ -124,7 +124,7 @@ impl Unpublished {
         let replaced = replace.then_some(&*self.original);
         self.temporary.publish(target, replaced)?;
         if let Err(error) = durable::fsync_parent(target) {
-            if !replace && self.original.has_its_name()? {
+            if !replace && self.original.is_at_its_path()? {
                 // The source is still there, so the copy can be removed.
                 let _ = durable::remove(target);
             }
@@ -144,7 +144,7 @@ impl Unpublished {
     fn check(&self) -> Result<(), MigrationError> {
         match &self.backup {
             None => self.original.check_content(),
-            Some(NewBackup { backup, .. }) if !backup.is_there() => {
+            Some(NewBackup { backup, .. }) if !backup.is_present() => {
                 Err(MigrationError::Replaced(backup.path.clone()))
             }
             Some(_) => self.original.check(),
@@ -206,8 +206,8 @@ pub fn convert(
         converted.map_err(|error| original.explain(error, retired))
     })();
     converted.map_err(|error| {
-        let needed = preflight::upper_bound(request.source, request.backup) + request.besides;
-        error.seen_from(request.target, needed)
+        let needed = preflight::upper_bound(request.source, request.backup) + request.extra_bytes;
+        error.normalize(request.target, needed)
     })
 }
 
@@ -217,49 +217,49 @@ fn run(
     original: &Arc<Original>,
     control: &Control<'_>,
 ) -> Result<Converted, MigrationError> {
-    let wanted = request.planned_writes();
+    let planned = request.planned_writes();
     source.sort_in(durable::parent(request.target));
-    let (room, mut problems) = preflight::check(&source, wanted)?;
+    let (space, mut problems) = preflight::check(&source, planned)?;
 
     let mut seconds = Seconds::default();
-    let halt = AtomicBool::new(false);
+    let cancelled = AtomicBool::new(false);
     let make_backup = || {
-        let make = |kind| backup::make(original, kind, request.begun.at(), control, &halt);
+        let make = |kind| backup::make(original, kind, request.run_info.at(), control, &cancelled);
         let made = request.backup.map(make).transpose();
         made.map(|backup| backup.map(|backup| NewBackup::new(backup, original, control)))
     };
-    let checked = Instant::now();
+    let check_started = Instant::now();
     // If there is one problem, find all of them, so that the operator can solve them together.
-    let tight = room == Room::Tight || !problems.is_empty();
+    let tight = space == FreeSpace::Tight || !problems.is_empty();
     if tight {
         redb_progress::check(&mut source, FileRole::StateMachine, control)?;
-        problems.extend(preflight::measured(&mut source, wanted)?);
-        refuse(problems)?;
-        seconds.check = checked.elapsed().as_secs_f64();
+        problems.extend(preflight::check_rows(&mut source, planned)?);
+        fail_on_problems(problems)?;
+        seconds.check = check_started.elapsed().as_secs_f64();
     }
     std::thread::scope(|scope| {
         let backup = threads::start_in(scope, "backup", make_backup).map_err(SourceError::from)?;
         let copied = (|| {
-            let failed = SetOnDrop(&halt);
+            let cancel_on_failure = SetOnDrop(&cancelled);
             if !tight {
                 redb_progress::check(&mut source, FileRole::StateMachine, control)?;
-                seconds.check = checked.elapsed().as_secs_f64();
+                seconds.check = check_started.elapsed().as_secs_f64();
                 if request.target_kind == Kind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES)
                 {
-                    refuse(preflight::measured(&mut source, wanted)?)?;
+                    fail_on_problems(preflight::check_rows(&mut source, planned)?)?;
                 }
             }
             copy_and_verify(&mut source, request, &mut seconds, control)
-                .inspect(|_| std::mem::forget(failed))
+                .inspect(|_| std::mem::forget(cancel_on_failure))
         })();
-        let waiting = Instant::now();
+        let wait_started = Instant::now();
         let backup = backup
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        seconds.backup = waiting.elapsed().as_secs_f64();
+        seconds.backup = wait_started.elapsed().as_secs_f64();
         let (temporary, read, metadata) = copied?;
         let backup = backup?;
-        let record = request.begun.record(&CopyDetails {
+        let record = request.run_info.record(&CopyDetails {
             source: request.source,
             identity: source.identity(),
             target: request.target,
@@ -293,22 +293,22 @@ fn run(
 /// that [`convert`] would find before it copies.
 ///
 /// # Errors
-/// When anything would be in the way.
+/// When a problem would prevent the conversion.
 pub fn survey(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
     let surveyed = (|| {
         control.observer.event(&Event::Opening);
         let mut source = redb_progress::open(request.source, control)?;
-        let wanted = request.planned_writes();
-        let (_, mut problems) = preflight::check(&source, wanted)?;
+        let planned = request.planned_writes();
+        let (_, mut problems) = preflight::check(&source, planned)?;
         redb_progress::check(&mut source, FileRole::StateMachine, control)?;
-        problems.extend(preflight::measured(&mut source, wanted)?);
-        refuse(problems)?;
+        problems.extend(preflight::check_rows(&mut source, planned)?);
+        fail_on_problems(problems)?;
         let rows = source.rows()?;
         control.observer.event(&Event::Counted(rows));
         let metadata = source.metadata()?;
         source.require_unchanged()?;
         control.observer.event(&Event::Metadata(&metadata));
-        Ok(request.begun.record(&CopyDetails {
+        Ok(request.run_info.record(&CopyDetails {
             source: request.source,
             identity: source.identity(),
             target: request.target,
@@ -321,10 +321,10 @@ pub fn survey(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record,
             seconds: Seconds::default(),
         }))
     })();
-    surveyed.map_err(|error: MigrationError| error.seen_from(request.target, 0))
+    surveyed.map_err(|error: MigrationError| error.normalize(request.target, 0))
 }
 
-pub(super) fn refuse(problems: Vec<Problem>) -> Result<(), MigrationError> {
+pub(super) fn fail_on_problems(problems: Vec<Problem>) -> Result<(), MigrationError> {
     if problems.is_empty() {
         return Ok(());
     }
@@ -345,22 +345,22 @@ fn copy_and_verify(
     observer.event(&Event::Creating);
     observer.work(Phase::Copy, 0, rows);
     observer.event(&Event::Copying);
-    let copying = Instant::now();
+    let copy_started = Instant::now();
     let (temporary, read) = copy(source, rows, &metadata, request, control)?;
     let (wanted, found) = (rows, read.rows_digest.rows);
     if found != wanted {
         return Err(TargetError::Count { wanted, found }.into());
     }
-    let held = metadata.contents(read.rows_digest, read.idempotency_digest);
-    metadata.require_same(request.source, &held)?;
+    let contents = metadata.contents(read.rows_digest, read.idempotency_digest);
+    metadata.require_intact_backup(request.source, &contents)?;
     temporary.lock()?;
     // Most of the data is being written back already; the rest follows during verification.
     durable::start_writeback(temporary.file(), 0, 0);
-    seconds.copy = copying.elapsed().as_secs_f64();
+    seconds.copy = copy_started.elapsed().as_secs_f64();
     observer.event(&Event::Finished(Phase::Copy));
     observer.event(&Event::Copied(read.rows_digest));
 
-    let verifying = Instant::now();
+    let verify_started = Instant::now();
     observer.work(Phase::Verify, 0, rows);
     observer.event(&Event::Verifying(request.verify != Verified::None));
     let expected = Expected {
@@ -378,7 +378,7 @@ fn copy_and_verify(
     }
     temporary.lock()?;
     source.require_unchanged()?;
-    seconds.verify = verifying.elapsed().as_secs_f64();
+    seconds.verify = verify_started.elapsed().as_secs_f64();
     Ok((temporary, read, metadata))
 }
 
@@ -398,10 +398,11 @@ pub(super) fn copy(
             control.observer.event(&event);
         }
         let temporary = Temporary::create(request.target)?;
-        temporary.give_to_owner_of(source.path(), source.file());
+        temporary.adopt_owner_of(source.path(), source.file());
         control.observer.work(Phase::Copy, 0, rows);
         let (path, file, stop) = (temporary.path(), temporary.file(), &control.stop);
-        let copied = copy_rows::stream(source, rows, &control.of_copy(), |feed| {
+        let copy_control = control.copy_control();
+        let copied = copy_rows::stream(source, rows, &copy_control, |feed| {
             match request.target_kind {
                 Kind::Sqlite => writer::sqlite::build(path, feed, metadata, stop),
                 _ if request.for_legacy => writer::legacy::build(path, file, feed, metadata, stop),
@@ -424,7 +425,7 @@ fn verify(
     sample: Option<&[SampledRow]>,
     control: &Control<'_>,
 ) -> Result<(), TargetError> {
-    let (path, file, control) = (copy.path(), copy.file(), &control.of_copy());
+    let (path, file, control) = (copy.path(), copy.file(), &control.copy_control());
     match (request.target_kind, sample) {
         _ if request.verify == Verified::None => Ok(()),
         _ if request.for_legacy => writer::legacy::verify(path, file, expected, control),

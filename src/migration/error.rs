@@ -18,7 +18,7 @@ use crate::statefile::writer::TargetError;
 #[derive(Debug, thiserror::Error)]
 #[error("{explanation}")]
 pub struct Refused {
-    /// Why.
+    /// The reason.
     pub refusal: Refusal,
     pub(super) explanation: String,
 }
@@ -38,7 +38,7 @@ impl Refused {
 }
 
 /// Why a migration ended. Unless the variant says otherwise, source and
-/// configuration are as they were and nothing half-made is left.
+/// configuration are unchanged and no partial file is left.
 #[derive(Debug, thiserror::Error)]
 pub enum MigrationError {
     /// A stop was requested; the next start begins again.
@@ -53,8 +53,8 @@ pub enum MigrationError {
     /// A person must decide.
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// Something would certainly fail.
-    #[error("the migration was not begun: {0}")]
+    /// The preflight found problems.
+    #[error("the migration was not started: {0}")]
     Preflight(Problems),
     /// A SQLite companion file appeared beside the target while the copy was made.
     #[error("{0}")]
@@ -63,7 +63,7 @@ pub enum MigrationError {
     #[error(
         "no room in {}: {why}{}; {}, then try again",
         dir.display(),
-        bytes(*why, *needed, *found),
+        space_details(*why, *needed, *found),
         why.cure()
     )]
     DiskFull {
@@ -80,8 +80,8 @@ pub enum MigrationError {
     },
     /// Another program replaced the file, or wrote to it.
     #[error(
-        "{} was replaced or changed by another program during the migration; what is there now was \
-         left as it is: start again to go on with it",
+        "{} was replaced or changed by another program during the migration; the file was left as it \
+         is: start again to continue with its current content",
         .0.display()
     )]
     Replaced(PathBuf),
@@ -94,7 +94,7 @@ pub enum MigrationError {
     /// The legacy Raft log cannot be taken over.
     #[error(transparent)]
     RaftLog(#[from] RaftLogError),
-    /// The legacy release would lose something.
+    /// The legacy release would lose data.
     #[error(transparent)]
     ForLegacy(#[from] ForLegacyError),
     /// The backup failed.
@@ -190,11 +190,11 @@ impl MigrationError {
     /// Normalizes the error for callers: a stop in any step becomes `Stopped`, and lack of space
     /// becomes `DiskFull`, with the bytes `needed` for `target`.
     #[must_use]
-    pub(crate) fn seen_from(self, target: &Path, needed: u64) -> Self {
+    pub(crate) fn normalize(self, target: &Path, needed: u64) -> Self {
         if self.is_stop() {
             return Self::Stopped;
         }
-        let Some(why) = self.no_room() else {
+        let Some(why) = self.exhausted_resource() else {
             return self;
         };
         let dir = durable::parent(target).to_owned();
@@ -208,7 +208,7 @@ impl MigrationError {
         }
     }
 
-    fn no_room(&self) -> Option<Exhausted> {
+    fn exhausted_resource(&self) -> Option<Exhausted> {
         use std::error::Error as _;
         let mut next: Option<&(dyn std::error::Error + 'static)> = self.source();
         // `transparent` variants show their inner error's source; start at the inner error itself.
@@ -223,9 +223,9 @@ impl MigrationError {
                 _ => error.downcast_ref::<std::io::Error>(),
             };
             let failure = error.downcast_ref::<rusqlite::Error>();
-            let of_sqlite = failure.is_some_and(sqlite::is_full);
-            let why = io.and_then(Exhausted::of).filter(|why| why.is_room());
-            if let Some(why) = why.or(of_sqlite.then(Exhausted::last_of_sqlite)) {
+            let sqlite_is_full = failure.is_some_and(sqlite::is_full);
+            let why = io.and_then(Exhausted::of).filter(|why| why.is_space());
+            if let Some(why) = why.or(sqlite_is_full.then(Exhausted::last_sqlite_shortage)) {
                 return Some(why);
             }
             next = error.source();
@@ -235,7 +235,7 @@ impl MigrationError {
 }
 
 /// Formats the needed and the free bytes, for the part of the message that follows `why`.
-fn bytes(why: Exhausted, needed: u64, found: Option<u64>) -> String {
+fn space_details(why: Exhausted, needed: u64, found: Option<u64>) -> String {
     let needed = format!("; {needed} bytes were needed at most");
     match found {
         // Byte counts would mislead: there may be more than enough bytes.
@@ -255,7 +255,7 @@ mod tests {
         let source = rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
         let path = PathBuf::from("/data/state-machine.db.aspen-tmp");
         let error = TargetError::Open(OpenError::Sqlite { path, source });
-        MigrationError::Target(error).seen_from(Path::new("/data/state-machine.db"), 1 << 20)
+        MigrationError::Target(error).normalize(Path::new("/data/state-machine.db"), 1 << 20)
     }
 
     #[test]
@@ -276,7 +276,7 @@ mod tests {
         let source = std::io::Error::new(std::io::ErrorKind::StorageFull, Exhausted::Inodes);
         let path = PathBuf::from("/data/state-machine.db.aspen-tmp");
         let error = MigrationError::Target(TargetError::Open(OpenError::File { path, source }));
-        let error = error.seen_from(Path::new("/data/state-machine.db"), 1 << 20);
+        let error = error.normalize(Path::new("/data/state-machine.db"), 1 << 20);
         assert_eq!(
             error.to_string(),
             "no room in /data: no inodes are left on the disk (df -i); remove some files, then try again"

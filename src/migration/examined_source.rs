@@ -21,7 +21,7 @@ use crate::statefile::reader::{Identity, Source, SourceError};
 #[derive(Debug)]
 pub struct Original {
     path: PathBuf,
-    held: ExaminedFile,
+    handle: ExaminedFile,
     kind: Kind,
     fingerprint: String,
 }
@@ -42,25 +42,25 @@ impl Original {
         file: io::Result<std::fs::File>,
         identity: &Identity,
     ) -> Result<Self, SourceError> {
-        let held = file
+        let handle = file
             .and_then(ExaminedFile::new)
-            .map_err(|error| read(path, error))?;
+            .map_err(|error| read_error(path, error))?;
         Ok(Self {
             path: path.to_owned(),
-            held,
+            handle,
             kind: identity.kind,
             fingerprint: identity.fingerprint.clone(),
         })
     }
 
-    /// The name that it had.
+    /// The file's path when it was examined.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
     /// The file.
-    pub(super) fn held(&self) -> &ExaminedFile {
-        &self.held
+    pub(super) fn handle(&self) -> &ExaminedFile {
+        &self.handle
     }
 
     /// Identifies its content, as it was when it was examined.
@@ -68,10 +68,10 @@ impl Original {
         &self.fingerprint
     }
 
-    /// Whether it still has its name.
-    pub(super) fn has_its_name(&self) -> Result<bool, SourceError> {
-        let found = self.held.is_at(&self.path);
-        found.map_err(|error| read(&self.path, error))
+    /// Whether its path still names this file.
+    pub(super) fn is_at_its_path(&self) -> Result<bool, SourceError> {
+        let found = self.handle.is_at(&self.path);
+        found.map_err(|error| read_error(&self.path, error))
     }
 
     /// Fails if the content has changed since it was examined. A SQLite file is not checked:
@@ -80,9 +80,9 @@ impl Original {
         if self.kind == Kind::Sqlite {
             return Ok(());
         }
-        let unchanged = self.held.is_unchanged();
-        let unchanged = unchanged.map_err(|error| read(&self.path, error))?;
-        let header = Header::read(self.held.file());
+        let unchanged = self.handle.is_unchanged();
+        let unchanged = unchanged.map_err(|error| read_error(&self.path, error))?;
+        let header = Header::read(self.handle.file());
         match unchanged && header.is_ok_and(|header| header.fingerprint() == self.fingerprint) {
             true => Ok(()),
             false => Err(self.replaced()),
@@ -91,7 +91,7 @@ impl Original {
 
     /// Fails if another file has its name, or its content has changed.
     pub(super) fn check(&self) -> Result<(), MigrationError> {
-        match self.has_its_name()? {
+        match self.is_at_its_path()? {
             true => self.check_content(),
             false => Err(self.replaced()),
         }
@@ -115,8 +115,8 @@ impl Original {
     }
 
     /// Exchanges names with the file `new`, then removes the name `new`, which this file has by then.
-    pub(super) fn give_name_to(&self, new: &Path) -> Result<(), MigrationError> {
-        if !self.held.replace(&self.path, new)? {
+    pub(super) fn replace_with(&self, new: &Path) -> Result<(), MigrationError> {
+        if !self.handle.replace(&self.path, new)? {
             return Err(self.replaced());
         }
         // If the removal fails, the next start removes the leftover.
@@ -125,7 +125,7 @@ impl Original {
     }
 
     /// Retires the source once its copy is published. If there is a `backup`, the source is
-    /// removed; otherwise it is renamed to the backup path that `becomes` returns. Returns the path
+    /// removed; otherwise it is renamed to the backup path that `backup_name` returns. Returns the path
     /// of the backup.
     ///
     /// # Errors
@@ -133,10 +133,10 @@ impl Original {
     pub(super) fn retire(
         &self,
         backup: Option<&Path>,
-        becomes: impl FnOnce() -> PathBuf,
+        backup_name: impl FnOnce() -> PathBuf,
     ) -> Result<PathBuf, MigrationError> {
         let retired = names::retired(&self.path);
-        match (self.held.rename(&self.path, &retired), backup) {
+        match (self.handle.rename(&self.path, &retired), backup) {
             (Ok(true), _) => {}
             (Ok(false), _) => return Err(self.replaced()),
             // Another program has removed the source, so nothing is left to do.
@@ -155,9 +155,9 @@ impl Original {
                 backup.to_owned()
             }
             None => {
-                let path = becomes();
+                let path = backup_name();
                 // A file of another user keeps its mode.
-                let _ = self.held.keep_private(&retired);
+                let _ = self.handle.keep_private(&retired);
                 durable::rename_new(&retired, &path)?;
                 path
             }
@@ -169,14 +169,14 @@ impl Original {
     /// Removes `name`, the file's last name that is not a backup's. First makes a hard-linked
     /// backup private: it shares the file's mode, and legacy nodes make their files world-readable.
     fn remove(&self, name: &Path) -> Result<(), DurableError> {
-        if self.held.names().is_ok_and(|names| names > 1) {
-            let _ = self.held.keep_private(name);
+        if self.handle.link_count().is_ok_and(|names| names > 1) {
+            let _ = self.handle.keep_private(name);
         }
         durable::remove(name).map(|_| ())
     }
 }
 
-fn read(path: &Path, source: io::Error) -> SourceError {
+fn read_error(path: &Path, source: io::Error) -> SourceError {
     SourceError::Read {
         path: path.to_owned(),
         source,

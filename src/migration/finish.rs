@@ -17,7 +17,7 @@ use crate::config::settings::Backend;
 use crate::format::sqlite::{self, Access};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
-use crate::statefile::reader::{hold, identify};
+use crate::statefile::reader::{identify, lock_shared};
 
 use super::Options;
 
@@ -37,7 +37,7 @@ pub(super) fn retire_source(
 ) -> Result<Record, MigrationError> {
     let redb = dir.redb();
     let (file, identity) = identify(&redb)?;
-    hold(&redb, &file)?;
+    lock_shared(&redb, &file)?;
     let original = Original::new(&redb, Ok(file), &identity)?;
     original.check()?;
     if original.fingerprint() != record.source_fingerprint {
@@ -51,8 +51,8 @@ pub(super) fn retire_source(
         Some(backup) => backup.path.clone(),
         None => backup::name_for(&redb, record.backup.as_deref(), OffsetDateTime::now_utc()),
     };
-    keep_on_record(&dir.sqlite(), &mut record, path.clone(), control);
-    let kept = match original.retire(found.as_ref().and_then(Backup::still_at), || path) {
+    record_backup(&dir.sqlite(), &mut record, path.clone(), control);
+    let kept = match original.retire(found.as_ref().and_then(Backup::path_if_present), || path) {
         Ok(kept) => kept,
         Err(error @ MigrationError::Replaced(_)) => return Err(error),
         Err(error) => {
@@ -70,12 +70,12 @@ pub(super) fn retire_source(
         source: &redb,
         backup: &kept,
     });
-    keep_on_record(&dir.sqlite(), &mut record, kept, control);
+    record_backup(&dir.sqlite(), &mut record, kept, control);
     Ok(record)
 }
 
 /// Stores `backup` as the path of the source's backup in the record in `database`.
-pub(super) fn keep_on_record(
+pub(super) fn record_backup(
     database: &Path,
     record: &mut Record,
     backup: PathBuf,
@@ -96,7 +96,7 @@ pub(super) fn finish(
     control: &Control<'_>,
 ) -> Record {
     let observer = control.observer;
-    let record = with_backup(dir, database, record, control);
+    let record = fill_in_backup(dir, database, record, control);
     // If the source has yet to become the backup, the history is written only after that.
     if record.backup.is_some() || !durable::exists(&dir.redb()) {
         match history::append_once(&dir.history(), &record) {
@@ -107,7 +107,7 @@ pub(super) fn finish(
     }
     prune_backups(&dir.redb(), &record.source_fingerprint, options, control);
     if let Some(file) = &options.config_file {
-        match record_migration(file, &migrated(&record)) {
+        match record_migration(file, &config_record(&record)) {
             Ok(Outcome::Unchanged) => {}
             Ok(Outcome::Written) => observer.event(&Event::ConfigRewritten(file)),
             Err(error) => observer.event(&Event::ConfigFailed(&error)),
@@ -133,16 +133,16 @@ pub(super) fn prune_backups(
 
 /// Adds the backup to a record that could not be completed when the source was retired, for example
 /// on a full disk.
-fn with_backup(
+fn fill_in_backup(
     dir: &DataDir,
     database: &Path,
     mut record: Record,
     control: &Control<'_>,
 ) -> Record {
     if record.backup.is_none()
-        && let Some(path) = backup::of(&dir.redb(), &record.source_fingerprint)
+        && let Some(path) = backup::with_fingerprint(&dir.redb(), &record.source_fingerprint)
     {
-        keep_on_record(database, &mut record, path, control);
+        record_backup(database, &mut record, path, control);
     }
     record
 }
@@ -159,7 +159,7 @@ fn update(database: &Path, record: &Record, control: &Control<'_>) {
     }
 }
 
-fn migrated(record: &Record) -> Migrated {
+fn config_record(record: &Record) -> Migrated {
     let program = record.program.rsplit(' ').next().unwrap_or_default();
     Migrated {
         from: match record.from.as_str() {

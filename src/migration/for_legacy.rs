@@ -1,5 +1,5 @@
-//! The way back to the legacy release: a state machine and a Raft log that it
-//! opens, with every write since the migration.
+//! Rollback to the legacy release: makes a state machine and a Raft log that it
+//! can open, with every write since the migration.
 //!
 //! 1. [`Log::beside`] reads the node's own log: its vote, and whether it holds writes that the
 //!    state machine lacks. Those writes would be lost.
@@ -7,7 +7,7 @@
 //!    format v2, under a temporary name, and reads it back.
 //! 3. [`publish`] makes the log, which has no entries: it begins after the last
 //!    applied one. The log gets its name first, the state machine second: so if
-//!    the state machine is there, both are whole.
+//!    the state machine is there, both are complete.
 //!
 //! The same two files may be put on every node of a cluster. The only node-specific data in them is
 //! the vote, which does no harm on another node.
@@ -98,8 +98,8 @@ impl Log {
             node_id: applied.node_id,
             committed: true,
         });
-        let at_least = |vote: &Vote| leader.is_none_or(|leader| vote.term >= leader.term);
-        if let Some(vote) = self.vote.filter(at_least).or(leader) {
+        let is_recent = |vote: &Vote| leader.is_none_or(|leader| vote.term >= leader.term);
+        if let Some(vote) = self.vote.filter(is_recent).or(leader) {
             records.insert(VOTE.to_owned(), vote.encode()?);
         }
         Ok(records)
@@ -144,7 +144,7 @@ pub fn publish(
     let records = log
         .records(converted.record.last_applied)
         .map_err(damaged)?;
-    write_log(&path, &records, &converted.source).map_err(|error| error.seen_from(&path, 0))?;
+    write_log(&path, &records, &converted.source).map_err(|error| error.normalize(&path, 0))?;
     let published = converted.publish(target, false, control);
     let (_, record, _) = published.inspect_err(|_| {
         // A node cannot start on a log without a state machine.
@@ -159,12 +159,12 @@ fn write_log(
     source: &Source,
 ) -> Result<(), MigrationError> {
     let mut temporary = Temporary::create(path)?;
-    temporary.give_to_owner_of(source.path(), source.file());
+    temporary.adopt_owner_of(source.path(), source.file());
     legacy::build_log(temporary.path(), temporary.file(), records)?;
     temporary.lock()?;
     durable::fsync(temporary.file(), temporary.path())?;
     temporary.publish(path, None)?;
-    // A log that stayed would have the next attempt refused.
+    // Remove the log on failure: the next attempt would refuse to replace it.
     Ok(durable::fsync_parent(path).inspect_err(|_| drop(durable::remove(path)))?)
 }
 

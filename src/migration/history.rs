@@ -86,7 +86,7 @@ pub struct Record {
     pub keys: u64,
     /// xxh3-128 of all rows; see [`crate::format::digest`].
     pub checksum: String,
-    /// Idempotent writes that are remembered; absent where there is none.
+    /// The number of stored idempotent writes; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_keys: Option<u64>,
     /// How the copy was verified.
@@ -112,13 +112,13 @@ fn some_as_text<S: serde::Serializer>(
 
 /// The program and the start time: the part of a [`Record`] that is known beforehand.
 #[derive(Clone, Debug)]
-pub struct Begun {
+pub struct RunInfo {
     at: OffsetDateTime,
     program: String,
 }
 
-impl Begun {
-    /// Begins now. `program` is name and version.
+impl RunInfo {
+    /// A run that starts now. `program` is name and version.
     #[must_use]
     pub fn now(program: &str) -> Self {
         Self {
@@ -193,9 +193,8 @@ pub struct CopyDetails<'a> {
     pub seconds: Seconds,
 }
 
-/// The engine's name in records, messages and configuration.
-#[must_use]
-pub fn engine_name(kind: Kind) -> &'static str {
+/// The engine's name in a record.
+fn engine_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Sqlite => "sqlite",
         _ => "redb",
@@ -254,7 +253,7 @@ pub fn append_once(history: &Path, record: &Record) -> Result<bool, HistoryError
         path: history.to_owned(),
         source,
     };
-    let tail = tail(history).map_err(read)?;
+    let tail = read_tail(history).map_err(read)?;
     let known = tail
         .lines()
         .filter_map(|line| serde_json::from_str::<Record>(line).ok())
@@ -264,7 +263,7 @@ pub fn append_once(history: &Path, record: &Record) -> Result<bool, HistoryError
     }
     let mut line =
         serde_json::to_string(record).map_err(|error| read(std::io::Error::other(error)))?;
-    // A line that a crash cut short must not swallow the next one.
+    // A line that a crash cut short must not be joined with the next one.
     if !tail.is_empty() && !tail.ends_with('\n') {
         line.insert(0, '\n');
     }
@@ -273,7 +272,7 @@ pub fn append_once(history: &Path, record: &Record) -> Result<bool, HistoryError
     Ok(true)
 }
 
-fn tail(path: &Path) -> std::io::Result<String> {
+fn read_tail(path: &Path) -> std::io::Result<String> {
     let mut file = match durable::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(String::new()),

@@ -15,7 +15,7 @@ use crate::fs::names::{self, DataDir};
 use crate::statefile::reader::sqlite::{SqliteError, SqliteReader, hot_journal};
 use crate::statefile::reader::{Identity, SourceError, identify};
 
-/// The data directory, as far as a decision needs it.
+/// The facts about the data directory that a decision needs.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory {
     /// The legacy state machine.
@@ -24,11 +24,11 @@ pub struct Inventory {
     pub sqlite: Option<SqliteFile>,
     /// The Raft log, whatever the backend.
     pub log: Option<Identity>,
-    /// Files that an interrupted run of ours left half-made.
+    /// Partial files that an interrupted run left.
     pub leftovers: Vec<PathBuf>,
     /// SQLite companion files (write-ahead log, its index, rollback journal) whose database is gone.
     pub orphans: Vec<PathBuf>,
-    /// Whether a restore was begun that has not given the state machine its name.
+    /// Whether a restore has started but has not published the state machine.
     pub restoring: bool,
 }
 
@@ -63,11 +63,11 @@ pub enum InspectError {
     /// Its migration record is unreadable.
     #[error(transparent)]
     Sqlite(#[from] SqliteError),
-    /// A file that has to be replaced is not a regular one of its own in the directory.
+    /// A file that has to be replaced is not a regular file.
     #[error("{} is not a regular file; put the file itself into the data directory, since it is replaced by renaming", .0.display())]
     NotRegular(PathBuf),
     /// A file cannot be inspected.
-    #[error("cannot look at {}", path.display())]
+    #[error("cannot inspect {}", path.display())]
     Stat {
         /// The file.
         path: PathBuf,
@@ -79,52 +79,54 @@ pub enum InspectError {
 /// Inspects the files that are relevant to `backend`.
 ///
 /// # Errors
-/// When a file is there and cannot be read: missing is not corrupt.
+/// When a file exists but cannot be read. A missing file is not an error.
 pub fn inspect(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectError> {
     let mut inventory = state_machines(dir, backend)?;
-    let mark = dir.restoring();
+    let restore_marker = dir.restoring();
     let data = [dir.sqlite(), dir.redb(), dir.memory_snapshot()];
-    match durable::exists(&mark) {
+    match durable::exists(&restore_marker) {
         // The restore was killed right after its commit point, or an operator has put data in place.
-        true if data.iter().any(|path| durable::exists(path)) => inventory.leftovers.push(mark),
-        is_there => inventory.restoring = is_there,
+        true if data.iter().any(|path| durable::exists(path)) => {
+            inventory.leftovers.push(restore_marker)
+        }
+        exists => inventory.restoring = exists,
     }
     Ok(inventory)
 }
 
 fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectError> {
     let mut inventory = Inventory {
-        log: log(&dir.raft_log())?,
+        log: identify_log(&dir.raft_log())?,
         ..Inventory::default()
     };
     if backend == Backend::Memory {
-        inventory.leftovers = present(dir.possible_leftovers_beside_memory())?;
+        inventory.leftovers = existing(dir.possible_leftovers_beside_memory())?;
         return Ok(inventory);
     }
-    inventory.leftovers = present(dir.possible_leftovers())?;
-    if let Some(metadata) = regular(&dir.redb())? {
+    inventory.leftovers = existing(dir.possible_leftovers())?;
+    if let Some(metadata) = regular_file_metadata(&dir.redb())? {
         inventory.redb = Some(RedbFile {
-            identity: redb(&dir.redb())?,
+            identity: identify_redb(&dir.redb())?,
             linked: metadata.nlink() > 1,
         });
     }
     // Check the companions here: SQLite would only report that it cannot open the database.
     for companion in names::sqlite_companions(&dir.sqlite()) {
-        regular(&companion)?;
+        regular_file_metadata(&companion)?;
     }
     durable::require_plain_companions(&dir.sqlite())
         .map_err(|(path, source)| InspectError::Stat { path, source })?;
-    if regular(&dir.sqlite())?.is_some() {
+    if regular_file_metadata(&dir.sqlite())?.is_some() {
         // Damage to the database does not matter to a rollback, which is refused while it exists.
         let tolerated = backend == Backend::Redb && inventory.redb.is_some();
         let backup = is_backup(&dir.sqlite())?;
-        let is_empty = || match holds_nothing(&dir.sqlite()) {
+        let is_empty = || match is_unused(&dir.sqlite()) {
             Err(_) if tolerated => Ok(false),
             found => found,
         };
         if inventory.redb.is_some() && !backup && is_empty()? {
             // A start created this empty database before the redb state machine was put back.
-            let empty = present(names::with_companions(&dir.sqlite()))?;
+            let empty = existing(names::with_companions(&dir.sqlite()))?;
             // Remove the database last: a start refuses a write-ahead log without a database.
             inventory.leftovers.extend(empty.into_iter().rev());
             return Ok(inventory);
@@ -133,7 +135,7 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
             // Companion files beside a backup do not belong to it, and must not be read with it.
             record: match backup {
                 true => None,
-                false => match record(&dir.sqlite(), backend) {
+                false => match newest_record(&dir.sqlite(), backend) {
                     Err(_) if tolerated => None,
                     found => found?,
                 },
@@ -141,16 +143,18 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
             backup,
         });
     } else {
-        inventory.orphans = present(names::sqlite_companions(&dir.sqlite()))?;
+        inventory.orphans = existing(names::sqlite_companions(&dir.sqlite()))?;
     }
     Ok(inventory)
 }
 
-fn log(path: &Path) -> Result<Option<Identity>, InspectError> {
-    regular(path)?.map(|_| redb(path)).transpose()
+fn identify_log(path: &Path) -> Result<Option<Identity>, InspectError> {
+    regular_file_metadata(path)?
+        .map(|_| identify_redb(path))
+        .transpose()
 }
 
-fn redb(path: &Path) -> Result<Identity, InspectError> {
+fn identify_redb(path: &Path) -> Result<Identity, InspectError> {
     let (_, identity) = identify(path)?;
     match identity.kind {
         Kind::Redb => Ok(identity),
@@ -162,7 +166,7 @@ fn redb(path: &Path) -> Result<Identity, InspectError> {
 }
 
 /// Those of `paths` that are there.
-fn present(paths: impl IntoIterator<Item = PathBuf>) -> Result<Vec<PathBuf>, InspectError> {
+fn existing(paths: impl IntoIterator<Item = PathBuf>) -> Result<Vec<PathBuf>, InspectError> {
     let mut found = Vec::new();
     for path in paths {
         if metadata_if_exists(&path)?.is_some() {
@@ -174,7 +178,7 @@ fn present(paths: impl IntoIterator<Item = PathBuf>) -> Result<Vec<PathBuf>, Ins
 
 /// Reads the newest migration record. One that does not parse comes from a later release and is
 /// ignored: the database is then treated like a file that legacy nodes made.
-fn record(path: &Path, backend: Backend) -> Result<Option<Record>, InspectError> {
+fn newest_record(path: &Path, backend: Backend) -> Result<Option<Record>, InspectError> {
     if durable::metadata(path).is_ok_and(|metadata| metadata.len() == 0) {
         return Err(OpenError::Empty(path.to_owned()).into());
     }
@@ -193,7 +197,7 @@ fn record(path: &Path, backend: Backend) -> Result<Option<Record>, InspectError>
 }
 
 /// Whether nothing was ever applied to the state machine `path`.
-fn holds_nothing(path: &Path) -> Result<bool, InspectError> {
+fn is_unused(path: &Path) -> Result<bool, InspectError> {
     let has_journal = hot_journal(path).is_ok_and(|journal| journal.is_some());
     if has_journal || durable::metadata(path).is_ok_and(|metadata| metadata.len() == 0) {
         return Ok(false);
@@ -221,7 +225,7 @@ fn metadata_if_exists(path: &Path) -> Result<Option<std::fs::Metadata>, InspectE
     }
 }
 
-fn regular(path: &Path) -> Result<Option<std::fs::Metadata>, InspectError> {
+fn regular_file_metadata(path: &Path) -> Result<Option<std::fs::Metadata>, InspectError> {
     match metadata_if_exists(path)? {
         Some(metadata) if !metadata.is_file() => Err(InspectError::NotRegular(path.to_owned())),
         metadata => Ok(metadata),
@@ -238,13 +242,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state-machine.db");
         std::fs::write(&path, "").unwrap();
-        assert!(!holds_nothing(&path).unwrap());
+        assert!(!is_unused(&path).unwrap());
         let database = rusqlite::Connection::open(&path).unwrap();
         database.execute_batch(sqlite::SCHEMA).unwrap();
         drop(database);
-        assert!(holds_nothing(&path).unwrap());
+        assert!(is_unused(&path).unwrap());
         std::fs::write(names::with_suffix(&path, "-journal"), "hot").unwrap();
-        assert!(!holds_nothing(&path).unwrap());
+        assert!(!is_unused(&path).unwrap());
     }
 
     /// A start made it on an empty directory, before the legacy file was put back.

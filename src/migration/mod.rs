@@ -1,9 +1,9 @@
-//! From whatever is on disk to storage that may be opened.
+//! Prepares the files of a data directory, so that storage may open them.
 //!
 //! Inputs: the data directory, whose lock the caller holds, and the backend
 //! that the configuration wants. [`prepare`] does, in this order:
 //!
-//! 1. [`inspect`]: what is there. Reads only.
+//! 1. [`inspect`]: list the files. Reads only.
 //! 2. Remove the partial files of an interrupted run: reserved names only.
 //! 3. [`plan`]: decide. Pure.
 //! 4. [`take_over_raft_log`]: check a legacy Raft log from end to end. Reads only.
@@ -23,7 +23,7 @@
 //! steps is a no-op if it was done. There is no journal file that could disagree with the
 //! directory: reserved names and the record in the copy are the journal.
 //!
-//! All work that is likely to fail or to take long comes before 6, for log and state machine together.
+//! All work that is likely to fail or to take long comes before 6, for both log and state machine.
 //! So a start that fails or is stopped has changed neither. From 6 to 7, stop requests are ignored.
 //!
 //! Storage opens only what [`Prepared`] names, so that data that should have
@@ -58,7 +58,7 @@ use nix::libc::F_WRLCK;
 
 use self::backup::Backup;
 use self::convert::{Conversion, Converted, convert};
-use self::history::{Begun, Record, Verified};
+use self::history::{Record, RunInfo, Verified};
 use self::inspect::Inventory;
 use self::plan::{Decision, decide};
 use self::preflight::RESERVE_BYTES;
@@ -85,7 +85,7 @@ const EMPTY_BYTES: u64 = 4 << 20;
 pub struct Options {
     /// The configured backend.
     pub backend: Backend,
-    /// How the source is kept.
+    /// How the source is backed up.
     pub backup: BackupKind,
     /// How many backups are kept, at least.
     pub keep_backups: u32,
@@ -138,7 +138,7 @@ pub fn prepare(
 ) -> Result<Prepared, MigrationError> {
     let dir = locked.dir();
     if options.backend != Backend::Memory {
-        remove_leftovers::put_back(dir)?;
+        remove_leftovers::undo_partial_retire(dir)?;
     }
     let inventory = inspect::inspect(dir, options.backend)?;
     remove_leftovers::remove(dir, &inventory.leftovers)?;
@@ -152,8 +152,8 @@ pub fn prepare(
         return Err(refusal::explain(refusal, dir, &inventory).into());
     }
     if !inventory.orphans.is_empty() {
-        let left = Event::CompanionsLeft(&inventory.orphans);
-        control.observer.event(&left);
+        let event = Event::CompanionsLeft(&inventory.orphans);
+        control.observer.event(&event);
     }
     control.observer.event(&Event::Decided(&decision));
     if matches!(decision, Decision::FreshSqlite | Decision::FreshRedb)
@@ -172,7 +172,7 @@ pub fn prepare(
     if matches!(decision, Decision::OpenSqlite | Decision::FinishRetiring) {
         break_database_hard_links(&dir.sqlite(), control)?;
     }
-    let mut prepared = carry_out(decision, dir, &inventory, log, options, control)?;
+    let mut prepared = execute(decision, dir, &inventory, log, options, control)?;
     break_hard_link(&dir.raft_log(), control)?;
     if let (Storage::Sqlite(path), Some(record)) = (&prepared.storage, prepared.record.take()) {
         prepared.record = Some(finish::finish(dir, path, record, options, control));
@@ -182,7 +182,7 @@ pub fn prepare(
 
 /// Does steps 5 to 8, or carries out another decision. If the state machine is not converted now,
 /// the log is taken over after everything else has succeeded.
-fn carry_out(
+fn execute(
     decision: Decision,
     dir: &DataDir,
     inventory: &Inventory,
@@ -191,17 +191,21 @@ fn carry_out(
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
     let (redb, sqlite) = (dir.redb(), dir.sqlite());
-    let begun = Begun::now(&options.program);
-    let (log, log_alone) = match decision {
+    let run_info = RunInfo::now(&options.program);
+    let (log, standalone_log) = match decision {
         Decision::Migrate | Decision::UpgradeRedb => (log, None),
         _ => (None, log),
     };
-    let require_room = || log_alone.as_ref().map_or(Ok(()), LegacyLog::require_room);
+    let require_space = || {
+        standalone_log
+            .as_ref()
+            .map_or(Ok(()), LegacyLog::require_space)
+    };
     // Retiring the source may free the space that the log needs.
     if decision != Decision::FinishRetiring {
-        require_room()?;
+        require_space()?;
     }
-    let earlier = inventory
+    let earlier_record = inventory
         .sqlite
         .as_ref()
         .and_then(|file| file.record.clone());
@@ -220,24 +224,24 @@ fn carry_out(
         | Decision::OpenRedb {
             unlink_first: false,
         } => {}
-        Decision::FreshRedb => fresh(&redb, Kind::Redb)?,
+        Decision::FreshRedb => create_empty(&redb, Kind::Redb)?,
         Decision::OpenRedb { unlink_first: true } => break_hard_link(&redb, control)?,
-        Decision::UpgradeRedb => upgrade(&redb, log, &begun, options, control)?,
-        Decision::FreshSqlite => fresh(&sqlite, Kind::Sqlite)?,
-        Decision::OpenSqlite => prepared.record = earlier,
+        Decision::UpgradeRedb => upgrade(&redb, log, &run_info, options, control)?,
+        Decision::FreshSqlite => create_empty(&sqlite, Kind::Sqlite)?,
+        Decision::OpenSqlite => prepared.record = earlier_record,
         Decision::Migrate => {
-            let record = migrate(&redb, &sqlite, log, &begun, options, control)?;
+            let record = migrate(&redb, &sqlite, log, &run_info, options, control)?;
             prepared.record = Some(record);
             prepared.migrated_now = true;
         }
         Decision::FinishRetiring => {
-            let record = earlier.map(|record| finish::retire_source(dir, record, control));
+            let record = earlier_record.map(|record| finish::retire_source(dir, record, control));
             prepared.record = record.transpose()?;
-            require_room()?;
+            require_space()?;
         }
     }
-    if let Some(log) = log_alone {
-        take_over(log, &begun, options, control)?;
+    if let Some(log) = standalone_log {
+        take_over(log, &run_info, options, control)?;
     }
     Ok(prepared)
 }
@@ -247,18 +251,21 @@ fn migrate(
     redb: &Path,
     sqlite: &Path,
     log: Option<LegacyLog>,
-    begun: &Begun,
+    run_info: &RunInfo,
     options: &Options,
     control: &Control<'_>,
 ) -> Result<Record, MigrationError> {
     let target = (sqlite, Kind::Sqlite);
-    let (converted, control) = convert_beside(redb, target, log, begun, options, control)?;
+    let (converted, control) = convert_with_log(redb, target, log, run_info, options, control)?;
     let original = Arc::clone(converted.original());
     // `_source` keeps the lock until the source is retired.
     let (_source, mut record, backup) = converted.publish(sqlite, false, &control)?;
-    let becomes = || backup::name_for(redb, None, begun.at());
-    match original.retire(backup.as_ref().and_then(Backup::still_at), becomes) {
-        Ok(kept) => finish::keep_on_record(sqlite, &mut record, kept, &control),
+    let backup_name = || backup::free_name(redb, run_info.at());
+    match original.retire(
+        backup.as_ref().and_then(Backup::path_if_present),
+        backup_name,
+    ) {
+        Ok(kept) => finish::record_backup(sqlite, &mut record, kept, &control),
         // There are two state machines now, and a person has to decide.
         Err(error @ MigrationError::Replaced(_)) => return Err(error),
         // The copy is the data: the node serves it, and the next start tries again.
@@ -274,23 +281,23 @@ fn migrate(
 fn upgrade(
     redb: &Path,
     log: Option<LegacyLog>,
-    begun: &Begun,
+    run_info: &RunInfo,
     options: &Options,
     control: &Control<'_>,
 ) -> Result<(), MigrationError> {
     let target = (redb, Kind::Redb);
-    let (converted, control) = convert_beside(redb, target, log, begun, options, control)?;
+    let (converted, control) = convert_with_log(redb, target, log, run_info, options, control)?;
     converted.publish(redb, true, &control)?;
     Ok(())
 }
 
 /// Converts the state machine `redb` into `target`, then takes `log` over. The caller only has to
 /// publish. If the log has changed, the returned control ignores stop requests.
-fn convert_beside<'a>(
+fn convert_with_log<'a>(
     redb: &Path,
     (target, target_kind): (&Path, Kind),
     log: Option<LegacyLog>,
-    begun: &Begun,
+    run_info: &RunInfo,
     options: &Options,
     control: &Control<'a>,
 ) -> Result<(Converted, Control<'a>), MigrationError> {
@@ -302,16 +309,16 @@ fn convert_beside<'a>(
         target_kind,
         for_legacy: false,
         backup: Some(options.backup),
-        verify: verified(options.verify),
-        besides: log.as_ref().map_or(0, LegacyLog::needed),
+        verify: verification_level(options.verify),
+        extra_bytes: log.as_ref().map_or(0, LegacyLog::needed),
         retires: &replaced,
-        begun,
+        run_info,
     };
     let converted = convert(&request, control)?;
     let mut control = control.clone();
     if let Some(log) = log {
         converted.original().check()?;
-        take_over(log, begun, options, &control)?;
+        take_over(log, run_info, options, &control)?;
         control.stop = Arc::default();
     }
     Ok((converted, control))
@@ -321,11 +328,11 @@ fn convert_beside<'a>(
 /// which backup the log was made from.
 fn take_over(
     log: LegacyLog,
-    begun: &Begun,
+    run_info: &RunInfo,
     options: &Options,
     control: &Control<'_>,
 ) -> Result<(), MigrationError> {
-    let done = log.take_over(begun.at(), control)?;
+    let done = log.take_over(run_info.at(), control)?;
     control.observer.event(&Event::LogTakenOver(&done));
     finish::prune_backups(&done.path, &done.fingerprint, options, control);
     Ok(())
@@ -343,22 +350,26 @@ pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationEr
     Ok(take_over_raft_log::examine(path, BackupKind::Auto, control)?.needed())
 }
 
-fn verified(verify: Verify) -> Verified {
+fn verification_level(verify: Verify) -> Verified {
     match verify {
         Verify::Full => Verified::Full,
         Verify::Sample => Verified::Sample,
     }
 }
 
-/// Makes an empty state machine.
-fn fresh(path: &Path, kind: Kind) -> Result<(), MigrationError> {
-    make(path, EMPTY_BYTES, |temporary| {
+/// Creates an empty state machine.
+fn create_empty(path: &Path, kind: Kind) -> Result<(), MigrationError> {
+    let created = (|| {
+        let mut temporary = Temporary::create(path)?;
         match kind {
             Kind::Sqlite => writer::sqlite::create_empty(temporary.path())?,
             _ => writer::redb::create_empty(temporary.path(), temporary.file())?,
         }
-        Ok(())
-    })
+        durable::fsync(temporary.file(), temporary.path())?;
+        temporary.publish(path, None)?;
+        Ok(durable::fsync_parent(path)?)
+    })();
+    created.map_err(|error: MigrationError| error.normalize(path, EMPTY_BYTES))
 }
 
 /// Replaces a hard-linked file by a copy. Otherwise writes would also change the other link, which
@@ -368,11 +379,11 @@ fn break_hard_link(path: &Path, control: &Control<'_>) -> Result<(), MigrationEr
 }
 
 /// Replaces a hard-linked file by a copy, which is first named `temporary`. Changes nothing unless
-/// `besides` bytes stay free.
+/// `extra_bytes` bytes stay free.
 fn break_hard_link_via(
     path: &Path,
     temporary: &Path,
-    besides: u64,
+    extra_bytes: u64,
     control: &Control<'_>,
 ) -> Result<(), MigrationError> {
     let metadata = durable::metadata(path);
@@ -382,24 +393,26 @@ fn break_hard_link_via(
     else {
         return Ok(());
     };
-    let bytes = metadata.len().min(512 * metadata.blocks());
+    let bytes = backup::allocated_bytes(&metadata);
     let free = durable::free_space(durable::parent(path)).ok().flatten();
-    let is_short = free.is_some_and(|free| free < bytes + besides);
+    let lacks_space = free.is_some_and(|free| free < bytes + extra_bytes);
     let mut done = 0;
-    let parted = ExaminedFile::break_hard_link(path, temporary, &mut |more| {
+    let result = ExaminedFile::break_hard_link(path, temporary, &mut |more| {
         done += more;
         match control.stopped() {
             true => Err(ErrorKind::Interrupted.into()),
             // A reflink copies everything in one step, and needs no space.
-            false if is_short && done < metadata.len() => Err(ErrorKind::StorageFull.into()),
+            false if lacks_space && done < metadata.len() => Err(ErrorKind::StorageFull.into()),
             false => Ok(()),
         }
     });
-    match parted {
+    match result {
         Ok(true) => Ok(()),
         Ok(false) => Err(MigrationError::Replaced(path.to_owned())),
         Err(_) if control.stopped() => Err(MigrationError::Stopped),
-        Err(error) => Err(MigrationError::from(error).seen_from(path, metadata.len() + besides)),
+        Err(error) => {
+            Err(MigrationError::from(error).normalize(path, metadata.len() + extra_bytes))
+        }
     }
 }
 
@@ -422,11 +435,11 @@ fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(
         names::sqlite_companions(database),
         names::sqlite_companions(&temporary),
     );
-    // Both or neither: an older database beside the node's newer log would be worth nothing.
-    let besides = RESERVE_BYTES + durable::metadata(&log).map_or(0, |metadata| metadata.len());
-    let parted = break_hard_link_via(database, &temporary, besides, control)
+    // Both or neither: an older database beside the node's newer log would be unusable.
+    let extra_bytes = RESERVE_BYTES + durable::metadata(&log).map_or(0, |metadata| metadata.len());
+    let result = break_hard_link_via(database, &temporary, extra_bytes, control)
         .and_then(|()| break_hard_link_via(&log, &temporary_log, 0, control));
-    match parted {
+    match result {
         Err(error @ MigrationError::DiskFull { .. }) => {
             let error = &error;
             control
@@ -434,22 +447,6 @@ fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(
                 .event(&Event::StaysShared { database, error });
             Ok(())
         }
-        parted => parted,
+        result => result,
     }
-}
-
-/// Creates a file of at most `bytes` with `fill`, and gives it the name `path`.
-fn make(
-    path: &Path,
-    bytes: u64,
-    fill: impl FnOnce(&Temporary) -> Result<(), MigrationError>,
-) -> Result<(), MigrationError> {
-    let made = (|| {
-        let mut temporary = Temporary::create(path)?;
-        fill(&temporary)?;
-        durable::fsync(temporary.file(), temporary.path())?;
-        temporary.publish(path, None)?;
-        Ok(durable::fsync_parent(path)?)
-    })();
-    made.map_err(|error: MigrationError| error.seen_from(path, bytes))
 }

@@ -7,7 +7,7 @@ use crate::config::settings::Backend;
 /// What a start does about its storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Nothing on disk is of interest.
+    /// The state machine is in memory: no file needs work.
     Memory,
     /// Make an empty SQLite state machine.
     FreshSqlite,
@@ -19,12 +19,12 @@ pub enum Decision {
     Migrate,
     /// The copy is there already: retire redb, then open SQLite.
     FinishRetiring,
-    /// Open the redb state machine; `unlink_first` gives it blocks of its own.
+    /// Open the redb state machine; with `unlink_first`, first replace it by a copy.
     OpenRedb {
-        /// It shares its blocks with a backup.
+        /// The file is a hard link, so writes would also change a backup.
         unlink_first: bool,
     },
-    /// Bring redb to the current file format beside a kept backup, then open it.
+    /// Back redb up, convert it to the current file format, then open it.
     UpgradeRedb,
     /// Leave everything as it is and let a person decide.
     Refuse(Refusal),
@@ -42,13 +42,13 @@ pub enum Refusal {
     /// A write-ahead log, its index or a rollback journal exists without its database. SQLite would
     /// replay it into a new database.
     OrphanedLog,
-    /// The SQLite state machine is a backup, which only a restore may begin with.
+    /// The SQLite state machine is a backup. Only a restore may use a backup.
     BackupInPlace,
     /// A restore was killed before it was done.
     RestoreUnfinished,
 }
 
-/// Decides.
+/// Decides what a start with `backend` does with the files in `inventory`.
 #[must_use]
 pub fn decide(backend: Backend, inventory: &Inventory) -> Decision {
     let orphans = !inventory.orphans.is_empty();

@@ -31,12 +31,12 @@ const FIXED_BYTES: u64 = 1 << 20;
 /// When the node starts next, it also needs 2 files beside its database and 1 beside its Raft log.
 const FILES: u64 = 10;
 
-/// Whether there is room to spare, or every byte counts.
+/// Whether the free space is certainly enough, or the need must be measured exactly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Room {
+pub enum FreeSpace {
     /// More space than the upper bound: backup and integrity check may run concurrently.
     Plenty,
-    /// Measure the rows first: [`measured`].
+    /// Measure the rows first: [`check_rows`].
     Tight,
 }
 
@@ -50,7 +50,7 @@ pub struct PlannedWrites<'a> {
     /// The backup, when one is made.
     pub backup: Option<BackupKind>,
     /// Bytes that are written in addition to the copy and the backup.
-    pub besides: u64,
+    pub extra_bytes: u64,
     /// Files that will be renamed, removed or replaced.
     pub retires: &'a [PathBuf],
 }
@@ -59,45 +59,45 @@ pub struct PlannedWrites<'a> {
 /// measured more exactly.
 ///
 /// # Errors
-/// When the file system cannot be asked.
+/// When the free space cannot be queried.
 pub fn check(
     source: &Source,
-    wanted: PlannedWrites<'_>,
-) -> Result<(Room, Vec<Problem>), DurableError> {
-    let dir = durable::parent(wanted.target);
-    let problems = surroundings(wanted);
-    let most = written_at_most(source, wanted);
-    let room = match left(dir)? {
-        Some((free, _)) if free < most.saturating_add(RESERVE_BYTES) => Room::Tight,
-        _ => Room::Plenty,
+    planned: PlannedWrites<'_>,
+) -> Result<(FreeSpace, Vec<Problem>), DurableError> {
+    let dir = durable::parent(planned.target);
+    let problems = check_environment(planned);
+    let max_bytes = written_at_most(source, planned);
+    let space = match writable_bytes(dir)? {
+        Some((free, _)) if free < max_bytes.saturating_add(RESERVE_BYTES) => FreeSpace::Tight,
+        _ => FreeSpace::Plenty,
     };
-    Ok((room, problems))
+    Ok((space, problems))
 }
 
 /// An upper bound of the bytes that the run writes, estimated without reading the rows.
-fn written_at_most(source: &Source, wanted: PlannedWrites<'_>) -> u64 {
+fn written_at_most(source: &Source, planned: PlannedWrites<'_>) -> u64 {
     // The row count is not verified yet. If the count is wrong, the check will report that.
     let rows = source.rows().unwrap_or(0);
-    backup_bytes(source, wanted.backup)
-        + wanted.besides
+    backup_bytes(source, planned.backup)
+        + planned.extra_bytes
         + copy_at_most(source.identity().length, rows)
         + source.sorting_bytes()
 }
 
 /// Finds the problems that do not depend on the content of the source.
-fn surroundings(wanted: PlannedWrites<'_>) -> Vec<Problem> {
-    let dir = durable::parent(wanted.target);
-    let mut problems = directory(dir);
-    problems.extend(no_inodes(dir));
-    let retired = wanted.retires.iter();
-    problems.extend(retired.flat_map(|path| fixed(path, wanted.backup)));
-    if wanted.kind == Kind::Sqlite
-        && !obstacles::shares_memory(dir, &names::temporary(wanted.target))
+fn check_environment(planned: PlannedWrites<'_>) -> Vec<Problem> {
+    let dir = durable::parent(planned.target);
+    let mut problems = check_directory(dir);
+    problems.extend(check_inodes(dir));
+    let retired = planned.retires.iter();
+    problems.extend(retired.flat_map(|path| check_movable(path, planned.backup)));
+    if planned.kind == Kind::Sqlite
+        && !obstacles::shares_memory(dir, &names::temporary(planned.target))
     {
         problems.push(Problem::NoSharedMemory(dir.to_owned()));
     }
-    problems.extend(no_thread());
-    if let Some(path) = in_the_way(wanted.target).filter(|_| wanted.kind == Kind::Sqlite) {
+    problems.extend(check_threads());
+    if let Some(path) = stray_companion(planned.target).filter(|_| planned.kind == Kind::Sqlite) {
         problems.push(Problem::InTheWay(path));
     }
     problems
@@ -113,7 +113,7 @@ fn copy_at_most(source_bytes: u64, rows: u64) -> u64 {
 #[must_use]
 pub fn upper_bound(source: &Path, backup: Option<BackupKind>) -> u64 {
     durable::metadata(source).map_or(0, |metadata| {
-        backup::bytes_of_new(backup, source, &metadata) + copy_at_most(metadata.len(), 0)
+        backup::estimate_bytes(backup, source, &metadata) + copy_at_most(metadata.len(), 0)
     })
 }
 
@@ -121,14 +121,14 @@ pub fn upper_bound(source: &Path, backup: Option<BackupKind>) -> u64 {
 pub(super) fn backup_bytes(source: &Source, backup: Option<BackupKind>) -> u64 {
     let (path, fingerprint) = (source.path(), &source.identity().fingerprint);
     match source.file().metadata() {
-        Ok(metadata) if backup::of(path, fingerprint).is_none() => {
-            backup::bytes_of_new(backup, path, &metadata)
+        Ok(metadata) if backup::with_fingerprint(path, fingerprint).is_none() => {
+            backup::estimate_bytes(backup, path, &metadata)
         }
         _ => 0,
     }
 }
 
-/// The result of a dry run on a node that serves.
+/// The result of a dry run on a running node.
 #[derive(Debug)]
 pub struct Rehearsal {
     /// How many rows there are.
@@ -142,26 +142,27 @@ pub struct Rehearsal {
 /// itself verifies the file's checksums.
 ///
 /// # Errors
-/// When `scan` fails, or the file system cannot be asked.
+/// When `scan` fails, or the free space cannot be queried.
 pub fn rehearse<E: From<DurableError>>(
     redb: &Path,
-    wanted: PlannedWrites<'_>,
+    planned: PlannedWrites<'_>,
     scan: impl FnOnce(&mut dyn FnMut(&str, &str)) -> Result<(), E>,
 ) -> Result<Rehearsal, E> {
-    let mut problems = surroundings(wanted);
+    let mut problems = check_environment(planned);
     let mut size = CopySize::default();
-    scan(&mut |key, value| problems.extend(size.add_row(wanted.kind, key, value)))?;
+    scan(&mut |key, value| problems.extend(size.add_row(planned.kind, key, value)))?;
     let metadata = durable::metadata(redb);
     let backup = metadata.as_ref().map_or(0, |metadata| {
-        backup::bytes_of_new(wanted.backup, redb, metadata)
+        backup::estimate_bytes(planned.backup, redb, metadata)
     });
     // The file also holds the records of idempotent writes. They need at most four times their size.
-    let remembered = metadata.map_or(0, |metadata| 4 * metadata.len().min(idempotency::MAX_BYTES));
-    let needed = backup + size.sqlite() + remembered + FIXED_BYTES + RESERVE_BYTES;
-    problems.extend(no_room(
-        durable::parent(wanted.target),
+    let idempotency_bytes =
+        metadata.map_or(0, |metadata| 4 * metadata.len().min(idempotency::MAX_BYTES));
+    let needed = backup + size.sqlite() + idempotency_bytes + FIXED_BYTES + RESERVE_BYTES;
+    problems.extend(check_space(
+        durable::parent(planned.target),
         needed,
-        wanted.backup,
+        planned.backup,
     )?);
     Ok(Rehearsal {
         rows: size.rows,
@@ -174,75 +175,78 @@ pub fn rehearse<E: From<DurableError>>(
 ///
 /// # Errors
 /// When the source or the file system fails.
-pub fn measured(
+pub fn check_rows(
     source: &mut Source,
-    wanted: PlannedWrites<'_>,
+    planned: PlannedWrites<'_>,
 ) -> Result<Vec<Problem>, MigrationError> {
-    let (needed, mut problems) = match measure(source, wanted) {
+    let (needed, mut problems) = match measure(source, planned) {
         Err(error) => {
             source.fall_back_to_engine(error)?;
-            measure(source, wanted)?
+            measure(source, planned)?
         }
         Ok(measured) => measured,
     };
-    let dir = durable::parent(wanted.target);
-    let mut short = no_room(dir, needed, wanted.backup)?;
+    let dir = durable::parent(planned.target);
+    let mut shortage = check_space(dir, needed, planned.backup)?;
     let sorting = source.sorting_bytes();
-    if short.is_some() && sorting > 0 {
+    if shortage.is_some() && sorting > 0 {
         // Without sorting, the migration takes longer, but it may have enough space.
         source.leave_to_engine(Unsortable::NoRoom(sorting));
-        short = no_room(dir, needed, wanted.backup)?;
+        shortage = check_space(dir, needed, planned.backup)?;
     }
-    problems.splice(0..0, short);
+    problems.splice(0..0, shortage);
     Ok(problems)
 }
 
 /// The bytes that are needed, and the rows that SQLite cannot hold.
-fn measure(source: &Source, wanted: PlannedWrites<'_>) -> Result<(u64, Vec<Problem>), SourceError> {
+fn measure(
+    source: &Source,
+    planned: PlannedWrites<'_>,
+) -> Result<(u64, Vec<Problem>), SourceError> {
     let mut problems = Vec::new();
     let mut size = CopySize::default();
     source.scan(&mut |key, value| {
-        problems.extend(size.add_row(wanted.kind, key, value));
+        problems.extend(size.add_row(planned.kind, key, value));
         Ok(())
     })?;
-    let mut remembered = 0;
+    let mut idempotency_bytes = 0;
     source.scan_idempotency(&mut |_, key, record| {
         // The key is also in an index; pages may be half full, and the file may grow by doubling.
-        remembered += 4 * (2 * key.len() + record.len() + 32) as u64;
+        idempotency_bytes += 4 * (2 * key.len() + record.len() + 32) as u64;
         Ok(())
     })?;
-    let copy = match wanted.kind {
+    let copy = match planned.kind {
         Kind::Sqlite => size.sqlite(),
         _ => redb_at_most(size.rows, size.content),
     };
-    let needed = backup_bytes(source, wanted.backup)
-        + wanted.besides
+    let needed = backup_bytes(source, planned.backup)
+        + planned.extra_bytes
         + copy
-        + remembered
+        + idempotency_bytes
         + FIXED_BYTES
         + RESERVE_BYTES;
     Ok((needed, problems))
 }
 
-/// Whether `path` can be replaced by a redb file of `bytes` at most, its backup included.
+/// Finds the problems that prevent replacing `path`, if copy and backup take at most `bytes`.
 ///
 /// # Errors
-/// When the file system cannot be asked.
-pub(super) fn replaceable(
+/// When the free space cannot be queried.
+pub(super) fn check_replaceable(
     path: &Path,
     bytes: u64,
     backup: BackupKind,
 ) -> Result<Vec<Problem>, DurableError> {
     let dir = durable::parent(path);
-    let mut problems = directory(dir);
-    problems.extend(fixed(path, Some(backup)));
-    problems.extend(no_room(dir, bytes + RESERVE_BYTES, Some(backup))?);
+    let mut problems = check_directory(dir);
+    problems.extend(check_movable(path, Some(backup)));
+    problems.extend(check_space(dir, bytes + RESERVE_BYTES, Some(backup))?);
     Ok(problems)
 }
 
 /// Finds the problems that prevent creating, renaming and removing files in `dir`.
-fn directory(dir: &Path) -> Vec<Problem> {
-    if let Some(why) = obstacles::fixed_inside(dir) {
+fn check_directory(dir: &Path) -> Vec<Problem> {
+    if let Some(why) = obstacles::of_directory(dir) {
         let path = dir.to_owned();
         return vec![Problem::Fixed { path, why }];
     }
@@ -254,39 +258,39 @@ fn directory(dir: &Path) -> Vec<Problem> {
 }
 
 /// Finds what prevents the removal of `path`, or the creation of the hard link that is its backup.
-fn fixed(path: &Path, backup: Option<BackupKind>) -> Option<Problem> {
+fn check_movable(path: &Path, backup: Option<BackupKind>) -> Option<Problem> {
     let path = path.to_owned();
-    match obstacles::fixed(&path) {
+    match obstacles::of_file(&path) {
         Some(why) => Some(Problem::Fixed { path, why }),
-        None if backup == Some(BackupKind::Link) => no_link(path),
+        None if backup == Some(BackupKind::Link) => check_linkable(path),
         None => None,
     }
 }
 
 /// Returns a problem if the hard link that `migration.backup = "link"` requires cannot be made.
-fn no_link(path: PathBuf) -> Option<Problem> {
+fn check_linkable(path: PathBuf) -> Option<Problem> {
     // If the file is unreadable, the code that needs to read the file reports the error.
     let (file, identity) = identify(&path).ok()?;
-    if backup::of(&path, &identity.fingerprint).is_some() {
+    if backup::with_fingerprint(&path, &identity.fingerprint).is_some() {
         return None;
     }
-    let why = obstacles::no_link(&file, &names::temporary_backup(&path))?;
+    let why = obstacles::link_error(&file, &names::temporary_backup(&path))?;
     let why = why.to_string();
     Some(Problem::NoLink { path, why })
 }
 
 /// Tries to start as many threads at once as a migration needs.
-fn no_thread() -> Option<Problem> {
+fn check_threads() -> Option<Problem> {
     const AT_ONCE: usize = 4;
     threads::require(AT_ONCE).err().map(|_| Problem::NoThread)
 }
 
-fn no_room(
+fn check_space(
     dir: &Path,
     needed: u64,
     backup: Option<BackupKind>,
 ) -> Result<Option<Problem>, DurableError> {
-    let left = left(dir)?.filter(|(found, _)| *found < needed);
+    let left = writable_bytes(dir)?.filter(|(found, _)| *found < needed);
     Ok(left.map(|(found, by_quota)| Problem::Space {
         dir: dir.to_owned(),
         needed,
@@ -297,13 +301,13 @@ fn no_room(
 }
 
 /// Bytes that can still be written in `dir`, and whether a quota sets the limit; `None` if unknown.
-fn left(dir: &Path) -> Result<Option<(u64, bool)>, DurableError> {
+fn writable_bytes(dir: &Path) -> Result<Option<(u64, bool)>, DurableError> {
     let on_disk = durable::free_space(dir)?.map(|free| (free, false));
     let in_quota = obstacles::quota_left(dir).map(|left| (left, true));
     Ok(on_disk.into_iter().chain(in_quota).min())
 }
 
-fn no_inodes(dir: &Path) -> Option<Problem> {
+fn check_inodes(dir: &Path) -> Option<Problem> {
     let found = durable::free_inodes(dir).filter(|found| *found < FILES);
     found.map(|found| Problem::Inodes {
         dir: dir.to_owned(),
@@ -365,13 +369,13 @@ impl CopySize {
 
     /// Counts the overflow pages that the payload needs. Returns the bytes that stay in the B-tree
     /// page.
-    fn place(&mut self, payload: u64, most: u64) -> u64 {
+    fn place(&mut self, payload: u64, max_local: u64) -> u64 {
         /// The cell's offset in the page, and the number of the first overflow page.
         const POINTERS: u64 = 2 + 4;
         let fitting = MIN_LOCAL_BYTES + payload.saturating_sub(MIN_LOCAL_BYTES) % (PAGE - 4);
         let local = match payload {
-            all if all <= most => all,
-            _ if fitting <= most => fitting,
+            all if all <= max_local => all,
+            _ if fitting <= max_local => fitting,
             _ => MIN_LOCAL_BYTES,
         };
         self.pages += (payload - local).div_ceil(PAGE - 4);
@@ -392,7 +396,7 @@ fn varint(number: u64) -> u64 {
 }
 
 /// Finds a SQLite companion file, such as the `-wal` file, that must not exist beside `target`.
-pub(super) fn in_the_way(target: &Path) -> Option<PathBuf> {
+pub(super) fn stray_companion(target: &Path) -> Option<PathBuf> {
     names::sqlite_companions(target)
         .into_iter()
         .find(|path| durable::exists(path))

@@ -90,13 +90,13 @@ impl Phase {
 
     /// Whether it belongs to the Raft log, not to the state machine.
     #[must_use]
-    pub fn of_log(self) -> bool {
-        self == self.on_log()
+    pub fn is_log_phase(self) -> bool {
+        self == self.to_log_phase()
     }
 
     /// The corresponding phase for the Raft log.
     #[must_use]
-    pub fn on_log(self) -> Self {
+    pub fn to_log_phase(self) -> Self {
         match self {
             Self::LogCheck | Self::Check => Self::LogCheck,
             Self::LogRead => Self::LogRead,
@@ -124,7 +124,7 @@ pub enum Unit {
 pub enum Event<'a> {
     /// The source is about to be opened.
     Opening,
-    /// The source is open, sound, and has this many rows.
+    /// The source is open, intact, and has this many rows.
     Counted(u64),
     /// Its metadata was read.
     Metadata(&'a Metadata),
@@ -142,7 +142,7 @@ pub enum Event<'a> {
     },
     /// All rows are in the target, not yet under its name.
     Copied(Digest),
-    /// Verification begins, or is left out.
+    /// Verification begins (`true`) or is skipped (`false`).
     Verifying(bool),
     /// A part of the copy matches the source.
     PartVerified(VerifiedPart),
@@ -177,7 +177,7 @@ pub enum Event<'a> {
     BookkeepingRebuilt(&'a Path),
     /// A phase is done.
     Finished(Phase),
-    /// Half-made files of an interrupted run are gone.
+    /// Partial files of an interrupted run were removed.
     LeftoversRemoved(&'a [PathBuf]),
     /// Companion files of a SQLite database that is gone. They only block the creation of a new
     /// database.
@@ -221,7 +221,7 @@ pub enum Event<'a> {
 pub struct LogTakenOver {
     /// The log.
     pub path: PathBuf,
-    /// The legacy file.
+    /// The backup of the legacy file.
     pub backup: PathBuf,
     /// Identifies its content.
     pub fingerprint: String,
@@ -231,7 +231,7 @@ pub struct LogTakenOver {
     pub took: Duration,
 }
 
-/// Listens to a migration, from several threads.
+/// Receives the events and progress of a migration. Several threads call it.
 pub trait Observer: Sync {
     /// Something happened.
     fn event(&self, event: &Event<'_>);
@@ -240,18 +240,18 @@ pub trait Observer: Sync {
 }
 
 /// Reports the steps that the Raft log shares with the state machine as phases of the log.
-pub(super) struct OnLog<'a>(pub(super) &'a dyn Observer);
+pub(super) struct LogPhaseObserver<'a>(pub(super) &'a dyn Observer);
 
-impl Observer for OnLog<'_> {
+impl Observer for LogPhaseObserver<'_> {
     fn event(&self, event: &Event<'_>) {
         match event {
-            Event::Finished(phase) => self.0.event(&Event::Finished(phase.on_log())),
+            Event::Finished(phase) => self.0.event(&Event::Finished(phase.to_log_phase())),
             event => self.0.event(event),
         }
     }
 
     fn work(&self, phase: Phase, done: u64, total: u64) {
-        self.0.work(phase.on_log(), done, total);
+        self.0.work(phase.to_log_phase(), done, total);
     }
 }
 
@@ -280,7 +280,7 @@ pub struct Control<'a> {
 
 impl Control<'_> {
     /// The control for the code that copies or verifies rows.
-    pub(super) fn of_copy(&self) -> CopyControl<'_> {
+    pub(super) fn copy_control(&self) -> CopyControl<'_> {
         CopyControl {
             observer: &self.observer,
             stop: Arc::clone(&self.stop),
@@ -328,9 +328,9 @@ mod tests {
     #[test]
     fn work_on_the_raft_log_is_passed_on_as_phases_of_the_log() {
         let heard = Phases::default();
-        OnLog(&heard).work(Phase::Check, 1, 2);
-        OnLog(&heard).event(&Event::Finished(Phase::Backup));
+        LogPhaseObserver(&heard).work(Phase::Check, 1, 2);
+        LogPhaseObserver(&heard).event(&Event::Finished(Phase::Backup));
         assert_eq!(*heard.0.lock(), [Phase::LogCheck, Phase::LogBackup]);
-        assert!(Phase::LogCheck.of_log() && !Phase::Check.of_log());
+        assert!(Phase::LogCheck.is_log_phase() && !Phase::Check.is_log_phase());
     }
 }

@@ -20,26 +20,26 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// as the check.
 pub(super) fn open(path: &Path, control: &Control<'_>) -> Result<Source, SourceError> {
     let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
-    let watched = ProgressProbe {
+    let probe = ProgressProbe {
         overlay: locked.overlay(),
         interrupter: None,
         total: bytes_to_read(locked.identity(), locked.file()),
     };
-    while_watched(watched, control, || locked.open())
+    with_progress(probe, control, || locked.open())
 }
 
-/// Verifies the source's own checksums, and that its content fits the role `holds`.
+/// Verifies the source's own checksums, and that its content fits the role `role`.
 pub(super) fn check(
     source: &mut Source,
-    holds: FileRole,
+    role: FileRole,
     control: &Control<'_>,
 ) -> Result<(), SourceError> {
-    let watched = ProgressProbe {
+    let probe = ProgressProbe {
         overlay: source.overlay(),
         interrupter: source.interrupter(),
         total: bytes_to_read(source.identity(), source.file()),
     };
-    while_watched(watched, control, || source.check_integrity(holds))?;
+    with_progress(probe, control, || source.check_integrity(role))?;
     control.observer.event(&Event::Finished(Phase::Check));
     if source.rebuilt_bookkeeping() {
         control
@@ -53,9 +53,9 @@ pub(super) fn check(
 /// redb reads each twice whenever it recovers or checks a file, but reads little of a format-2 file
 /// that was closed cleanly. Typically, half of a legacy file's size on disk is in use.
 fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
-    let on_disk = file
-        .metadata()
-        .map_or(identity.length, |metadata| backup::bytes_needed(&metadata));
+    let on_disk = file.metadata().map_or(identity.length, |metadata| {
+        backup::allocated_bytes(&metadata)
+    });
     let passes = match (identity.version, identity.closed_cleanly) {
         (Some(2), true) => 1,
         (Some(2), false) | (_, true) => 3,
@@ -73,8 +73,8 @@ struct ProgressProbe {
 
 /// Does `work` while another thread reports the bytes that redb has read, and
 /// a third has the kernel read ahead.
-fn while_watched<T: Send>(
-    watched: ProgressProbe,
+fn with_progress<T: Send>(
+    probe: ProgressProbe,
     control: &Control<'_>,
     work: impl FnOnce() -> Result<T, SourceError>,
 ) -> Result<T, SourceError> {
@@ -82,10 +82,10 @@ fn while_watched<T: Send>(
         overlay,
         interrupter,
         total,
-    } = watched;
+    } = probe;
     let finished = AtomicBool::new(false);
     let result = std::thread::scope(|scope| {
-        let over = SetOnDrop(&finished);
+        let finish_guard = SetOnDrop(&finished);
         let reporter = threads::start_in(scope, "progress", || {
             while !finished.load(Ordering::Acquire) {
                 if let Some(overlay) = &overlay {
@@ -104,7 +104,7 @@ fn while_watched<T: Send>(
             let _ = threads::start_in(scope, "read-ahead", || overlay.read_ahead(&finished));
         }
         let result = work();
-        drop(over);
+        drop(finish_guard);
         reporter.thread().unpark();
         result
     });
@@ -145,7 +145,7 @@ mod tests {
             stop: Arc::default(),
         };
         let overlay = Overlay::new(file, Arc::default()).unwrap();
-        let watched = ProgressProbe {
+        let probe = ProgressProbe {
             overlay: Some(overlay.clone()),
             interrupter: None,
             total: 100,
@@ -158,6 +158,6 @@ mod tests {
             next();
             Ok(next())
         };
-        assert_eq!(while_watched(watched, &control, work).unwrap(), 4096);
+        assert_eq!(with_progress(probe, &control, work).unwrap(), 4096);
     }
 }

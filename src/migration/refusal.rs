@@ -25,19 +25,19 @@ const COPY: &str = "cp -PT --remove-destination";
 /// Explains `refusal`. Reads, but changes nothing.
 pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) -> Refused {
     let (redb, sqlite) = (dir.redb(), dir.sqlite());
-    let (r, s) = (redb.display(), sqlite.display());
+    let (redb_name, sqlite_name) = (redb.display(), sqlite.display());
     // Paths for use in a command line.
     let redb_aside = shell::path(&names::unused(names::with_suffix(&redb, ".set-aside")));
     // Move the write-ahead log too: SQLite would replay it into the next database of that name.
     let aside = shell::path(&names::unused(dir.path().join("set-aside")));
     let set_sqlite_aside = format!("mkdir {aside} && mv {}* {aside}", shell::path(&sqlite));
-    let (in_redb, in_sqlite) = (shell::path(&redb), shell::path(&sqlite));
+    let (redb_arg, sqlite_arg) = (shell::path(&redb), shell::path(&sqlite));
     let explanation = match refusal {
         Refusal::Conflict => format!(
             "there are two state machines, and SQLite's was not made from the other as it is now: \
              {}, and {}. \
              Nothing was changed. Decide which one holds the data, then start again. \
-             To go on with SQLite: mv {in_redb} {redb_aside}. \
+             To go on with SQLite: mv {redb_arg} {redb_aside}. \
              To migrate redb again: {set_sqlite_aside} (its write-ahead log goes with it)",
             describe(&redb),
             describe(&sqlite),
@@ -55,36 +55,37 @@ pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) ->
                 let _ = write!(
                     text,
                     " To go back to the state before the migration: {set_sqlite_aside} && \
-                     {COPY} {} {in_redb}.",
+                     {COPY} {} {redb_arg}.",
                     shell::path(&backup)
                 );
             }
             let _ = write!(
                 text,
-                " To go back and keep what was written since: aspen-migrate --source {in_sqlite} \
-                 --target {in_redb} --full-verify, then {set_sqlite_aside}"
+                " To go back and keep what was written since: aspen-migrate --source {sqlite_arg} \
+                 --target {redb_arg} --full-verify, then {set_sqlite_aside}"
             );
             text
         }
         Refusal::RollbackUnfinished => format!(
-            "storage_backend = \"redb\", and both {r} and {s}{} are there. \
+            "storage_backend = \"redb\", and both {redb_name} and {sqlite_name}{} are there. \
              To finish a rollback: {set_sqlite_aside} (with what was written since the migration). \
              To go on with SQLite: set storage_backend = \"sqlite\"",
             migrated_on(inventory),
         ),
         Refusal::BackupInPlace => format!(
-            "{s} is a backup that was made of a running node. This node's Raft log does not go on \
-             from it, and other nodes hold other data. Nothing was changed. \
-             To begin a new cluster with it: aspenctl restore --from {in_sqlite} --data-dir {} \
+            "{sqlite_name} is a backup that was made of a running node. This node's Raft log \
+             does not continue from it, and other nodes hold other data. Nothing was changed. \
+             To begin a new cluster with it: aspenctl restore --from {sqlite_arg} --data-dir {} \
              --node-id ID. To go on with this node's own data, put its state machine back, or \
              empty the directory and add the node again",
             shell::path(&names::with_suffix(dir.path(), ".restored"))
         ),
         Refusal::RestoreUnfinished => unfinished_restore(dir),
         Refusal::OrphanedLog => format!(
-            "{}, but the database is not there ({s}), and SQLite would play this into a new one. \
-             If the database was moved, move it back. If it was removed, remove this too: {}",
-            belonging(&inventory.orphans),
+            "{}, but the database is not there ({sqlite_name}), and SQLite would replay this \
+             into a new one. If the database was moved, move it back. \
+             If it was removed, remove this too: {}",
+            describe_orphans(&inventory.orphans),
             shell::remove(&inventory.orphans)
         ),
     };
@@ -106,19 +107,19 @@ fn backup_of(redb: &Path, inventory: &Inventory) -> Option<PathBuf> {
 }
 
 fn unfinished_restore(dir: &DataDir) -> String {
-    // The log of an unfinished restore only begins the new cluster.
+    // The log of an unfinished restore holds only the start of the new cluster.
     let log = dir.raft_log();
-    let begun = [names::raft_log_wal(&log), log, dir.restoring()];
+    let files = [names::raft_log_wal(&log), log, dir.restoring()];
     format!(
-        "a restore into {} was begun and did not finish. Nothing was changed. \
-         To finish it: the same aspenctl restore again. To begin with nothing instead: {}",
+        "a restore into {} started but did not finish. Nothing was changed. \
+         To finish it, run the same aspenctl restore again. To start empty instead: {}",
         dir.path().display(),
-        shell::remove(&begun)
+        shell::remove(&files)
     )
 }
 
 /// Formats "... belong to a database" for `orphans`, which must not be empty.
-fn belonging(orphans: &[PathBuf]) -> String {
+fn describe_orphans(orphans: &[PathBuf]) -> String {
     let names: Vec<_> = orphans.iter().map(|o| o.display().to_string()).collect();
     let verb = if orphans.len() == 1 {
         "belongs"
@@ -169,7 +170,7 @@ mod tests {
     #[test]
     fn one_file_belongs_to_a_database_and_two_belong() {
         let files = ["a", "b"].map(PathBuf::from);
-        assert_eq!(belonging(&files[..1]), "a belongs to a database");
-        assert_eq!(belonging(&files), "a and b belong to a database");
+        assert_eq!(describe_orphans(&files[..1]), "a belongs to a database");
+        assert_eq!(describe_orphans(&files), "a and b belong to a database");
     }
 }

@@ -9,12 +9,12 @@ use super::backup;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 
-/// Renames the redb state machine back, if a run died while retiring it: only after that can the
-/// start determine which file it was.
+/// Renames the redb state machine back, if a run died while retiring it: the start can then
+/// inspect the file and decide again.
 ///
 /// # Errors
 /// When the file system refuses.
-pub(super) fn put_back(dir: &DataDir) -> Result<(), MigrationError> {
+pub(super) fn undo_partial_retire(dir: &DataDir) -> Result<(), MigrationError> {
     let (path, retired) = (dir.redb(), names::retired(&dir.redb()));
     // A symbolic link is not a source: it stays, and the start reports it if it is in the way.
     if !durable::metadata(&retired).is_ok_and(|metadata| metadata.is_file()) {
@@ -28,18 +28,20 @@ pub(super) fn put_back(dir: &DataDir) -> Result<(), MigrationError> {
     Ok(durable::fsync_parent(&path)?)
 }
 
-/// Removes half-made files.
+/// Removes partial files.
 ///
 /// # Errors
 /// When the file system refuses.
 pub(super) fn remove(dir: &DataDir, leftovers: &[PathBuf]) -> Result<(), MigrationError> {
     for path in leftovers {
-        let of = [dir.redb(), dir.raft_log()];
-        let of = of.into_iter().find(|of| names::temporary(of) == *path);
-        match of.filter(|of| backup::was_displaced(of, path)) {
-            Some(of) => durable::rename_new(path, &free_name(&of))?,
+        let target = [dir.redb(), dir.raft_log()];
+        let target = target
+            .into_iter()
+            .find(|target| names::temporary(target) == *path);
+        match target.filter(|target| backup::was_displaced(target, path)) {
+            Some(target) => durable::rename_new(path, &free_name(&target))?,
             None => {
-                leave_private(path);
+                make_backup_private(path);
                 durable::remove(path)?;
             }
         }
@@ -57,12 +59,12 @@ fn free_name(path: &Path) -> PathBuf {
 /// Makes `path` private if it is a legacy source that its copy replaced and that has a second hard
 /// link. That link is its backup, which other users must not read. A second link of any other file
 /// is the operator's.
-fn leave_private(path: &Path) {
-    if let Some((held, identity)) = backup::identify_redb(path)
+fn make_backup_private(path: &Path) {
+    if let Some((handle, identity)) = backup::identify_redb(path)
         && identity.is_legacy()
-        && held.names().is_ok_and(|names| names > 1)
+        && handle.link_count().is_ok_and(|names| names > 1)
     {
-        let _ = held.keep_private(path);
+        let _ = handle.keep_private(path);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Why single steps failed: the backup, taking over the Raft log, the way back.
+//! Why single steps failed: the backup, taking over the Raft log, converting for the legacy release.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ impl BackupError {
 #[derive(Debug, thiserror::Error)]
 pub enum RaftLogError {
     /// An entry does not decode.
-    #[error("entry {index} of the Raft log {} is damaged; {WAY_OUT}", path.display())]
+    #[error("entry {index} of the Raft log {} is damaged; {REMEDY}", path.display())]
     Entry {
         /// The log.
         path: PathBuf,
@@ -53,25 +53,25 @@ pub enum RaftLogError {
         source: RecordError,
     },
     /// An entry decodes, but encoding it again gives different bytes.
-    #[error("entry {index} of the Raft log {} is encoded as no node does it; {WAY_OUT}", path.display())]
-    Foreign {
+    #[error("entry {index} of the Raft log {} has an encoding that no node writes; {REMEDY}", path.display())]
+    NonCanonical {
         /// The log.
         path: PathBuf,
         /// The entry.
         index: u64,
     },
     /// An entry's own index differs from the index under which it is stored.
-    #[error("entry {index} of the Raft log {} says that it is entry {says}; {WAY_OUT}", path.display())]
+    #[error("entry {index} of the Raft log {} says that it is entry {own_index}; {REMEDY}", path.display())]
     Misplaced {
         /// The log.
         path: PathBuf,
         /// The entry.
         index: u64,
-        /// The index that it names.
-        says: u64,
+        /// The index in the entry itself.
+        own_index: u64,
     },
     /// Entries are missing between others.
-    #[error("the Raft log {} goes from entry {last} to entry {next}: those between are missing; {WAY_OUT}", path.display())]
+    #[error("the Raft log {} goes from entry {last} to entry {next}: those between are missing; {REMEDY}", path.display())]
     Gap {
         /// The log.
         path: PathBuf,
@@ -81,7 +81,7 @@ pub enum RaftLogError {
         next: u64,
     },
     /// A record of the metadata does not decode.
-    #[error("the metadata of the Raft log {} is damaged; {WAY_OUT}", path.display())]
+    #[error("the metadata of the Raft log {} is damaged; {REMEDY}", path.display())]
     Record {
         /// The log.
         path: PathBuf,
@@ -90,8 +90,8 @@ pub enum RaftLogError {
     },
 }
 
-/// What an operator can do about a damaged log. A node that is alone goes on from its state machine.
-const WAY_OUT: &str = "it was left as it is. If this is the only node, move it away (mv, never rm), and \
+/// What an operator can do about a damaged log. A single node continues from its state machine.
+const REMEDY: &str = "it was left as it is. If this is the only node, move it away (mv, never rm), and \
                        start again: the last writes may be missing. In a cluster, remove this node, \
                        and add one with another id and an empty data directory";
 
@@ -101,7 +101,7 @@ impl RaftLogError {
     pub fn path(&self) -> &Path {
         match self {
             Self::Entry { path, .. }
-            | Self::Foreign { path, .. }
+            | Self::NonCanonical { path, .. }
             | Self::Misplaced { path, .. }
             | Self::Gap { path, .. }
             | Self::Record { path, .. } => path,
@@ -120,7 +120,7 @@ impl RaftLogError {
 pub enum ForLegacyError {
     /// The node was killed.
     #[error(
-        "the node was not stopped cleanly: its newest writes may be in no file but the journal of \
+        "the node was not stopped cleanly: its newest writes may exist only in the write-ahead log of \
          {}; start it once more, stop it, then try again",
         .0.display()
     )]
@@ -128,8 +128,8 @@ pub enum ForLegacyError {
     /// The log holds writes that the state machine lacks.
     #[error(
         "{writes} writes in {} are not applied to the state machine, and would be lost; start the \
-         node once more (in a cluster: all nodes), wait until nothing writes and all have applied \
-         the same (aspenctl status), stop it, then try again",
+         node once more (in a cluster: all nodes), wait until no client writes and all nodes have \
+         applied the same entry (aspenctl status), stop it, then try again",
         log.display()
     )]
     Unapplied {
@@ -149,7 +149,7 @@ pub enum ForLegacyError {
     /// A Raft log is where the one for the legacy release would be.
     #[error(
         "{} is part of a Raft log, which may hold confirmed writes: keep it, make a new directory \
-         (mkdir), and name a target in there",
+         (mkdir), and choose a target in that directory",
         .0.display()
     )]
     LogExists(PathBuf),

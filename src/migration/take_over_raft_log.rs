@@ -2,9 +2,9 @@
 //! that holds the same entries, byte for byte, and the same metadata.
 //!
 //! 1. `examine`: lock the log and open it read-only; verify its own
-//!    checksums; read every entry and every record. Writes nothing, and is done
-//!    before anything else is written, so that a log that cannot be taken over
-//!    stops a start that has changed nothing.
+//!    checksums; read every entry and every record. Writes nothing. It runs before
+//!    all writes, so if the log cannot be taken over, the start fails and has
+//!    changed nothing.
 //! 2. `LegacyLog::take_over`: back the log up, copy it into a temporary file,
 //!    read that back and compare it.
 //! 3. Publish: rename over the log, sync the directory.
@@ -30,10 +30,10 @@ use std::time::{Duration, Instant};
 
 use super::MigrationError;
 use super::backup;
-use super::convert::{NewBackup, Unpublished, refuse};
+use super::convert::{NewBackup, Unpublished, fail_on_problems};
 use super::examined_source::Original;
 use super::preflight;
-use super::progress::{Control, Event, LogTakenOver, OnLog, Phase};
+use super::progress::{Control, Event, LogPhaseObserver, LogTakenOver, Phase};
 use super::redb_progress;
 use super::step_error::RaftLogError;
 use super::temporary::Temporary;
@@ -71,9 +71,9 @@ pub(super) fn examine(
     control: &Control<'_>,
 ) -> Result<LegacyLog, MigrationError> {
     let began = Instant::now();
-    let on_log = OnLog(control.observer);
+    let observer_for_log = LogPhaseObserver(control.observer);
     let control = Control {
-        observer: &on_log,
+        observer: &observer_for_log,
         stop: control.stop.clone(),
     };
     let examined = (|| {
@@ -91,15 +91,15 @@ pub(super) fn examine(
             took: began.elapsed(),
         })
     })();
-    examined.map_err(|error: MigrationError| error.seen_from(path, 0))
+    examined.map_err(|error: MigrationError| error.normalize(path, 0))
 }
 
-/// Everything that is carried over, as it will be written, and how many bytes
-/// the entries have.
+/// Reads and checks the whole log. Returns what the new log must hold, and the size of the
+/// entries in bytes.
 fn read(source: &Source, control: &Control<'_>) -> Result<(LogContents, u64), MigrationError> {
     let mut records = BTreeMap::new();
     for (name, bytes) in source.log_records()? {
-        let record = carried(&name, bytes).map_err(|error| RaftLogError::Record {
+        let record = convert_record(&name, bytes).map_err(|error| RaftLogError::Record {
             path: source.path().to_owned(),
             source: error,
         })?;
@@ -108,10 +108,10 @@ fn read(source: &Source, control: &Control<'_>) -> Result<(LogContents, u64), Mi
     let (mut digester, mut bytes, mut last) = (Digester::default(), 0, None);
     let total = source.entries()?;
     scan(source, Phase::LogRead, total, control, |index, entry| {
-        check(source.path(), last, index, entry)?;
+        check_entry(source.path(), last, index, entry)?;
         last = Some(index);
         bytes += (size_of::<u64>() + entry.len()) as u64;
-        raft_log::add(&mut digester, index, entry);
+        raft_log::add_to_digest(&mut digester, index, entry);
         Ok(())
     })?;
     let entries = digester.finish();
@@ -121,16 +121,16 @@ fn read(source: &Source, control: &Control<'_>) -> Result<(LogContents, u64), Mi
 
 /// Converts a record for the new log: a position is encoded without an `Option` around it, and is
 /// dropped if a legacy node wrote that there is none.
-fn carried(name: &str, bytes: Vec<u8>) -> Result<Option<Vec<u8>>, RecordError> {
+fn convert_record(name: &str, bytes: Vec<u8>) -> Result<Option<Vec<u8>>, RecordError> {
     match name {
         VOTE => Vote::decode(&bytes).map(|_| Some(bytes)),
-        COMMITTED => position(COMMITTED, &bytes),
-        LAST_PURGED => position(LAST_PURGED, &bytes),
+        COMMITTED => convert_position(COMMITTED, &bytes),
+        LAST_PURGED => convert_position(LAST_PURGED, &bytes),
         _ => Ok(Some(bytes)),
     }
 }
 
-fn position(name: &'static str, bytes: &[u8]) -> Result<Option<Vec<u8>>, RecordError> {
+fn convert_position(name: &'static str, bytes: &[u8]) -> Result<Option<Vec<u8>>, RecordError> {
     let id: Option<LogId> = match record::position(name, bytes) {
         Ok(id) => Some(id),
         Err(error) => record::last_applied(bytes).map_err(|_| error)?,
@@ -138,8 +138,13 @@ fn position(name: &'static str, bytes: &[u8]) -> Result<Option<Vec<u8>>, RecordE
     id.map(|id| record::encode_position(name, id)).transpose()
 }
 
-/// Whether `bytes` are the entry at `index`, which follows the one at `last`.
-fn check(path: &Path, last: Option<u64>, index: u64, bytes: &[u8]) -> Result<(), RaftLogError> {
+/// Fails unless `bytes` encode the entry at `index`, and `index` follows `last`.
+fn check_entry(
+    path: &Path,
+    last: Option<u64>,
+    index: u64,
+    bytes: &[u8],
+) -> Result<(), RaftLogError> {
     let path = || path.to_owned();
     if let Some(last) = last.filter(|last| last.checked_add(1) != Some(index)) {
         let (path, next) = (path(), index);
@@ -151,14 +156,18 @@ fn check(path: &Path, last: Option<u64>, index: u64, bytes: &[u8]) -> Result<(),
         source,
     };
     let entry = Entry::decode(bytes).map_err(damaged)?;
-    let says = entry.log_id.index;
-    if says != index {
+    let own_index = entry.log_id.index;
+    if own_index != index {
         let path = path();
-        return Err(RaftLogError::Misplaced { path, index, says });
+        return Err(RaftLogError::Misplaced {
+            path,
+            index,
+            own_index,
+        });
     }
     match entry.encode().map_err(damaged)? == bytes {
         true => Ok(()),
-        false => Err(RaftLogError::Foreign {
+        false => Err(RaftLogError::NonCanonical {
             path: path(),
             index,
         }),
@@ -210,8 +219,8 @@ impl LegacyLog {
     }
 
     /// Fails if there is no room for the backup and the copy, or the log cannot be replaced.
-    pub(super) fn require_room(&self) -> Result<(), MigrationError> {
-        refuse(preflight::replaceable(
+    pub(super) fn require_space(&self) -> Result<(), MigrationError> {
+        fail_on_problems(preflight::check_replaceable(
             self.path(),
             self.needed,
             self.backup,
@@ -229,14 +238,14 @@ impl LegacyLog {
         control: &Control<'_>,
     ) -> Result<LogTakenOver, MigrationError> {
         let (path, needed) = (self.source.path().to_owned(), self.needed);
-        let on_log = OnLog(control.observer);
+        let observer_for_log = LogPhaseObserver(control.observer);
         let control = Control {
-            observer: &on_log,
+            observer: &observer_for_log,
             stop: control.stop.clone(),
         };
         let original = Arc::clone(&self.original);
         self.run(at, &control)
-            .map_err(|error| original.explain(error, true).seen_from(&path, needed))
+            .map_err(|error| original.explain(error, true).normalize(&path, needed))
     }
 
     fn run(
@@ -246,8 +255,8 @@ impl LegacyLog {
     ) -> Result<LogTakenOver, MigrationError> {
         let began = Instant::now();
         let (path, original) = (self.source.path(), &self.original);
-        let unhalted = AtomicBool::new(false);
-        let backup = backup::make(original, self.backup, at, control, &unhalted)?;
+        let never_cancelled = AtomicBool::new(false);
+        let backup = backup::make(original, self.backup, at, control, &never_cancelled)?;
         let done = |took| LogTakenOver {
             path: path.to_owned(),
             backup: backup.path.clone(),
@@ -271,7 +280,7 @@ impl LegacyLog {
     fn copy(&self, control: &Control<'_>) -> Result<Temporary, MigrationError> {
         let total = self.contents.entries.rows;
         let temporary = Temporary::create(self.source.path())?;
-        temporary.give_to_owner_of(self.source.path(), self.source.file());
+        temporary.adopt_owner_of(self.source.path(), self.source.file());
         let mut writer =
             LogWriter::create(temporary.path(), temporary.file(), &self.contents.records)?;
         let mut copied = 0;
@@ -283,12 +292,12 @@ impl LegacyLog {
             |index, entry| {
                 copied += 1;
                 #[cfg(debug_assertions)]
-                crate::statefile::copy_rows::test_delay(copied, total, &control.of_copy());
+                crate::statefile::copy_rows::test_delay(copied, total, &control.copy_control());
                 Ok(writer.push(index, entry)?)
             },
         )?;
         writer.finish()?;
-        // redb gave the lock back when it closed the file.
+        // redb released the lock when it closed the file.
         temporary.lock()?;
         control.observer.event(&Event::Finished(Phase::LogCopy));
         Ok(temporary)

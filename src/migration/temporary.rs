@@ -17,7 +17,7 @@ use crate::statefile::reader::SourceError;
 /// A file that is not published yet.
 pub(super) struct Temporary {
     path: PathBuf,
-    /// Held open: it has the lock, and the inode that shall get the name.
+    /// Held open: it holds the lock, and identifies the inode that is to be published.
     file: File,
     published: bool,
 }
@@ -31,7 +31,9 @@ impl Temporary {
         }
         remove_with_companions(&path)?;
         let file = match durable::create_new(&path) {
-            Err(error) if error.io().kind() == ErrorKind::AlreadyExists => return Err(taken(path)),
+            Err(error) if error.io().kind() == ErrorKind::AlreadyExists => {
+                return Err(name_in_use(path));
+            }
             created => created?,
         };
         let made = Self {
@@ -62,12 +64,12 @@ impl Temporary {
     /// If root converts a node's data, the copy must belong to the node's user. That user is the owner
     /// of the directory, who owns the copy already. If root owns the directory, that user is the owner
     /// of the `source` in it. For other users the call fails, and they own the files anyway.
-    pub(super) fn give_to_owner_of(&self, path: &Path, source: &File) {
-        let is_roots = self
+    pub(super) fn adopt_owner_of(&self, path: &Path, source: &File) {
+        let is_owned_by_root = self
             .file
             .metadata()
             .is_ok_and(|metadata| metadata.uid() == 0);
-        if is_roots
+        if is_owned_by_root
             && durable::is_same_dir(durable::parent(path), durable::parent(&self.path))
             && let Ok(metadata) = source.metadata()
         {
@@ -83,9 +85,9 @@ impl Temporary {
         target: &Path,
         original: Option<&Original>,
     ) -> Result<(), MigrationError> {
-        if !self.has_its_name() {
+        if !self.is_at_its_path() {
             // Another process removed the file, and may be making a new one.
-            return Err(taken(self.path.clone()));
+            return Err(name_in_use(self.path.clone()));
         }
         let kind = Kind::of(&self.file).map_err(|source| SourceError::Read {
             path: self.path.clone(),
@@ -93,26 +95,26 @@ impl Temporary {
         })?;
         // Checked last: a companion file may have appeared while this file was made.
         if kind == Kind::Sqlite
-            && let Some(path) = preflight::in_the_way(target)
+            && let Some(path) = preflight::stray_companion(target)
         {
             return Err(MigrationError::InTheWay(Problem::InTheWay(path)));
         }
         match original {
-            Some(original) => original.give_name_to(&self.path)?,
+            Some(original) => original.replace_with(&self.path)?,
             None => durable::rename_new(&self.path, target)?,
         }
         self.published = true;
         Ok(())
     }
 
-    fn has_its_name(&self) -> bool {
+    fn is_at_its_path(&self) -> bool {
         durable::is_name_of(&self.path, &self.file).unwrap_or(false)
     }
 }
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        if !self.published && self.has_its_name() {
+        if !self.published && self.is_at_its_path() {
             // A leftover that cannot be removed now is removed by the next run.
             let _ = remove_with_companions(&self.path);
         }
@@ -121,7 +123,7 @@ impl Drop for Temporary {
 
 /// The error for a reserved name `path` that is in use: by a file that another tool is making, or
 /// by something that only a person can have put there, such as a link.
-fn taken(path: PathBuf) -> MigrationError {
+fn name_in_use(path: PathBuf) -> MigrationError {
     MigrationError::Source(match durable::require_file(&path) {
         Err(source) if source.kind() == ErrorKind::PermissionDenied => {
             SourceError::Read { path, source }
@@ -166,6 +168,6 @@ mod tests {
             matches!(error, MigrationError::Source(SourceError::InUse(_))),
             "{error}"
         );
-        assert!(first.has_its_name());
+        assert!(first.is_at_its_path());
     }
 }

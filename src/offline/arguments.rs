@@ -10,7 +10,7 @@ use crate::config::visible_path;
 ///
 /// Stop the node first. The source is only ever read; the target appears under
 /// its name once it is complete (and verified, with --verify), or not at all.
-/// The direction is told from the source: redb becomes SQLite, SQLite becomes redb.
+/// The source decides the direction: redb becomes SQLite, SQLite becomes redb.
 /// The redb file is for this release; with --for-legacy it is for the legacy one.
 #[derive(Debug, Parser)]
 #[command(name = "aspen-migrate", version, after_help = EXAMPLES)]
@@ -27,8 +27,8 @@ pub struct Arguments {
     /// Verify every key and compare checksums of all data (implies --verify)
     #[arg(long)]
     pub full_verify: bool,
-    /// Go back to the legacy release: write the state machine as it can open it,
-    /// and beside it the Raft log (raft-log.redb) that belongs to it
+    /// Go back to the legacy release: write the state machine in the legacy format,
+    /// and its Raft log (raft-log.redb) beside it
     #[arg(long)]
     pub for_legacy: bool,
     /// Check the source and the disk space, and write nothing

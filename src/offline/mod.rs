@@ -1,4 +1,4 @@
-//! The offline tool, `aspen-migrate`: one conversion, either way, by hand.
+//! The offline tool, `aspen-migrate`: one conversion in either direction, started by an operator.
 //!
 //! The source's first bytes decide the direction. No backup is made: the source stays
 //! where it is, untouched, and the operators' guide says to copy it first.
@@ -22,7 +22,7 @@ use crate::fs::lock::{LockError, LockedDir};
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, convert, survey};
 use crate::migration::for_legacy;
-use crate::migration::history::{Begun, Record, Verified};
+use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::progress::Control;
 use crate::migration::{MigrationError, survey_log};
 use crate::resources;
@@ -35,7 +35,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Why the tool failed.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
-    /// A node or another tool is at work.
+    /// A node or another tool holds the lock.
     #[error(transparent)]
     Lock(#[from] LockError),
     /// The conversion failed.
@@ -64,7 +64,7 @@ impl OfflineError {
 /// is safe: the source is only read, and an unfinished file has a reserved name, which
 /// the next run takes over.
 #[must_use]
-pub fn stopped_by_signals() -> Arc<AtomicBool> {
+pub fn stop_on_signals() -> Arc<AtomicBool> {
     let stop = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT, SIGHUP] {
         // Without a handler the signal ends the tool at once, which is as safe.
@@ -89,7 +89,7 @@ pub fn run(arguments: &Arguments, stop: Arc<AtomicBool>) -> Exit {
         eprintln!("Error: {error}");
         return error.exit();
     }
-    let shown = match (arguments.json, arguments.quiet) {
+    let output_format = match (arguments.json, arguments.quiet) {
         (true, _) => OutputFormat::Json,
         (_, true) => OutputFormat::Nothing,
         _ => OutputFormat::Text,
@@ -97,7 +97,12 @@ pub fn run(arguments: &Arguments, stop: Arc<AtomicBool>) -> Exit {
     let legacy_log = arguments
         .for_legacy
         .then(|| for_legacy::log_of(&arguments.target));
-    let output = Output::new(shown, &arguments.source, &arguments.target, legacy_log);
+    let output = Output::new(
+        output_format,
+        &arguments.source,
+        &arguments.target,
+        legacy_log,
+    );
     match convert_files(arguments, &output, stop) {
         Ok(record) => {
             output.summary(&record, arguments.dry_run);
@@ -147,14 +152,14 @@ fn convert_files(
         observer: output,
         stop,
     };
-    let begun = Begun::now(concat!("aspen-migrate ", env!("CARGO_PKG_VERSION")));
+    let run_info = RunInfo::now(concat!("aspen-migrate ", env!("CARGO_PKG_VERSION")));
     let request = Conversion {
         source,
         target,
         target_kind,
         for_legacy: arguments.for_legacy,
         backup: None,
-        besides: 0,
+        extra_bytes: 0,
         retires: &retired_later(source, target),
         verify: match (
             arguments.full_verify || arguments.for_legacy,
@@ -164,14 +169,14 @@ fn convert_files(
             (_, true) => Verified::Sample,
             _ => Verified::None,
         },
-        begun: &begun,
+        run_info: &run_info,
     };
     if arguments.dry_run {
-        return Ok(rehearse(&request, &control)?);
+        return Ok(check_only(&request, &control)?);
     }
     let _locks = lock_data_directories(source, target)?;
     if arguments.for_legacy {
-        return Ok(back_to_legacy(&request, &control)?);
+        return Ok(convert_for_legacy(&request, &control)?);
     }
     let converted = convert(&request, &control)?;
     let published = converted.publish(target, false, &control);
@@ -183,20 +188,20 @@ fn convert_files(
 }
 
 /// The dry run: finds the problems that would prevent the conversion, and writes nothing.
-fn rehearse(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
+fn check_only(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
     let log = DataDir::new(durable::parent(request.target)).raft_log();
-    let (mut retires, mut besides) = (request.retires.to_vec(), 0);
+    let (mut retires, mut extra_bytes) = (request.retires.to_vec(), 0);
     if !retires.is_empty() {
         // The next start takes over the Raft log beside it, too.
-        besides = survey_log(&log, control)?;
-        retires.extend((besides > 0).then_some(log));
+        extra_bytes = survey_log(&log, control)?;
+        retires.extend((extra_bytes > 0).then_some(log));
     }
-    let all = Conversion {
-        besides,
+    let with_log = Conversion {
+        extra_bytes,
         retires: &retires,
         ..*request
     };
-    let record = survey(&all, control)?;
+    let record = survey(&with_log, control)?;
     if request.for_legacy {
         for_legacy::Log::beside(request.source, record.last_applied, control)?;
     }
@@ -204,7 +209,7 @@ fn rehearse(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, M
 }
 
 /// Makes both files for the legacy release.
-fn back_to_legacy(
+fn convert_for_legacy(
     request: &Conversion<'_>,
     control: &Control<'_>,
 ) -> Result<Record, MigrationError> {

@@ -30,7 +30,7 @@ pub(super) enum OutputFormat {
 
 /// Standard output and standard error of one run.
 pub(super) struct Output {
-    shown: OutputFormat,
+    output_format: OutputFormat,
     source: PathBuf,
     target: PathBuf,
     /// The Raft log that is made in addition, if the target is for the legacy release.
@@ -40,8 +40,8 @@ pub(super) struct Output {
     bars: bool,
 }
 
-/// An engine as the guide spells it.
-fn spelled(kind: Kind) -> &'static str {
+/// The name of an engine, spelled as in the guide.
+fn engine_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Sqlite => "SQLite",
         _ => "redb",
@@ -50,19 +50,19 @@ fn spelled(kind: Kind) -> &'static str {
 
 impl Output {
     pub(super) fn new(
-        shown: OutputFormat,
+        output_format: OutputFormat,
         source: &Path,
         target: &Path,
         legacy_log: Option<PathBuf>,
     ) -> Self {
         Self {
-            shown,
+            output_format,
             source: source.to_owned(),
             target: target.to_owned(),
             legacy_log,
             engines: Mutex::new((Kind::Redb, Kind::Sqlite)),
             bar: Mutex::new(None),
-            bars: shown == OutputFormat::Text && std::io::stderr().is_terminal(),
+            bars: output_format == OutputFormat::Text && std::io::stderr().is_terminal(),
         }
     }
 
@@ -74,7 +74,7 @@ impl Output {
     /// Prints a line if the format is text. A closed standard output is not an error.
     fn line(&self, text: &str) {
         self.finish_bar();
-        if self.shown == OutputFormat::Text {
+        if self.output_format == OutputFormat::Text {
             let mut out = std::io::stdout().lock();
             let _ = writeln!(out, "{text}").and_then(|()| out.flush());
         }
@@ -88,7 +88,7 @@ impl Output {
 
     pub(super) fn begin(&self, from: Kind, to: Kind) {
         *self.engines.lock() = (from, to);
-        let (from_label, to_label) = (spelled(from), spelled(to));
+        let (from_label, to_label) = (engine_name(from), engine_name(to));
         self.line("Aspen State Machine Migration Tool");
         self.line("===================================");
         // The guide aligns neither label; both are kept as they are printed there.
@@ -103,7 +103,7 @@ impl Output {
 
     pub(super) fn summary(&self, record: &Record, dry_run: bool) {
         self.finish_bar();
-        match self.shown {
+        match self.output_format {
             OutputFormat::Nothing => {}
             OutputFormat::Json => {
                 let mut object = json!(record);
@@ -156,7 +156,9 @@ impl Output {
         self.line("Next steps:");
         if self.legacy_log.is_some() {
             self.line("  1. Install the legacy release");
-            self.line("  2. Start it on these two files, in a cluster every node on the same two");
+            self.line(
+                "  2. Start it on these two files; in a cluster, give every node the same two",
+            );
             return;
         }
         if to == Kind::Sqlite {
@@ -171,7 +173,7 @@ impl Output {
 
     pub(super) fn failure(&self, error: &OfflineError) {
         self.finish_bar();
-        if self.shown == OutputFormat::Json {
+        if self.output_format == OutputFormat::Json {
             print_json(&json!({
                 "status": "failed",
                 "exit_code": error.exit().code(),
@@ -199,7 +201,7 @@ fn print_json(object: &serde_json::Value) {
 impl Observer for Output {
     fn event(&self, event: &Event<'_>) {
         let (from, to) = self.engines();
-        let (from, to) = (spelled(from), spelled(to));
+        let (from, to) = (engine_name(from), engine_name(to));
         match event {
             Event::Opening => self.line(&format!("[1/6] Opening source {from} database...")),
             Event::Counted(rows) => {
@@ -255,7 +257,10 @@ impl Observer for Output {
             return;
         }
         let mut current = self.bar.lock();
-        if current.as_ref().is_none_or(|(shown, _)| *shown != phase) {
+        if current
+            .as_ref()
+            .is_none_or(|(bar_phase, _)| *bar_phase != phase)
+        {
             let unit = match phase.unit() {
                 Unit::Keys => "{human_pos}/{human_len} keys",
                 Unit::Entries => "{human_pos}/{human_len} entries",

@@ -29,7 +29,7 @@ pub(super) const LOCK_TIME: Duration = Duration::from_secs(5);
 pub(super) struct Lock {
     since: Instant,
     /// Describes the lock and its holder.
-    what: String,
+    description: String,
 }
 
 impl fmt::Display for Lock {
@@ -37,7 +37,7 @@ impl fmt::Display for Lock {
         write!(
             f,
             "{} ({} s so far)",
-            self.what,
+            self.description,
             self.since.elapsed().as_secs()
         )
     }
@@ -56,20 +56,20 @@ impl LockReport {
     }
 }
 
-/// Counts the work that a thread is given, and the work that it has done, for `stall`.
+/// Counts the operations that a thread has received and completed, for `stall`.
 #[derive(Default)]
 pub(super) struct WorkCounter {
     asked: AtomicU64,
     done: Arc<AtomicU64>,
 }
 
-/// Work that counts as done when this is dropped.
-pub(super) struct UnderWay(Arc<AtomicU64>);
+/// Counts an operation as completed when it is dropped.
+pub(super) struct WorkGuard(Arc<AtomicU64>);
 
 impl WorkCounter {
-    pub(super) fn begin(&self) -> UnderWay {
+    pub(super) fn begin(&self) -> WorkGuard {
         self.asked.fetch_add(1, Ordering::Relaxed);
-        UnderWay(Arc::clone(&self.done))
+        WorkGuard(Arc::clone(&self.done))
     }
 
     pub(super) fn work(&self) -> Work {
@@ -79,7 +79,7 @@ impl WorkCounter {
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for WorkGuard {
     fn drop(&mut self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -100,7 +100,7 @@ pub(super) struct ApplyCondition {
     /// Set while the nodes that are to form a cluster look for each other: none leads yet.
     pub(super) forming_cluster: AtomicBool,
     /// Set when the node is asked to stop: no write waits for a lock any longer.
-    leaving: AtomicBool,
+    about_to_stop: AtomicBool,
     /// Set by [`stop`](Self::stop).
     pub(super) stopping: AtomicBool,
 }
@@ -115,7 +115,7 @@ impl ApplyCondition {
             reading: WorkCounter::default(),
             started: AtomicBool::default(),
             forming_cluster: AtomicBool::default(),
-            leaving: AtomicBool::default(),
+            about_to_stop: AtomicBool::default(),
             stopping: AtomicBool::default(),
         }
     }
@@ -131,7 +131,7 @@ impl ApplyCondition {
     }
 
     /// Records an observation of `stall`.
-    pub(super) fn note(&self, change: impl FnOnce(&mut DiskProgress)) {
+    pub(super) fn update_disk_progress(&self, change: impl FnOnce(&mut DiskProgress)) {
         self.disk_progress.send_if_modified(|disk_progress| {
             let before = disk_progress.clone();
             change(disk_progress);
@@ -175,27 +175,28 @@ impl ApplyCondition {
 
     /// The current lock, if writes should no longer wait for it.
     pub(super) fn long_lock(&self) -> Option<Lock> {
-        self.lock().filter(|lock| Instant::now() >= self.end(lock))
+        self.lock()
+            .filter(|lock| Instant::now() >= self.deadline(lock))
     }
 
-    /// Until when writes wait for a lock.
-    fn end(&self, lock: &Lock) -> Instant {
-        match self.is_leaving() {
+    /// The time at which writes stop waiting for `lock`.
+    fn deadline(&self, lock: &Lock) -> Instant {
+        match self.is_about_to_stop() {
             true => lock.since,
             false => lock.since + LOCK_TIME,
         }
     }
 
     /// Ends the wait of writes for a lock now, since the node is about to stop.
-    pub(super) fn leave(&self) {
-        self.leaving.store(true, Ordering::Relaxed);
+    pub(super) fn prepare_to_stop(&self) {
+        self.about_to_stop.store(true, Ordering::Relaxed);
         // Wake the waiting tasks, so that they check again.
         self.lock.send_modify(|_| {});
     }
 
     /// Whether the node is about to stop.
-    pub(super) fn is_leaving(&self) -> bool {
-        self.leaving.load(Ordering::Relaxed)
+    pub(super) fn is_about_to_stop(&self) -> bool {
+        self.about_to_stop.load(Ordering::Relaxed)
     }
 
     /// Waits until there is no lock. Fails with the lock once writes should no longer wait for it.
@@ -208,12 +209,12 @@ impl ApplyCondition {
             let Some(lock) = changes.borrow_and_update().clone() else {
                 return Ok(());
             };
-            let end = self.end(&lock);
-            if Instant::now() >= end {
+            let deadline = self.deadline(&lock);
+            if Instant::now() >= deadline {
                 return Err(lock);
             }
             // Then the lock is checked again, whatever has happened.
-            let _ = timeout_at(end, changes.changed()).await;
+            let _ = timeout_at(deadline, changes.changed()).await;
         }
     }
 
@@ -234,22 +235,22 @@ impl ApplyCondition {
         &self,
         mut work: impl FnMut() -> Result<T, StorageError>,
     ) -> io::Result<T> {
-        let lacks = |error: &StorageError| error.is_full().then(|| error.exhausted());
+        let exhausted_resource = |error: &StorageError| error.is_full().then(|| error.exhausted());
         // Other threads may wait at the same time, for the same reason or another.
-        let mut was_locked = None;
+        let mut locked_since = None;
         let result = loop {
-            match self.space.retry(&mut work, lacks) {
+            match self.space.retry(&mut work, exhausted_resource) {
                 Err(error) if self.stopping.load(Ordering::Relaxed) => break Err(error),
                 Err(error) if error.locked().is_some() => {
                     // `work` has already waited a little for the lock.
-                    let since = *was_locked.get_or_insert_with(|| log_locked(&error));
-                    let what = error.to_string();
-                    self.lock.send_replace(Some(Lock { since, what }));
+                    let since = *locked_since.get_or_insert_with(|| log_locked(&error));
+                    let description = error.to_string();
+                    self.lock.send_replace(Some(Lock { since, description }));
                 }
                 done => break done,
             }
         };
-        if let Some(since) = was_locked {
+        if let Some(since) = locked_since {
             self.lock.send_replace(None);
             log_unlocked(since.elapsed(), result.is_ok());
         }
@@ -273,9 +274,9 @@ fn log_locked(error: &StorageError) -> Instant {
     Instant::now()
 }
 
-fn log_unlocked(after: Duration, is_done: bool) {
+fn log_unlocked(after: Duration, succeeded: bool) {
     let milliseconds = milliseconds(after);
-    match is_done {
+    match succeeded {
         true => tracing::info!(
             target: "aspen::storage",
             MESSAGE_ID = events::DATABASE_FREE,
@@ -284,7 +285,7 @@ fn log_unlocked(after: Duration, is_done: bool) {
         ),
         false => tracing::info!(
             target: "aspen::storage",
-            "The lock is still held; what was not applied is applied at the next start"
+            "The lock is still held; the next start applies the remaining entries"
         ),
     }
 }
@@ -293,9 +294,9 @@ fn log_unlocked(after: Duration, is_done: bool) {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct DiskProgress {
     /// No work completed for half of the stall timeout.
-    pub(super) falters: bool,
-    /// Like `falters`, but for the Raft log alone.
-    pub(super) log_falters: bool,
+    pub(super) delayed: bool,
+    /// Like `delayed`, but for the Raft log alone.
+    pub(super) log_delayed: bool,
     /// No work completed for the whole stall timeout, whatever the reason.
     pub(super) hangs: bool,
     /// The stall that the text log and `/health` report, unless the reason is a full disk or a lock.
@@ -304,7 +305,7 @@ pub(super) struct DiskProgress {
     pub(super) slow: Option<SlowDisk>,
 }
 
-/// What a disk is too slow for.
+/// The operation for which the disk is too slow.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum SlowDisk {
     /// No leader is known, and a vote takes this long to become durable: too long to elect one.

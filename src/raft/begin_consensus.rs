@@ -11,7 +11,7 @@ use openraft::{Config, ServerState, SnapshotPolicy};
 
 use super::Raft;
 use super::WriteGate;
-use super::cluster_formation::{Forming, form, warn_of_missing, warn_of_other_cluster};
+use super::cluster_formation::{Formation, form, warn_of_missing_members, warn_of_other_cluster};
 use super::election_timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
 use super::log_storage::LogStore;
 use super::network::{self, Local, Peers};
@@ -38,7 +38,7 @@ const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const READ_BYTES: u64 = 1 << 20;
 
 /// A log that belongs to the state machine and to this node.
-pub(super) struct Opened {
+pub(super) struct OpenedLog {
     pub(super) log: Log,
     pub(super) recorded: Option<Identity>,
     /// Whether this node is the only one of its cluster. Then no other node has seen an entry of this
@@ -57,15 +57,16 @@ pub(super) fn open_log(
     path: &Path,
     machine: &dyn StateMachine,
     options: &Options,
-) -> Result<Opened, StartError> {
+) -> Result<OpenedLog, StartError> {
     let (id, applied) = (options.id, machine.applied()?);
-    let way_out = || start::restore_command(path, machine.backend(), options);
-    let mut orphan = None;
-    let is_there = options.disk.is_some() || durable::exists(path);
-    if let Some(position) = applied.last_applied.filter(|_| !is_there) {
-        orphan = start::orphan(&applied.membership.membership, options, path, &way_out);
+    let restore = || start::restore_command(path, machine.backend(), options);
+    let mut orphan_reason = None;
+    let log_exists = options.disk.is_some() || durable::exists(path);
+    if let Some(position) = applied.last_applied.filter(|_| !log_exists) {
+        orphan_reason =
+            start::orphan_reason(&applied.membership.membership, options, path, &restore);
         // Legacy data may be all that an operator has. The node starts, but takes no part in Raft.
-        if let Some(why) = orphan.take_if(|_| applied.cluster.is_some()) {
+        if let Some(why) = orphan_reason.take_if(|_| applied.cluster.is_some()) {
             return Err(StartError::NoLog(why));
         }
         tracing::warn!(
@@ -83,13 +84,14 @@ pub(super) fn open_log(
     };
     let recorded = identity_records::recorded(&log, path)?;
     let is_unused = recorded.is_none() && log.vote().is_none() && log.committed().is_none();
-    let begins_here = log.bounds().last == applied.last_applied;
-    if is_there && is_unused && begins_here && applied.last_applied.is_some() {
+    let ends_at_applied = log.bounds().last == applied.last_applied;
+    if log_exists && is_unused && ends_at_applied && applied.last_applied.is_some() {
         // An earlier start made this log, and was killed before it recorded that the old one is
         // missing.
-        orphan = start::orphan(&applied.membership.membership, options, path, &way_out);
+        orphan_reason =
+            start::orphan_reason(&applied.membership.membership, options, path, &restore);
     }
-    if let Some(why) = orphan {
+    if let Some(why) = orphan_reason {
         identity_records::record_orphaned(&log, &why)?;
     }
     start::check_identity(recorded.as_ref(), id, path)?;
@@ -100,24 +102,24 @@ pub(super) fn open_log(
         Some(applied) => log.read(applied.index..applied.index + 1, u64::MAX)?,
         None => Vec::new(),
     };
-    let pair = LogAndState {
+    let log_and_state = LogAndState {
         backend: machine.backend(),
         applied: &applied,
         bounds: log.bounds(),
         at_applied: at_applied.first().map(|entry| entry.log_id),
         installing: identity_records::installing(&log)?,
         log: path,
-        restore: &way_out,
+        restore: &restore,
     };
-    start::check(&pair)?;
+    start::check(&log_and_state)?;
     if let Some(applied) = applied.last_applied {
-        start::state_matches_log::check(machine, &log, applied, path, &way_out)?;
+        start::state_matches_log::check(machine, &log, applied, path, &restore)?;
     }
-    start::check_cluster(recorded.as_ref(), &applied, path, &way_out)?;
+    start::check_cluster(recorded.as_ref(), &applied, path, &restore)?;
     // A node that voted for another one is not alone, even if no entry names the other.
     let has_followed = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !has_followed && is_alone(&log, &applied, id)?;
-    Ok(Opened {
+    Ok(OpenedLog {
         recovery: new_cluster::recovery(&log)?,
         is_unwritten: is_unwritten(&log, &applied, machine)?,
         log,
@@ -166,9 +168,9 @@ fn is_unwritten(
     }
     // A log that holds only members is short: one read gets all of it.
     let entries = log.read(0..u64::MAX, READ_BYTES)?;
-    let is_whole = entries.last().map(|last| last.log_id) == log.bounds().last;
+    let is_complete = entries.last().map(|last| last.log_id) == log.bounds().last;
     let is_write = |entry: &Entry| matches!(entry.payload, Payload::Normal(_));
-    Ok(is_whole && !entries.iter().any(is_write))
+    Ok(is_complete && !entries.iter().any(is_write))
 }
 
 fn config(options: &Options, alone: bool) -> Result<Config, StartError> {
@@ -197,10 +199,10 @@ fn config(options: &Options, alone: bool) -> Result<Config, StartError> {
     .map_err(|error| StartError::Raft(error.to_string()))
 }
 
-/// The other nodes, as this node reaches them.
+/// Sets up the connections to other nodes: TLS, and the identity of this node.
 pub(super) async fn peers(
     options: &Options,
-    opened: &Opened,
+    opened: &OpenedLog,
     path: PathBuf,
 ) -> Result<Peers, StartError> {
     let (options, log) = (options.clone(), opened.log.clone());
@@ -208,7 +210,7 @@ pub(super) async fn peers(
     // This reads certificates from files.
     blocking(move || peers_from_files(&options, recorded.as_ref(), &log, path))
         .await
-        .map_err(refused)?
+        .map_err(raft_error)?
 }
 
 fn peers_from_files(
@@ -220,7 +222,7 @@ fn peers_from_files(
     let mut local = Local::new(options.id);
     local.set_transport(Arc::clone(&options.transport));
     if let Some(protection) = &options.protection {
-        network::warn_of(protection, &local.configure_tls(protection)?);
+        network::log_certificate_warnings(protection, &local.configure_tls(protection)?);
     }
     local.load_and_record_in(log, path)?;
     if let Some(identity) = recorded {
@@ -232,27 +234,27 @@ fn peers_from_files(
     Ok(Peers::new(Arc::new(local), options.members.clone()))
 }
 
-fn refused(error: impl std::fmt::Display) -> StartError {
+fn raft_error(error: impl std::fmt::Display) -> StartError {
     StartError::Raft(error.to_string())
 }
 
 /// The inputs for starting consensus.
-pub(super) struct Beginning {
+pub(super) struct Startup {
     pub(super) network: Network,
     pub(super) store: LogStore,
     pub(super) machine: Machine,
-    pub(super) opened: Opened,
+    pub(super) opened: OpenedLog,
     pub(super) path: PathBuf,
     pub(super) options: Options,
 }
 
-impl Beginning {
-    /// Starts consensus, and forms or finds the cluster. Fails if a full disk is in the way.
-    pub(super) async fn while_there_is_space(self, gate: &WriteGate) -> Result<Raft, StartError> {
+impl Startup {
+    /// Starts consensus, and forms or finds the cluster. Fails if the disk is full.
+    pub(super) async fn run_unless_disk_full(self, gate: &WriteGate) -> Result<Raft, StartError> {
         // In a task of its own, because replaying entries blocks the task.
-        let mut starting = tokio::spawn(self.begin());
+        let mut starting = tokio::spawn(self.run());
         tokio::select! {
-            started = &mut starting => started.map_err(refused)?,
+            started = &mut starting => started.map_err(raft_error)?,
             // No client is served yet, so the node has no reason to wait for space.
             why = out_of_space(gate) => {
                 gate.condition.stop();
@@ -262,7 +264,7 @@ impl Beginning {
         }
     }
 
-    async fn begin(self) -> Result<Raft, StartError> {
+    async fn run(self) -> Result<Raft, StartError> {
         let Self {
             opened, options, ..
         } = self;
@@ -274,27 +276,27 @@ impl Beginning {
             false => None,
         };
         let mut machine = self.machine;
-        machine.replay().await.map_err(refused)?;
+        machine.replay().await.map_err(raft_error)?;
         let condition = Arc::clone(&machine.condition);
         let is_durable = machine.state_machine.backend() != "memory";
         let raft = Raft::new(options.id, config, self.network, self.store, machine)
             .await
-            .map_err(refused)?;
+            .map_err(raft_error)?;
         condition.started.store(true, Ordering::Relaxed);
-        let forming = Forming {
+        let forming = Formation {
             raft: raft.clone(),
             peers,
             condition,
         };
-        let joined = join(&opened, &self.path, formed, &options, &forming);
+        let joined = establish_identity(&opened, &self.path, formed, &options, &forming);
         let leads_alone = joined.await? && lead_if_alone(&raft, options.id).await?;
         // An earlier start may have been killed before this, or had no space for it.
         if leads_alone && opened.is_unwritten {
-            cluster_id::name(&raft, forming.peers.local()).await?;
+            cluster_id::write(&raft, forming.peers.local()).await?;
         }
         let founded = opened.recorded.as_ref().and_then(|it| it.since);
         if let Some(founded) = founded.filter(|_| is_durable) {
-            log_compaction::forget_old_cluster(&raft, &opened.log, founded).await?;
+            log_compaction::purge_old_cluster_entries(&raft, &opened.log, founded).await?;
         }
         Ok(raft)
     }
@@ -310,12 +312,12 @@ fn has_no_history(log: &Log) -> bool {
 ///
 /// No peer may reach this node before this function returns: the node does not know its cluster yet. A
 /// node that is to join a cluster forms none: it gets the cluster's id from the member that adds it.
-async fn join(
-    opened: &Opened,
+async fn establish_identity(
+    opened: &OpenedLog,
     path: &Path,
     formed: Option<BTreeMap<u64, String>>,
     options: &Options,
-    forming: &Forming,
+    forming: &Formation,
 ) -> Result<bool, StartError> {
     let (raft, peers) = (&forming.raft, &forming.peers);
     let (log, local) = (&opened.log, peers.local());
@@ -323,33 +325,33 @@ async fn join(
         // Power may be cut between the vote and the first entry. The others have that entry, and
         // can send it only when this node listens. If they have agreed on the cluster's id
         // meanwhile, they compare the members' addresses.
-        let has_begun = log.bounds().last.is_some();
-        if !has_begun {
+        let has_entries = log.bounds().last.is_some();
+        if !has_entries {
             local.set_members(Some(0), options.members.clone());
         } else if opened.alone {
             let own = options.id;
             let since = opened.recorded.as_ref().and_then(|it| it.since);
-            match peers.elsewhere(&options.members).await {
-                // An operator has begun this cluster anew, without the others.
+            match peers.member_of_other_cluster(&options.members).await {
+                // An operator has founded a new cluster here, without the other nodes.
                 Some(other) if since.is_some() => warn_of_other_cluster(own, other),
                 Some(other) => return Err(StartError::TwoClusters { own, other }),
-                None => warn_of_missing(&options.members, own, path),
+                None => warn_of_missing_members(&options.members, own, path),
             }
         } else if local.is_provisional() && log.bounds().last.is_some_and(|last| last.index == 0) {
             // The cluster has not been formed yet. Its members compare these addresses with theirs.
             let members = addresses(membership(raft).await?);
             local.set_members(Some(0), members.clone());
-            forming.clone().meet_and_elect(members);
+            forming.clone().contact_founders_and_elect(members);
         }
-        return Ok(has_begun);
+        return Ok(has_entries);
     }
     let is_formed = formed.is_some();
     let members = match formed {
         Some(members) => members,
         None if has_no_history(log) => {
             tracing::info!(
-                "Waiting to be added to a cluster: `aspenctl members add {} HOST:PORT` on one of its \
-                 nodes, with the address that leads to cluster.peer_listen here",
+                "Waiting to be added to a cluster: `aspenctl members add {} HOST:PORT` on one of \
+                 its nodes, with the address at which they reach this node's cluster.peer_listen",
                 options.id
             );
             local.wait_for_cluster();
@@ -375,11 +377,11 @@ async fn join(
     let (log, path) = (log.clone(), path.to_owned());
     blocking(move || identity_records::record(&log, &identity, &path))
         .await
-        .map_err(refused)??;
+        .map_err(raft_error)??;
     if is_formed && members.len() > 1 {
         // Its peers compare these members with the addresses that they know.
         local.set_members(Some(0), members.clone());
-        forming.clone().meet_and_elect(members);
+        forming.clone().contact_founders_and_elect(members);
     }
     Ok(true)
 }
@@ -388,7 +390,7 @@ async fn join(
 async fn membership(raft: &Raft) -> Result<Membership, StartError> {
     let stored = raft
         .with_raft_state(|state| to_membership(state.membership_state.effective().membership()));
-    stored.await.map_err(refused)
+    stored.await.map_err(raft_error)
 }
 
 fn addresses(membership: Membership) -> BTreeMap<u64, String> {
@@ -407,26 +409,26 @@ async fn lead_if_alone(raft: &Raft, id: u64) -> Result<bool, StartError> {
         if !voters.is_empty() {
             break voters;
         }
-        changes.changed().await.map_err(refused)?;
+        changes.changed().await.map_err(raft_error)?;
     };
     if voters != [id] {
         return Ok(false);
     }
     if raft.metrics().borrow_watched().current_leader != Some(id) {
-        raft.trigger().elect(false).await.map_err(refused)?;
+        raft.trigger().elect(false).await.map_err(raft_error)?;
     }
     loop {
         {
             let now = changes.borrow_watched();
             if let Err(fatal) = &now.running_state {
-                return Err(refused(fatal));
+                return Err(raft_error(fatal));
             }
             let applied = now.last_applied.as_ref().map(|id| id.index());
             if now.state == ServerState::Leader && applied >= now.last_log_index {
                 return Ok(true);
             }
         }
-        changes.changed().await.map_err(refused)?;
+        changes.changed().await.map_err(raft_error)?;
     }
 }
 

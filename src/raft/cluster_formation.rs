@@ -50,21 +50,21 @@ pub(super) async fn form(
 
 /// The handles that are needed to form a cluster.
 #[derive(Clone)]
-pub(super) struct Forming {
+pub(super) struct Formation {
     pub(super) raft: Raft,
     pub(super) peers: Peers,
     pub(super) condition: Arc<ApplyCondition>,
 }
 
-impl Forming {
+impl Formation {
     /// Contacts the founding nodes and starts the first election. If one of them belongs to another
     /// cluster, bars this node instead.
-    pub(super) fn meet_and_elect(self, members: BTreeMap<u64, String>) {
+    pub(super) fn contact_founders_and_elect(self, members: BTreeMap<u64, String>) {
         self.condition
             .forming_cluster
             .store(true, Ordering::Relaxed);
         tokio::spawn(async move {
-            let barred = self.peers.meet_founders(&members).await;
+            let barred = self.peers.handshake_with_initial_members(&members).await;
             if let Some(why) = &barred {
                 self.peers.local().bar(why);
             }
@@ -82,7 +82,7 @@ impl Forming {
 
 /// Logs a warning if this node is the only member but its configuration names others: it was
 /// started before they were named, or they were never added.
-pub(super) fn warn_of_missing(members: &BTreeMap<u64, String>, own: u64, log: &Path) {
+pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64, log: &Path) {
     let others = members.keys().filter(|id| **id != own);
     let others: Vec<_> = others.map(u64::to_string).collect();
     if others.is_empty() {
@@ -91,9 +91,10 @@ pub(super) fn warn_of_missing(members: &BTreeMap<u64, String>, own: u64, log: &P
     tracing::warn!(
         MESSAGE_ID = events::MEMBERS_MISSING,
         ASPEN_MEMBER = own,
-        "Node {own} is a cluster of its own, and cluster.initial_members also names {}. If its data is \
-         not needed, stop it, move the files in {} away, and start all of them again. Else start the \
-         others with cluster.join = true, and add them: `aspenctl members add`",
+        "Node {own} is a cluster of its own, and cluster.initial_members also names {}. If its \
+         data is not needed, stop it, move the files in {} away, and start all of them again. \
+         Otherwise start the other nodes with cluster.join = true, and add them: `aspenctl \
+         members add`",
         others.join(", "),
         durable::parent(log).display()
     );

@@ -19,17 +19,17 @@ use tokio::time::sleep;
 
 use super::Raft;
 use super::client::LeaderClient;
-use super::leadership_transfer::leads_and_knows_all;
+use super::leadership_transfer::is_established_leader;
 use super::network::{Local, Peers};
 use super::start::{self, StartError};
 use crate::format::entry::Request;
 use crate::storage::StateMachine;
 
 /// How long until the next check.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Writes the id of a new cluster into its log. This node is the only member, and leads.
-pub(super) async fn name(raft: &Raft, local: &Local) -> Result<(), StartError> {
+pub(super) async fn write(raft: &Raft, local: &Local) -> Result<(), StartError> {
     let name = Request::Name {
         cluster: local.cluster().unwrap_or_else(start::random_id),
         anew: false,
@@ -68,13 +68,13 @@ pub(super) async fn agree(
             }
             return;
         }
-        if leads_and_knows_all(&raft.metrics().borrow_watched()) {
+        if is_established_leader(&raft.metrics().borrow_watched()) {
             let name = Request::Name {
                 cluster: local.agreed_cluster().unwrap_or_else(start::random_id),
                 anew: false,
             };
             leader.propose_as_leader(name).await;
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -23,19 +23,19 @@ pub(super) struct ComparisonState(Arc<Inner>);
 
 struct Inner {
     digests: Digests,
-    reading: Mutex<Option<DigestTask>>,
+    digest_task: Mutex<Option<DigestTask>>,
     /// How long it took to compute the digests that were last reported.
-    took: Mutex<Duration>,
-    found: Mutex<Comparison>,
+    digest_duration: Mutex<Duration>,
+    last_result: Mutex<Comparison>,
     last_compared: Mutex<Option<Instant>>,
 }
 
 /// A task that computes the digests of all data at one log index.
 struct DigestTask {
     at: u64,
-    asked: Instant,
+    last_polled: Instant,
     /// The digests, and how long it took to compute them.
-    held: Arc<OnceLock<(HeldData, Duration)>>,
+    data: Arc<OnceLock<(HeldData, Duration)>>,
     task: AbortHandle,
 }
 
@@ -49,9 +49,9 @@ impl ComparisonState {
     pub(super) fn new(machine: &Arc<dyn StateMachine>) -> Self {
         Self(Arc::new(Inner {
             digests: Digests::new(machine),
-            reading: Mutex::default(),
-            took: Mutex::default(),
-            found: Mutex::default(),
+            digest_task: Mutex::default(),
+            digest_duration: Mutex::default(),
+            last_result: Mutex::default(),
             last_compared: Mutex::default(),
         }))
     }
@@ -66,7 +66,7 @@ impl ComparisonState {
     }
 
     /// Postpones the next comparison by a full interval.
-    pub(super) fn set_compared(&self) {
+    pub(super) fn restart_interval(&self) {
         *self.0.last_compared.lock() = Some(Instant::now());
     }
 
@@ -74,64 +74,64 @@ impl ComparisonState {
     /// cancels a task for another index. A result is returned once and not cached: a faulty disk
     /// can change the data while the index stays the same.
     pub(super) fn at(&self, at: u64) -> HeldData {
-        self.set_compared();
-        let mut reading = self.0.reading.lock();
-        let is_asked_again = |reading: &&mut DigestTask| {
-            reading.at == at && reading.asked.elapsed() < MAX_POLL_INTERVAL
+        self.restart_interval();
+        let mut digest_task = self.0.digest_task.lock();
+        let is_same_request = |digest_task: &&mut DigestTask| {
+            digest_task.at == at && digest_task.last_polled.elapsed() < MAX_POLL_INTERVAL
         };
-        if let Some(under_way) = reading.as_mut().filter(is_asked_again) {
-            under_way.asked = Instant::now();
-            let Some((held, took)) = under_way.held.get().copied() else {
+        if let Some(running) = digest_task.as_mut().filter(is_same_request) {
+            running.last_polled = Instant::now();
+            let Some((data, digest_duration)) = running.data.get().copied() else {
                 return HeldData::Reading;
             };
-            *reading = None;
-            *self.0.took.lock() = took;
-            return held;
+            *digest_task = None;
+            *self.0.digest_duration.lock() = digest_duration;
+            return data;
         }
-        let held = Arc::new(OnceLock::new());
-        let (digests, slot) = (self.0.digests.clone(), Arc::clone(&held));
+        let data = Arc::new(OnceLock::new());
+        let (digests, slot) = (self.0.digests.clone(), Arc::clone(&data));
         let task = tokio::spawn(async move {
-            let read = match digests.at(at).await {
-                Ok(Ok(Some((contents, took)))) => {
+            let result = match digests.at(at).await {
+                Ok(Ok(Some((contents, digest_duration)))) => {
                     let both = [contents.pairs, contents.idempotency];
-                    let held = HeldData::Digests(both.map(|digest| (digest.rows, digest.hash)));
-                    counters::COMPARISONS.observe(took);
-                    (held, took)
+                    let data = HeldData::Digests(both.map(|digest| (digest.rows, digest.hash)));
+                    counters::COMPARISONS.observe(digest_duration);
+                    (data, digest_duration)
                 }
                 _ => (HeldData::NotThere, Duration::ZERO),
             };
             // Only this task sets the slot.
-            let _ = slot.set(read);
+            let _ = slot.set(result);
         });
         let task = task.abort_handle();
-        *reading = Some(DigestTask {
+        *digest_task = Some(DigestTask {
             at,
-            asked: Instant::now(),
-            held,
+            last_polled: Instant::now(),
+            data,
             task,
         });
         HeldData::Reading
     }
 
     /// How long this node took to read its data the last time.
-    pub(super) fn took(&self) -> Duration {
-        *self.0.took.lock()
+    pub(super) fn digest_duration(&self) -> Duration {
+        *self.0.digest_duration.lock()
     }
 
     /// Stores the result of a comparison. Logs when a difference appears, changes or ends.
-    pub(super) fn note(&self, found: Comparison) {
-        self.set_compared();
-        let before = std::mem::replace(&mut *self.0.found.lock(), found.clone());
-        match (before.groups.len() > 1, found.groups.len() > 1) {
-            (_, true) if before.groups != found.groups => tracing::error!(
+    pub(super) fn note(&self, comparison: Comparison) {
+        self.restart_interval();
+        let before = std::mem::replace(&mut *self.0.last_result.lock(), comparison.clone());
+        match (before.groups.len() > 1, comparison.groups.len() > 1) {
+            (_, true) if before.groups != comparison.groups => tracing::error!(
                 MESSAGE_ID = events::MEMBERS_DIFFER,
-                ASPEN_INDEX = found.at,
+                ASPEN_INDEX = comparison.at,
                 "The members hold different data: {}",
-                describe(&found)
+                describe(&comparison)
             ),
             (true, false) => tracing::info!(
                 MESSAGE_ID = events::MEMBERS_AGREE,
-                ASPEN_INDEX = found.at,
+                ASPEN_INDEX = comparison.at,
                 "All members that were compared hold the same data again"
             ),
             _ => {}
@@ -140,24 +140,24 @@ impl ComparisonState {
 
     /// Which of these members hold different data, as far as they were compared.
     pub(super) fn difference(&self, is_member: impl Fn(u64) -> bool) -> Option<String> {
-        let mut found = self.0.found.lock().clone();
-        for group in &mut found.groups {
+        let mut comparison = self.0.last_result.lock().clone();
+        for group in &mut comparison.groups {
             group.retain(|id| is_member(*id));
         }
-        found.groups.retain(|group| !group.is_empty());
-        (found.groups.len() > 1).then(|| describe(&found))
+        comparison.groups.retain(|group| !group.is_empty());
+        (comparison.groups.len() > 1).then(|| describe(&comparison))
     }
 }
 
 /// Names the groups of nodes whose data differs.
-fn describe(found: &Comparison) -> String {
-    let groups = found.groups.iter().map(|group| {
+fn describe(comparison: &Comparison) -> String {
+    let groups = comparison.groups.iter().map(|group| {
         let ids: Vec<_> = group.iter().map(u64::to_string).collect();
         let nodes = if group.len() == 1 { "node" } else { "nodes" };
         format!("{nodes} {}", ids.join(", "))
     });
     let groups: Vec<_> = groups.collect();
-    format!("{} differ at entry {}", groups.join(" and "), found.at)
+    format!("{} differ at entry {}", groups.join(" and "), comparison.at)
 }
 
 #[cfg(test)]
@@ -167,7 +167,10 @@ mod tests {
     #[test]
     fn a_difference_names_the_groups_of_nodes() {
         let groups = vec![vec![2], vec![1, 3]];
-        let found = Comparison { at: 9, groups };
-        assert_eq!(describe(&found), "node 2 and nodes 1, 3 differ at entry 9");
+        let comparison = Comparison { at: 9, groups };
+        assert_eq!(
+            describe(&comparison),
+            "node 2 and nodes 1, 3 differ at entry 9"
+        );
     }
 }

@@ -18,13 +18,13 @@ use crate::format::record::LogId;
 use crate::storage::{StateDigests, StateMachine, StorageError};
 
 /// How long a node may take to apply the entry that it is asked about.
-const REACH_TIME: Duration = Duration::from_secs(10);
+const CATCH_UP_TIME: Duration = Duration::from_secs(10);
 /// If nothing is applied for this long, writes have stopped, and the entry will not come.
-const STILL_TIME: Duration = Duration::from_millis(500);
+const IDLE_TIME: Duration = Duration::from_millis(500);
 /// How often the node checks whether it has applied the entry.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest time that entries, and therefore writes, wait for a view.
-const HOLD_TIME: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The log indexes after which applying pauses.
 pub(super) struct Barrier(watch::Sender<Vec<u64>>);
@@ -36,26 +36,26 @@ impl Default for Barrier {
 }
 
 /// Removes a barrier when it is dropped.
-struct Raised {
+struct BarrierGuard {
     barrier: Arc<Barrier>,
     at: u64,
 }
 
-impl Drop for Raised {
+impl Drop for BarrierGuard {
     fn drop(&mut self) {
         self.barrier.0.send_modify(|raised| {
-            if let Some(place) = raised.iter().position(|at| *at == self.at) {
-                raised.swap_remove(place);
+            if let Some(position) = raised.iter().position(|at| *at == self.at) {
+                raised.swap_remove(position);
             }
         });
     }
 }
 
 impl Barrier {
-    fn raise(self: &Arc<Self>, at: u64) -> Raised {
+    fn raise(self: &Arc<Self>, at: u64) -> BarrierGuard {
         self.0.send_modify(|raised| raised.push(at));
         let barrier = Arc::clone(self);
-        Raised { barrier, at }
+        BarrierGuard { barrier, at }
     }
 
     /// Whether the entry at `index` has to be the last of its transaction.
@@ -65,12 +65,15 @@ impl Barrier {
 
     /// Returns when the entry at `index` may be applied.
     pub(super) async fn pass(&self, index: u64) {
-        let may = |raised: &Vec<u64>| raised.iter().all(|at| index <= *at);
-        if may(&self.0.borrow()) {
+        let may_apply = |raised: &Vec<u64>| raised.iter().all(|at| index <= *at);
+        if may_apply(&self.0.borrow()) {
             return;
         }
         let mut raised = self.0.subscribe();
-        if timeout(HOLD_TIME, raised.wait_for(may)).await.is_err() {
+        if timeout(MAX_PAUSE, raised.wait_for(may_apply))
+            .await
+            .is_err()
+        {
             // Later entries must not wait for this view as well. `Digests::at` detects that the
             // view came too late.
             self.0
@@ -108,7 +111,7 @@ impl Digests {
     /// The digests of the current data. Reading stops when the future is dropped.
     pub(super) async fn now(&self) -> Result<Result<StateDigests, StorageError>, JoinError> {
         let computed = self.compute(None).await?;
-        Ok(computed.map(|(held, _)| held))
+        Ok(computed.map(|(digests, _)| digests))
     }
 
     /// The digests of the data at the entry `index`, and how long reading took; `None` if this node
@@ -119,7 +122,7 @@ impl Digests {
     ) -> Result<Result<Option<(StateDigests, Duration)>, StorageError>, JoinError> {
         let raised = self.barrier.raise(index);
         let began = Instant::now();
-        let (mut before, mut since) = (None, began);
+        let (mut before, mut last_progress) = (None, began);
         loop {
             let applied = match self.machine.applied() {
                 Ok(applied) => applied.last_applied.map_or(0, |id| id.index),
@@ -129,33 +132,33 @@ impl Digests {
                 break;
             }
             if before.replace(applied) != Some(applied) {
-                since = Instant::now();
+                last_progress = Instant::now();
             }
-            let is_late = began.elapsed() > REACH_TIME || since.elapsed() > STILL_TIME;
+            let is_late = began.elapsed() > CATCH_UP_TIME || last_progress.elapsed() > IDLE_TIME;
             if applied > index || is_late {
                 return Ok(Ok(None));
             }
             sleep(POLL_INTERVAL).await;
         }
         let computed = self.compute(Some(raised)).await?;
-        Ok(computed.map(|(held, took)| {
-            let at = held.last_applied.map_or(0, |id| id.index);
-            (at == index).then_some((held, took))
+        Ok(computed.map(|(digests, took)| {
+            let at = digests.last_applied.map_or(0, |id| id.index);
+            (at == index).then_some((digests, took))
         }))
     }
 
     async fn compute(
         &self,
-        mut raised: Option<Raised>,
+        mut raised: Option<BarrierGuard>,
     ) -> Result<Result<(StateDigests, Duration), StorageError>, JoinError> {
-        let unwanted = Arc::new(AtomicBool::new(false));
-        let (stop, machine) = (Arc::clone(&unwanted), Arc::clone(&self.machine));
-        let _waits = CancelOnDrop(unwanted);
+        let cancelled = Arc::new(AtomicBool::new(false));
+        let (stop, machine) = (Arc::clone(&cancelled), Arc::clone(&self.machine));
+        let _cancel = CancelOnDrop(cancelled);
         OPERATORS
             .run(move || {
                 let began = Instant::now();
-                let held = machine.digest(&stop, &mut || drop(raised.take()))?;
-                Ok((held, began.elapsed()))
+                let digests = machine.digest(&stop, &mut || drop(raised.take()))?;
+                Ok((digests, began.elapsed()))
             })
             .await
     }
@@ -185,15 +188,15 @@ mod tests {
         drop(first);
         // The other one still holds.
         let later = tokio::spawn(async move {
-            sleep(HOLD_TIME / 2).await;
+            sleep(MAX_PAUSE / 2).await;
             drop(second);
         });
         barrier.pass(6).await;
         assert!(later.await.is_ok());
-        assert!(began.elapsed() >= HOLD_TIME / 2 && began.elapsed() < HOLD_TIME);
+        assert!(began.elapsed() >= MAX_PAUSE / 2 && began.elapsed() < MAX_PAUSE);
         let _forgotten = barrier.raise(7);
         barrier.pass(8).await;
         barrier.pass(9).await;
-        assert!(began.elapsed() < 2 * HOLD_TIME);
+        assert!(began.elapsed() < 2 * MAX_PAUSE);
     }
 }

@@ -16,9 +16,9 @@ use std::time::Duration;
 
 /// A percentage of the election timeout.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Share(u32);
+pub(super) struct Percent(u32);
 
-impl Share {
+impl Percent {
     pub(super) fn of(self, election: Duration) -> Duration {
         election * self.0 / 100
     }
@@ -26,22 +26,22 @@ impl Share {
 
 /// How long a voter that has heard from its leader elects no other, and how long a leader keeps
 /// leading without an answer from a majority.
-pub(super) const VOTERS_LEASE: Share = Share(70);
+pub(super) const VOTERS_LEASE: Percent = Percent(70);
 
 /// The shortest time that a voter waits after its lease before it starts an election.
-pub(super) const SHORTEST_WAIT: Share = Share(40);
+pub(super) const SHORTEST_WAIT: Percent = Percent(40);
 
 /// The maximum age of a majority's answers for a lease read. It is less than half of
 /// [`VOTERS_LEASE`], as a margin for clocks that run at different rates.
-pub(super) const READERS_LEASE: Share = Share(33);
+pub(super) const READERS_LEASE: Percent = Percent(33);
 
 /// The shortest time between heartbeats. openraft waits for an answer only until the next
 /// heartbeat. So this must be longer than a round trip, which may take a tenth of the election
 /// timeout.
-pub(super) const SHORTEST_HEARTBEAT: Share = Share(15);
+pub(super) const SHORTEST_HEARTBEAT: Percent = Percent(15);
 
 /// How long a candidate waits for a vote: openraft takes three quarters of [`SHORTEST_WAIT`].
-pub(super) const VOTE_TIME: Share = Share(30);
+pub(super) const VOTE_TIME: Percent = Percent(30);
 
 #[cfg(test)]
 mod tests {

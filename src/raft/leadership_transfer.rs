@@ -23,7 +23,7 @@ use crate::format::peer::{Answer, Call, Refusal};
 
 /// How many entries a voter may lack and still count as caught up. Under load some are always in
 /// flight, and replicating this many takes less time than an election.
-pub(super) const FEW_ENTRIES: u64 = 1_000;
+const MAX_LAG: u64 = 1_000;
 
 /// For how many election timeouts a voter may be silent and still count as reachable. It answers
 /// several heartbeats in one timeout.
@@ -31,33 +31,37 @@ const MAX_SILENCE: u32 = 1;
 
 /// How many election timeouts a transfer may take: enough for the requested election, and for a
 /// regular one if that fails. Each election takes less than two timeouts.
-const TRANSFER_ELECTIONS: u32 = 4;
+const TRANSFER_TIMEOUTS: u32 = 4;
 
 /// The longest that a transfer may take, however long the election timeout is.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(8);
 
 /// How long until the next check for a successor.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// After this many election timeouts without a majority, a leader no longer counts as leader: by
 /// then the others have elected another, if they can.
-const ALONE_ELECTIONS: u32 = 2;
+const LEADER_EXPIRY_TIMEOUTS: u32 = 2;
 
-/// Whether this node is in the leader state. It may have lost its majority: see [`alone`].
+/// Whether this node is in the leader state. It may have lost its majority: see
+/// [`time_without_majority`].
 pub(super) fn is_leader(raft: &Raft) -> bool {
     raft.server_metrics().borrow_watched().state == ServerState::Leader
 }
 
 /// Whether this node leads, and has applied an entry of its own term.
-pub(super) fn leads_and_knows_all(metrics: &RaftMetrics<Types>) -> bool {
+pub(super) fn is_established_leader(metrics: &RaftMetrics<Types>) -> bool {
     let applied = metrics.last_applied.as_ref().map(to_log_id);
     let own = (metrics.current_term, metrics.id);
-    let knows_all = applied.is_some_and(|last| (last.term, last.node_id) == own);
-    metrics.state == ServerState::Leader && knows_all
+    let is_own_term = applied.is_some_and(|last| (last.term, last.node_id) == own);
+    metrics.state == ServerState::Leader && is_own_term
 }
 
 /// How long this leader has not heard from a majority; `None` if it has a majority or is no leader.
-pub(super) fn alone(metrics: &RaftMetrics<Types>, election: Duration) -> Option<Duration> {
+pub(super) fn time_without_majority(
+    metrics: &RaftMetrics<Types>,
+    election: Duration,
+) -> Option<Duration> {
     let mut voters = metrics.membership_config.membership().voter_ids();
     if metrics.state != ServerState::Leader || voters.all(|id| id == metrics.id) {
         return None;
@@ -65,21 +69,21 @@ pub(super) fn alone(metrics: &RaftMetrics<Types>, election: Duration) -> Option<
     let majority = metrics.last_quorum_acked.map(|at| at.elapsed());
     // Until a majority first answers, use this node's own heartbeat time: the time of its election.
     let silence = majority.or_else(|| silence(metrics, metrics.id));
-    silence.filter(|silence| *silence > ALONE_ELECTIONS * election)
+    silence.filter(|silence| *silence > LEADER_EXPIRY_TIMEOUTS * election)
 }
 
-/// The leader, as far as this node knows. A leader that was silent for `ALONE_ELECTIONS` does not
-/// count, nor does this node if it has not heard from a majority for as long.
+/// The leader, as far as this node knows. A leader that was silent for `LEADER_EXPIRY_TIMEOUTS`
+/// does not count, nor does this node if it has not heard from a majority for as long.
 pub(super) fn known_leader(
     metrics: &RaftMetrics<Types>,
     local: &Local,
     election: Duration,
 ) -> Option<u64> {
     let leads = match metrics.state {
-        ServerState::Leader => alone(metrics, election).is_none(),
+        ServerState::Leader => time_without_majority(metrics, election).is_none(),
         _ => {
             let silence = local.leader_silence();
-            silence.is_some_and(|silence| silence <= ALONE_ELECTIONS * election)
+            silence.is_some_and(|silence| silence <= LEADER_EXPIRY_TIMEOUTS * election)
         }
     };
     metrics.current_leader.filter(|_| leads)
@@ -87,7 +91,7 @@ pub(super) fn known_leader(
 
 /// How long a transfer may take.
 pub(super) fn transfer_time(election: Duration) -> Duration {
-    (TRANSFER_ELECTIONS * election).min(MAX_TRANSFER_TIME)
+    (TRANSFER_TIMEOUTS * election).min(MAX_TRANSFER_TIME)
 }
 
 /// How long ago the leader last heard from a member.
@@ -102,7 +106,11 @@ pub(super) fn is_reachable(silence: Option<Duration>, election: Duration) -> boo
 }
 
 /// Why the leader considers a member unreachable or behind; `None` if it is neither.
-pub(super) fn unfit(metrics: &RaftMetrics<Types>, id: u64, election: Duration) -> Option<String> {
+pub(super) fn why_unavailable(
+    metrics: &RaftMetrics<Types>,
+    id: u64,
+    election: Duration,
+) -> Option<String> {
     match silence(metrics, id) {
         Some(silence) if silence <= MAX_SILENCE * election => {}
         Some(silence) => {
@@ -117,22 +125,22 @@ pub(super) fn unfit(metrics: &RaftMetrics<Types>, id: u64, election: Duration) -
         .last_log_index
         .map_or(0, |last| last + 1)
         .saturating_sub(next);
-    (lag > FEW_ENTRIES).then(|| format!("node {id} lacks {lag} entries"))
+    (lag > MAX_LAG).then(|| format!("node {id} lacks {lag} entries"))
 }
 
 /// The successor: `to`, or else the voter with the most entries. Excludes the nodes in `silent`,
 /// which were asked and did not answer. [`Refusal::NotYet`] if no voter can lead now.
-fn heir(
+fn choose_successor(
     metrics: &RaftMetrics<Types>,
     to: Option<u64>,
     silent: &BTreeSet<u64>,
     election: Duration,
 ) -> Result<u64, Refusal> {
-    let unfit = |id| match silent.contains(&id) {
+    let why_unavailable = |id| match silent.contains(&id) {
         true => Some(format!(
             "node {id} does not answer, or its disk takes no writes"
         )),
-        false => unfit(metrics, id, election),
+        false => why_unavailable(metrics, id, election),
     };
     let membership = metrics.membership_config.membership();
     let voters: Vec<u64> = membership.voter_ids().collect();
@@ -145,22 +153,28 @@ fn heir(
                 format!("node {id} is a learner, and only a voter can lead; make it a voter first");
             return Err(Refusal::Refused(why));
         }
-        return unfit(id).map_or(Ok(id), |why| Err(Refusal::NotYet(why)));
+        return why_unavailable(id).map_or(Ok(id), |why| Err(Refusal::NotYet(why)));
     }
     let others: Vec<u64> = voters.into_iter().filter(|id| *id != metrics.id).collect();
     if others.is_empty() {
         return Err(Refusal::Refused("there is no other voter".into()));
     }
     let matched = |id: &u64| metrics.replication.as_ref().and_then(|all| *all.get(id)?);
-    let unfit: Vec<_> = others.iter().map(|id| (*id, unfit(*id))).collect();
-    let fit = unfit.iter().filter(|(_, why)| why.is_none());
-    fit.map(|(id, _)| *id).max_by_key(matched).ok_or_else(|| {
-        let reasons: Vec<_> = unfit.into_iter().filter_map(|(_, why)| why).collect();
-        Refusal::NotYet(format!(
-            "no other voter can lead now: {}",
-            reasons.join("; ")
-        ))
-    })
+    let checked: Vec<_> = others
+        .iter()
+        .map(|id| (*id, why_unavailable(*id)))
+        .collect();
+    let available = checked.iter().filter(|(_, why)| why.is_none());
+    available
+        .map(|(id, _)| *id)
+        .max_by_key(matched)
+        .ok_or_else(|| {
+            let reasons: Vec<_> = checked.into_iter().filter_map(|(_, why)| why).collect();
+            Refusal::NotYet(format!(
+                "no other voter can lead now: {}",
+                reasons.join("; ")
+            ))
+        })
 }
 
 /// Waits until there is a successor: a new leader has not heard from any voter yet.
@@ -179,107 +193,126 @@ async fn wait_for_successor(
         if to == Some(metrics.id) {
             return Ok((metrics.id, metrics));
         }
-        match heir(&metrics, to, &silent, election) {
+        match choose_successor(&metrics, to, &silent, election) {
             // The successor may have died since its last answer. Then there would be no leader for
             // a while.
-            Ok(heir) if !answers(peers, &metrics, heir, election).await => {
-                silent.insert(heir);
+            Ok(successor) if !accepts_writes(peers, &metrics, successor, election).await => {
+                silent.insert(successor);
             }
-            Ok(heir) => return Ok((heir, metrics)),
+            Ok(successor) => return Ok((successor, metrics)),
             Err(Refusal::NotYet(why)) if began.elapsed() >= election.min(MAX_TRANSFER_TIME) => {
                 return Err(Refusal::Refused(why));
             }
-            Err(Refusal::NotYet(_)) => sleep(PAUSE).await,
+            Err(Refusal::NotYet(_)) => sleep(POLL_INTERVAL).await,
             Err(refusal) => return Err(refusal),
         }
     }
 }
 
-async fn answers(peers: &Peers, metrics: &RaftMetrics<Types>, id: u64, election: Duration) -> bool {
+async fn accepts_writes(
+    peers: &Peers,
+    metrics: &RaftMetrics<Types>,
+    id: u64,
+    election: Duration,
+) -> bool {
     let membership = metrics.membership_config.membership();
     let address = membership.get_node(&id).map(|node| node.addr.clone());
     let asked = vec![(id, address.unwrap_or_default())];
-    !able(peers, asked, election / 2).await.is_empty()
+    !writable_nodes(peers, asked, election / 2).await.is_empty()
 }
 
 /// The nodes that report within `time_limit` that their disk accepts writes, each with whether it
 /// could lead.
-async fn able(peers: &Peers, nodes: Vec<(u64, String)>, time_limit: Duration) -> Vec<(u64, bool)> {
+async fn writable_nodes(
+    peers: &Peers,
+    nodes: Vec<(u64, String)>,
+    time_limit: Duration,
+) -> Vec<(u64, bool)> {
     let asked = nodes.iter().map(|(id, address)| async move {
         let link = peers.link(*id, address, time_limit).await?;
         link.call(&Call::Disk, time_limit).await
     });
     let answers = join_all(asked).await.into_iter();
-    let able = nodes.iter().zip(answers);
-    let able = able.filter_map(|((id, _), answer)| match answer {
+    let writable = nodes.iter().zip(answers);
+    let writable = writable.filter_map(|((id, _), answer)| match answer {
         Ok(Answer::Disk { writes, leads }) if writes => Some((*id, leads)),
         _ => None,
     });
-    able.collect()
+    writable.collect()
 }
 
 /// Asks another voter to lead, if the other voters whose disks accept writes are a majority.
 /// Returns whether it asked one, without waiting: if the transfer fails, the others elect a leader.
-pub(super) async fn give_way(raft: &Raft, peers: &Peers, election: Duration) -> bool {
+pub(super) async fn try_transfer(raft: &Raft, peers: &Peers, election: Duration) -> bool {
     let metrics = raft.metrics().borrow_watched().clone();
     let membership = metrics.membership_config.membership();
-    let fit = membership.nodes().filter(|(id, _)| {
+    let available = membership.nodes().filter(|(id, _)| {
         let is_voter = membership.voter_ids().any(|voter| voter == **id);
-        **id != metrics.id && is_voter && unfit(&metrics, **id, election).is_none()
+        **id != metrics.id && is_voter && why_unavailable(&metrics, **id, election).is_none()
     });
-    let fit: Vec<_> = fit.map(|(id, node)| (*id, node.addr.clone())).collect();
-    let able = able(peers, fit, election / 2).await;
+    let available: Vec<_> = available
+        .map(|(id, node)| (*id, node.addr.clone()))
+        .collect();
+    let writable = writable_nodes(peers, available, election / 2).await;
     let is_majority = |voters: &BTreeSet<u64>| {
-        let able = able.iter().filter(|(id, _)| voters.contains(id));
-        able.count() > voters.len() / 2
+        let writable = writable.iter().filter(|(id, _)| voters.contains(id));
+        writable.count() > voters.len() / 2
     };
     if !membership.get_joint_config().iter().all(is_majority) {
         return false;
     }
     let matched = |id: &u64| metrics.replication.as_ref().and_then(|all| *all.get(id)?);
-    let heirs = able.iter().filter(|(_, leads)| *leads).map(|(id, _)| *id);
-    let Some(heir) = heirs.max_by_key(matched) else {
+    let candidates = writable
+        .iter()
+        .filter(|(_, leads)| *leads)
+        .map(|(id, _)| *id);
+    let Some(successor) = candidates.max_by_key(matched) else {
         return false;
     };
-    tracing::info!("Handing leadership over to node {heir}, which has a disk to write to");
-    raft.trigger().transfer_leader(heir).await.is_ok()
+    tracing::info!("Handing leadership over to node {successor}, whose disk accepts writes");
+    raft.trigger().transfer_leader(successor).await.is_ok()
 }
 
 /// Hands leadership over, and returns once this node knows the new leader.
 ///
 /// Waits for an election timeout at most for a voter that is not reachable or has not caught up.
-pub(super) async fn hand_over(
+pub(super) async fn transfer(
     raft: &Raft,
     peers: &Peers,
     to: Option<u64>,
     election: Duration,
 ) -> Result<Leadership, Refusal> {
-    let (heir, metrics) = wait_for_successor(raft, peers, to, election).await?;
+    let (successor, metrics) = wait_for_successor(raft, peers, to, election).await?;
     let (me, term) = (metrics.id, metrics.current_term);
-    if heir == me {
+    if successor == me {
         return Ok(Leadership { leader: me, term });
     }
-    tracing::info!("Handing leadership over to node {heir}");
-    let triggered = raft.trigger().transfer_leader(heir).await;
+    tracing::info!("Handing leadership over to node {successor}");
+    let triggered = raft.trigger().transfer_leader(successor).await;
     triggered.map_err(|_| Refusal::NotLeader)?;
-    let led = timeout(transfer_time(election), other_leader(raft, term));
-    let Ok(Some(led)) = led.await else {
+    let elected = timeout(transfer_time(election), next_leader(raft, term));
+    let Ok(Some(leadership)) = elected.await else {
         return Err(Refusal::NotYet(format!(
-            "node {heir} was asked to lead and does not yet; ask again who leads"
+            "node {successor} was asked to lead, but is not the leader yet; check again which \
+             node leads"
         )));
     };
-    tracing::info!("Node {} leads now, in term {}", led.leader, led.term);
-    if led.leader == me || to.is_some_and(|to| led.leader != to) {
+    tracing::info!(
+        "Node {} leads now, in term {}",
+        leadership.leader,
+        leadership.term
+    );
+    if leadership.leader == me || to.is_some_and(|to| leadership.leader != to) {
         return Err(Refusal::NotYet(format!(
-            "node {} was elected instead of node {heir}; ask again",
-            led.leader
+            "node {} was elected instead of node {successor}; ask again",
+            leadership.leader
         )));
     }
-    Ok(led)
+    Ok(leadership)
 }
 
 /// Waits for a leader in a later term than `term`; `None` when the node stops.
-async fn other_leader(raft: &Raft, term: u64) -> Option<Leadership> {
+async fn next_leader(raft: &Raft, term: u64) -> Option<Leadership> {
     // These metrics change last: a status that is asked for afterwards shows the new leader, too.
     let mut changes = raft.metrics();
     loop {

@@ -30,7 +30,7 @@ const SLACK: u64 = 4;
 /// Multiplies the size to keep while a member receives a snapshot, which may take minutes. The
 /// member then needs the entries that were written meanwhile. Without them it would get another
 /// snapshot, and never catch up. The factor does not apply if disk space is low.
-const WHILE_SENDING: u64 = 4;
+const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
 
 /// Starts the compaction task. An in-memory state machine is rebuilt from the whole log at the next
 /// start, so its log is never purged.
@@ -53,17 +53,17 @@ pub(super) fn start(
         loop {
             ticks.tick().await;
             let keep = match snapshots.is_sending() && gate.space.is_ample() {
-                true => keep.saturating_mul(WHILE_SENDING),
+                true => keep.saturating_mul(KEEP_FACTOR_WHILE_SENDING),
                 false => keep,
             };
-            shorten(&raft, &log, keep).await;
+            purge_if_large(&raft, &log, keep).await;
         }
     });
     task.abort_handle()
 }
 
 /// Purges the entries before the last `keep` bytes, once that is worthwhile.
-async fn shorten(raft: &Raft, log: &Log, keep: u64) {
+async fn purge_if_large(raft: &Raft, log: &Log, keep: u64) {
     let first = log.bounds().last_purged.map_or(0, |id| id.index + 1);
     if log.index_for_last(keep + keep / SLACK) <= first {
         return;
@@ -99,7 +99,7 @@ pub(super) async fn snapshot_up_to(raft: &Raft, index: Option<u64>) -> Result<()
 /// Purges the log up to the entry at `founded`, with which this cluster was founded on the data of
 /// another one. So new members get a snapshot. If they replayed the old log, they would act on each
 /// membership in it: a node that was the only member of one would lead, and take writes.
-pub(super) async fn forget_old_cluster(
+pub(super) async fn purge_old_cluster_entries(
     raft: &Raft,
     log: &Log,
     founded: u64,
@@ -110,12 +110,12 @@ pub(super) async fn forget_old_cluster(
     if applied < Some(founded) || purged >= Some(founded) {
         return Ok(());
     }
-    let refused = |error: &dyn std::fmt::Display| StartError::Raft(error.to_string());
+    let raft_error = |error: &dyn std::fmt::Display| StartError::Raft(error.to_string());
     let covered = snapshot_up_to(raft, Some(founded)).await;
-    covered.map_err(|error| refused(&error))?;
+    covered.map_err(|error| raft_error(&error))?;
     let asked = raft.trigger().purge_log(founded).await;
-    asked.map_err(|error| refused(&error))?;
+    asked.map_err(|error| raft_error(&error))?;
     let is_purged = |metrics: &RaftMetrics<Types>| metrics.purged.index() >= Some(founded);
     let purged = raft.wait(None).metrics(is_purged, "a purge").await;
-    purged.map(drop).map_err(|error| refused(&error))
+    purged.map(drop).map_err(|error| raft_error(&error))
 }

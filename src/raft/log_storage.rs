@@ -23,7 +23,7 @@ use super::types::{
 use super::votes::Votes;
 use crate::blocking::blocking;
 use crate::format::entry::Entry;
-use crate::storage::log::{Done, Log, LogError};
+use crate::storage::log::{Done, Log};
 use crate::telemetry::events;
 
 /// Bytes of entries that one message to a peer holds at most: large enough
@@ -78,7 +78,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// Entries that lie on the disk only, and large ones, must not hold up the event loop.
+    /// Reads entries. Large entries, and entries that are not in memory, are read on a blocking thread.
     async fn read(
         &self,
         range: std::ops::Range<u64>,
@@ -96,13 +96,13 @@ impl LogStore {
                 .await
                 .map_err(io::Error::other)?
         };
-        let entries = entries.map_err(into_io)?;
+        let entries = entries.map_err(io::Error::other)?;
         entries.into_iter().map(from_entry).collect()
     }
 
-    async fn durably(&self, ask: impl FnOnce(&Log, Done)) -> io::Result<()> {
+    async fn durably(&self, submit: impl FnOnce(&Log, Done)) -> io::Result<()> {
         let (done, finished) = oneshot::channel();
-        ask(
+        submit(
             &self.log,
             Box::new(move |result| {
                 // The receiver is gone when the node is stopping.
@@ -113,10 +113,6 @@ impl LogStore {
             .await
             .unwrap_or_else(|_| Err(io::Error::other("the log is closed")))
     }
-}
-
-fn into_io(error: LogError) -> io::Error {
-    io::Error::other(error)
 }
 
 fn bounds(range: &impl RangeBounds<u64>) -> std::ops::Range<u64> {
@@ -171,16 +167,16 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &VoteOf<Types>) -> io::Result<()> {
         let vote = to_vote(vote);
-        let is_durable = self.votes.saving(vote.node_id != self.id);
+        let on_durable = self.votes.saving(vote.node_id != self.id);
         if vote.node_id == self.id {
             self.durably(|log, done| log.save_vote(vote, done)).await?;
-            is_durable();
+            on_durable();
             return Ok(());
         }
         let done = move |saved: io::Result<()>| {
             // A log that has failed saves nothing any more, and ends the node with the next entry.
             if saved.is_ok() {
-                is_durable();
+                on_durable();
             }
         };
         self.log.save_vote(vote, Box::new(done));
@@ -252,11 +248,11 @@ mod tests {
 
     use super::*;
     use crate::format::entry::Vote;
-    use crate::storage::log::{Disk, DiskFile, Hand};
+    use crate::storage::log::{Disk, DiskFile, ManualWriter};
 
     /// A disk that hangs until `answer` is called.
     #[derive(Default)]
-    struct Hanging(Mutex<Vec<Hand>>);
+    struct Hanging(Mutex<Vec<ManualWriter>>);
 
     impl fmt::Debug for Hanging {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -269,16 +265,16 @@ mod tests {
             Box::new(file)
         }
 
-        fn asked(&self, hand: Hand) {
-            self.0.lock().unwrap().push(hand);
+        fn on_queued(&self, writer: ManualWriter) {
+            self.0.lock().unwrap().push(writer);
         }
     }
 
     impl Hanging {
         fn answer(&self) {
-            let hands = std::mem::take(&mut *self.0.lock().unwrap());
-            for hand in hands {
-                while hand.write() {}
+            let writers = std::mem::take(&mut *self.0.lock().unwrap());
+            for writer in writers {
+                while writer.write() {}
             }
         }
     }

@@ -16,7 +16,7 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Raft;
-use super::leadership_transfer::{self, unfit};
+use super::leadership_transfer::{self, why_unavailable};
 use super::member_limits::{MAX_MEMBERS, MAX_VOTERS};
 use super::network::Peers;
 use super::types::Types;
@@ -29,15 +29,15 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(8);
 
 /// How many election timeouts a change waits for silent voters before it is refused: a new leader
 /// has not heard from any voter yet.
-const SILENT_ELECTIONS: u32 = 2;
+const QUORUM_WAIT_TIMEOUTS: u32 = 2;
 
 /// How long until the next check.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Metrics = RaftMetrics<Types>;
 
 /// The current metrics, if this node is the leader.
-fn leading(raft: &Raft) -> Result<Metrics, Refusal> {
+fn leader_metrics(raft: &Raft) -> Result<Metrics, Refusal> {
     let metrics = raft.metrics().borrow_watched().clone();
     match metrics.state {
         ServerState::Leader => Ok(metrics),
@@ -56,7 +56,7 @@ pub(super) fn is_member(raft: &Raft, id: u64) -> bool {
 }
 
 /// Whether `peer` would be a new address of this node, which is not the only voter.
-pub(super) fn moves_itself(raft: &Raft, id: u64, peer: &str) -> bool {
+pub(super) fn changes_own_address(raft: &Raft, id: u64, peer: &str) -> bool {
     let metrics = raft.metrics().borrow_watched().clone();
     let known = metrics.membership_config.membership().get_node(&id);
     id == metrics.id && voters(&metrics).len() > 1 && known.is_some_and(|node| node.addr != peer)
@@ -64,19 +64,20 @@ pub(super) fn moves_itself(raft: &Raft, id: u64, peer: &str) -> bool {
 
 /// The members, as the leader knows them. A leader that has lost its majority answers `NotLeader`.
 pub(super) fn members(raft: &Raft, election: Duration) -> Result<(u64, Vec<MemberState>), Refusal> {
-    let metrics = leading(raft)?;
-    match leadership_transfer::alone(&metrics, election) {
+    let metrics = leader_metrics(raft)?;
+    match leadership_transfer::time_without_majority(&metrics, election) {
         Some(_) => Err(Refusal::NotLeader),
         None => Ok((metrics.id, known(&metrics))),
     }
 }
 
-/// The members, as this node knows them: `lag` and `last_heard_ms` only if it was elected.
+/// The members, as this node knows them: `lag` and `last_heard_ms` only on the leader.
 pub(super) fn known(metrics: &Metrics) -> Vec<MemberState> {
     let voters = voters(metrics);
     let members = metrics.membership_config.membership().nodes();
     let members = members.map(|(id, node)| {
-        let itself = (*id == metrics.id && metrics.state == ServerState::Leader).then_some(0);
+        let zero_for_self =
+            (*id == metrics.id && metrics.state == ServerState::Leader).then_some(0);
         let lag = || {
             let matched = metrics.replication.as_ref()?.get(id)?.as_ref()?;
             Some(metrics.last_log_index?.saturating_sub(matched.index()))
@@ -86,8 +87,8 @@ pub(super) fn known(metrics: &Metrics) -> Vec<MemberState> {
             id: *id,
             address: node.addr.clone(),
             voter: voters.contains(id),
-            lag: itself.or_else(lag),
-            last_heard_ms: itself.or(silence.map(milliseconds)),
+            lag: zero_for_self.or_else(lag),
+            last_heard_ms: zero_for_self.or(silence.map(milliseconds)),
         }
     });
     members.collect()
@@ -115,32 +116,36 @@ pub(super) fn with_reachable(
 }
 
 /// Why these voters could not form a quorum now; `None` if they could.
-fn undecided(metrics: &Metrics, voters: &BTreeSet<u64>, election: Duration) -> Option<String> {
+fn why_no_quorum(metrics: &Metrics, voters: &BTreeSet<u64>, election: Duration) -> Option<String> {
     let others = voters.iter().filter(|id| **id != metrics.id);
-    let unfit: Vec<_> = others
-        .filter_map(|id| unfit(metrics, *id, election))
+    let reasons: Vec<_> = others
+        .filter_map(|id| why_unavailable(metrics, *id, election))
         .collect();
-    let fit = voters.len() - unfit.len();
+    let available = voters.len() - reasons.len();
     let majority = voters.len() / 2 + 1;
-    (fit < majority).then(|| {
+    (available < majority).then(|| {
         format!(
-            "of the {} voters that there would be, {majority} have to take part, and {}",
+            "the cluster would have {} voters, and {majority} of them must be available, but {}",
             voters.len(),
-            unfit.join("; ")
+            reasons.join("; ")
         )
     })
 }
 
 /// Waits until these voters could form a quorum, and refuses the change if that takes too long.
-async fn decidable(raft: &Raft, voters: &BTreeSet<u64>, election: Duration) -> Result<(), Refusal> {
+async fn wait_for_quorum(
+    raft: &Raft,
+    voters: &BTreeSet<u64>,
+    election: Duration,
+) -> Result<(), Refusal> {
     let began = Instant::now();
     loop {
-        match undecided(&leading(raft)?, voters, election) {
+        match why_no_quorum(&leader_metrics(raft)?, voters, election) {
             None => return Ok(()),
-            Some(why) if began.elapsed() >= SILENT_ELECTIONS * election => {
+            Some(why) if began.elapsed() >= QUORUM_WAIT_TIMEOUTS * election => {
                 return Err(Refusal::Refused(why));
             }
-            Some(_) => sleep(PAUSE).await,
+            Some(_) => sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -151,7 +156,7 @@ pub(super) fn may_restart(
     id: u64,
     election: Duration,
 ) -> Result<Option<String>, Refusal> {
-    let metrics = leading(raft)?;
+    let metrics = leader_metrics(raft)?;
     let membership = metrics.membership_config.membership();
     if membership.get_node(&id).is_none() {
         return Err(Refusal::NoMember(format!("there is no member {id}")));
@@ -164,15 +169,15 @@ pub(super) fn may_restart(
     others.remove(&id);
     if others.len() < majority {
         return Ok(Some(format!(
-            "without node {id} there are {} voters, and {majority} are a majority",
+            "without node {id} there are {} voters, but a majority needs {majority}",
             others.len()
         )));
     }
-    let silent = others.iter().filter(|other| **other != metrics.id);
-    let unfit: Vec<_> = silent
-        .filter_map(|id| unfit(&metrics, *id, election))
+    let followers = others.iter().filter(|other| **other != metrics.id);
+    let reasons: Vec<_> = followers
+        .filter_map(|id| why_unavailable(&metrics, *id, election))
         .collect();
-    Ok((!unfit.is_empty()).then(|| unfit.join("; ")))
+    Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
 }
 
 /// Makes node `id` a learner or a voter at `peer`.
@@ -184,7 +189,7 @@ pub(super) async fn set_member(
     election: Duration,
 ) -> Result<(), Refusal> {
     complete_change(raft).await?;
-    let metrics = leading(raft)?;
+    let metrics = leader_metrics(raft)?;
     check_member(&metrics, id, peer, voter)?;
     let membership = metrics.membership_config.membership();
     let node = BTreeMap::from([(id, BasicNode::new(peer))]);
@@ -202,10 +207,10 @@ pub(super) async fn set_member(
     if !voter || voters(&metrics).contains(&id) {
         return Ok(());
     }
-    caught_up(raft, id, election).await?;
-    let mut after = voters(&leading(raft)?);
-    after.insert(id);
-    decidable(raft, &after, election).await?;
+    wait_for_catch_up(raft, id, election).await?;
+    let mut new_voters = voters(&leader_metrics(raft)?);
+    new_voters.insert(id);
+    wait_for_quorum(raft, &new_voters, election).await?;
     tracing::info!("Making node {id} a voter");
     change(raft, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
 }
@@ -228,31 +233,32 @@ fn check_member(metrics: &Metrics, id: u64, peer: &str, voter: bool) -> Result<(
     }
     if membership.get_node(&id).is_none() && membership.nodes().count() >= MAX_MEMBERS {
         return refused(format!(
-            "there are {MAX_MEMBERS} members, which is the most"
+            "there are {MAX_MEMBERS} members, which is the maximum"
         ));
     }
     if voter && !voters.contains(&id) && voters.len() >= MAX_VOTERS {
         return refused(format!(
-            "there are {MAX_VOTERS} voters, which is the most; remove one first, or add a learner"
+            "there are {MAX_VOTERS} voters, which is the maximum; remove one first, or add a \
+             learner"
         ));
     }
     Ok(())
 }
 
-/// Returns once the learner lacks few entries.
-async fn caught_up(raft: &Raft, id: u64, election: Duration) -> Result<(), Refusal> {
+/// Waits until the learner is reachable and has caught up.
+async fn wait_for_catch_up(raft: &Raft, id: u64, election: Duration) -> Result<(), Refusal> {
     let began = Instant::now();
     loop {
-        let Some(why) = unfit(&leading(raft)?, id, election) else {
+        let Some(why) = why_unavailable(&leader_metrics(raft)?, id, election) else {
             return Ok(());
         };
         if began.elapsed() >= CATCH_UP_TIME {
             return Err(Refusal::NotYet(format!(
-                "node {id} is a learner and becomes a voter when it has caught up; {why}. \
-                 The same request again goes on with it"
+                "node {id} is a learner and becomes a voter when it has caught up; {why}. Repeat \
+                 the request to continue"
             )));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -264,7 +270,7 @@ pub(super) async fn remove_member(
     election: Duration,
 ) -> Result<(), Refusal> {
     complete_change(raft).await?;
-    let metrics = leading(raft)?;
+    let metrics = leader_metrics(raft)?;
     if metrics
         .membership_config
         .membership()
@@ -273,17 +279,17 @@ pub(super) async fn remove_member(
     {
         return Err(Refusal::NoMember(format!("there is no member {id}")));
     }
-    let mut after = voters(&metrics);
-    if !after.remove(&id) {
+    let mut new_voters = voters(&metrics);
+    if !new_voters.remove(&id) {
         tracing::info!("Removing node {id}, a learner");
         return change(raft, ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await;
     }
-    if after.is_empty() {
+    if new_voters.is_empty() {
         return Err(Refusal::Refused(format!("node {id} is the last voter")));
     }
-    decidable(raft, &after, election).await?;
+    wait_for_quorum(raft, &new_voters, election).await?;
     if id == metrics.id {
-        leadership_transfer::hand_over(raft, peers, None, election).await?;
+        leadership_transfer::transfer(raft, peers, None, election).await?;
         return Err(Refusal::NotLeader);
     }
     tracing::info!("Removing node {id}, a voter");
@@ -292,7 +298,7 @@ pub(super) async fn remove_member(
 
 /// Completes a change that a leader left halfway: until then every decision needs two majorities.
 pub(super) async fn complete_change(raft: &Raft) -> Result<(), Refusal> {
-    let metrics = leading(raft)?;
+    let metrics = leader_metrics(raft)?;
     match metrics
         .membership_config
         .membership()

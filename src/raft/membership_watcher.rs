@@ -17,40 +17,41 @@ use crate::storage::StateMachine;
 use crate::telemetry::events;
 
 /// The pause before a failed handshake with a member is retried.
-const INTRODUCTION_PAUSE: Duration = Duration::from_secs(2);
+const HANDSHAKE_RETRY: Duration = Duration::from_secs(2);
 
 /// The pause between attempts to complete an interrupted membership change.
 const COMPLETE_RETRY: Duration = Duration::from_secs(1);
 
-/// Starts [`keep`] on a task of its own, and has the cluster agree on its id and feature level.
+/// Starts [`watch_membership`] in a task. The task also makes the cluster agree on its id and
+/// feature level.
 pub(super) fn start(
     raft: &Raft,
     peers: &Peers,
     leader: &LeaderClient,
     machine: &Arc<dyn StateMachine>,
 ) -> AbortHandle {
-    let kept = keep(raft.clone(), peers.clone(), leader.clone());
-    let named = cluster_id::agree(
+    let watching = watch_membership(raft.clone(), peers.clone(), leader.clone());
+    let agreeing = cluster_id::agree(
         raft.clone(),
         peers.clone(),
         leader.clone(),
         Arc::clone(machine),
     );
-    let raised = raise_feature_level::raise(
+    let raising = raise_feature_level::raise(
         raft.clone(),
         peers.clone(),
         leader.clone(),
         Arc::clone(machine),
     );
-    tokio::spawn(async { tokio::join!(kept, named, raised) }).abort_handle()
+    tokio::spawn(async { tokio::join!(watching, agreeing, raising) }).abort_handle()
 }
 
 /// Passes each new membership to the network layer, warns when this node is removed, and completes
 /// a change that a leader left halfway.
-async fn keep(raft: Raft, peers: Peers, leader: LeaderClient) {
+async fn watch_membership(raft: Raft, peers: Peers, leader: LeaderClient) {
     let mut changes = raft.server_metrics();
     let mut was_member = false;
-    let mut introductions = Introductions::default();
+    let mut handshakes = Handshakes::default();
     loop {
         let metrics = changes.borrow_watched().clone();
         let stored = &metrics.membership_config;
@@ -69,16 +70,16 @@ async fn keep(raft: Raft, peers: Peers, leader: LeaderClient) {
         }
         was_member = is_member;
         let at = stored.log_id().as_ref().map(|id| id.index());
-        introductions.with(&peers, &members);
+        handshakes.update(&peers, &members);
         // Before the first entry, this node keeps the members from its configuration.
         if at.is_some() {
             peers.local().set_members(at, members);
         }
         if metrics.state == ServerState::Leader {
             // This node is the leader: a majority has elected it.
-            peers.local().hear_leader();
-            let is_halfway = stored.membership().get_joint_config().len() > 1;
-            if is_halfway && metrics.committed_membership_config == metrics.membership_config {
+            peers.local().record_leader_contact();
+            let is_joint = stored.membership().get_joint_config().len() > 1;
+            if is_joint && metrics.committed_membership_config == metrics.membership_config {
                 leader.complete_change().await;
                 // A new leader cannot complete the change before a majority has answered, and that
                 // answer may not change these metrics.
@@ -98,34 +99,37 @@ async fn keep(raft: Raft, peers: Peers, leader: LeaderClient) {
 /// come back as an older copy, or belong to another cluster with the same members, and a node without
 /// an earlier handshake would not notice. Followers have no other reason to connect to each other.
 #[derive(Default)]
-struct Introductions {
+struct Handshakes {
     members: BTreeMap<u64, String>,
-    under_way: Option<JoinHandle<()>>,
+    task: Option<JoinHandle<()>>,
 }
 
-impl Introductions {
-    fn with(&mut self, peers: &Peers, members: &BTreeMap<u64, String>) {
+impl Handshakes {
+    fn update(&mut self, peers: &Peers, members: &BTreeMap<u64, String>) {
         if self.members != *members {
             self.members.clone_from(members);
             self.end();
-            self.under_way = Some(tokio::spawn(meet(peers.clone(), members.clone())));
+            self.task = Some(tokio::spawn(handshake_with_all(
+                peers.clone(),
+                members.clone(),
+            )));
         }
     }
 
     fn end(&mut self) {
-        if let Some(before) = self.under_way.take() {
+        if let Some(before) = self.task.take() {
             before.abort();
         }
     }
 }
 
-impl Drop for Introductions {
+impl Drop for Handshakes {
     fn drop(&mut self) {
         self.end();
     }
 }
 
-async fn meet(peers: Peers, mut members: BTreeMap<u64, String>) {
+async fn handshake_with_all(peers: Peers, mut members: BTreeMap<u64, String>) {
     let local = peers.local();
     loop {
         members.retain(|id, _| *id != local.id() && !local.knows_process(*id));
@@ -133,11 +137,11 @@ async fn meet(peers: Peers, mut members: BTreeMap<u64, String>) {
             return;
         }
         for (id, address) in &members {
-            peers.meet(*id, address).await;
+            peers.exchange_identities(*id, address).await;
         }
         members.retain(|id, _| !local.knows_process(*id));
         if !members.is_empty() {
-            sleep(INTRODUCTION_PAUSE).await;
+            sleep(HANDSHAKE_RETRY).await;
         }
     }
 }

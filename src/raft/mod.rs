@@ -6,7 +6,7 @@
 //! - `client`: requests on their way to the leader, this node or another. `reads`: reads in groups.
 //! - `network`: requests to peers, over a `transport`. `server`: requests from peers.
 //!   `snapshot_files`: copies of the state machine for them.
-//! - `apply_condition`: what keeps entries from being applied. `stall`: detects a hung disk and
+//! - `apply_condition`: conditions that block applying. `stall`: detects a hung disk and
 //!   gives up leadership. `disk_usage`: sizes and free space.
 //! - `digests`: one number for all data at an entry. `periodic_comparison`: whether all members
 //!   hold the same data. `comparison_state`: this node's digests for that, and the last result.
@@ -235,21 +235,21 @@ impl WriteGate {
     /// Whether this node could lead, as far as its disk is concerned.
     fn can_lead(&self) -> bool {
         let disk_progress = self.condition.disk_progress();
-        let answers = !disk_progress.falters
+        let is_responsive = !disk_progress.delayed
             && disk_progress.stall.is_none()
             && self.condition.lock().is_none();
-        answers && self.waits_for_space().is_none() && self.space.is_ample()
+        is_responsive && self.waits_for_space().is_none() && self.space.is_ample()
     }
 
     /// Whether this node's disk can store the entries that a leader sends.
     fn can_follow(&self) -> bool {
-        !self.condition.disk_progress().log_falters && self.full().is_none()
+        !self.condition.disk_progress().log_delayed && self.full().is_none()
     }
 
     /// Describes the operation that waits for disk space, if there is one.
     fn waits_for_space(&self) -> Option<String> {
         let full = self.log.stalled().or_else(|| self.condition.full());
-        full.or_else(mapped_files::waits_for_room)
+        full.or_else(mapped_files::waiting_for_space)
     }
 }
 
@@ -321,7 +321,7 @@ pub struct Status {
     pub feature_level: u32,
     /// The members that keep the cluster from the next feature level that this release supports.
     pub feature_level_waits_for: Vec<u64>,
-    /// What this node is to the cluster: `voter`, `learner`, `joining` (not yet a
+    /// This node's membership: `voter`, `learner`, `joining` (not yet a
     /// member), `removed`, or `barred`.
     pub membership: &'static str,
     /// Why this node takes no part, if it is barred.
@@ -356,7 +356,7 @@ pub struct Status {
     pub sizes: Sizes,
     /// The size of the log, in bytes.
     pub log_bytes: u64,
-    /// The file system of the data directory; `None` where it cannot be asked.
+    /// Free space in the data directory; `None` if it cannot be determined.
     pub disk: Option<Free>,
     /// Why writes are refused for lack of disk space, if they are.
     pub full: Option<String>,
@@ -367,7 +367,7 @@ pub struct Status {
     /// Which members hold different data, as far as they have been compared.
     pub difference: Option<String>,
     /// Why other nodes could not be reached when it was last tried.
-    pub unreached: Vec<String>,
+    pub peer_errors: Vec<String>,
     /// How this node's cluster began, if it has the data of another one.
     pub recovery: Option<Recovery>,
     /// Why this node cannot go on, if so: it exits soon.

@@ -17,7 +17,7 @@ use openraft::raft::{
 use openraft::{OptionalSend, Snapshot};
 use tokio::time::{Instant, sleep};
 
-use super::network::message_checks::adoptable;
+use super::network::message_checks::adoptable_vote;
 use super::network::{self, Link, PeerError, Peers, rpc_error};
 use super::snapshot_files::SnapshotFiles;
 use super::state_machine::SnapshotData;
@@ -67,7 +67,7 @@ impl Peer {
         answer.map_err(rpc_error)
     }
 
-    async fn ask(
+    async fn request_vote(
         &self,
         request: VoteRequest<Types>,
         option: &RPCOption,
@@ -89,17 +89,17 @@ impl Peer {
                 granted,
             )),
             Answer::NoMember(at) => {
-                self.peers.local().removed(at);
+                self.peers.local().record_removal(at);
                 Err(RPCError::Network(NetworkError::from_string(
                     "this node is not a member",
                 )))
             }
-            other => Err(self.nonsense(&other)),
+            other => Err(self.unexpected_answer(&other)),
         }
     }
 
-    fn nonsense(&self, answer: &Answer) -> RPCError<Types> {
-        rpc_error(PeerError::Nonsense {
+    fn unexpected_answer(&self, answer: &Answer) -> RPCError<Types> {
+        rpc_error(PeerError::InvalidAnswer {
             id: self.id,
             what: format!("{answer:?}"),
         })
@@ -159,7 +159,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask(request, &option, Call::Vote).await
+        self.request_vote(request, &option, Call::Vote).await
     }
 
     async fn pre_vote(
@@ -167,7 +167,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask(request, &option, Call::PreVote).await
+        self.request_vote(request, &option, Call::PreVote).await
     }
 
     /// The copy is made now, and holds at least what openraft asks to send.
@@ -196,7 +196,9 @@ impl RaftNetworkV2<Types> for Peer {
                 sleep(began.elapsed()).await;
                 drop(sending);
             });
-            Ok(SnapshotResponse::new(from_vote(adoptable(answered, vote))))
+            Ok(SnapshotResponse::new(from_vote(adoptable_vote(
+                answered, vote,
+            ))))
         };
         tokio::select! {
             sent = sending => sent,
@@ -231,7 +233,7 @@ impl RaftNetworkV2<Types> for Peer {
                     actual: last.map(from_log_id),
                 })
             }
-            other => return Err(self.nonsense(&other)),
+            other => return Err(self.unexpected_answer(&other)),
         })
     }
 }

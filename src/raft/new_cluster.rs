@@ -19,7 +19,7 @@ use crate::fs::durable;
 use crate::storage::log::{Log, LogError};
 
 /// The number of entries that found a cluster.
-const FOUNDING: u64 = 2;
+const FOUNDING_ENTRIES: u64 = 2;
 
 /// The key, in the log's metadata table, of the mark that the log began with the founding.
 const FOUNDED: &str = "founded";
@@ -70,7 +70,7 @@ pub enum NewClusterError {
     /// Its records are damaged.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The record cannot be written down.
+    /// The record cannot be encoded.
     #[error("the record of the recovery cannot be encoded")]
     Record(#[from] serde_json::Error),
     /// The log did not accept the entry.
@@ -122,7 +122,7 @@ pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
     let index = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
     let entries = index(bounds.last) - index(bounds.last_purged);
     let is_founding = match opened.meta(FOUNDED)? {
-        Some(_) => entries <= FOUNDING,
+        Some(_) => entries <= FOUNDING_ENTRIES,
         // The process that created the log was killed before it wrote the mark.
         None => entries == 0 && identity.is_none(),
     };
@@ -162,12 +162,12 @@ pub fn found_cluster(
         node_id,
         index: last.map_or(0, |last| last.index + 1),
     };
-    let named = at.index + 1;
+    let name_index = at.index + 1;
     let identity = Identity {
         node_id,
         cluster_id: recovery.cluster_id.clone(),
         provisional: false,
-        since: Some(named),
+        since: Some(name_index),
     };
     identity_records::record(&opened, &identity, log)?;
     identity_records::forget_others(&opened, log)?;
@@ -184,7 +184,7 @@ pub fn found_cluster(
         node_id,
         committed: false,
     };
-    wait(|done| opened.save_vote(vote, done))?;
+    wait_until_durable(|done| opened.save_vote(vote, done))?;
     let name = Request::Name {
         cluster: identity.cluster_id.clone(),
         anew: true,
@@ -194,7 +194,7 @@ pub fn found_cluster(
         log_id: LogId { index, ..at },
         payload,
     });
-    wait(|done| opened.append(entries.collect(), done))?;
+    wait_until_durable(|done| opened.append(entries.collect(), done))?;
     opened.close()?;
     Ok(NewCluster {
         cluster_id: identity.cluster_id,
@@ -204,15 +204,17 @@ pub fn found_cluster(
 }
 
 /// Waits until an operation of the log is durable.
-fn wait(operation: impl FnOnce(crate::storage::log::Done)) -> Result<(), NewClusterError> {
+fn wait_until_durable(
+    operation: impl FnOnce(crate::storage::log::Done),
+) -> Result<(), NewClusterError> {
     let (sender, receiver) = mpsc::channel();
     operation(Box::new(move |done| {
         // The receiver lives until it has the result.
         let _ = sender.send(done);
     }));
     let done = receiver.recv().unwrap_or_else(|_| {
-        let gone = "the thread that writes it has gone";
-        Err(std::io::Error::other(gone))
+        let reason = "the log's writer thread has ended";
+        Err(std::io::Error::other(reason))
     });
     done.map_err(NewClusterError::Write)
 }

@@ -13,7 +13,7 @@ use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
 use super::Raft;
-use super::begin_consensus::{self, Beginning, Opened, open_log};
+use super::begin_consensus::{self, OpenedLog, Startup, open_log};
 use super::client::{Confirmation, LeaderClient};
 use super::comparison_state::ComparisonState;
 use super::disk_usage::DiskUsageReader;
@@ -61,14 +61,14 @@ struct Inner {
     snapshot_files: Arc<SnapshotFiles>,
     comparison: ComparisonState,
     recovery: Option<Recovery>,
-    comparing: AbortHandle,
-    compaction: AbortHandle,
-    keeping: AbortHandle,
+    comparison_task: AbortHandle,
+    compaction_task: AbortHandle,
+    membership_watcher: AbortHandle,
     service: Arc<Service>,
-    listening: AbortHandle,
-    watching: AbortHandle,
-    disk: StallMonitor,
-    on_disk: Arc<DiskUsageReader>,
+    peer_server: AbortHandle,
+    change_reporter: AbortHandle,
+    stall_monitor: StallMonitor,
+    disk_usage: Arc<DiskUsageReader>,
 }
 
 impl Node {
@@ -92,7 +92,7 @@ impl Node {
         let log = opened.log.clone();
         let election = options.election_timeout;
         let vote_lease = VoteLease::of(&log, opened.alone, election);
-        let gate = gate(dir, &opened, options.clone()).await?;
+        let gate = write_gate(dir, &opened, options.clone()).await?;
         let store = LogStore::new(log.clone(), options.id);
         let votes = store.votes();
         let comparison = ComparisonState::new(&state_machine);
@@ -104,7 +104,7 @@ impl Node {
             true => Some(peers.local().listen(options.peer_listen).await?),
             false => None,
         };
-        let beginning = Beginning {
+        let startup = Startup {
             network: Network {
                 peers: peers.clone(),
                 snapshot_files: Arc::clone(&snapshot_files),
@@ -115,7 +115,7 @@ impl Node {
             path: dir.raft_log(),
             options: options.clone(),
         };
-        let raft = beginning.while_there_is_space(&gate).await?;
+        let raft = startup.run_unless_disk_full(&gate).await?;
         let leader = LeaderClient::new(raft.clone(), peers.clone(), Arc::clone(&gate), election);
         let receiver = Receiver::new(raft.clone(), Arc::clone(peers.local()), dir.received());
         let service = Arc::new(Service {
@@ -129,16 +129,18 @@ impl Node {
             votes: votes.clone(),
             leaving: watch::channel(false).0,
         });
-        let disk = stall::watch(&raft, &peers, &gate, vote_lease, votes, election);
+        let stall_monitor = stall::watch(&raft, &peers, &gate, vote_lease, votes, election);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
-        let keeping = membership_watcher::start(&raft, &peers, &leader, &state_machine);
+        let membership_watcher = membership_watcher::start(&raft, &peers, &leader, &state_machine);
         let (backend, keep) = (state_machine.backend(), options.log_keep);
-        let compaction = log_compaction::start(&raft, &log, backend, keep, &snapshot_files, &gate);
-        let watching = report_cluster_changes::start(&raft, peers.local(), election);
-        let comparing = periodic_comparison::start(&raft, &peers, &comparison, options.compare);
+        let compaction_task =
+            log_compaction::start(&raft, &log, backend, keep, &snapshot_files, &gate);
+        let change_reporter = report_cluster_changes::start(&raft, peers.local(), election);
+        let comparison_task =
+            periodic_comparison::start(&raft, &peers, &comparison, options.compare);
         let reads = Reads::start(&leader, &state_machine, &gate.condition, options.readers);
         Ok(Self(Arc::new(Inner {
-            on_disk: Arc::clone(&service.disk_usage),
+            disk_usage: Arc::clone(&service.disk_usage),
             options,
             raft,
             state_machine,
@@ -149,13 +151,13 @@ impl Node {
             snapshot_files,
             comparison,
             recovery,
-            comparing,
-            compaction,
-            keeping,
+            comparison_task,
+            compaction_task,
+            membership_watcher,
             service,
-            listening: tokio::spawn(serving).abort_handle(),
-            watching,
-            disk,
+            peer_server: tokio::spawn(serving).abort_handle(),
+            change_reporter,
+            stall_monitor,
         })))
     }
 
@@ -187,7 +189,8 @@ impl Node {
         if let Some(confirmation) = self.0.leader.confirmation(consistency) {
             self.0.leader.confirm(confirmation, LEADER_TIME).await?;
         }
-        self.on(&SCANS, move |machine| machine.scan(&range)).await
+        self.run_on(&SCANS, move |machine| machine.scan(&range))
+            .await
     }
 
     /// Truncates the write-ahead log; `None` on an engine without one.
@@ -195,7 +198,8 @@ impl Node {
     /// # Errors
     /// When the state machine fails.
     pub async fn checkpoint(&self) -> Result<Option<Checkpoint>, RequestError> {
-        self.on(&OPERATORS, |machine| machine.checkpoint()).await
+        self.run_on(&OPERATORS, |machine| machine.checkpoint())
+            .await
     }
 
     /// Makes a Raft snapshot now: what is applied becomes durable, so that the
@@ -226,7 +230,7 @@ impl Node {
     pub async fn backup(&self) -> Result<BackupFile, RequestError> {
         // The copy may be empty or hold old data, and an operator would keep it as the newest good
         // backup.
-        if let Some(why) = self.0.leader.no_member() {
+        if let Some(why) = self.0.leader.why_not_member() {
             return Err(RequestError::NoMember(why));
         }
         let copy = self
@@ -234,7 +238,7 @@ impl Node {
             .snapshot_files
             .make_backup()
             .await
-            .map_err(unanswered)?;
+            .map_err(request_error)?;
         Ok(BackupFile {
             file: copy.file,
             length: copy.length,
@@ -250,7 +254,7 @@ impl Node {
         let computed = self.0.comparison.digests().now().await;
         computed
             .map_err(|_| RequestError::Stopping)?
-            .map_err(unanswered)
+            .map_err(request_error)
     }
 
     /// Computes the digests at the entry `index`, so that nodes can be compared under write load;
@@ -261,7 +265,7 @@ impl Node {
     pub async fn digest_at(&self, index: u64) -> Result<Option<StateDigests>, RequestError> {
         let computed = self.0.comparison.digests().at(index).await;
         let computed = computed.map_err(|_| RequestError::Stopping)?;
-        let held = computed.map_err(unanswered)?;
+        let held = computed.map_err(request_error)?;
         Ok(held.map(|(contents, _)| contents))
     }
 
@@ -284,17 +288,18 @@ impl Node {
         applied.ok().and_then(|applied| applied.last_applied)
     }
 
-    /// The state of this node. The disk figures are those of the [last](Self::ask_disk) query.
+    /// The state of this node. The disk figures come from the last [`Self::refresh_disk_usage`].
     #[must_use]
     pub fn status(&self) -> Status {
         let node = &self.0;
-        let on_disk = node.on_disk.last();
+        let disk_usage = node.disk_usage.last();
         let metrics = node.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
         let leads = metrics.state == ServerState::Leader;
         let election = node.options.election_timeout;
-        let is_alone = leadership_transfer::alone(&metrics, election).is_some();
+        let lost_majority =
+            leadership_transfer::time_without_majority(&metrics, election).is_some();
         let local = node.peers.local();
         let is_member = membership.get_node(&node.options.id).is_some();
         let standing = match metrics.membership_config.log_id() {
@@ -311,7 +316,7 @@ impl Node {
             feature_level_waits_for: raise_feature_level::waits_for(local, membership),
             membership: standing,
             barred: local.barred(),
-            role: match is_alone {
+            role: match lost_majority {
                 true => role(ServerState::Candidate),
                 false => role(metrics.state),
             },
@@ -342,13 +347,13 @@ impl Node {
                 _ => None,
             },
             backend: node.state_machine.backend(),
-            sizes: on_disk.state_machine,
-            log_bytes: on_disk.log,
-            disk: on_disk.free,
+            sizes: disk_usage.state_machine,
+            log_bytes: disk_usage.log,
+            disk: disk_usage.free,
             full: node.gate.full(),
             locked: node.gate.locked(),
             stalled: node.gate.stalled(),
-            unreached: node.peers.failures(),
+            peer_errors: node.peers.failures(),
             difference: node
                 .comparison
                 .difference(|id| membership.get_node(&id).is_some()),
@@ -399,11 +404,14 @@ impl Node {
     /// # Errors
     /// When a file cannot be used; the current secret or certificates stay in use.
     pub fn renew(&self, protection: &Protection) -> Result<(), TlsError> {
-        network::warn_of(protection, &self.0.peers.local().renew(protection)?);
+        network::log_certificate_warnings(
+            protection,
+            &self.0.peers.local().reload_tls(protection)?,
+        );
         Ok(())
     }
 
-    async fn on<T: Send + 'static>(
+    async fn run_on<T: Send + 'static>(
         &self,
         lane: &'static Lane,
         work: impl FnOnce(&dyn StateMachine) -> Result<T, StorageError> + Send + 'static,
@@ -412,14 +420,14 @@ impl Node {
         lane.run(move || work(machine.as_ref()))
             .await
             .map_err(|_| RequestError::Stopping)?
-            .map_err(unanswered)
+            .map_err(request_error)
     }
 }
 
 /// Creates the write gate, which queries the free disk space.
-async fn gate(
+async fn write_gate(
     dir: &DataDir,
-    opened: &Opened,
+    opened: &OpenedLog,
     options: Options,
 ) -> Result<Arc<WriteGate>, StartError> {
     let (log, dir) = (opened.log.clone(), dir.path().to_owned());
@@ -452,7 +460,7 @@ async fn open(
     dir: &DataDir,
     state_machine: &Arc<dyn StateMachine>,
     options: &Options,
-) -> Result<Opened, StartError> {
+) -> Result<OpenedLog, StartError> {
     let options = options.clone();
     let (path, machine) = (dir.raft_log(), Arc::clone(state_machine));
     let opened = blocking(move || {
@@ -467,7 +475,7 @@ async fn open(
         .map_err(|_| StartError::Raft("a thread ended unexpectedly".into()))?
 }
 
-fn unanswered(error: StorageError) -> RequestError {
+fn request_error(error: StorageError) -> RequestError {
     match error {
         full if full.is_full() => RequestError::DiskFull(full.to_string()),
         StorageError::Pinned { .. } => RequestError::CheckpointBusy(error.to_string()),

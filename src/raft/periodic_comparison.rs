@@ -1,4 +1,4 @@
-//! The members compare their data, by themselves.
+//! Compares the data of all members at regular intervals.
 //!
 //! All members apply the same entries. So at one entry they hold the same data, unless a disk, a
 //! program or a person has changed it on one of them. The leader has all members compute their
@@ -22,17 +22,17 @@ use super::network::Peers;
 use crate::format::peer::{Answer, Call, Comparison, HeldData};
 
 /// The pause until the next comparison is at least this many times the time spent reading the data.
-const REST: u32 = 20;
+const PAUSE_FACTOR: u32 = 20;
 /// Earlier comparisons are not known after a start. The first one comes after this time at the
 /// latest, so that a cluster whose nodes are restarted every day is compared, too.
-const FIRST: Duration = Duration::from_secs(60 * 60);
+const FIRST_DELAY: Duration = Duration::from_secs(60 * 60);
 /// How often a node that does not lead checks whether it has become the leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Members are asked about the entry that the cluster is expected to reach after this time. By then
 /// all members have received the request.
 const LEAD_TIME: Duration = Duration::from_millis(250);
 /// The first and the longest interval at which members are polled for their digests.
-const POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
+const DIGEST_POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
 /// How long a member may take to answer. It answers without waiting until it has read its data.
 const CALL_TIME: Duration = Duration::from_secs(5);
 /// How many entries are tried if a member is not at the requested entry.
@@ -45,7 +45,7 @@ pub(super) fn start(
     comparison: &ComparisonState,
     interval: Duration,
 ) -> AbortHandle {
-    let comparing = Comparing {
+    let comparing = ComparisonTask {
         raft: raft.clone(),
         peers: peers.clone(),
         comparison: comparison.clone(),
@@ -54,19 +54,19 @@ pub(super) fn start(
     tokio::spawn(comparing.run()).abort_handle()
 }
 
-struct Comparing {
+struct ComparisonTask {
     raft: Raft,
     peers: Peers,
     comparison: ComparisonState,
     interval: Duration,
 }
 
-impl Comparing {
+impl ComparisonTask {
     async fn run(self) {
         if self.interval.is_zero() {
             return;
         }
-        let first = Instant::now() + FIRST.min(self.interval);
+        let first = Instant::now() + FIRST_DELAY.min(self.interval);
         let mut pause = self.interval;
         loop {
             let last = self.comparison.last_compared();
@@ -80,10 +80,12 @@ impl Comparing {
                 continue;
             }
             if let Some(found) = self.compare().await {
-                self.tell(found).await;
+                self.broadcast(found).await;
             }
-            self.comparison.set_compared();
-            pause = self.interval.max(REST * self.comparison.took());
+            self.comparison.restart_interval();
+            pause = self
+                .interval
+                .max(PAUSE_FACTOR * self.comparison.digest_duration());
         }
     }
 
@@ -109,14 +111,14 @@ impl Comparing {
             let at = now + (now - before);
             // The last attempt compares only the members that reach the entry: one may always be
             // far behind.
-            if let Some(held) = self.all_at(at, attempt < ATTEMPTS).await {
+            if let Some(held) = self.collect_digests(at, attempt < ATTEMPTS).await {
                 let groups = groups(held);
                 let compared = groups.iter().map(Vec::len).sum::<usize>();
                 let is_known = groups.len() > 1 || compared > self.others().len();
                 return is_known.then_some(Comparison { at, groups });
             }
         }
-        tracing::debug!("The members could not be compared: one was never where the others were");
+        tracing::debug!("The members could not be compared: they never reached the same entry");
         None
     }
 
@@ -125,16 +127,16 @@ impl Comparing {
         applied.map_or(0, |id| id.index)
     }
 
-    /// The digests of each member at entry `at`, this node included. With `all`, returns `None` if
-    /// a member is not at that entry.
-    async fn all_at(&self, at: u64, all: bool) -> Option<Vec<(u64, HeldData)>> {
+    /// The digests of each member at entry `at`, this node included. With `require_all`, returns
+    /// `None` if a member is not at that entry.
+    async fn collect_digests(&self, at: u64, require_all: bool) -> Option<Vec<(u64, HeldData)>> {
         let own = self.raft.server_metrics().borrow_watched().id;
-        let mut reading = self.others();
-        reading.push((own, String::new()));
+        let mut pending = self.others();
+        pending.push((own, String::new()));
         let mut held = Vec::new();
-        let mut pause = POLL.0;
+        let mut pause = DIGEST_POLL.0;
         loop {
-            let asked = reading.iter().map(|(id, address)| async move {
+            let asked = pending.iter().map(|(id, address)| async move {
                 if *id == own {
                     return Some(self.comparison.at(at));
                 }
@@ -146,10 +148,10 @@ impl Comparing {
             let answers = join_all(asked).await;
             // A member that does not answer is left out. A member that has sent its digests is not
             // asked again, because it would read all its data again.
-            for (member, answer) in std::mem::take(&mut reading).into_iter().zip(answers) {
+            for (member, answer) in std::mem::take(&mut pending).into_iter().zip(answers) {
                 match answer {
-                    Some(HeldData::Reading) => reading.push(member),
-                    Some(HeldData::NotThere) if all => return None,
+                    Some(HeldData::Reading) => pending.push(member),
+                    Some(HeldData::NotThere) if require_all => return None,
                     Some(reply) => held.push((member.0, reply)),
                     None => {}
                 }
@@ -157,11 +159,11 @@ impl Comparing {
             if !is_leader(&self.raft) {
                 return None;
             }
-            if reading.is_empty() {
+            if pending.is_empty() {
                 return Some(held);
             }
             sleep(pause).await;
-            pause = (2 * pause).min(POLL.1);
+            pause = (2 * pause).min(DIGEST_POLL.1);
         }
     }
 
@@ -171,7 +173,7 @@ impl Comparing {
     }
 
     /// Sends the result to all members, this node included.
-    async fn tell(&self, found: Comparison) {
+    async fn broadcast(&self, found: Comparison) {
         let call = &Call::Compared(found.clone());
         let others = self.others();
         let reply = others

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Raft;
 use super::client::LeaderClient;
-use super::leadership_transfer::leads_and_knows_all;
+use super::leadership_transfer::is_established_leader;
 use super::network::{Local, Peers};
 use super::types::RaftMembers;
 use crate::format::entry::Request;
@@ -24,7 +24,7 @@ use crate::storage::StateMachine;
 use crate::telemetry::events;
 
 /// How long until the members' releases are checked again.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the cluster waits for the same members before the log names them.
 const LOG_AFTER: Duration = Duration::from_secs(60);
@@ -68,7 +68,7 @@ pub(super) async fn raise(
         }
         let stored = raft.metrics().borrow_watched().membership_config.clone();
         let members = stored.membership();
-        if leads_and_knows_all(&raft.metrics().borrow_watched()) {
+        if is_established_leader(&raft.metrics().borrow_watched()) {
             let levels = local.feature_levels(members.nodes().map(|(id, _)| *id));
             if let Some(common) = levels.into_values().min().flatten()
                 && common > level
@@ -78,7 +78,7 @@ pub(super) async fn raise(
             }
             waiting.log_once(waits_for(local, members));
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -103,8 +103,8 @@ impl LaggingMembers {
         self.since = None;
         let members: Vec<_> = self.members.iter().map(u64::to_string).collect();
         tracing::info!(
-            "The cluster keeps its feature level until this release, or a later one, runs on these \
-             members, too: {}. Remove those that do not come back: aspenctl members remove ID",
+            "The cluster keeps its feature level until these members run this release or a later \
+             one: {}. Remove members that will not come back: aspenctl members remove ID",
             members.join(", ")
         );
     }

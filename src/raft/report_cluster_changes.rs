@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::Raft;
 use super::leadership_transfer;
 use super::network::Local;
-use super::types::Stored;
+use super::types::RaftStoredMembers;
 use crate::telemetry::{counters, events};
 
 /// A member: where its peers reach it, and whether it votes.
@@ -30,28 +30,28 @@ struct LastLogged {
 /// Logs when this node, the elected leader, loses its majority, and when it regains a majority.
 async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
     let metrics = raft.metrics();
-    let mut was_alone = false;
+    let mut had_no_majority = false;
     loop {
         sleep(election).await;
-        let (alone, leads, term) = {
+        let (without_majority, leads, term) = {
             let now = metrics.borrow_watched();
             let leads = now.state == ServerState::Leader;
             (
-                leadership_transfer::alone(&now, election),
+                leadership_transfer::time_without_majority(&now, election),
                 leads,
                 now.current_term,
             )
         };
-        match alone {
-            Some(silence) if !was_alone => tracing::warn!(
+        match without_majority {
+            Some(silence) if !had_no_majority => tracing::warn!(
                 target: "aspen::raft",
                 MESSAGE_ID = events::MAJORITY_LOST,
                 ASPEN_TERM = term,
-                "This node, {id}, was elected in term {term} and leads nobody: it has heard of no majority for {:.1} s",
+                "This node, {id}, was elected in term {term} and leads nobody: it has not heard from a majority for {:.1} s",
                 silence.as_secs_f64()
             ),
             // If another node leads now, `LastLogged::leader` logs that.
-            None if was_alone && leads => tracing::info!(
+            None if had_no_majority && leads => tracing::info!(
                 target: "aspen::raft",
                 MESSAGE_ID = events::MAJORITY_REGAINED,
                 ASPEN_TERM = term,
@@ -59,7 +59,7 @@ async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
             ),
             _ => {}
         }
-        was_alone = alone.is_some();
+        had_no_majority = without_majority.is_some();
     }
 }
 
@@ -88,7 +88,7 @@ async fn watch_leader(raft: &Raft, local: &Local, election: Duration) {
                 MESSAGE_ID = events::LEADER_CHANGED,
                 ASPEN_LEADER = leader,
                 ASPEN_TERM = term,
-                "Node {leader} is heard again and leads in term {term}"
+                "Node {leader} is reachable again and leads in term {term}"
             ),
             _ => {}
         }
@@ -132,7 +132,7 @@ pub(super) fn start(raft: &Raft, local: &Arc<Local>, election: Duration) -> Abor
 }
 
 /// The members; `None` during a membership change (joint consensus).
-fn members(stored: &Stored) -> Option<BTreeMap<u64, Role>> {
+fn members(stored: &RaftStoredMembers) -> Option<BTreeMap<u64, Role>> {
     let membership = stored.membership();
     if membership.get_joint_config().len() > 1 {
         return None;
@@ -148,8 +148,8 @@ fn members(stored: &Stored) -> Option<BTreeMap<u64, Role>> {
 impl LastLogged {
     /// Logs who leads, if the leader or the leader's term has changed.
     fn leader(&mut self, id: u64, term: u64, leader: Option<u64>) {
-        let news = leader != self.leader || (leader.is_some() && term != self.term);
-        if !news {
+        let has_changed = leader != self.leader || (leader.is_some() && term != self.term);
+        if !has_changed {
             return;
         }
         if self.leader == Some(id) && leader != Some(id) {
@@ -158,7 +158,7 @@ impl LastLogged {
                 MESSAGE_ID = events::LEADERSHIP_LOST,
                 ASPEN_LEADER = leader,
                 ASPEN_TERM = term,
-                "This node, {id}, leads no more; it is term {term}"
+                "This node, {id}, is no longer the leader; the term is {term}"
             );
         }
         match leader {
@@ -180,7 +180,7 @@ impl LastLogged {
                 target: "aspen::raft",
                 MESSAGE_ID = events::LEADER_UNKNOWN,
                 ASPEN_TERM = term,
-                "No leader is known; it is term {term}"
+                "No leader is known; the term is {term}"
             ),
         }
         if leader.is_some() {
@@ -194,8 +194,8 @@ impl LastLogged {
         for (id, role) in &members {
             match self.members.get(id) {
                 Some(before) if before == role => {}
-                Some(_) => tell(events::MEMBER_CHANGED, "is now", *id, role),
-                None => tell(events::MEMBER_ADDED, "has come as", *id, role),
+                Some(_) => log_member(events::MEMBER_CHANGED, "is now", *id, role),
+                None => log_member(events::MEMBER_ADDED, "was added as", *id, role),
             }
         }
         for id in self.members.keys().filter(|id| !members.contains_key(id)) {
@@ -203,14 +203,14 @@ impl LastLogged {
                 target: "aspen::raft",
                 MESSAGE_ID = events::MEMBER_REMOVED,
                 ASPEN_MEMBER = id,
-                "Node {id} is no member of the cluster any more"
+                "Node {id} is no longer a member of the cluster"
             );
         }
         self.members = members;
     }
 }
 
-fn tell(message_id: &str, verb: &str, id: u64, (address, votes): &Role) {
+fn log_member(message_id: &str, verb: &str, id: u64, (address, votes): &Role) {
     let role = if *votes { "a voter" } else { "a learner" };
     tracing::info!(
         target: "aspen::raft",
@@ -248,12 +248,12 @@ mod tests {
             lines,
             [
                 " INFO aspen::raft: Node 2 leads in term 1",
-                " WARN aspen::raft: No leader is known; it is term 2",
+                " WARN aspen::raft: No leader is known; the term is 2",
                 " INFO aspen::raft: This node, 1, leads in term 2",
                 " INFO aspen::raft: This node, 1, leads in term 3",
-                " INFO aspen::raft: This node, 1, leads no more; it is term 4",
+                " INFO aspen::raft: This node, 1, is no longer the leader; the term is 4",
                 " INFO aspen::raft: Node 3 leads in term 4",
-                " WARN aspen::raft: No leader is known; it is term 5",
+                " WARN aspen::raft: No leader is known; the term is 5",
             ]
         );
     }
@@ -273,10 +273,10 @@ mod tests {
         assert_eq!(
             lines,
             [
-                " INFO aspen::raft: Node 1 at a:1 has come as a voter",
-                " INFO aspen::raft: Node 2 at b:1 has come as a learner",
+                " INFO aspen::raft: Node 1 at a:1 was added as a voter",
+                " INFO aspen::raft: Node 2 at b:1 was added as a learner",
                 " INFO aspen::raft: Node 2 at b:1 is now a voter",
-                " INFO aspen::raft: Node 2 is no member of the cluster any more",
+                " INFO aspen::raft: Node 2 is no longer a member of the cluster",
             ]
         );
     }

@@ -27,7 +27,7 @@ pub(super) struct SnapshotFiles {
     state_machine: Arc<dyn StateMachine>,
     path: Arc<Mutex<PathBuf>>,
     /// Has one more handle for each snapshot that is on its way to a peer.
-    sent: Arc<()>,
+    transfers: Arc<()>,
 }
 
 impl SnapshotFiles {
@@ -35,18 +35,18 @@ impl SnapshotFiles {
         Self {
             state_machine: Arc::clone(state_machine),
             path: Arc::new(Mutex::new(path)),
-            sent: Arc::default(),
+            transfers: Arc::default(),
         }
     }
 
     /// Counts a snapshot as on its way to a peer, until the returned handle is dropped.
     pub(super) fn sending(&self) -> Arc<()> {
-        Arc::clone(&self.sent)
+        Arc::clone(&self.transfers)
     }
 
     /// Whether a snapshot is being sent to a peer.
     pub(super) fn is_sending(&self) -> bool {
-        Arc::strong_count(&self.sent) > 1
+        Arc::strong_count(&self.transfers) > 1
     }
 
     /// Makes a copy for a peer while serving.
@@ -79,7 +79,8 @@ fn copy(
 ) -> Result<SnapshotFile, StorageError> {
     let file = DropInBackground::new(durable::create_new(path)?);
     let copied = machine.write_snapshot(path).and_then(|applied| {
-        // Pages that the disk did not take may have left memory, and would be read back wrong.
+        // Detect write errors now: a page that the disk failed to store may have been evicted from
+        // the page cache, and reading it would return wrong data.
         let marked = mark(&file).and_then(|()| durable::write_back(&file, 0, 0));
         let marked = marked.and_then(|()| file.metadata());
         let marked = marked.map_err(|source| StorageError::File {

@@ -1,20 +1,20 @@
 //! Detects a disk that hangs or takes seconds for a sync, so that another node can lead.
 //!
 //! The log and the state machine each count requested and completed operations. If one of them
-//! completes nothing for an election timeout while work is pending, this node has *stalled*. The
-//! check costs nothing, and it covers every cause: a disk that hangs, a full disk, a lock held by
-//! another process.
+//! completes nothing for the stall timeout while work is pending, this node has *stalled*. The stall
+//! timeout is the election timeout, but at least [`MIN_STALL_TIMEOUT`]. The check costs nothing, and
+//! it covers every cause: a disk that hangs, a full disk, a lock held by another process.
 //!
 //! - A leader that has stalled, or whose disk is nearly full, hands leadership over if another
 //!   voter could lead, and the voters whose disks accept writes are a majority without the leader.
 //!   The leader asks them first, so that leadership does not move back and forth when all disks are
 //!   slow or full. Otherwise it remains the leader.
 //! - A stalled node does not stand for election: it could not make its own vote durable.
-//! - A stall is logged when it begins and when it ends. It ends when nothing has hung for [`CALM`]
-//!   election timeouts: a disk that takes seconds for each sync is one stall. Full disks and locks
-//!   are logged where they are detected (`apply_condition`).
+//! - A stall is logged when it begins and when it ends. It ends when nothing has hung for
+//!   [`RECOVERY_TIMEOUTS`] stall timeouts: a disk that takes seconds for each sync is one stall. Full
+//!   disks and locks are logged where they are detected (`apply_condition`).
 //! - Two lesser faults are only reported: syncs that are too slow for an election (`votes`), and reads
-//!   that do not end. A sound disk may need seconds for many cold keys, so reads stop no write.
+//!   that do not end. A healthy disk may need seconds for many cold keys, so reads stop no write.
 
 use std::cmp::max_by_key;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many times progress is checked within the stall timeout.
 const POLLS_PER_TIMEOUT: u32 = 10;
 /// A stall is over after this many stall timeouts in which nothing hangs.
-const CALM: u32 = 3;
+const RECOVERY_TIMEOUTS: u32 = 3;
 
 /// Reads count as slow when none has ended for this long.
 const SLOW_READ: Duration = Duration::from_secs(5);
@@ -75,7 +75,7 @@ impl ProgressTracker {
 }
 
 /// Watches log and state machine, and decides whether the node stands for election.
-struct Watch {
+struct Monitor {
     raft: Raft,
     peers: Peers,
     gate: Arc<WriteGate>,
@@ -106,7 +106,7 @@ pub(super) fn watch(
     votes: Votes,
     election: Duration,
 ) -> StallMonitor {
-    let watch = Watch {
+    let monitor = Monitor {
         raft: raft.clone(),
         peers: peers.clone(),
         gate: Arc::clone(gate),
@@ -114,18 +114,18 @@ pub(super) fn watch(
         votes,
         election,
     };
-    StallMonitor(tokio::spawn(watch.run()).abort_handle())
+    StallMonitor(tokio::spawn(monitor.run()).abort_handle())
 }
 
-impl Watch {
+impl Monitor {
     async fn run(self) {
-        let longest = self.election.max(MIN_STALL_TIMEOUT);
-        let interval = longest / POLLS_PER_TIMEOUT;
-        let stands_from = self.vote_lease.stands_from(self.election);
+        let stall_timeout = self.election.max(MIN_STALL_TIMEOUT);
+        let interval = stall_timeout / POLLS_PER_TIMEOUT;
+        let earliest_election = self.vote_lease.earliest_election(self.election);
         let mut log = ProgressTracker::new("the Raft log");
         let mut machine = ProgressTracker::new("the state machine");
         let mut reads = ProgressTracker::new("reads");
-        let (mut last_poll, mut hung) = (Instant::now(), None);
+        let (mut last_poll, mut last_hang) = (Instant::now(), None);
         let mut next_transfer = last_poll;
         loop {
             sleep(interval).await;
@@ -139,27 +139,30 @@ impl Watch {
             reads.advance(condition.reading.work(), passed);
             let longest_idle = max_by_key(&machine, &log, |part| part.idle);
             let (part, idle) = (longest_idle.name, longest_idle.idle);
-            let hangs = idle >= longest;
+            let hangs = idle >= stall_timeout;
             if hangs {
-                hung = Some(now);
+                last_hang = Some(now);
             }
-            let is_over = hung.is_none_or(|last| now - last > CALM * longest);
+            let is_over =
+                last_hang.is_none_or(|last| now - last > RECOVERY_TIMEOUTS * stall_timeout);
             self.report_stall(part, idle, hangs, is_over);
             self.report_slow_disk(reads.idle);
-            condition.note(|disk_progress| {
-                disk_progress.falters = idle >= longest / 2;
-                disk_progress.log_falters = log.idle >= longest / 2;
+            condition.update_disk_progress(|disk_progress| {
+                disk_progress.delayed = idle >= stall_timeout / 2;
+                disk_progress.log_delayed = log.idle >= stall_timeout / 2;
                 disk_progress.hangs = hangs;
             });
-            let is_bound = stands_from.is_some_and(|end| now < end)
+            let must_not_campaign = earliest_election.is_some_and(|end| now < end)
                 || condition.forming_cluster.load(Ordering::Relaxed);
-            self.raft.runtime_config().elect(!hangs && !is_bound);
+            self.raft
+                .runtime_config()
+                .elect(!hangs && !must_not_campaign);
             if now >= next_transfer
                 && is_leader(&self.raft)
                 && (!is_over || self.gate.full().is_some())
             {
                 let pause =
-                    match leadership_transfer::give_way(&self.raft, &self.peers, self.election)
+                    match leadership_transfer::try_transfer(&self.raft, &self.peers, self.election)
                         .await
                     {
                         true => leadership_transfer::transfer_time(self.election),
@@ -174,7 +177,7 @@ impl Watch {
     fn report_slow_disk(&self, reads_idle: Duration) {
         let (condition, dir) = (&self.gate.condition, self.gate.space.dir().display());
         let before = condition.disk_progress();
-        // These explain it, and are logged by themselves.
+        // A stall or a full disk explains slow votes and reads, and has its own message.
         if before.stall.is_some() || self.gate.waits_for_space().is_some() {
             return;
         }
@@ -193,16 +196,16 @@ impl Watch {
                 target: "aspen::storage",
                 MESSAGE_ID = events::DISK_ANSWERS,
                 ASPEN_DATA_DIR = %dir,
-                "The disk holds up no election and no read any more"
+                "The disk no longer delays elections or reads"
             ),
             _ => {}
         }
-        condition.note(|disk_progress| disk_progress.slow = slow);
+        condition.update_disk_progress(|disk_progress| disk_progress.slow = slow);
     }
 
     /// Records a stall, and logs when it begins and ends.
     fn report_stall(&self, part: &'static str, idle: Duration, hangs: bool, is_over: bool) {
-        let condition = &self.gate.condition;
+        let (condition, dir) = (&self.gate.condition, self.gate.space.dir().display());
         let before = condition.disk_progress().stall;
         let stall = match (&before, hangs) {
             (None, false) => return,
@@ -230,21 +233,20 @@ impl Watch {
             (None, Some(stall)) => tracing::warn!(
                 target: "aspen::storage",
                 MESSAGE_ID = events::DISK_STALLED,
-                ASPEN_DATA_DIR = %self.gate.space.dir().display(),
-                "What is written to {} waits, and another node leads if one can: {stall}",
-                self.gate.space.dir().display()
+                ASPEN_DATA_DIR = %dir,
+                "Writes to {dir} are blocked, and another node leads if one can: {stall}"
             ),
             (Some(stall), None) => tracing::info!(
                 target: "aspen::storage",
                 MESSAGE_ID = events::DISK_ANSWERS,
-                ASPEN_DATA_DIR = %self.gate.space.dir().display(),
+                ASPEN_DATA_DIR = %dir,
                 "The disk answers again; {} had waited for it for {:.1} s at most",
                 stall.part,
                 stall.waited.as_secs_f64()
             ),
             _ => {}
         }
-        condition.note(|disk_progress| disk_progress.stall = stall);
+        condition.update_disk_progress(|disk_progress| disk_progress.stall = stall);
     }
 }
 

@@ -53,10 +53,10 @@ pub enum StartError {
     Storage(#[from] StorageError),
     /// The data directory is another node's.
     #[error(
-        "node.id is {configured}, but {} belongs to node {recorded} of cluster {cluster_id}; \
-         set node.id = {recorded}, or node.data_dir to a directory of node {configured}'s own. If that \
-         data is not needed, as after a start before the configuration was written, move the files in \
-         {} away", path.display(), durable::parent(path).display()
+        "node.id is {configured}, but {} belongs to node {recorded} of cluster {cluster_id}; set \
+         node.id = {recorded}, or set node.data_dir to a directory that belongs to node \
+         {configured}. If the data is not needed (for example, the node was started before it was \
+         configured), move the files in {} away", path.display(), durable::parent(path).display()
     )]
     OtherNode {
         /// The configured id.
@@ -70,22 +70,22 @@ pub enum StartError {
     },
     /// Legacy data whose cluster does not know this node.
     #[error(
-        "node.id is {configured}, but the data in {} is of a cluster of the nodes {}; \
-         set node.id to the id that this node had", path.display(), members
+        "node.id is {configured}, but the data in {} belongs to a cluster of the nodes {}; set \
+         node.id to the id that this node had", path.display(), members
     )]
     NoMember {
         /// The configured id.
         configured: u64,
         /// The members, formatted for the message.
         members: String,
-        /// The data directory.
+        /// The log.
         path: PathBuf,
     },
     /// The initial members do not include this node.
     #[error(
-        "node.id is {configured}, but cluster.initial_members names the nodes {members}; give all \
-         nodes that form the cluster the same members, this one among them, or set \
-         cluster.join = true to have this node added to a cluster that there is"
+        "node.id is {configured}, but cluster.initial_members names the nodes {members}; set the \
+         same members, including this node, on all nodes that form the cluster, or set \
+         cluster.join = true to add this node to an existing cluster"
     )]
     NotInitial {
         /// The configured id.
@@ -95,10 +95,11 @@ pub enum StartError {
     },
     /// Nodes that are configured as one cluster belong to two different clusters.
     #[error(
-        "this data is of a cluster of node {own} alone, and cluster.initial_members names node {other}, \
-         which is of another one: both would answer, with different data. To go on with this data, \
-         remove the others from that table, empty their data directories, start them with \
-         cluster.join = true, and add them. To go on with theirs, do the same with this node"
+        "this data belongs to a cluster whose only member is node {own}, but \
+         cluster.initial_members names node {other}, which belongs to another cluster: the two \
+         would serve different data. To keep this data, remove the other nodes from \
+         cluster.initial_members, empty their data directories, start them with cluster.join = \
+         true, and add them. To keep their data, do the same with this node"
     )]
     TwoClusters {
         /// This node.
@@ -121,9 +122,10 @@ pub enum StartError {
     NoLog(String),
     /// The state machine and the log belong to different clusters.
     #[error(
-        "the state machine is of cluster {found}, and the Raft log {} of cluster {recorded}: a \
-         backup begins a cluster of its own, it joins none. Put this node's own state machine back. \
-         Only if no other node is left, begin a new cluster with this one: {restore}",
+        "the state machine belongs to cluster {found}, but the Raft log {} belongs to cluster \
+         {recorded}: a backup can only begin a new cluster, and cannot join an existing one. Put \
+         this node's own state machine back. Only if no other node is left, begin a new cluster \
+         with this one: {restore}",
         log.display()
     )]
     OtherCluster {
@@ -236,26 +238,27 @@ pub(super) fn check_member(
 
 /// Returns why a state machine without its log cannot take part in a cluster: this node's promises
 /// to other nodes were lost with the log. `None` if the node is alone.
-pub(super) fn orphan(
+pub(super) fn orphan_reason(
     membership: &Membership,
     options: &Options,
     log: &Path,
-    way_out: &dyn Fn() -> String,
+    restore: &dyn Fn() -> String,
 ) -> Option<String> {
     let members = membership.nodes.keys().chain(options.members.keys());
     let members: BTreeSet<_> = members.copied().collect();
     let members: Vec<_> = members.iter().map(u64::to_string).collect();
     (options.join || members.len() > 1).then(|| {
         format!(
-            "the Raft log {} is missing beside a state machine of the nodes {}: this node has \
-             forgotten what it promised the others, and could take confirmed writes back. If the \
-             others serve, run `aspenctl members remove {}` on one of them, start this node with an \
-             empty data directory, an id that was never used and cluster.join = true, and add it. Only \
-             if the others are lost for good, begin a new cluster with what is here: {}",
+            "the Raft log {} is missing, and the state machine belongs to a cluster of the nodes \
+             {}: this node has forgotten what it promised the others, and could undo confirmed \
+             writes. If the others serve, run `aspenctl members remove {}` on one of them, start \
+             this node with an empty data directory, an id that was never used and cluster.join = \
+             true, and add it. Only if the others are permanently lost, begin a new cluster with \
+             this data: {}",
             log.display(),
             members.join(", "),
             options.id,
-            way_out()
+            restore()
         )
     })
 }
@@ -265,7 +268,7 @@ pub(super) fn check_cluster(
     recorded: Option<&Identity>,
     applied: &Applied,
     log: &Path,
-    way_out: &dyn Fn() -> String,
+    restore: &dyn Fn() -> String,
 ) -> Result<(), StartError> {
     let definitive = recorded.filter(|identity| !identity.provisional);
     let (Some(identity), Some(found)) = (definitive, &applied.cluster) else {
@@ -279,7 +282,7 @@ pub(super) fn check_cluster(
         found: found.clone(),
         recorded: identity.cluster_id.clone(),
         log: log.to_owned(),
-        restore: way_out(),
+        restore: restore(),
     })
 }
 
@@ -352,27 +355,29 @@ pub(super) struct LogAndState<'a> {
 
 /// Checks that log and state machine can belong to one node: every applied entry is in the log or
 /// was purged from it, and no unapplied entry was purged.
-pub(super) fn check(pair: &LogAndState<'_>) -> Result<(), StartError> {
-    let Bounds { last_purged, last } = pair.bounds;
-    let log = pair.log.display();
+pub(super) fn check(input: &LogAndState<'_>) -> Result<(), StartError> {
+    let Bounds { last_purged, last } = input.bounds;
+    let log = input.log.display();
     let at = |id: Option<LogId>| id.map_or("nothing".to_owned(), |id| id.to_string());
-    let applied = pair.applied.last_applied;
+    let applied = input.applied.last_applied;
     if let Some(applied) = applied {
         // A crash came between a snapshot's installation and the purge that follows.
-        let installed = pair.installing == Some(applied);
+        let installed = input.installing == Some(applied);
         if !installed && last.is_none_or(|last| last.index < applied.index) {
             return Err(StartError::Inconsistent(format!(
-                "the state machine has applied up to {applied}, but the log {log} ends at {}: it is an \
-                 older one, or of another node. Put the newer one back. {NEW_MEMBER}. Only if no other \
-                 node is left, begin a new cluster with this state machine, which has more: {}",
+                "the state machine has applied up to {applied}, but the log {log} ends at {}: \
+                 the log is an older copy, or belongs to another node. Put the newer log back. \
+                 {NEW_MEMBER}. Only if no other node is left, begin a new cluster with this state \
+                 machine, which has more entries: {}",
                 at(last),
-                (pair.restore)()
+                (input.restore)()
             )));
         }
-        if let Some(there) = pair.at_applied.filter(|there| *there != applied) {
+        if let Some(there) = input.at_applied.filter(|there| *there != applied) {
             return Err(StartError::Inconsistent(format!(
-                "the state machine has applied {applied}, but the log {log} holds {there} there; \
-                 the two are of different nodes or times: restore both from one backup"
+                "the state machine has applied {applied}, but the log {log} holds {there} at \
+                 that index; the two come from different nodes or times: restore both from one \
+                 backup"
             )));
         }
     }
@@ -383,28 +388,28 @@ pub(super) fn check(pair: &LogAndState<'_>) -> Result<(), StartError> {
             "the state machine has applied up to {}, but the log {log} was purged up to {purged}: \
              the entries between are gone. {}",
             at(applied),
-            advice_for_older_state(pair)
+            advice_for_older_state(input)
         )));
     }
     Ok(())
 }
 
 /// Advice on how to replace a state machine that is older than the log's purge point.
-fn advice_for_older_state(pair: &LogAndState<'_>) -> String {
-    let newer = match pair.backend {
+fn advice_for_older_state(input: &LogAndState<'_>) -> String {
+    let newer = match input.backend {
         "memory" => {
             "A state machine in memory begins with memory-snapshot.db, which is missing or older: set \
              cluster.storage_backend to the engine that this node had before"
                 .to_owned()
         }
         "redb" => {
-            let redb = pair.log.with_file_name(names::STATE_MACHINE_REDB);
+            let redb = input.log.with_file_name(names::STATE_MACHINE_REDB);
             let beside = |suffix| shell::path(&names::unused(names::with_suffix(&redb, suffix)));
             let (old, new, redb) = (beside(".set-aside"), beside(".new"), shell::path(&redb));
             format!(
-                "If newer data is at hand in SQLite, convert that: aspen-migrate --source \
-                 NEWER/state-machine.db --target {new} --full-verify && mv -T {redb} {old} && mv -T \
-                 {new} {redb}"
+                "If you have newer data in SQLite, convert it: aspen-migrate --source \
+                 NEWER/state-machine.db --target {new} --full-verify && mv -T {redb} {old} && mv \
+                 -T {new} {redb}"
             )
         }
         _ => "This is an older copy of state-machine.db: put the newer one back".to_owned(),
@@ -412,7 +417,7 @@ fn advice_for_older_state(pair: &LogAndState<'_>) -> String {
     format!(
         "{newer}. {NEW_MEMBER}. Only if no other node is left, begin a new cluster with this state \
          machine, without what was written after it: {}",
-        (pair.restore)()
+        (input.restore)()
     )
 }
 

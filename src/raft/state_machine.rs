@@ -31,7 +31,7 @@ use super::digests::Barrier;
 use super::log_storage::Durable;
 use super::start::identity_records;
 use super::types::{
-    Id, Meta, RaftLeaderId, Stored, Types, from_log_id, from_stored, to_entry, to_log_id,
+    Id, Meta, RaftLeaderId, RaftStoredMembers, Types, from_log_id, from_stored, to_entry, to_log_id,
 };
 use crate::blocking::{Worker, blocking};
 use crate::format::entry::{Entry, Outcome};
@@ -85,7 +85,7 @@ impl Machine {
     }
 
     /// Returns once the entry at `index` is durable in this node's own log.
-    async fn durable(&mut self, index: u64) -> io::Result<()> {
+    async fn wait_until_durable(&mut self, index: u64) -> io::Result<()> {
         let reached = |durable: &Durable| durable.is_none_or(|next| next > index);
         loop {
             let waited = timeout(STOP_POLL_INTERVAL, self.durable.wait_for(reached)).await;
@@ -151,7 +151,7 @@ impl Machine {
             self.barrier.pass(first.log_id.index).await;
         }
         if let Some(last) = entries.last() {
-            self.durable(last.log_id.index).await?;
+            self.wait_until_durable(last.log_id.index).await?;
         }
         let pause = self.state_machine.pause();
         if !pause.is_zero() {
@@ -173,15 +173,15 @@ impl Machine {
 }
 
 /// Persists `machine`, and returns its snapshot metadata for openraft; `None` while it is empty.
-fn durable(machine: &dyn StateMachine, condition: &ApplyCondition) -> io::Result<Option<Meta>> {
+fn persist(machine: &dyn StateMachine, condition: &ApplyCondition) -> io::Result<Option<Meta>> {
     // Read this first: everything that is applied now is durable after `persist`.
     let applied = machine.applied().map_err(io::Error::other)?;
     condition.retry_while_blocked(|| machine.persist())?;
-    described(&applied)
+    meta_if_applied(&applied)
 }
 
 /// The snapshot metadata of `applied` for openraft; `None` if nothing was applied.
-fn described(applied: &Applied) -> io::Result<Option<Meta>> {
+fn meta_if_applied(applied: &Applied) -> io::Result<Option<Meta>> {
     match applied.last_applied {
         Some(_) => meta(applied).map(Some),
         None => Ok(None),
@@ -214,7 +214,7 @@ impl RaftStateMachine<Types> for Machine {
     ) -> io::Result<(Option<LogIdOf<Types>>, StoredMembershipOf<Types>)> {
         let applied = self.state_machine.applied().map_err(io::Error::other)?;
         let last: Option<Id> = applied.last_applied.map(from_log_id);
-        let membership: Stored = from_stored(&applied.membership)?;
+        let membership: RaftStoredMembers = from_stored(&applied.membership)?;
         Ok((last, membership))
     }
 
@@ -281,15 +281,15 @@ impl RaftStateMachine<Types> for Machine {
         // result. So the applied entries are made durable first. Later calls come between two batches
         // of entries, for a member that lacks entries. Then a slow disk must not delay writes.
         let meta = match self.condition.started.load(Ordering::Relaxed) {
-            false => self.blocking(durable).await?,
-            true => described(&self.state_machine.applied().map_err(io::Error::other)?)?,
+            false => self.blocking(persist).await?,
+            true => meta_if_applied(&self.state_machine.applied().map_err(io::Error::other)?)?,
         };
         let live = SnapshotData::Live(Arc::clone(&self.state_machine));
         Ok(meta.map(|meta| snapshot(meta, live)))
     }
 }
 
-/// Makes what is applied durable, on a thread of its own.
+/// Makes the applied entries durable, on a thread of its own.
 pub(super) struct Builder {
     state_machine: Arc<dyn StateMachine>,
     condition: Arc<ApplyCondition>,
@@ -303,7 +303,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     ) -> io::Result<Snapshot<RaftLeaderId, u64, openraft::BasicNode, SnapshotData>> {
         let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
         let began = Instant::now();
-        let meta = blocking(move || durable(machine.as_ref(), &condition))
+        let meta = blocking(move || persist(machine.as_ref(), &condition))
             .await
             .map_err(io::Error::other)??;
         counters::SNAPSHOTS_MADE.observe(began.elapsed());

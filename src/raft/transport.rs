@@ -50,49 +50,49 @@ pub(super) async fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse() {
         return Ok(vec![address]);
     }
-    resolve_by(host, |host| host.to_socket_addrs().map(Iterator::collect)).await
+    resolve_with(host, |host| host.to_socket_addrs().map(Iterator::collect)).await
 }
 
-async fn resolve_by(
+async fn resolve_with(
     host: &str,
-    ask: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    resolver: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
 ) -> io::Result<Vec<SocketAddr>> {
-    let before = LAST_KNOWN.lock().get(host).cloned();
-    let found = look_up(host, ask);
-    let Some(before) = before else {
+    let cached = LAST_KNOWN.lock().get(host).cloned();
+    let found = look_up(host, resolver);
+    let Some(cached) = cached else {
         return found.await;
     };
     match timeout(LOOK_UP_TIME, found).await {
         Ok(Ok(now)) => Ok(now),
-        _ => Ok(before),
+        _ => Ok(cached),
     }
 }
 
 /// The state of a lookup: `None` while it is pending, then its result.
-type Found = Option<Result<Vec<SocketAddr>, Arc<io::Error>>>;
+type LookupState = Option<Result<Vec<SocketAddr>, Arc<io::Error>>>;
 
 /// The lookups in progress, by name.
-static LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<Found>>> = Mutex::new(BTreeMap::new());
+static LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<LookupState>>> = Mutex::new(BTreeMap::new());
 
-/// Resolves a name with `ask`, on a thread that may block. Only one lookup per name runs at a time,
-/// and all callers wait for it. A connection is retried long before a lookup times out. So without
+/// Resolves a name with `resolver`, on a thread that may block. Only one lookup per name runs at a
+/// time, and all callers wait for it. A connection is retried long before a lookup times out. Without
 /// this limit, one node's name would soon occupy every thread, and no other node could be reached.
 async fn look_up(
     host: &str,
-    ask: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    resolver: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
 ) -> io::Result<Vec<SocketAddr>> {
     let mut found = {
         let mut lookups = LOOKUPS.lock();
         // If the sender is gone, the runtime of that lookup has ended.
-        let under_way = lookups
+        let running = lookups
             .get(host)
             .filter(|found| found.has_changed().is_ok());
-        match under_way {
+        match running {
             Some(found) => found.clone(),
             None => {
                 let (sender, found) = watch::channel(None);
                 lookups.insert(host.to_owned(), found.clone());
-                tokio::spawn(answer(host.to_owned(), ask, sender));
+                tokio::spawn(run_lookup(host.to_owned(), resolver, sender));
                 found
             }
         }
@@ -104,13 +104,13 @@ async fn look_up(
         .map_err(|error| io::Error::new(error.kind(), error))
 }
 
-async fn answer(
+async fn run_lookup(
     host: String,
-    ask: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
-    sender: watch::Sender<Found>,
+    resolver: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+    sender: watch::Sender<LookupState>,
 ) {
     let name = host.clone();
-    let asked = NAMES.run(move || ask(&name)).await;
+    let asked = NAMES.run(move || resolver(&name)).await;
     let found = asked.unwrap_or_else(|error| Err(io::Error::other(error)));
     if let Ok(found) = &found {
         // Cache the result even if no caller waits for it any more.
@@ -179,17 +179,17 @@ mod tests {
         const HOST: &str = "node-1.example:7000";
         let [first, moved] = ["127.0.0.8:7000", "127.0.0.9:7000"].map(|at| at.parse().unwrap());
         let away = |_: &str| Err(io::ErrorKind::TimedOut.into());
-        assert!(resolve_by(HOST, away).await.is_err());
+        assert!(resolve_with(HOST, away).await.is_err());
         assert_eq!(
-            resolve_by(HOST, move |_| Ok(vec![first])).await.unwrap(),
+            resolve_with(HOST, move |_| Ok(vec![first])).await.unwrap(),
             [first]
         );
-        assert_eq!(resolve_by(HOST, away).await.unwrap(), [first]);
+        assert_eq!(resolve_with(HOST, away).await.unwrap(), [first]);
         let (answer, hangs) = channel();
         let late = move |_: &str| hangs.recv().map_err(io::Error::other);
-        assert_eq!(resolve_by(HOST, late).await.unwrap(), [first]);
+        assert_eq!(resolve_with(HOST, late).await.unwrap(), [first]);
         answer.send(vec![moved]).unwrap();
-        while resolve_by(HOST, away).await.unwrap() != [moved] {}
+        while resolve_with(HOST, away).await.unwrap() != [moved] {}
     }
 
     #[tokio::test]

@@ -25,7 +25,7 @@ openraft::declare_raft_types!(
 pub(super) type RaftLeaderId = LeaderId<u64, u64>;
 pub(super) type Id = RaftLogId<RaftLeaderId>;
 pub(super) type RaftEntry = openraft::alias::EntryOf<Types>;
-pub(super) type Stored = openraft::StoredMembership<RaftLeaderId, u64, BasicNode>;
+pub(super) type RaftStoredMembers = openraft::StoredMembership<RaftLeaderId, u64, BasicNode>;
 pub(super) type RaftMembers = RaftMembership<u64, BasicNode>;
 pub(super) type Meta = openraft::SnapshotMeta<RaftLeaderId, u64, BasicNode>;
 
@@ -107,9 +107,12 @@ pub(super) fn from_membership(members: &Membership) -> io::Result<RaftMembers> {
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-pub(super) fn from_stored(stored: &StoredMembership) -> io::Result<Stored> {
+pub(super) fn from_stored(stored: &StoredMembership) -> io::Result<RaftStoredMembers> {
     let members = from_membership(&stored.membership)?;
-    Ok(Stored::new(stored.log_id.map(from_log_id), members))
+    Ok(RaftStoredMembers::new(
+        stored.log_id.map(from_log_id),
+        members,
+    ))
 }
 
 #[cfg(test)]
@@ -119,7 +122,7 @@ mod tests {
 
     use super::*;
 
-    fn to_stored(stored: &Stored) -> StoredMembership {
+    fn to_stored(stored: &RaftStoredMembers) -> StoredMembership {
         StoredMembership {
             log_id: stored.log_id().as_ref().map(to_log_id),
             membership: to_membership(stored.membership()),

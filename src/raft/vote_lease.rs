@@ -31,7 +31,7 @@ impl VoteLease {
     }
 
     /// The earliest time at which the node stands for election; `None` (at once) if it is not bound.
-    pub(super) fn stands_from(self, election: Duration) -> Option<Instant> {
+    pub(super) fn earliest_election(self, election: Duration) -> Option<Instant> {
         // Nodes that were started together must not all ask for votes at once.
         let pause = SHORTEST_WAIT.of(election).mul_f64(rand::random());
         self.0.map(|end| end + pause)

@@ -1,4 +1,4 @@
-//! This node's votes on their way to the disk.
+//! Tracks this node's votes until they are durable, and measures how long that takes.
 //!
 //! A candidate waits for a vote for [`VOTE_TIME`], and asks again only in a new term, which needs a
 //! new sync. So voters whose syncs take longer elect no leader. This module finds that out, and
@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use super::election_timing::VOTE_TIME;
 
-/// Election timeouts after which a vote says nothing about the disk any more.
-const REMEMBERED: u32 = 5;
+/// After this many election timeouts, a vote's sync time is too old to judge the disk by.
+const MAX_AGE_TIMEOUTS: u32 = 5;
 
 /// A cheap handle.
 #[derive(Clone, Default)]
@@ -30,12 +30,12 @@ struct Saving {
 #[derive(Clone, Copy)]
 struct Saved {
     at: Instant,
-    /// Without the time in which it waited for the vote before it.
+    /// The sync time, excluding the wait for the previous vote.
     took: Duration,
 }
 
 impl Votes {
-    /// Notes that a vote is being saved. The result is to be called once that vote is durable.
+    /// Records that a vote is being saved. Call the returned function once the vote is durable.
     pub(super) fn saving(&self, is_for_other: bool) -> impl FnOnce() + Send + use<> {
         let (saving, began) = (Arc::clone(&self.0), Instant::now());
         saving.send_modify(|saving| saving.pending += usize::from(is_for_other));
@@ -65,7 +65,7 @@ impl Votes {
             return None;
         };
         let took = first.took.min(second.took);
-        let is_recent = first.at.elapsed() < 2 * took + REMEMBERED * election;
+        let is_recent = first.at.elapsed() < 2 * took + MAX_AGE_TIMEOUTS * election;
         (is_recent && took > VOTE_TIME.of(election)).then_some(took)
     }
 }

@@ -29,7 +29,7 @@ pub fn end_waits_on_sigterm() {
 
 /// A status message, if a write to a mapped file is waiting for space.
 #[must_use]
-pub fn waits_for_room() -> Option<String> {
+pub fn waiting_for_space() -> Option<String> {
     (WAITING.load(Ordering::Relaxed) > 0).then(|| {
         "the disk or its quota is full: a write to a mapped file waits for space; free some (df -h, \
          btrfs qgroup show)"
@@ -52,7 +52,7 @@ const SMALLEST_PAGE: usize = 4096;
 /// return this error. So the thread retries until there is space, and only work that depends on
 /// this thread waits with it. After SIGTERM, the thread retries for ten more seconds.
 ///
-/// A page that cannot even be read is another matter: the file was cut short, or the disk fails.
+/// If the page cannot even be read, the process exits: the file was truncated, or the disk fails.
 extern "C" fn wait_for_page(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
     static PAUSE: libc::timespec = libc::timespec {
         tv_sec: 0,
@@ -64,20 +64,20 @@ extern "C" fn wait_for_page(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void
     let address = unsafe { (*info).si_addr() } as usize;
     let page = (address & !(SMALLEST_PAGE - 1)) as *mut c_void;
     // SAFETY: with the two advice values used here, `madvise` only loads pages and changes none.
-    let can = |advice| unsafe { libc::madvise(page, SMALLEST_PAGE, advice) == 0 };
+    let populate = |advice| unsafe { libc::madvise(page, SMALLEST_PAGE, advice) == 0 };
     let (mut reported, mut after_term) = (false, 0);
-    while !can(libc::MADV_POPULATE_WRITE) {
+    while !populate(libc::MADV_POPULATE_WRITE) {
         after_term += u32::from(TERMINATED.load(Ordering::Relaxed));
-        if !can(libc::MADV_POPULATE_READ) || after_term > PAUSES_AFTER_TERM {
-            say(
-                b"Error: a page of a mapped file cannot be had: its disk or quota is full, the \
-                file was cut short, or the disk fails; see df -h and dmesg, then start again\n",
+        if !populate(libc::MADV_POPULATE_READ) || after_term > PAUSES_AFTER_TERM {
+            write_stderr(
+                b"Error: a page of a mapped file cannot be loaded: its disk or quota is full, the \
+                file was truncated, or the disk fails; see df -h and dmesg, then start again\n",
             );
             // SAFETY: ends the process, and runs nothing of ours.
             unsafe { libc::_exit(Exit::Io.code().into()) };
         }
         if !reported {
-            say(
+            write_stderr(
                 b"The disk or its quota is full: a write to a mapped file waits for space; \
                 free some (df -h, btrfs qgroup show)\n",
             );
@@ -92,7 +92,7 @@ extern "C" fn wait_for_page(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void
 }
 
 /// Writes to standard error, from a signal handler.
-fn say(text: &[u8]) {
+fn write_stderr(text: &[u8]) {
     // SAFETY: the buffer outlives the call.
     let _ = unsafe { libc::write(libc::STDERR_FILENO, text.as_ptr().cast(), text.len()) };
 }

@@ -1,4 +1,4 @@
-//! How much memory there is for files.
+//! How much memory is available for the page cache.
 //!
 //! The pages of files that a process reads count against its control group, as
 //! its own memory does: `MemoryMax=` of a service, or the limit of a container.
@@ -6,8 +6,8 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-/// Where systemd mounts control groups, and containers have them.
-const GROUPS: &str = "/sys/fs/cgroup";
+/// The mount point of control groups, under systemd and in containers.
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// Bytes of memory available to this process and the files that it reads, together: the machine's
 /// memory, or the lowest limit of a control group above the process.
@@ -22,7 +22,7 @@ pub fn total() -> u64 {
     }
     let machine = nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |info| info.ram_total());
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    limit(Path::new(GROUPS), &groups).map_or(machine, |limit| limit.min(machine))
+    limit(Path::new(CGROUP_ROOT), &groups).map_or(machine, |limit| limit.min(machine))
 }
 
 /// Whether the kernel can cache `bytes` bytes of a file, with room left for other reads and writes.
@@ -33,12 +33,15 @@ pub fn can_hold(bytes: u64) -> bool {
 
 /// The lowest limit of the control groups listed in `groups` and of their ancestors.
 fn limit(mounted: &Path, groups: &str) -> Option<u64> {
-    let of = |line: &str| {
+    let limit_of_line = |line: &str| {
         let mut parts = line.splitn(3, ':').skip(1);
-        let (kinds, path) = (parts.next()?, parts.next()?);
-        let (root, files) = match kinds {
+        let (controllers, path) = (parts.next()?, parts.next()?);
+        let (root, files) = match controllers {
             "" => (mounted.to_owned(), ["memory.max", "memory.high"].as_slice()),
-            _ if kinds.split(',').any(|kind| kind == "memory") => {
+            _ if controllers
+                .split(',')
+                .any(|controller| controller == "memory") =>
+            {
                 (mounted.join("memory"), ["memory.limit_in_bytes"].as_slice())
             }
             _ => return None,
@@ -50,7 +53,7 @@ fn limit(mounted: &Path, groups: &str) -> Option<u64> {
             .filter_map(|file: PathBuf| read(&file)?.trim().parse().ok())
             .min()
     };
-    groups.lines().filter_map(of).min()
+    groups.lines().filter_map(limit_of_line).min()
 }
 
 /// Reads a file that the kernel provides.

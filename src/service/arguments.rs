@@ -11,10 +11,10 @@ use crate::config::{self, ConfigError, Loaded, Overrides};
 ///
 /// Without any configuration it is node 1, keeps its data in ./data/node-1 and
 /// listens on 127.0.0.1:8080. A legacy redb state machine in the data directory
-/// is migrated to SQLite at start, behind a backup, before the node is ready.
+/// is migrated to SQLite at start, with a backup, before the node is ready.
 ///
-/// Command line wins over environment (ASPEN_..., see --check-config) over file
-/// over defaults.
+/// Precedence, highest first: command line, environment (ASPEN_..., see
+/// --check-config), configuration file, defaults.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "aspen-node", version, after_help = EXAMPLES)]
 pub struct Arguments {
@@ -43,8 +43,8 @@ Examples:
   aspen-node                                     run with no configuration at all
   aspen-node --config config.toml                run with this configuration
   systemctl start aspen-node                     start the service, with its own data
-  ASPEN_STORAGE_BACKEND=sqlite aspen-node        migrate redb data found, then serve it
-  aspen-node --check-config                      what would be in effect, and why
+  ASPEN_STORAGE_BACKEND=sqlite aspen-node        migrate any redb data, then serve it
+  aspen-node --check-config                      show the settings and their origins
 
 Signals:
   SIGTERM, SIGINT  stop cleanly (a migration is left for the next start)

@@ -4,7 +4,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use crate::config::ConfigError;
 use crate::exit::{Exit, cannot_listen};
 use crate::fs::durable::DurableError;
 use crate::fs::lock::LockError;
@@ -12,18 +11,12 @@ use crate::migration::MigrationError;
 use crate::raft::StartError;
 use crate::statefile::reader::SourceError;
 use crate::storage::StorageError;
-use crate::telemetry::{TelemetryError, events};
+use crate::telemetry::events;
 use crate::threads::NoThread;
 
 /// Why a node ended without a request to stop.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NodeError {
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    #[error(transparent)]
-    Telemetry(#[from] TelemetryError),
-    #[error(transparent)]
-    Durable(#[from] DurableError),
     #[error(transparent)]
     Lock(#[from] LockError),
     #[error("the node cannot start")]
@@ -34,19 +27,19 @@ pub(super) enum NodeError {
         source: io::Error,
     },
     #[error(
-        "there is no data in {}, and this is the configuration of {unit}, whose data is in {}: start \
-         that with `systemctl start {unit}` (`journalctl -u {unit}` says why it fails), or name a data \
-         directory with --data-dir",
+        "there is no data in {}. This configuration belongs to {unit}, whose data is in {}: start \
+         the service with `systemctl start {unit}` (`journalctl -u {unit}` says why it fails), or set a \
+         data directory with --data-dir",
         own.display(),
         data.display()
     )]
-    ByHand {
+    ManualStart {
         unit: String,
         data: PathBuf,
         own: PathBuf,
     },
     #[error(
-        "the data directory cannot be made; make it for the node's user, or correct node.data_dir"
+        "cannot create the data directory; create it for the node's user, or correct node.data_dir"
     )]
     DataDir(#[source] DurableError),
     #[error("cannot listen on {address}; {} (http.listen)", cannot_listen(source))]
@@ -63,11 +56,11 @@ pub(super) enum NodeError {
     #[error(transparent)]
     Raft(#[from] StartError),
     #[error(
-        "the disk does not let the node close its files, so it ends without that; nothing that was \
-         confirmed is lost"
+        "the disk does not respond, so the node exits without closing its files; no confirmed \
+         write is lost"
     )]
-    NotClosed,
-    #[error("the node cannot go on: {0}")]
+    CloseTimeout,
+    #[error("the node cannot continue: {0}")]
     Failed(String),
     #[error("a thread of the node ended unexpectedly; please report this with the log")]
     Bug,
@@ -76,9 +69,7 @@ pub(super) enum NodeError {
 impl NodeError {
     pub(super) fn exit(&self) -> Exit {
         match self {
-            Self::Config(error) => error.exit(),
-            Self::Telemetry(error) => error.exit(),
-            Self::Durable(error) | Self::DataDir(error) => error.exit(),
+            Self::DataDir(error) => error.exit(),
             Self::Lock(error) => error.exit(),
             Self::System { source, .. } | Self::Listen { source, .. } | Self::Serve(source) => {
                 Exit::of_io(source)
@@ -86,8 +77,8 @@ impl NodeError {
             Self::Migration(error) => error.exit(),
             Self::Storage(error) => error.exit(),
             Self::Raft(error) => error.exit(),
-            Self::ByHand { .. } => Exit::Config,
-            Self::Failed(_) | Self::NotClosed | Self::Threads(_) => Exit::Io,
+            Self::ManualStart { .. } => Exit::Config,
+            Self::Failed(_) | Self::CloseTimeout | Self::Threads(_) => Exit::Io,
             Self::Bug => Exit::Software,
         }
     }
@@ -100,7 +91,7 @@ impl NodeError {
         }
     }
 
-    /// The event that an operator looks for.
+    /// The journal's `MESSAGE_ID` for this error.
     pub(super) fn message_id(&self) -> &'static str {
         match self {
             Self::Lock(LockError::Held { .. } | LockError::Io { .. }) => events::DATA_DIR_LOCKED,

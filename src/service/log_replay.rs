@@ -16,7 +16,7 @@ use crate::storage::StateMachine;
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks whether entries of the log are being applied.
-pub(super) struct Replay {
+pub(super) struct ReplayProgress {
     notify: Notify,
     watchdog: StartWatchdog,
     shared: AppState,
@@ -26,7 +26,7 @@ pub(super) struct Replay {
     seen: Option<u64>,
 }
 
-impl Replay {
+impl ReplayProgress {
     /// For a node that starts with `options`.
     pub(super) fn new(
         service: &Lifecycle,

@@ -27,7 +27,7 @@ pub(super) fn require_data_of_service(loaded: &Loaded) -> Result<(), NodeError> 
     };
     let own = &loaded.settings.node.data_dir;
     match has_data(&data) && !has_data(own) {
-        true => Err(NodeError::ByHand {
+        true => Err(NodeError::ManualStart {
             unit,
             data,
             own: own.clone(),

@@ -29,7 +29,7 @@ impl Lifecycle {
             backup: settings.migration.backup,
             keep_backups: settings.migration.keep_backups,
             verify: settings.migration.verify,
-            config_file: self.configured.loaded.file.clone(),
+            config_file: self.configuration.loaded.file.clone(),
             program: PROGRAM.to_owned(),
         };
         let reporter = Arc::new(Reporter::new(
@@ -58,11 +58,12 @@ impl Lifecycle {
             _ => None,
         };
         // Dropped when this returns: then the node itself listens at that address.
-        let mut telling = std::pin::pin!(raft::announce_migration(self.node_options(), progress));
+        let mut announcing =
+            std::pin::pin!(raft::announce_migration(self.node_options(), progress));
         let result = loop {
             tokio::select! {
                 result = &mut finished => break result,
-                never = &mut telling => match never {},
+                never = &mut announcing => match never {},
                 signal = signals.next() => match signal {
                     Signal::Stop(cause) => self.stop_requested(cause),
                     Signal::Reload => self.reload(),

@@ -14,8 +14,8 @@ fn companions_left(paths: &[PathBuf], dir: &Path) {
         MESSAGE_ID = events::COMPANIONS_LEFT,
         ASPEN_DATA_DIR = %dir.display(),
         ASPEN_COUNT = paths.len(),
-        "A SQLite database is gone, and what SQLite kept beside it is not: harmless now, in the way \
-         when this node goes back to SQLite; remove it: {}",
+        "A SQLite database is gone, but a companion file remains. It is harmless now, but prevents \
+         this node from going back to SQLite; remove it: {}",
         shell::remove(paths)
     );
 }
@@ -40,7 +40,7 @@ pub(super) fn log(event: &Event<'_>, dir: &Path) {
             MESSAGE_ID = events::LEFTOVERS_REMOVED,
             ASPEN_DATA_DIR = %dir.display(),
             ASPEN_COUNT = paths.len(),
-            "Removed {} half-made files of an interrupted migration",
+            "Removed {} partial files of an interrupted migration",
             paths.len()
         ),
         Event::CompanionsLeft(paths) => companions_left(paths, dir),
@@ -83,7 +83,7 @@ pub(super) fn log(event: &Event<'_>, dir: &Path) {
             MESSAGE_ID = events::BACKUPS_REMOVED,
             ASPEN_DATA_DIR = %dir.display(),
             ASPEN_COUNT = paths.len(),
-            "Removed {} old backups beyond those to keep",
+            "Removed {} old backups (migration.keep_backups)",
             paths.len()
         ),
         Event::PruneFailed(error) => tracing::warn!(
@@ -98,7 +98,7 @@ pub(super) fn log(event: &Event<'_>, dir: &Path) {
             target: "aspen::migration",
             MESSAGE_ID = events::CONFIG_REWRITTEN,
             ASPEN_CONFIG = %path.display(),
-            "{} now says storage_backend = \"sqlite\" and what was migrated",
+            "{} now says storage_backend = \"sqlite\" and records the migration",
             path.display()
         ),
         Event::ConfigFailed(error) => tracing::warn!(
@@ -127,8 +127,8 @@ fn not_retired(source: &Path, error: &(dyn Error + 'static)) {
         target: "aspen::migration",
         MESSAGE_ID = events::SOURCE_NOT_RETIRED,
         ASPEN_SOURCE = %source.display(),
-        "The data is migrated and in use, and {} cannot be taken out of the way, which each start \
-         tries again; see that this user may rename it: {}",
+        "The data is migrated and in use, but {} cannot be taken out of the way. Each start tries \
+         again; make sure that this user may rename the file: {}",
         source.display(),
         Chain(error)
     );
@@ -139,8 +139,8 @@ fn stays_shared(database: &Path, error: &(dyn Error + 'static)) {
         target: "aspen::migration",
         MESSAGE_ID = events::DATABASE_SHARED,
         ASPEN_PATH = %database.display(),
-        "{} has a second name, by which the node's writes show, too: a copy by hard links does not stay \
-         as it is. The node would get a file of its own, but there is {}",
+        "{} has another hard link, so the node's writes also change that copy. The node cannot make \
+         its own copy of the file: {}",
         database.display(),
         Chain(error)
     );

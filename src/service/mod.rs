@@ -1,12 +1,12 @@
-//! The node's life: start order, signals, stop order.
+//! The node's lifecycle: start order, signals, stop order.
 //!
 //! 1. Load the configuration; set up the log.
 //! 2. Take the data-directory lock.
 //! 3. Bind the HTTP listener; from here on health answers 503 with progress.
 //! 4. Migrate what has to be migrated.
 //! 5. Open storage.
+//! 6. Start consensus, which replays the Raft log; send `READY=1`.
 //! 7. Until a signal to stop: reload on SIGHUP, ping the watchdog.
-//! 7. Until a signal to stop: reload on SIGHUP, keep the watchdog content.
 //! 8. `STOPPING=1`, hand leadership over, finish requests, close storage, exit 0.
 //!
 //! A signal to stop during step 4 stops the migration; the data is then unchanged and the exit is
@@ -39,8 +39,8 @@ use tokio::sync::oneshot;
 
 pub use self::arguments::Arguments;
 use self::error::NodeError;
-use self::log_replay::Replay;
-use self::reload::Configured;
+use self::log_replay::ReplayProgress;
+use self::reload::Configuration;
 pub use self::signals::hold_signals;
 use self::signals::{Signal, Signals};
 use self::start_watchdog::StartWatchdog;
@@ -73,7 +73,7 @@ pub fn run(arguments: &Arguments) -> Exit {
     // Flushes the log even if this thread panics.
     let _flush = telemetry::FlushOnDrop;
     let exit = start(arguments, &notify).unwrap_or_else(|(error, exit)| {
-        // There is no log yet: standard error has to do.
+        // Logging is not set up yet, so print to standard error.
         telemetry::print_failure("aspen-node", error.as_ref());
         notify.failed(&format!("Failed: {}", Chain(error.as_ref())));
         exit
@@ -85,27 +85,31 @@ pub fn run(arguments: &Arguments) -> Exit {
 /// An error from before logging is set up, and its exit code.
 type EarlyFailure = (Box<dyn std::error::Error>, Exit);
 
-/// Steps 1 to 8; fails only where there is no log yet.
+/// Steps 1 to 8. Returns an error only before logging is set up; later errors are logged.
 fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
     resources::prepare().map_err(|error| (error.into(), error.exit()))?;
     let watchdog = StartWatchdog::start(notify).map_err(|error| (error.into(), Exit::Io))?;
-    let loaded = arguments.load().map_err(early(ConfigError::exit))?;
-    let (access, doubts) = Access::new(&loaded.settings.http).map_err(early(TlsError::exit))?;
+    let loaded = arguments.load().map_err(early_failure(ConfigError::exit))?;
+    let (access, warnings) =
+        Access::new(&loaded.settings.http).map_err(early_failure(TlsError::exit))?;
     if arguments.check_config {
         let (id, protection) = (
             loaded.settings.node.id,
             loaded.settings.cluster.protection(),
         );
-        let of_peers = protection.map(|protection| crate::raft::check_protection(id, &protection));
-        let of_peers = of_peers.transpose().map_err(early(TlsError::exit))?;
-        let doubts = doubts.iter().chain(of_peers.iter().flatten());
-        let doubts = doubts.map(|doubt| format!("# Warning: {doubt}\n"));
-        let report = loaded.report() + &doubts.collect::<String>();
+        let peer_warnings =
+            protection.map(|protection| crate::raft::check_protection(id, &protection));
+        let peer_warnings = peer_warnings
+            .transpose()
+            .map_err(early_failure(TlsError::exit))?;
+        let warnings = warnings.iter().chain(peer_warnings.iter().flatten());
+        let warnings = warnings.map(|warning| format!("# Warning: {warning}\n"));
+        let report = loaded.report() + &warnings.collect::<String>();
         // It is not an error if the reader has closed the pipe.
         let _ = std::io::stdout().write_all(report.as_bytes());
         return Ok(Exit::Ok);
     }
-    manual_start::require_data_of_service(&loaded).map_err(early(NodeError::exit))?;
+    manual_start::require_data_of_service(&loaded).map_err(early_failure(NodeError::exit))?;
     watchdog.step("log");
     let log = &loaded.settings.log;
     let options = LogOptions {
@@ -113,18 +117,18 @@ fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
         format: log.format,
         file: log.file.as_deref(),
     };
-    let log = telemetry::init(&options).map_err(early(TelemetryError::exit))?;
+    let log = telemetry::init(&options).map_err(early_failure(TelemetryError::exit))?;
     let dir = DataDir::new(loaded.settings.node.data_dir.clone());
-    reload::warn_of_certificate(&loaded.settings.http, &doubts);
-    let configured = Configured {
+    reload::warn_of_certificate(&loaded.settings.http, &warnings);
+    let configuration = Configuration {
         arguments: arguments.clone(),
         file_had_values: Mutex::new(loaded.has_file_values()),
         loaded,
         access,
         log,
     };
-    let mut life = Lifecycle::new(configured, notify.clone(), watchdog);
-    Ok(match life.run(&dir) {
+    let mut lifecycle = Lifecycle::new(configuration, notify.clone(), watchdog);
+    Ok(match lifecycle.run(&dir) {
         Ok(()) => Exit::Ok,
         Err(error) => {
             let (exit, message_id) = (error.exit(), error.message_id());
@@ -133,7 +137,7 @@ fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
                 ASPEN_EXIT = exit.code(),
                 ASPEN_DATA_DIR = %dir.path().display(),
                 ASPEN_SOURCE = %error.source_path().unwrap_or(&dir.redb()).display(),
-                ASPEN_PHASE = life.failed_in,
+                ASPEN_PHASE = lifecycle.failed_in,
                 "{}",
                 Chain(&error)
             );
@@ -143,7 +147,9 @@ fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
     })
 }
 
-fn early<E: std::error::Error + 'static>(exit: fn(&E) -> Exit) -> impl Fn(E) -> EarlyFailure {
+fn early_failure<E: std::error::Error + 'static>(
+    exit: fn(&E) -> Exit,
+) -> impl Fn(E) -> EarlyFailure {
     move |error| {
         let exit = exit(&error);
         (error.into(), exit)
@@ -151,7 +157,7 @@ fn early<E: std::error::Error + 'static>(exit: fn(&E) -> Exit) -> impl Fn(E) -> 
 }
 
 struct Lifecycle {
-    configured: Arc<Configured>,
+    configuration: Arc<Configuration>,
     notify: Notify,
     watchdog: StartWatchdog,
     shared: AppState,
@@ -162,9 +168,9 @@ struct Lifecycle {
 }
 
 impl Lifecycle {
-    fn new(configured: Configured, notify: Notify, watchdog: StartWatchdog) -> Self {
+    fn new(configuration: Configuration, notify: Notify, watchdog: StartWatchdog) -> Self {
         Self {
-            configured: Arc::new(configured),
+            configuration: Arc::new(configuration),
             notify,
             watchdog,
             shared: AppState::default(),
@@ -175,14 +181,14 @@ impl Lifecycle {
     }
 
     fn settings(&self) -> &Settings {
-        &self.configured.loaded.settings
+        &self.configuration.loaded.settings
     }
 
     fn run(&mut self, dir: &DataDir) -> Result<(), NodeError> {
-        self.announce();
+        self.log_startup();
         self.notify.status("Starting");
         threads::require(workers() + OTHER_THREADS)?;
-        let signals = Signals::listen().map_err(system("listen for signals"))?;
+        let signals = Signals::listen().map_err(system_error("listen for signals"))?;
         resources::mapped_files::end_waits_on_sigterm();
         self.watchdog.step("lock");
         durable::create_dir(dir.path()).map_err(NodeError::DataDir)?;
@@ -194,14 +200,14 @@ impl Lifecycle {
             .enable_io()
             .enable_time()
             .build()
-            .map_err(system("start the event loop"))?;
-        let result = runtime.block_on(self.live(&locked, signals));
+            .map_err(system_error("start the event loop"))?;
+        let result = runtime.block_on(self.listen_and_serve(&locked, signals));
         // A client that keeps its connection open must not keep the process alive.
         runtime.shutdown_timeout(Duration::from_secs(1));
         result
     }
 
-    fn announce(&self) {
+    fn log_startup(&self) {
         let settings = self.settings();
         tracing::info!(
             MESSAGE_ID = events::NODE_STARTING,
@@ -213,7 +219,7 @@ impl Lifecycle {
             settings.node.id,
             settings.node.data_dir.display(),
         );
-        let loaded = &self.configured.loaded;
+        let loaded = &self.configuration.loaded;
         for contradiction in loaded.contradictions() {
             tracing::warn!(
                 MESSAGE_ID = events::CONFIG_CONTRADICTION,
@@ -225,7 +231,7 @@ impl Lifecycle {
     }
 
     /// Steps 3 to 8.
-    async fn live(
+    async fn listen_and_serve(
         &mut self,
         locked: &Arc<LockedDir>,
         mut signals: Signals,
@@ -238,22 +244,22 @@ impl Lifecycle {
         let mut server = tokio::spawn(http::serve(
             listener,
             self.shared.clone(),
-            self.configured.access.clone(),
+            self.configuration.access.clone(),
             async {
                 // A drain request and a dropped sender both mean stop.
                 let _ = draining.await;
             },
         ));
 
-        let lived = self
+        let served = self
             .start_and_serve(locked, address, &mut signals, &mut server)
             .await;
         let draining_since = Instant::now();
-        self.shared.set(match &lived {
-            Ok(Some(node)) => Phase::Leaving(node.clone()),
+        self.shared.set(match &served {
+            Ok(Some(node)) => Phase::Draining(node.clone()),
             Ok(None) | Err(_) => Phase::Stopping,
         });
-        let Some(node) = lived? else {
+        let Some(node) = served? else {
             return Ok(());
         };
         stop::stop(node, drain, server).await?;
@@ -304,7 +310,7 @@ impl Lifecycle {
             );
         }
         let Some(node) = self
-            .join(locked.dir(), Arc::clone(&state_machine), signals)
+            .start_consensus(locked.dir(), Arc::clone(&state_machine), signals)
             .await?
         else {
             return Ok(None);
@@ -313,7 +319,7 @@ impl Lifecycle {
         self.watchdog.end();
         self.shared.set(Phase::Serving(node.clone()));
         let milliseconds = telemetry::milliseconds(self.began.elapsed());
-        let scheme = self.configured.access.scheme();
+        let scheme = self.configuration.access.scheme();
         tracing::info!(
             MESSAGE_ID = events::NODE_READY,
             ASPEN_STORAGE = backend,
@@ -326,8 +332,8 @@ impl Lifecycle {
         let _ = blocking(telemetry::flush_unless_stuck).await;
         self.notify.ready(&ready);
         // Log rotation reloads nodes that are ready, and this start may have taken hours.
-        let configured = Arc::clone(&self.configured);
-        let _ = blocking(move || configured.reopen_log()).await;
+        let configuration = Arc::clone(&self.configuration);
+        let _ = blocking(move || configuration.reopen_log()).await;
         self.serve_until_stopped(locked, &ready, (&node, &state_machine), signals, server)
             .await?;
         Ok(Some(node))
@@ -335,17 +341,17 @@ impl Lifecycle {
 
     /// Starts consensus, which replays the entries that the state machine lost in a crash. Returns
     /// `None` after a signal to stop.
-    async fn join(
+    async fn start_consensus(
         &mut self,
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
         signals: &mut Signals,
     ) -> Result<Option<Node>, NodeError> {
         let options = self.node_options();
-        let mut progress = Replay::new(self, Arc::clone(&state_machine), &options);
+        let mut progress = ReplayProgress::new(self, Arc::clone(&state_machine), &options);
         let mut polls = tokio::time::interval(log_replay::INTERVAL);
         let mut starting = std::pin::pin!(Node::start(dir, Arc::clone(&state_machine), options));
-        let joined = loop {
+        let result = loop {
             tokio::select! {
                 started = &mut starting => break started.map(Some),
                 _ = polls.tick() => progress.report_progress(),
@@ -358,12 +364,12 @@ impl Lifecycle {
                 },
             }
         };
-        if let Ok(Some(node)) = joined {
+        if let Ok(Some(node)) = result {
             return Ok(Some(node));
         }
         let closed = blocking(move || state_machine.close()).await;
         // An error of the start is more informative than an error from closing the files.
-        joined?;
+        result?;
         closed.map_err(|_| NodeError::Bug)??;
         Ok(None)
     }
@@ -402,12 +408,12 @@ impl Lifecycle {
 
     /// Reloads the configuration in the background.
     fn reload(&self) {
-        let configured = Arc::clone(&self.configured);
-        tokio::spawn(blocking(move || configured.reload(None)));
+        let configuration = Arc::clone(&self.configuration);
+        tokio::spawn(blocking(move || configuration.reload(None)));
     }
 }
 
-fn system(operation: &'static str) -> impl Fn(std::io::Error) -> NodeError {
+fn system_error(operation: &'static str) -> impl Fn(std::io::Error) -> NodeError {
     move |source| NodeError::System { operation, source }
 }
 

@@ -14,7 +14,7 @@ use crate::raft::Node;
 use crate::telemetry::{self, Chain, counters, events};
 
 /// The arguments and configuration of the start, and the components that a reload updates.
-pub(super) struct Configured {
+pub(super) struct Configuration {
     pub(super) arguments: Arguments,
     pub(super) loaded: Loaded,
     pub(super) access: Access,
@@ -24,7 +24,7 @@ pub(super) struct Configured {
     pub(super) file_had_values: Mutex<bool>,
 }
 
-impl Configured {
+impl Configuration {
     /// Applies the settings that can change while the node runs, and logs those that need a
     /// restart. Errors are logged and returned.
     pub(super) fn reload(&self, node: Option<&Node>) -> Vec<String> {
@@ -32,7 +32,7 @@ impl Configured {
         self.reopen_log();
         let file = self.loaded.file.as_ref();
         let file = file.map(|file| file.display().to_string());
-        let loaded = match self.newer(&mut file_had_values) {
+        let loaded = match self.load_current(&mut file_had_values) {
             Ok(loaded) => loaded,
             Err(why) => {
                 tracing::error!(
@@ -52,36 +52,37 @@ impl Configured {
             );
             return vec![why];
         }
-        let of_clients = self.reload_tls_and_auth(&loaded.settings.http);
-        let of_nodes = node.and_then(|node| self.renew_protection(node, &loaded.settings.cluster));
+        let http_error = self.reload_tls_and_auth(&loaded.settings.http);
+        let peer_error =
+            node.and_then(|node| self.reload_peer_credentials(node, &loaded.settings.cluster));
         let (old, new) = (&self.loaded.settings, &loaded.settings);
-        let mut waiting = old.changes_that_need_a_restart(new);
-        if node.is_none() && old.cluster != new.cluster && !waiting.contains(&"[cluster]") {
+        let mut needs_restart = old.changes_that_need_a_restart(new);
+        if node.is_none() && old.cluster != new.cluster && !needs_restart.contains(&"[cluster]") {
             // A node that is still starting uses the secret and certificates of the old settings.
-            waiting.push("[cluster]");
+            needs_restart.push("[cluster]");
         }
-        let rest = match waiting.is_empty() {
+        let restart_note = match needs_restart.is_empty() {
             true => "nothing needs a restart".to_owned(),
-            false => format!("a restart is needed for {}", waiting.join(", ")),
+            false => format!("a restart is needed for {}", needs_restart.join(", ")),
         };
         tracing::info!(
             MESSAGE_ID = events::RELOADED,
             ASPEN_CONFIG = loaded.file.as_ref().map(|file| file.display().to_string()),
-            "Reloaded: log filter {:?}, log file, secrets and certificates; {rest}",
+            "Reloaded: log filter {:?}, log file, secrets and certificates; {restart_note}",
             loaded.settings.log.filter
         );
-        of_clients.into_iter().chain(of_nodes).collect()
+        http_error.into_iter().chain(peer_error).collect()
     }
 
     /// Loads the current configuration, or returns why it cannot be used. If the file used at the
     /// start is gone, it is being edited or was removed by mistake. Falling back to the defaults
     /// would remove its tokens.
-    fn newer(&self, file_had_values: &mut bool) -> Result<Loaded, String> {
+    fn load_current(&self, file_had_values: &mut bool) -> Result<Loaded, String> {
         let newer = self.arguments.load();
         let newer = newer.map_err(|error| Chain(&error).to_string())?;
         match (&self.loaded.file, &newer.file) {
             (Some(file), None) => Err(format!(
-                "the configuration file {} is there no more; bring it back, or restart to do without it",
+                "the configuration file {} no longer exists; restore it, or restart the node to run without it",
                 file.display()
             )),
             // An editor may be writing it.
@@ -121,8 +122,8 @@ impl Configured {
             return None;
         }
         match self.access.reload(newer) {
-            Ok(doubts) => {
-                warn_of_certificate(newer, &doubts);
+            Ok(warnings) => {
+                warn_of_certificate(newer, &warnings);
                 None
             }
             Err(error) => {
@@ -139,7 +140,7 @@ impl Configured {
 
     /// Applies new peer certificates or a new secret. Switching between certificates and a secret
     /// needs a restart. Returns the error message, if any.
-    fn renew_protection(&self, node: &Node, newer: &Cluster) -> Option<String> {
+    fn reload_peer_credentials(&self, node: &Node, newer: &Cluster) -> Option<String> {
         let (own, newer) = (
             self.loaded.settings.cluster.protection()?,
             newer.protection()?,
@@ -153,7 +154,7 @@ impl Configured {
             Protection::Secret { .. } => None,
         };
         let why = format!(
-            "The certificate for other nodes in use stays: {}",
+            "The peer certificate or secret in use stays: {}",
             Chain(&error)
         );
         tracing::error!(
@@ -166,29 +167,30 @@ impl Configured {
 }
 
 /// Warns about certificates in use that have come close to expiry while the node ran.
-pub(super) fn warn_of_ends(settings: &Settings) {
+pub(super) fn warn_of_expiry(settings: &Settings) {
     let (http, peers) = (settings.http.tls(), settings.cluster.tls());
     let own = http.map(|(path, _)| (path.to_owned(), counters::CERTIFICATE_EXPIRY.get()));
-    let of_peers = peers.map(|files| (files.certificate, counters::PEER_CERTIFICATE_ENDS.get()));
-    for (path, ends) in own.into_iter().chain(of_peers) {
-        let doubt = certificate::about_end(&path, ends, SystemTime::now());
-        if let Some(doubt) = doubt.filter(|_| ends > 0) {
+    let peer_certificate =
+        peers.map(|files| (files.certificate, counters::PEER_CERTIFICATE_EXPIRY.get()));
+    for (path, expiry) in own.into_iter().chain(peer_certificate) {
+        let warning = certificate::expiry_warning(&path, expiry, SystemTime::now());
+        if let Some(warning) = warning.filter(|_| expiry > 0) {
             tracing::warn!(
                 MESSAGE_ID = events::CERTIFICATE_DOUBTFUL,
                 ASPEN_CERTIFICATE = %path.display(),
-                "{doubt}"
+                "{warning}"
             );
         }
     }
 }
 
 /// Logs the warnings of [`Access`](crate::http::Access).
-pub(super) fn warn_of_certificate(http: &Http, doubts: &[String]) {
-    for doubt in doubts {
+pub(super) fn warn_of_certificate(http: &Http, warnings: &[String]) {
+    for warning in warnings {
         tracing::warn!(
             MESSAGE_ID = events::CERTIFICATE_DOUBTFUL,
             ASPEN_CERTIFICATE = http.tls().map(|(path, _)| path.display().to_string()),
-            "{doubt}"
+            "{warning}"
         );
     }
 }

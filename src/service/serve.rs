@@ -1,4 +1,4 @@
-//! Step 7 of a node's life: it serves until a stop is requested.
+//! Step 7 of a node's lifecycle: it serves until a stop is requested.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,23 +41,23 @@ impl Lifecycle {
             tracing::info!(
                 MESSAGE_ID = events::WATCHDOG_ENABLED,
                 ASPEN_INTERVAL_MS = milliseconds,
-                "The watchdog hears from the event loop every {milliseconds} ms"
+                "The event loop pings the watchdog every {milliseconds} ms"
             );
         }
         // Without a watchdog the timer only has to exist.
-        let mut alive = interval(watchdog.unwrap_or(Duration::from_secs(3600)));
-        let mut days = interval_at(Instant::now() + DAY, DAY);
+        let mut watchdog_pings = interval(watchdog.unwrap_or(Duration::from_secs(3600)));
+        let mut expiry_checks = interval_at(Instant::now() + DAY, DAY);
         let mut retries = interval(RETRY);
         // A process that was suspended for a day does not catch up on the missed ticks.
-        for ticks in [&mut alive, &mut retries] {
+        for ticks in [&mut watchdog_pings, &mut retries] {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
         let mut status = ready.to_owned();
-        let mut lost = std::pin::pin!(taken_away(locked, state_machine));
+        let mut lost = std::pin::pin!(wait_for_data_loss(locked, state_machine));
         let mut failed = std::pin::pin!(node.failed());
         loop {
             tokio::select! {
-                _ = alive.tick() => self.notify.ping_watchdog(),
+                _ = watchdog_pings.tick() => self.notify.ping_watchdog(),
                 _ = retries.tick() => {
                     self.notify.retry();
                     let now = status_line(ready, node);
@@ -67,7 +67,7 @@ impl Lifecycle {
                     }
                 }
                 error = &mut lost => return Err(error),
-                _ = days.tick() => reload::warn_of_ends(self.settings()),
+                _ = expiry_checks.tick() => reload::warn_of_expiry(self.settings()),
                 signal = signals.next() => match signal {
                     Signal::Stop(cause) => {
                         self.stop_requested(cause);
@@ -94,17 +94,17 @@ impl Lifecycle {
     /// status until a reload succeeds, because operators look for them there.
     fn reload_serving(&self, node: &Node, ready: &str) {
         self.notify.reloading("Reloading");
-        let (configured, node) = (Arc::clone(&self.configured), node.clone());
+        let (configuration, node) = (Arc::clone(&self.configuration), node.clone());
         let (notify, ready) = (self.notify.clone(), ready.to_owned());
         tokio::spawn(async move {
-            let wrong = blocking(move || {
-                let wrong = configured.reload(Some(&node));
+            let errors = blocking(move || {
+                let errors = configuration.reload(Some(&node));
                 telemetry::flush_unless_stuck();
-                wrong
+                errors
             });
-            let status = match wrong.await {
-                Ok(wrong) if wrong.is_empty() => ready,
-                Ok(wrong) => format!("{ready}; not reloaded: {}", wrong.join(" ")),
+            let status = match errors.await {
+                Ok(errors) if errors.is_empty() => ready,
+                Ok(errors) => format!("{ready}; not reloaded: {}", errors.join(" ")),
                 Err(_) => format!("{ready}; not reloaded: a bug, see the log messages"),
             };
             notify.reloaded(&status);
@@ -136,7 +136,10 @@ async fn cause_of_failure(reason: String, state_machine: &Arc<dyn StateMachine>)
 
 /// Resolves when the data directory, or a file in use, has gone or was overwritten. If the disk
 /// hangs, only this future waits.
-async fn taken_away(locked: &Arc<LockedDir>, state_machine: &Arc<dyn StateMachine>) -> NodeError {
+async fn wait_for_data_loss(
+    locked: &Arc<LockedDir>,
+    state_machine: &Arc<dyn StateMachine>,
+) -> NodeError {
     let mut polls = interval(LOCK_POLL_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -1,4 +1,4 @@
-//! The start's own watchdog: a start that makes no progress ends itself, and names the step.
+//! The start's own watchdog: a start that makes no progress aborts, and names the step.
 //!
 //! systemd has a start timeout, but `systemctl daemon-reload` discards its extensions, and systemd
 //! then kills a healthy migration. So the unit sets no timeout, and a thread here detects a hang.
@@ -40,11 +40,11 @@ struct Start {
     is_over: AtomicBool,
 }
 
-/// Why a start has ended itself.
+/// Why a start was aborted.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the start has made no progress for {} s and ends itself, at the step \"{step}\"; as a rule a \
-     disk hangs (dmesg, mount), or a directory of another machine's; the next start begins again",
+    "the start has made no progress for {} s and aborts at the step \"{step}\"; the usual cause is \
+     a disk or a network file system that hangs (dmesg, mount); the next start begins again",
     limit.as_secs()
 )]
 struct Hung {
@@ -53,7 +53,7 @@ struct Hung {
 }
 
 impl StartWatchdog {
-    /// Watches from now on.
+    /// Starts the watchdog thread.
     ///
     /// # Errors
     /// When the thread cannot be started.
@@ -69,7 +69,7 @@ impl StartWatchdog {
         Ok(Self(start))
     }
 
-    /// The start has come to its next step.
+    /// Records that the start has reached `step`.
     pub(super) fn step(&self, step: &'static str) {
         *self.0.step.lock() = step;
         self.0.progress.fetch_add(1, Ordering::Relaxed);
@@ -95,16 +95,16 @@ impl Start {
             if self.is_over.load(Ordering::Relaxed) {
                 return;
             }
-            let progress = (self.progress.load(Ordering::Relaxed), megabytes_moved());
+            let progress = (self.progress.load(Ordering::Relaxed), megabytes_of_io());
             polls = if progress == seen { polls + 1 } else { 0 };
             seen = progress;
         }
         // Not `lock`: a thread that hangs while it holds the lock must not stop this one.
         let step = self.step.try_lock().map_or("unknown", |step| *step);
-        self.give_up(&Hung { step, limit });
+        self.abort(&Hung { step, limit });
     }
 
-    fn give_up(&self, hung: &Hung) {
+    fn abort(&self, hung: &Hung) {
         let exit = Exit::Io;
         self.notify.failed(&format!("Failed: {hung}"));
         if telemetry::is_set_up() {
@@ -125,7 +125,7 @@ impl Start {
 
 /// Megabytes that this process has read from disks and written to files. I/O that hangs does not
 /// count, nor do a few pages of the program that are read again.
-fn megabytes_moved() -> u64 {
+fn megabytes_of_io() -> u64 {
     let io = Process::myself().and_then(|process| process.io());
     io.map_or(0, |io| (io.read_bytes + io.write_bytes) >> 20)
 }

@@ -44,7 +44,7 @@ struct State {
 }
 
 impl State {
-    /// The phase that everything waits for: the earliest that is not finished.
+    /// The current phase: the earliest that is not finished.
     fn phase(&self) -> &'static str {
         let unfinished = self.work.iter().find(|(_, work)| work.ended.is_none());
         match unfinished {
@@ -55,7 +55,7 @@ impl State {
     }
 
     /// Records that a phase has begun, unless that is already recorded.
-    fn begins(&mut self, phase: Phase, total: u64) {
+    fn begin_phase(&mut self, phase: Phase, total: u64) {
         self.work.entry(phase).or_insert(PhaseProgress {
             done: 0,
             total,
@@ -65,7 +65,7 @@ impl State {
     }
 
     /// Notes a file that is kept as a backup.
-    fn keeps(&mut self, file: &Path, bytes: u64) {
+    fn add_file(&mut self, file: &Path, bytes: u64) {
         self.files.push(http::KeptFile {
             name: name(file),
             bytes,
@@ -74,7 +74,7 @@ impl State {
     }
 
     /// Notes under which name a file is kept.
-    fn backed_up(&mut self, file: &Path, backup: &Path) {
+    fn set_backup(&mut self, file: &Path, backup: &Path) {
         let file = name(file);
         let mut files = self.files.iter_mut();
         if let Some(kept) = files.find(|kept| kept.name == file) {
@@ -84,7 +84,7 @@ impl State {
 
     /// All phases of this migration, in their order.
     fn steps(&self) -> Vec<http::Step> {
-        let is_part = |phase: &Phase| match phase.of_log() {
+        let is_included = |phase: &Phase| match phase.is_log_phase() {
             true => self.log_bytes > 0,
             false => self.redb_bytes > 0,
         };
@@ -103,17 +103,21 @@ impl State {
                 seconds: took.unwrap_or_default().as_secs_f64(),
             }
         };
-        Phase::ALL.into_iter().filter(is_part).map(step).collect()
+        Phase::ALL
+            .into_iter()
+            .filter(is_included)
+            .map(step)
+            .collect()
     }
 
     /// The overall progress in percent, with each file weighted by its size.
     fn percent(&self) -> f64 {
         #[allow(clippy::cast_precision_loss)] // a percentage needs no more
-        let of_log = self.log_bytes as f64 / (self.log_bytes + self.redb_bytes).max(1) as f64;
+        let log_share = self.log_bytes as f64 / (self.log_bytes + self.redb_bytes).max(1) as f64;
         let done = self.work.iter().map(|(phase, work)| {
-            let weight = match phase.of_log() {
-                true => of_log,
-                false => 1.0 - of_log,
+            let weight = match phase.is_log_phase() {
+                true => log_share,
+                false => 1.0 - log_share,
             };
             weight * phase.percent() * fraction(work)
         });
@@ -210,7 +214,7 @@ impl Reporter {
         let bytes = durable::metadata(&self.redb).map_or(0, |metadata| metadata.len());
         let mut state = self.state();
         state.redb_bytes = bytes;
-        state.keeps(&self.redb, bytes);
+        state.add_file(&self.redb, bytes);
         drop(state);
         tracing::info!(
             target: "aspen::migration",
@@ -227,7 +231,7 @@ impl Reporter {
     fn found_log(&self, bytes: u64) {
         let mut state = self.state();
         state.log_bytes = bytes;
-        state.keeps(&self.log, bytes);
+        state.add_file(&self.log, bytes);
         drop(state);
         tracing::info!(
             target: "aspen::migration",
@@ -244,7 +248,7 @@ impl Reporter {
             files: self.state().files.clone(),
             ..http::Progress::default()
         }));
-        self.notify.status("Migrating: looking at the data");
+        self.notify.status("Migrating: inspecting the data");
         self.watchdog.progress("inspect");
     }
 
@@ -261,13 +265,13 @@ impl Reporter {
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         // 0 to 99 after the clamp
         let percent = state.percent().clamp(0.0, 99.0) as u8;
-        let in_all = seconds_left(self.began.elapsed(), state.percent());
+        let overall = seconds_left(self.began.elapsed(), state.percent());
         // Fast earlier steps do not predict the duration of a slow one.
-        let in_step = seconds_left(work.since.elapsed(), 100.0 * fraction(work));
+        let for_phase = seconds_left(work.since.elapsed(), 100.0 * fraction(work));
         self.shared.set(http::Phase::Migrating(http::Progress {
             phase: phase.name(),
             percent,
-            seconds_left: in_all.map(|in_all| in_all.max(in_step.unwrap_or_default())),
+            seconds_left: overall.map(|overall| overall.max(for_phase.unwrap_or_default())),
             done: work.done,
             total: work.total,
             steps: state.steps(),
@@ -355,27 +359,27 @@ impl Observer for Reporter {
             Event::LogFound { bytes, .. } => self.found_log(*bytes),
             Event::Finished(phase) => {
                 let mut state = self.state();
-                state.begins(*phase, 0);
+                state.begin_phase(*phase, 0);
                 if let Some(work) = state.work.get_mut(phase) {
                     work.ended = Some(Instant::now());
                     self.finished(*phase, work);
                     // The Raft log is usually small, so its phases end too quickly to report each one.
                     let just_reported =
                         state.reported.is_some_and(|last| last.elapsed() < INTERVAL);
-                    if !(phase.of_log() && just_reported) {
+                    if !(phase.is_log_phase() && just_reported) {
                         self.report_progress(&state);
                     }
                 }
             }
             // Record the phase now: it may never report any progress.
-            Event::Copying => self.state().begins(Phase::Copy, 0),
+            Event::Copying => self.state().begin_phase(Phase::Copy, 0),
             Event::ReadInKeyOrder { .. } => {
                 // The copy restarts. Reset the phase, so that the repeated work counts as progress.
                 self.state().work.remove(&Phase::Copy);
                 log(event, &self.dir);
             }
-            Event::Verifying(true) => self.state().begins(Phase::Verify, 0),
-            Event::BackupMade { source, backup } => self.state().backed_up(source, backup),
+            Event::Verifying(true) => self.state().begin_phase(Phase::Verify, 0),
+            Event::BackupMade { source, backup } => self.state().set_backup(source, backup),
             event => log(event, &self.dir),
         }
         self.watchdog.step(self.phase());
@@ -384,14 +388,14 @@ impl Observer for Reporter {
     fn work(&self, phase: Phase, done: u64, total: u64) {
         let mut state = self.state();
         let now = Instant::now();
-        state.begins(phase, total);
+        state.begin_phase(phase, total);
         let Some(work) = state.work.get_mut(&phase) else {
             return;
         };
         // Only an increase counts as progress: a hang must not look alive.
-        let moved = done > work.done;
+        let advanced = done > work.done;
         (work.done, work.total) = (work.done.max(done), total);
-        if moved && state.reported.is_none_or(|last| now - last >= INTERVAL) {
+        if advanced && state.reported.is_none_or(|last| now - last >= INTERVAL) {
             state.reported = Some(now);
             self.report_progress(&state);
         }

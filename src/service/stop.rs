@@ -22,7 +22,7 @@ pub(super) async fn stop(
     drain: oneshot::Sender<()>,
     server: JoinHandle<std::io::Result<()>>,
 ) -> Result<(), NodeError> {
-    node.hand_over().await;
+    node.prepare_to_stop().await;
     drop(drain);
     if tokio::time::timeout(DRAIN_TIME, server).await.is_err() {
         tracing::warn!(
@@ -32,6 +32,6 @@ pub(super) async fn stop(
     }
     match tokio::time::timeout(CLOSE_TIME, node.stop()).await {
         Ok(stopped) => Ok(stopped?),
-        Err(_) => Err(NodeError::NotClosed),
+        Err(_) => Err(NodeError::CloseTimeout),
     }
 }

@@ -41,7 +41,7 @@ pub struct Feed {
     empty: Sender<Batch>,
     table: Table,
     /// The first batch of the other table.
-    ahead: Option<(Table, Batch)>,
+    peeked: Option<(Table, Batch)>,
     batch: Batch,
     row: usize,
 }
@@ -51,12 +51,12 @@ impl Feed {
     pub fn advance(&mut self) -> bool {
         self.row += 1;
         while self.row >= self.batch.len() {
-            let next = self.ahead.take();
+            let next = self.peeked.take();
             let Some((table, next)) = next.or_else(|| self.full.recv().ok()) else {
                 return false;
             };
             if table != self.table {
-                self.ahead = Some((table, next));
+                self.peeked = Some((table, next));
                 return false;
             }
             let mut used = std::mem::replace(&mut self.batch, next);
@@ -150,7 +150,7 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
         full,
         empty,
         table: Table::Pairs,
-        ahead: None,
+        peeked: None,
         batch: Batch::default(),
         row: 0,
     };

@@ -146,7 +146,7 @@ impl Overlay {
         let header = wanted.then(|| Header::read(&self.0.source).ok()).flatten();
         if header.is_some() {
             // Neighbouring pages would be evicted before a walk in key order needs them.
-            durable::read_no_more_than_asked(&self.0.source);
+            durable::advise_random(&self.0.source);
         }
         *self.0.layout.write() = header.map(|header| header.layout());
     }

@@ -17,58 +17,58 @@ pub(super) trait Rows {
 }
 
 /// The records of idempotent writes, inside the same transaction.
-pub(super) trait Remembered: Rows {
+pub(super) trait IdempotencyRecords: Rows {
     /// The index of the entry that applied a client's key, and the record of its outcome.
-    fn recall(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
-    /// The first in the order of the log.
+    fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
+    /// The first record in the order of the log.
     fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
-    /// The last in the order of the log.
+    /// The last record in the order of the log.
     fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
-    fn remember(
+    fn insert_record(
         &mut self,
         index: u64,
         key: &str,
         record: IdempotencyRecord,
     ) -> Result<(), Self::Error>;
-    fn forget(&mut self, index: u64) -> Result<(), Self::Error>;
+    fn remove_record(&mut self, index: u64) -> Result<(), Self::Error>;
 }
 
 /// Applies entries in their order.
-pub(super) fn apply<R: Remembered>(
+pub(super) fn apply<R: IdempotencyRecords>(
     rows: &mut R,
     entries: &[Entry],
 ) -> Result<Vec<Outcome>, R::Error> {
     let outcomes = entries.iter().map(|entry| match &entry.payload {
         Payload::Blank | Payload::Membership(_) => Ok(Outcome::Done { deleted: 0 }),
-        Payload::Normal(request) => change(rows, request, |rows, request| {
-            once(rows, entry.log_id.index, request)
+        Payload::Normal(request) => apply_change(rows, request, |rows, request| {
+            apply_once(rows, entry.log_id.index, request)
         }),
     });
     outcomes.collect()
 }
 
 /// Applies a request, unless its key is remembered: a repeated request changes nothing.
-fn once<R: Remembered>(
+fn apply_once<R: IdempotencyRecords>(
     rows: &mut R,
     index: u64,
     request: &Idempotent,
 ) -> Result<Outcome, R::Error> {
-    if let Some((first, record)) = rows.recall(&request.key)? {
+    if let Some((first, record)) = rows.find_record(&request.key)? {
         return match record.fingerprint == request.fingerprint {
             true => Ok(replayed(first, record.result)),
             false => Ok(Outcome::KeyReused),
         };
     }
-    let outcome = change(rows, &request.change, |_, never| match *never {})?;
+    let outcome = apply_change(rows, &request.change, |_, never| match *never {})?;
     let newest = rows.newest()?.map(|(_, newest)| newest);
     let (key, fingerprint) = (&request.key, request.fingerprint);
     let record = IdempotencyRecord::after(newest.as_ref(), key, fingerprint, (&outcome).into());
     while let Some((oldest, old)) = rows.oldest()?
-        && record.displaces(&old)
+        && record.evicts(&old)
     {
-        rows.forget(oldest)?;
+        rows.remove_record(oldest)?;
     }
-    rows.remember(index, key, record)?;
+    rows.insert_record(index, key, record)?;
     Ok(outcome)
 }
 
@@ -81,11 +81,11 @@ fn replayed(index: u64, result: RecordedOutcome) -> Outcome {
     }
 }
 
-/// Makes a change. `other` handles an idempotent one.
-fn change<O, R: Rows>(
+/// Applies a change. An idempotent change is passed to `on_idempotent`.
+fn apply_change<O, R: Rows>(
     rows: &mut R,
     change: &Change<O>,
-    other: impl FnOnce(&mut R, &O) -> Result<Outcome, R::Error>,
+    on_idempotent: impl FnOnce(&mut R, &O) -> Result<Outcome, R::Error>,
 ) -> Result<Outcome, R::Error> {
     let mut deleted = 0;
     match change {
@@ -105,8 +105,8 @@ fn change<O, R: Rows>(
                 deleted += u64::from(rows.delete(key)?);
             }
         }
-        Change::Idempotent(request) => return other(rows, request),
-        // These change only the metadata: see `Advance`.
+        Change::Idempotent(request) => return on_idempotent(rows, request),
+        // These change only the metadata: see `MetadataChange`.
         Change::Name { .. } | Change::Level { .. } => {}
     }
     Ok(Outcome::Done { deleted })
@@ -119,16 +119,16 @@ fn set_all<R: Rows>(rows: &mut R, pairs: &[(String, String)]) -> Result<(), R::E
 }
 
 /// The changes that a batch of entries makes to a state machine's metadata.
-pub(super) struct Advance {
+pub(super) struct MetadataChange {
     last: LogId,
     membership: Option<StoredMembership>,
     cluster: Option<String>,
     feature_level: Option<u32>,
 }
 
-impl Advance {
+impl MetadataChange {
     /// The changes that `entries` make to a state machine that is at `applied`; `None` without entries.
-    pub(super) fn by(entries: &[Entry], applied: &Applied) -> Option<Self> {
+    pub(super) fn of(entries: &[Entry], applied: &Applied) -> Option<Self> {
         let membership = entries.iter().rev().find_map(|entry| match &entry.payload {
             Payload::Membership(membership) => Some(StoredMembership {
                 log_id: Some(entry.log_id),
@@ -186,7 +186,7 @@ impl Advance {
     }
 
     /// Brings `applied` up to date once the transaction is committed.
-    pub(super) fn note(self, applied: &mut Applied) {
+    pub(super) fn update(self, applied: &mut Applied) {
         applied.last_applied = Some(self.last);
         if let Some(membership) = self.membership {
             applied.membership = membership;

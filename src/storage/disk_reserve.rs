@@ -32,8 +32,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Too little space to accept a write.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the disk is nearly full: {free} bytes are free in {}, {needed} must stay free; free some (df -h), \
-     writes are then taken again",
+    "the disk is nearly full: {free} bytes are free in {}, {needed} must stay free; free some space \
+     (df -h), and writes are taken again",
     dir.display()
 )]
 pub struct NoSpace {
@@ -61,7 +61,7 @@ pub struct Free {
 pub struct Space {
     dir: PathBuf,
     /// The last result; `None` if the file system cannot be queried.
-    seen: Mutex<Option<Free>>,
+    latest: Mutex<Option<Free>>,
     messages: Mutex<Messages>,
 }
 
@@ -70,7 +70,7 @@ pub struct Space {
 struct Messages {
     limit: RateLimit,
     /// Whether the last message said that writes are refused.
-    says_full: bool,
+    reported_full: bool,
 }
 
 impl Space {
@@ -81,10 +81,10 @@ impl Space {
     pub fn watch(dir: &Path) -> Result<Arc<Self>, NoThread> {
         let space = Arc::new(Self {
             dir: dir.to_owned(),
-            seen: Mutex::new(free(dir)),
+            latest: Mutex::new(free(dir)),
             messages: Mutex::new(Messages {
                 limit: RateLimit::new(LOG_INTERVAL),
-                says_full: false,
+                reported_full: false,
             }),
         });
         let watched = Arc::downgrade(&space);
@@ -100,8 +100,8 @@ impl Space {
 
     fn refresh(&self) {
         let found = free(&self.dir);
-        *self.seen.lock() = found;
-        self.tell(self.check().as_ref().err());
+        *self.latest.lock() = found;
+        self.log_change(self.check().as_ref().err());
     }
 
     /// Whether a write may enter the log.
@@ -137,17 +137,17 @@ impl Space {
     /// The space as it was last seen; `None` where the file system cannot be asked.
     #[must_use]
     pub fn free(&self) -> Option<Free> {
-        *self.seen.lock()
+        *self.latest.lock()
     }
 
     /// Logs that writes are refused, or accepted again, when that changes. A disk that is just at
     /// its limit gets no more than one message per `LOG_INTERVAL`.
-    fn tell(&self, full: Option<&NoSpace>) {
+    fn log_change(&self, full: Option<&NoSpace>) {
         let mut messages = self.messages.lock();
-        if messages.says_full == full.is_some() || messages.limit.allow().is_none() {
+        if messages.reported_full == full.is_some() || messages.limit.allow().is_none() {
             return;
         }
-        messages.says_full = full.is_some();
+        messages.reported_full = full.is_some();
         match full {
             Some(full) => tracing::error!(
                 target: "aspen::storage",
@@ -211,7 +211,7 @@ mod tests {
             reserved: 2,
             size: 40,
         };
-        *space.seen.lock() = Some(full);
+        *space.latest.lock() = Some(full);
         let again = (0..60_000).any(|_| {
             std::thread::sleep(Duration::from_millis(1));
             space.free() != Some(full)

@@ -27,9 +27,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(crate) struct EnospcRetry {
     /// Log text: the work that stops while there is no space.
-    stops: &'static str,
+    stalled_text: &'static str,
     /// Log text: the work that resumes when there is space again.
-    goes_on: &'static str,
+    resumed_text: &'static str,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -39,7 +39,7 @@ struct State {
     /// The threads that wait for space; all other threads get the error. `None` if all threads wait.
     threads: Option<Vec<ThreadId>>,
     /// Waiting has ended: no thread waits any more.
-    over: bool,
+    ended: bool,
     /// Why a thread is waiting at the moment.
     reason: Option<String>,
 }
@@ -47,9 +47,10 @@ struct State {
 impl EnospcRetry {
     /// For the Raft log. A thread waits only once it has called [`begin`](Self::begin).
     pub(super) fn of_log() -> Self {
-        let (stops, goes_on) = ("No write is confirmed", "the Raft log goes on writing");
+        let (stalled_text, resumed_text) =
+            ("No write is confirmed", "the Raft log goes on writing");
         let threads = Some(Vec::new());
-        Self::new(stops, goes_on, threads)
+        Self::new(stalled_text, resumed_text, threads)
     }
 
     /// For the threads that apply entries.
@@ -57,10 +58,14 @@ impl EnospcRetry {
         Self::new("No entry is applied", "entries are applied", None)
     }
 
-    fn new(stops: &'static str, goes_on: &'static str, threads: Option<Vec<ThreadId>>) -> Self {
+    fn new(
+        stalled_text: &'static str,
+        resumed_text: &'static str,
+        threads: Option<Vec<ThreadId>>,
+    ) -> Self {
         Self {
-            stops,
-            goes_on,
+            stalled_text,
+            resumed_text,
             state: Mutex::new(State {
                 threads,
                 ..State::default()
@@ -78,7 +83,7 @@ impl EnospcRetry {
 
     /// Ends all waiting: a write that lacks space then fails.
     pub(crate) fn end(&self) {
-        self.state.lock().over = true;
+        self.state.lock().ended = true;
         self.changed.notify_all();
     }
 
@@ -87,17 +92,17 @@ impl EnospcRetry {
         self.state.lock().reason.clone()
     }
 
-    /// Repeats `work` until it succeeds, or fails for a reason other than space. `lacks` returns
+    /// Repeats `work` until it succeeds, or fails for a reason other than space. `exhausted` returns
     /// the kind of space that an error reports as exhausted.
     pub(crate) fn retry<T, E: Error + 'static>(
         &self,
         mut work: impl FnMut() -> Result<T, E>,
-        lacks: impl Fn(&E) -> Option<Exhausted>,
+        exhausted: impl Fn(&E) -> Option<Exhausted>,
     ) -> Result<T, E> {
         let mut waited = false;
         let result = loop {
             match work() {
-                Err(error) => match lacks(&error) {
+                Err(error) => match exhausted(&error) {
                     Some(why) if self.pause(why, &error, waited) => waited = true,
                     _ => break Err(error),
                 },
@@ -110,7 +115,7 @@ impl EnospcRetry {
                 tracing::info!(
                     MESSAGE_ID = events::DISK_RECOVERED,
                     "There is space again: {}",
-                    self.goes_on
+                    self.resumed_text
                 );
             }
         }
@@ -118,17 +123,21 @@ impl EnospcRetry {
     }
 
     /// Waits a moment; false if this thread is not to wait.
-    fn pause(&self, why: Exhausted, error: &(dyn Error + 'static), again: bool) -> bool {
+    fn pause(&self, why: Exhausted, error: &(dyn Error + 'static), has_waited: bool) -> bool {
         let mut state = self.state.lock();
         let waits = |threads: &Vec<ThreadId>| threads.contains(&std::thread::current().id());
-        if state.over || !state.threads.as_ref().is_none_or(waits) {
+        if state.ended || !state.threads.as_ref().is_none_or(waits) {
             return false;
         }
         // Another thread that waited and then succeeded may have cleared the reason.
-        if !again || state.reason.is_none() {
+        if !has_waited || state.reason.is_none() {
             let reason = format!("{why}; {}: {}", why.cure(), Chain(error));
-            if !again {
-                tracing::error!(MESSAGE_ID = events::DISK_FULL, "{}: {reason}", self.stops);
+            if !has_waited {
+                tracing::error!(
+                    MESSAGE_ID = events::DISK_FULL,
+                    "{}: {reason}",
+                    self.stalled_text
+                );
             }
             state.reason = Some(reason);
         }

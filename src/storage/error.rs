@@ -80,8 +80,8 @@ pub enum StorageError {
     },
     /// Another program has removed or replaced the file that is in use.
     #[error(
-        "{} is not the file any more that this node uses: another program has removed or replaced it. \
-         Stop whatever does that, put the data back if this was a mistake, and start again",
+        "another program has removed or replaced {} while this node used it. \
+         Stop that program, put the data back if this was a mistake, and start again",
         .0.display()
     )]
     Replaced(PathBuf),
@@ -117,7 +117,7 @@ pub enum StorageError {
     /// A snapshot that holds more than a state machine.
     #[error(
         "the snapshot holds {found}, which no release of Aspen wrote; stop the node that it comes \
-         from, and start it with this release: it names the command that removes it"
+         from, and start it with this release: that node then prints the command that removes this"
     )]
     ForeignSnapshot {
         /// What it holds besides a state machine.
@@ -150,7 +150,7 @@ impl StorageError {
             _ => None,
         };
         let of_io = io.and_then(Exhausted::of);
-        of_io.unwrap_or_else(Exhausted::last_of_sqlite)
+        of_io.unwrap_or_else(Exhausted::last_sqlite_shortage)
     }
 
     /// Whether the only cause is a lack of space: the same operation may succeed later.

@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock};
 
-use super::apply::{Advance, Remembered, Rows, apply};
+use super::apply::{IdempotencyRecords, MetadataChange, Rows, apply};
 use super::digest::Digesting;
 use super::page::{self, Collector};
 use super::{
@@ -38,7 +38,7 @@ type Pairs = BTreeMap<Arc<str>, Arc<str>>;
 struct Data {
     pairs: Pairs,
     /// Idempotent writes, by the index of their entries.
-    remembered: BTreeMap<u64, (Arc<str>, IdempotencyRecord)>,
+    idempotency: BTreeMap<u64, (Arc<str>, IdempotencyRecord)>,
     /// The index of each idempotent write, by the client's key.
     by_key: BTreeMap<Arc<str>, u64>,
 }
@@ -65,7 +65,7 @@ impl Memory {
     /// Begins with the snapshot at `snapshot`, if it is there.
     pub(super) fn open(snapshot: &Path) -> Result<Self, StorageError> {
         let stop = Arc::default();
-        let file = match examined(snapshot) {
+        let file = match open_examined(snapshot) {
             Err(StorageError::File { source, .. }) if source.kind() == ErrorKind::NotFound => None,
             file => Some(file?),
         };
@@ -80,14 +80,6 @@ impl Memory {
             state: RwLock::new(state),
             stop,
         })
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read()
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write()
     }
 }
 
@@ -108,22 +100,22 @@ impl Rows for Data {
     }
 }
 
-impl Remembered for Data {
-    fn recall(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
+impl IdempotencyRecords for Data {
+    fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
         let index = self.by_key.get(key);
-        let found = index.and_then(|index| self.remembered.get_key_value(index));
-        Ok(found.map(of_entry))
+        let found = index.and_then(|index| self.idempotency.get_key_value(index));
+        Ok(found.map(index_and_record))
     }
 
     fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
-        Ok(self.remembered.first_key_value().map(of_entry))
+        Ok(self.idempotency.first_key_value().map(index_and_record))
     }
 
     fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
-        Ok(self.remembered.last_key_value().map(of_entry))
+        Ok(self.idempotency.last_key_value().map(index_and_record))
     }
 
-    fn remember(
+    fn insert_record(
         &mut self,
         index: u64,
         key: &str,
@@ -131,26 +123,26 @@ impl Remembered for Data {
     ) -> Result<(), Self::Error> {
         let key: Arc<str> = key.into();
         self.by_key.insert(Arc::clone(&key), index);
-        self.remembered.insert(index, (key, record));
+        self.idempotency.insert(index, (key, record));
         Ok(())
     }
 
-    fn forget(&mut self, index: u64) -> Result<(), Self::Error> {
-        if let Some((key, _)) = self.remembered.remove(&index) {
+    fn remove_record(&mut self, index: u64) -> Result<(), Self::Error> {
+        if let Some((key, _)) = self.idempotency.remove(&index) {
             self.by_key.remove(&key);
         }
         Ok(())
     }
 }
 
-fn of_entry(
+fn index_and_record(
     (index, (_, record)): (&u64, &(Arc<str>, IdempotencyRecord)),
 ) -> (u64, IdempotencyRecord) {
     (*index, record.clone())
 }
 
 /// Opens the file at `path`, so that it can be recognized later.
-fn examined(path: &Path) -> Result<ExaminedFile, StorageError> {
+fn open_examined(path: &Path) -> Result<ExaminedFile, StorageError> {
     let file = durable::open(path).and_then(ExaminedFile::new);
     file.map_err(|source| StorageError::File {
         path: path.to_owned(),
@@ -168,7 +160,7 @@ fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<State, StorageError> {
     })?;
     source.scan_idempotency(&mut |index, key, record| {
         let record = IdempotencyRecord::decode(record).map_err(|_| StopScan)?;
-        let Ok(()) = data.remember(index, key, record);
+        let Ok(()) = data.insert_record(index, key, record);
         Ok(())
     })?;
     Ok(State {
@@ -183,7 +175,7 @@ impl StateMachine for Memory {
     }
 
     fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
-        let state = self.read();
+        let state = self.state.read();
         page::values(keys, |key| {
             let value = state.data.pairs.get(key);
             Ok(value.map(|value| (**value).to_owned()))
@@ -191,7 +183,7 @@ impl StateMachine for Memory {
     }
 
     fn scan(&self, range: &Range) -> Result<Page, StorageError> {
-        let state = self.read();
+        let state = self.state.read();
         let mut page = Collector::new(range);
         let rows = (Collector::start(range), Bound::Unbounded);
         for (key, value) in state.data.pairs.range::<str, _>(rows) {
@@ -207,12 +199,12 @@ impl StateMachine for Memory {
     }
 
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
-        let mut state = self.write();
-        let Some(advance) = Advance::by(entries, &state.applied) else {
+        let mut state = self.state.write();
+        let Some(metadata_change) = MetadataChange::of(entries, &state.applied) else {
             return Ok(Vec::new());
         };
         let Ok(outcomes) = apply(Arc::make_mut(&mut state.data), entries);
-        advance.note(&mut state.applied);
+        metadata_change.update(&mut state.applied);
         self.applied.write().clone_from(&state.applied);
         Ok(outcomes)
     }
@@ -222,7 +214,7 @@ impl StateMachine for Memory {
     }
 
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
-        let State { data, applied } = self.read().clone();
+        let State { data, applied } = self.state.read().clone();
         let mut metadata = Metadata::default();
         if applied != Applied::default() {
             let last_applied = record::encode_last_applied(applied.last_applied)?;
@@ -246,7 +238,7 @@ impl StateMachine for Memory {
                     return Ok(());
                 }
             }
-            for (index, (key, record)) in &data.remembered {
+            for (index, (key, record)) in &data.idempotency {
                 if sender.idempotent(*index, key, &record.encode()?).is_err() {
                     break;
                 }
@@ -259,17 +251,17 @@ impl StateMachine for Memory {
     fn digest(
         &self,
         stop: &AtomicBool,
-        viewed: &mut dyn FnMut(),
+        on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
-        let State { data, applied } = self.read().clone();
-        viewed();
+        let State { data, applied } = self.state.read().clone();
+        on_view_taken();
         let mut digesting = Digesting::new([stop, &self.stop]);
         for (key, value) in &data.pairs {
             if digesting.pair(key, value).is_err() {
                 return Err(StorageError::Closed);
             }
         }
-        for (index, (key, record)) in &data.remembered {
+        for (index, (key, record)) in &data.idempotency {
             let record = record.encode()?;
             if digesting.idempotent(*index, key, &record).is_err() {
                 return Err(StorageError::Closed);
@@ -281,7 +273,7 @@ impl StateMachine for Memory {
     /// The rename is the commit point: the state in memory is replaced after it.
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         let state = load(from, &self.stop)?;
-        let new = examined(from)?;
+        let new = open_examined(from)?;
         durable::fsync(new.file(), from)?;
         // SQLite would replay leftover companions into the new file.
         for companion in names::sqlite_companions(&self.snapshot) {
@@ -290,7 +282,7 @@ impl StateMachine for Memory {
         let mut file = self.file.lock();
         match &*file {
             Some(old) if durable::exists(&self.snapshot) => {
-                if !old.give_way(&self.snapshot, from)? {
+                if !old.replace_and_unlink(&self.snapshot, from)? {
                     return Err(StorageError::Replaced(self.snapshot.clone()));
                 }
             }
@@ -299,7 +291,7 @@ impl StateMachine for Memory {
         *file = Some(new);
         durable::fsync_parent(&self.snapshot)?;
         let applied = state.applied.clone();
-        let old = std::mem::replace(&mut *self.write(), state);
+        let old = std::mem::replace(&mut *self.state.write(), state);
         self.applied.write().clone_from(&applied);
         // Dropped outside the lock: the old state may hold millions of pairs.
         drop(old);

@@ -192,15 +192,15 @@ pub trait StateMachine: Send + Sync {
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError>;
 
     /// Computes the digests of one consistent view, in bounded memory, and holds that view only as
-    /// long as it takes to read all of it once. Reading and applying continue meanwhile. `viewed`
-    /// is called once the view is taken: entries that are applied afterwards are not in the view.
+    /// long as it takes to read all of it once. Reading and applying continue meanwhile.
+    /// `on_view_taken` is called once the view is fixed: it lacks the entries that are applied later.
     ///
     /// # Errors
     /// When the file cannot be read; [`StorageError::Closed`] once `stop` is true.
     fn digest(
         &self,
         stop: &AtomicBool,
-        viewed: &mut dyn FnMut(),
+        on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError>;
 
     /// Replaces everything by the copy at `from`, which is consumed: afterwards

@@ -67,13 +67,13 @@ pub(super) fn write(
     copy_rows::stream_rows(scan, 0, &CopyControl::unwatched(stop), |feed| {
         Ok(writer::sqlite::build(to, feed, metadata, stop)?)
     })?;
-    without_log(to)
+    disable_wal(to)
 }
 
 /// Switches a closed database to a rollback journal, so that it can be read where nothing may be
 /// written beside it.
-pub(super) fn without_log(path: &Path) -> Result<(), StorageError> {
-    journal(path, "DELETE").map_err(|source| StorageError::Sqlite {
+pub(super) fn disable_wal(path: &Path) -> Result<(), StorageError> {
+    set_journal_mode(path, "DELETE").map_err(|source| StorageError::Sqlite {
         operation: "finish the snapshot",
         path: path.to_owned(),
         source,
@@ -81,14 +81,14 @@ pub(super) fn without_log(path: &Path) -> Result<(), StorageError> {
 }
 
 /// Sets the journal mode without locks, shared memory or syncs: the file has no other user.
-fn journal(path: &Path, mode: &str) -> rusqlite::Result<()> {
-    let connection = alone(path)?;
+fn set_journal_mode(path: &Path, mode: &str) -> rusqlite::Result<()> {
+    let connection = open_exclusive(path)?;
     connection.pragma_update(None, "journal_mode", mode)?;
     connection.close().map_err(|(_, error)| error)
 }
 
 /// Opens a file that has no other user, and that may be lost in a crash.
-pub(super) fn alone(path: &Path) -> rusqlite::Result<Connection> {
+pub(super) fn open_exclusive(path: &Path) -> rusqlite::Result<Connection> {
     /// A small cache: pages only pass through it.
     const CACHE_KIB: i64 = 1024;
     let connection = sqlite::connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;

@@ -39,7 +39,7 @@ pub static HANDSHAKES_FAILED: Count = Count::new();
 /// When the certificate that clients see expires, in seconds since 1970; 0 if there is no certificate.
 pub static CERTIFICATE_EXPIRY: Count = Count::new();
 /// When the certificate that other nodes see expires, in the same form.
-pub static PEER_CERTIFICATE_ENDS: Count = Count::new();
+pub static PEER_CERTIFICATE_EXPIRY: Count = Count::new();
 
 /// Upper bounds of the buckets, in nanoseconds: from a read in memory to
 /// the longest that a request may take.
@@ -86,7 +86,7 @@ impl Count {
 
     /// Adds one. Dropping the returned guard subtracts one.
     #[must_use]
-    pub fn held(&'static self) -> CountGuard {
+    pub fn inc_guard(&'static self) -> CountGuard {
         self.inc();
         CountGuard(self)
     }
@@ -149,8 +149,8 @@ impl DurationHistogram {
     pub fn observe(&self, time: Duration) {
         // A time above 584 years saturates and does not wrap around.
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let place = BOUNDS.iter().position(|bound| nanoseconds <= *bound);
-        self.counts[place.unwrap_or(BOUNDS.len())].fetch_add(1, Relaxed);
+        let bucket = BOUNDS.iter().position(|bound| nanoseconds <= *bound);
+        self.counts[bucket.unwrap_or(BOUNDS.len())].fetch_add(1, Relaxed);
         self.nanoseconds.fetch_add(nanoseconds, Relaxed);
     }
 
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn what_is_held_is_counted_until_it_is_dropped() {
         static OPEN: Count = Count::new();
-        let (first, second) = (OPEN.held(), OPEN.held());
+        let (first, second) = (OPEN.inc_guard(), OPEN.inc_guard());
         assert_eq!(OPEN.get(), 2);
         drop(first);
         assert_eq!(OPEN.get(), 1);

@@ -24,8 +24,7 @@
 //! an error in a field is written `%path.display()`, and no value, token or
 //! content of a key appears above debug level, in a message or in a field.
 
-/// One event: what it is called here, its `MESSAGE_ID`, and the journal fields
-/// that it carries besides.
+/// One event: its name, its `MESSAGE_ID`, and its other journal fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
     /// The name of the constant in this module.
@@ -101,9 +100,9 @@ events! {
     DATABASE_SHARED = "e01938bcfa8241b09f5cc420601a457d" [ASPEN_PATH];
     /// The data directory is empty, and the configuration says that data was migrated into it.
     DATA_MISSING = "e0730435117842de96f1f3f9f271806c" [ASPEN_DATA_DIR, ASPEN_CONFIG];
-    /// Backups beyond those to keep were removed.
+    /// Old backups were removed, because there were more than the number to keep.
     BACKUPS_REMOVED = "b83987fbf612483fafbf0916835a615e" [ASPEN_DATA_DIR, ASPEN_COUNT];
-    /// Backups beyond those to keep could not be removed.
+    /// Old backups could not be removed.
     BACKUPS_NOT_REMOVED = "1977239cd237466196a08c5b5f949fb5" [ASPEN_DATA_DIR];
     /// The migration is recorded in the configuration file.
     CONFIG_REWRITTEN = "fbd03e7f1f01412dae6348b7f702bd12" [ASPEN_CONFIG];
@@ -115,7 +114,7 @@ events! {
     STATE_MACHINE_LOADED = "53af3064fb284c8f863883b55c6fe9d6" [ASPEN_LAST_APPLIED];
     /// There is data and no Raft log; a new log begins after it.
     RAFT_LOG_MISSING = "1e8136bc3428492786e8b498abea314c" [ASPEN_PATH, ASPEN_LAST_APPLIED];
-    /// The service manager expects a sign of life at intervals, and gets it.
+    /// The watchdog of the service manager is on, and the node notifies it at intervals.
     WATCHDOG_ENABLED = "1a6c7886e3824d50b3a6b4653ad4d796" [ASPEN_INTERVAL_MS];
     /// The node serves.
     NODE_READY = "9eb8feee0a7b48d8ae512242dc0bb760" [ASPEN_STORAGE, ASPEN_HTTP_LISTEN, ASPEN_DURATION_MS];
@@ -123,7 +122,7 @@ events! {
     LEADERSHIP_GAINED = "f86b6cfb52074a08b6369eb0391d7aa6" [ASPEN_LEADER, ASPEN_TERM];
     /// This node is no longer the leader; the leader field is absent if no leader is known.
     LEADERSHIP_LOST = "f93c6b27f5cd4bf7bd272558e6a1b554" [ASPEN_LEADER, ASPEN_TERM];
-    /// A leader that stops could not hand over in time; the others elect one.
+    /// A stopping leader could not transfer leadership in time; the others elect a new leader.
     LEADERSHIP_NOT_HANDED_OVER = "2fc67c89d9114f0a9a4216a60521c874" [ASPEN_TERM];
     /// Another node leads.
     LEADER_CHANGED = "41598a18c3d94d1681a6fcf268550a5a" [ASPEN_LEADER, ASPEN_TERM];
@@ -133,7 +132,7 @@ events! {
     MAJORITY_LOST = "94de8d27d9214a6494802b681c844cbd" [ASPEN_TERM];
     /// This node has a majority again, and still leads.
     MAJORITY_REGAINED = "a7ce9756d7c64dae91d4cf5a09f327c8" [ASPEN_TERM];
-    /// A member has come to the cluster.
+    /// A member was added to the cluster.
     MEMBER_ADDED = "6ed13e0749a84e4086d8ce0242d24316" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS, ASPEN_VOTER];
     /// A member votes now, votes no more, or has another address.
     MEMBER_CHANGED = "c96913fa8d2b418b99f04dc7e6f88abe" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS, ASPEN_VOTER];
@@ -159,9 +158,9 @@ events! {
     PEER_MISUNDERSTOOD = "49af2173851a49268cf139d75f614568" [ASPEN_MEMBER];
     /// The address for other nodes cannot be listened on.
     PEER_LISTENER_FAILED = "8451a43e765443d28ec71f99069b4fa5" [ASPEN_PEER_ADDRESS];
-    /// Another node has got the whole state, because the log does not reach back far enough for it.
+    /// A snapshot was sent to another node, because the log no longer has the entries that it needs.
     SNAPSHOT_SENT = "b44f4aa190764dfb986197fcca56bf47" [ASPEN_MEMBER, ASPEN_BYTES, ASPEN_DURATION_MS];
-    /// This node has got the whole state from its leader.
+    /// This node has installed a snapshot from its leader.
     SNAPSHOT_INSTALLED = "32944e9a77aa4f49ab6b5c2e9c6c908f" [ASPEN_MEMBER, ASPEN_BYTES, ASPEN_DURATION_MS];
     /// A snapshot could not be sent or received.
     SNAPSHOT_FAILED = "c53ca6cd691b47a48bb0097d29209b08" [ASPEN_MEMBER];
@@ -201,7 +200,7 @@ events! {
     CERTIFICATE_KEPT = "6dcbb9c0cd4f4927b60281e307d4eeba" [ASPEN_CERTIFICATE];
     /// The reloadable settings were reloaded; the message names those that need a restart.
     RELOADED = "99249c65a6d649959c5ef097fd54c85b" [ASPEN_CONFIG];
-    /// The configuration was to be reloaded and is wrong.
+    /// A reload failed, because the configuration is invalid.
     NOT_RELOADED = "37107dc11bf84280a9af98e5019689a4" [ASPEN_CONFIG];
     /// A thread panicked: a bug.
     PANICKED = "2e99d02aa3c0428a8a62cd49301fa734" [];

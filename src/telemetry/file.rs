@@ -27,7 +27,7 @@ pub(super) struct TextLogFile {
 struct State {
     /// Absent until it could be opened for the first time.
     file: Option<File>,
-    /// Lines that could not be written since the last that could.
+    /// Lines that were lost since the last successful write.
     lost: u64,
     /// Whether the file ends in the middle of a line.
     torn: bool,
@@ -42,14 +42,14 @@ impl TextLogFile {
         }
     }
 
-    /// Where it is.
+    /// The configured path.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Opens the file under its name, as at first and after rotation; the file
-    /// that was open before stays in use if that fails. One that is created gets [`MODE`]
-    /// whatever the umask is; one that exists keeps the mode its owner gave it.
+    /// Opens the file by name, at the start and after rotation. If that fails, the previous file
+    /// stays in use. A new file gets [`MODE`] regardless of the umask; an existing file keeps its
+    /// mode.
     pub(super) fn reopen(&self) -> io::Result<()> {
         let file = durable::open_log(&self.path, MODE)?;
         let mut state = self.state.lock();
@@ -94,7 +94,7 @@ impl TextLogFile {
                 target: "aspen::telemetry",
                 MESSAGE_ID = events::LOG_FILE_UNAVAILABLE,
                 ASPEN_LOG_FILE = %self.path.display(),
-                "Cannot write to the log file {}: {error}; lines are missing from it until this is cured",
+                "Cannot write to the log file {}: {error}; lines are missing from it until the problem is fixed",
                 self.path.display(),
             );
         }

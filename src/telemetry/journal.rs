@@ -30,18 +30,19 @@ pub(super) fn is_stderr() -> bool {
     let Ok(stderr) = nix::sys::stat::fstat(io::stderr()) else {
         return false;
     };
-    std::env::var("JOURNAL_STREAM").is_ok_and(|stream| names(&stream, stderr.st_dev, stderr.st_ino))
+    std::env::var("JOURNAL_STREAM")
+        .is_ok_and(|stream| is_same_file(&stream, stderr.st_dev, stderr.st_ino))
 }
 
 /// Whether `stream`, `DEVICE:INODE` in decimal, names this file.
-fn names(stream: &str, device: u64, inode: u64) -> bool {
+fn is_same_file(stream: &str, device: u64, inode: u64) -> bool {
     stream
         .split_once(':')
         .is_some_and(|(d, i)| d.parse() == Ok(device) && i.parse() == Ok(inode))
 }
 
 /// Checks that the journal listens on its socket, even if its queue is full.
-pub(super) fn find() -> io::Result<()> {
+pub(super) fn check_socket() -> io::Result<()> {
     UnixDatagram::unbound()?.connect(SOCKET)
 }
 
@@ -55,13 +56,13 @@ fn may_listen() -> bool {
 }
 
 /// A separate subscriber without a dispatcher: a dispatcher would affect which events are logged.
-type Entries = Layered<tracing_journald::Layer, Registry>;
+type JournalSubscriber = Layered<tracing_journald::Layer, Registry>;
 
 /// Connects to the journal. Blocks while the journal's queue is full, as sending an entry does.
 ///
 /// Field names get no prefix: `MESSAGE_ID` works only under its own name, and `ASPEN_` is prefix
 /// enough. `SYSLOG_IDENTIFIER` is the name of the program.
-fn connect() -> io::Result<Entries> {
+fn connect() -> io::Result<JournalSubscriber> {
     let layer = tracing_journald::layer()?;
     let layer = layer
         .with_field_prefix(None)
@@ -75,27 +76,28 @@ fn connect() -> io::Result<Entries> {
     Ok(tracing_subscriber::registry().with(layer))
 }
 
-/// Has the thread of `queue` send each event to the journal. Spans are left out: Aspen has none.
-pub(super) struct ToJournal {
+/// Passes each event to the thread of `queue`, which sends it to the journal. Spans are left out:
+/// Aspen has none.
+pub(super) struct JournalLayer {
     queue: Queue,
-    entries: Arc<OnceLock<Entries>>,
+    subscriber: Arc<OnceLock<JournalSubscriber>>,
 }
 
-impl ToJournal {
-    pub(super) fn by(queue: Queue) -> Self {
-        let entries = Arc::default();
-        Self { queue, entries }
+impl JournalLayer {
+    pub(super) fn new(queue: Queue) -> Self {
+        let subscriber = Arc::default();
+        Self { queue, subscriber }
     }
 }
 
-impl<S: Subscriber> Layer<S> for ToJournal {
+impl<S: Subscriber> Layer<S> for JournalLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (kept, entries) = (CapturedEvent::of(event), Arc::clone(&self.entries));
-        self.queue.push_work(kept.bytes(), move || {
-            match connect_once(&entries) {
+        let (captured, subscriber) = (CapturedEvent::of(event), Arc::clone(&self.subscriber));
+        self.queue.push_work(captured.bytes(), move || {
+            match connect_once(&subscriber) {
                 // `tracing-journald` does not report that the journal is not listening.
-                Some(entries) if may_listen() => {
-                    kept.emit_to(entries);
+                Some(subscriber) if may_listen() => {
+                    captured.emit_to(subscriber);
                     true
                 }
                 _ => false,
@@ -105,27 +107,27 @@ impl<S: Subscriber> Layer<S> for ToJournal {
 }
 
 /// Connects on first use. If the journal is restarting, the next entry tries again.
-fn connect_once(entries: &OnceLock<Entries>) -> Option<&Entries> {
-    if entries.get().is_none() {
-        let _ = entries.set(connect().ok()?);
+fn connect_once(subscriber: &OnceLock<JournalSubscriber>) -> Option<&JournalSubscriber> {
+    if subscriber.get().is_none() {
+        let _ = subscriber.set(connect().ok()?);
     }
-    entries.get()
+    subscriber.get()
 }
 
-/// An event as it was when it happened.
+/// A copy of an event that another thread can emit later.
 struct CapturedEvent {
-    about: &'static Metadata<'static>,
+    metadata: &'static Metadata<'static>,
     values: Vec<(Field, String)>,
 }
 
 impl CapturedEvent {
     fn of(event: &Event<'_>) -> Self {
-        let mut kept = Self {
-            about: event.metadata(),
+        let mut captured = Self {
+            metadata: event.metadata(),
             values: Vec::with_capacity(8),
         };
-        event.record(&mut kept);
-        kept
+        event.record(&mut captured);
+        captured
     }
 
     /// The approximate size in memory.
@@ -139,11 +141,11 @@ impl CapturedEvent {
             return;
         };
         let mut values: [(&Field, Option<&dyn Value>); MAX_FIELDS] = [(first, None); MAX_FIELDS];
-        for (place, (field, value)) in values.iter_mut().zip(&self.values) {
-            *place = (field, Some(value as &dyn Value));
+        for (slot, (field, value)) in values.iter_mut().zip(&self.values) {
+            *slot = (field, Some(value as &dyn Value));
         }
-        let values = self.about.fields().value_set(&values);
-        subscriber.event(&Event::new(self.about, &values));
+        let values = self.metadata.fields().value_set(&values);
+        subscriber.event(&Event::new(self.metadata, &values));
     }
 }
 
@@ -166,11 +168,11 @@ mod tests {
 
     #[test]
     fn the_journal_stream_is_compared_by_device_and_inode() {
-        assert!(names("8:34567", 8, 34567));
-        assert!(!names("9:34567", 8, 34567));
-        assert!(!names("8:34568", 8, 34567));
+        assert!(is_same_file("8:34567", 8, 34567));
+        assert!(!is_same_file("9:34567", 8, 34567));
+        assert!(!is_same_file("8:34568", 8, 34567));
         for nonsense in ["", "8", "8:", ":34567", "8:34567:1", "x:y"] {
-            assert!(!names(nonsense, 8, 34567), "{nonsense:?}");
+            assert!(!is_same_file(nonsense, 8, 34567), "{nonsense:?}");
         }
     }
 
@@ -179,10 +181,10 @@ mod tests {
 
     impl<S: Subscriber> Layer<S> for Received {
         fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-            let kept = CapturedEvent::of(event);
-            let fields = kept.values.iter();
+            let captured = CapturedEvent::of(event);
+            let fields = captured.values.iter();
             let fields: String = fields.map(|(f, value)| format!("{f}={value} ")).collect();
-            let (level, target) = (kept.about.level(), kept.about.target());
+            let (level, target) = (captured.metadata.level(), captured.metadata.target());
             self.0
                 .lock()
                 .unwrap()

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The maximum number of lines about one subject in one interval of a [`ReasonLimit`].
-pub(crate) const FEW: usize = 8;
+pub(crate) const MAX_LINES_PER_SUBJECT: usize = 8;
 
 /// The maximum number of remembered subjects: unknown hosts can connect from any address.
 pub(crate) const MAX_SUBJECTS: usize = 256;
@@ -19,7 +19,7 @@ pub(crate) const MAX_SUBJECTS: usize = 256;
 pub(crate) struct RateLimit {
     interval: Duration,
     last: Option<Instant>,
-    held_back: u64,
+    suppressed: u64,
 }
 
 impl RateLimit {
@@ -27,18 +27,18 @@ impl RateLimit {
         Self {
             interval,
             last: None,
-            held_back: 0,
+            suppressed: 0,
         }
     }
 
-    /// Whether the next line may be logged now. If so, returns how many were held back before it.
+    /// Whether the next line may be logged now. If so, returns how many were suppressed before it.
     pub(crate) fn allow(&mut self) -> Option<u64> {
         if self.last.is_some_and(|at| at.elapsed() < self.interval) {
-            self.held_back += 1;
+            self.suppressed += 1;
             return None;
         }
         self.last = Some(Instant::now());
-        Some(std::mem::take(&mut self.held_back))
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
@@ -49,15 +49,15 @@ pub(crate) enum Line {
     New,
     /// The same was logged before.
     Known,
-    /// The line is new, but [`FEW`] other new lines about the same subject were already logged.
+    /// The line is new, but the limit of lines for its subject, or the limit of subjects, is reached.
     TooMany,
 }
 
-/// Allows [`FEW`] lines about each subject in one interval, and no line twice. A subject may cause any
-/// number of messages, and may control a part of the reason's text.
+/// Allows [`MAX_LINES_PER_SUBJECT`] lines about each subject in one interval, and no line twice. A
+/// subject may cause any number of messages, and may control a part of the reason's text.
 #[derive(Debug)]
 pub(crate) struct ReasonLimit {
-    time: Duration,
+    interval: Duration,
     subjects: BTreeMap<String, Logged>,
 }
 
@@ -70,42 +70,43 @@ struct Logged {
 }
 
 impl ReasonLimit {
-    pub(crate) const fn new(time: Duration) -> Self {
+    pub(crate) const fn new(interval: Duration) -> Self {
         Self {
-            time,
+            interval,
             subjects: BTreeMap::new(),
         }
     }
 
     /// Decides whether to log a line with this reason. [`Line::New`] counts as logged.
     pub(crate) fn check(&mut self, subject: &str, why: &str) -> Line {
-        let time = self.time;
-        self.subjects.retain(|_, one| one.began.elapsed() < time);
+        let interval = self.interval;
+        self.subjects
+            .retain(|_, logged| logged.began.elapsed() < interval);
         if self.subjects.len() >= MAX_SUBJECTS && !self.subjects.contains_key(subject) {
             return Line::TooMany;
         }
-        let one = self.subjects.entry(subject.to_owned());
-        let one = one.or_insert_with(|| Logged {
+        let logged = self.subjects.entry(subject.to_owned());
+        let logged = logged.or_insert_with(|| Logged {
             began: Instant::now(),
             lines: 0,
             reasons: BTreeSet::new(),
         });
         let reason = without_digits(why);
-        if one.reasons.contains(&reason) {
+        if logged.reasons.contains(&reason) {
             return Line::Known;
         }
-        if one.lines >= FEW {
+        if logged.lines >= MAX_LINES_PER_SUBJECT {
             return Line::TooMany;
         }
-        one.lines += 1;
-        one.reasons.insert(reason);
+        logged.lines += 1;
+        logged.reasons.insert(reason);
         Line::New
     }
 
     /// Forgets the reasons that were logged about `subject`, so that they count as new again.
     pub(crate) fn forget(&mut self, subject: &str) {
-        if let Some(one) = self.subjects.get_mut(subject) {
-            one.reasons.clear();
+        if let Some(logged) = self.subjects.get_mut(subject) {
+            logged.reasons.clear();
         }
     }
 }
@@ -138,7 +139,7 @@ mod tests {
         assert_eq!(limit.check("b", "at 18"), Line::New);
         limit.forget("a");
         assert_eq!(limit.check("a", "at 19"), Line::New);
-        for n in 2..FEW {
+        for n in 2..MAX_LINES_PER_SUBJECT {
             assert_eq!(limit.check("a", &"x".repeat(n)), Line::New);
         }
         assert_eq!(limit.check("a", "another"), Line::TooMany);

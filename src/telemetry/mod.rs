@@ -151,8 +151,10 @@ impl Handle {
             // The receiver is gone if the disk took too long.
             let _ = done.send(opening.reopen());
         });
-        let hangs = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "its disk hangs"));
-        let opened = opened.recv_timeout(OUTPUT_TIMEOUT).unwrap_or_else(hangs);
+        let timed_out = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "its disk hangs"));
+        let opened = opened
+            .recv_timeout(OUTPUT_TIMEOUT)
+            .unwrap_or_else(timed_out);
         opened.map_err(|source| TelemetryError::File {
             path: file.path().to_owned(),
             source,
@@ -230,7 +232,8 @@ pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
 /// When the filter is invalid, the process has a log already, or the system cannot start a thread.
 pub fn init(options: &LogOptions<'_>) -> Result<Handle, TelemetryError> {
     let filter = log_filter::parse(options.filter)?;
-    let (main, unreachable) = main_output(options.format, journal::is_stderr, journal::find);
+    let (main, unreachable) =
+        main_output(options.format, journal::is_stderr, journal::check_socket);
     let (main, main_queue) = start(main)?;
     let (subscriber, handle) = assemble(filter, main, options.file)?;
     let opened = handle.reopen_file();
@@ -289,9 +292,9 @@ fn assemble(
     let (filter, filter_handle) = reload::Layer::new(filter);
     let file = file.map(|path| {
         let file = Arc::new(TextLogFile::new(path));
-        let written = Arc::clone(&file);
+        let writer = Arc::clone(&file);
         let queue = Queue::start("the log file", "log-file", move |line| {
-            written.write(line);
+            writer.write(line);
             // The file counts and reports its lost lines itself.
             true
         })?;
@@ -303,7 +306,9 @@ fn assemble(
     };
     let file = handle.file.clone();
     let file = file.map(|(_, queue)| text_output(move || queue.clone(), false));
-    let outputs = [main, recent::Remember.boxed()].into_iter().chain(file);
+    let outputs = [main, recent::RecentEventsLayer.boxed()]
+        .into_iter()
+        .chain(file);
     let outputs: Vec<Output> = outputs.collect();
     let subscriber = tracing_subscriber::registry().with(filter).with(outputs);
     Ok((subscriber, handle))
@@ -311,7 +316,7 @@ fn assemble(
 
 /// The main output of the log, and its format.
 #[derive(Debug)]
-enum Main {
+enum MainOutput {
     Journal,
     Text,
     Json,
@@ -321,22 +326,22 @@ enum Main {
 fn main_output(
     format: LogFormat,
     stderr_is_journal: impl FnOnce() -> bool,
-    find: impl FnOnce() -> io::Result<()>,
-) -> (Main, Option<io::Error>) {
+    check_journal: impl FnOnce() -> io::Result<()>,
+) -> (MainOutput, Option<io::Error>) {
     let wants_journal = match format {
-        LogFormat::Json => return (Main::Json, None),
+        LogFormat::Json => return (MainOutput::Json, None),
         LogFormat::Text => false,
         LogFormat::Journald => true,
         LogFormat::Auto => stderr_is_journal(),
     };
-    match wants_journal.then(find) {
-        Some(Ok(())) => (Main::Journal, None),
-        refused => (Main::Text, refused.and_then(Result::err)),
+    match wants_journal.then(check_journal) {
+        Some(Ok(())) => (MainOutput::Journal, None),
+        refused => (MainOutput::Text, refused.and_then(Result::err)),
     }
 }
 
 /// Starts the thread of the main output.
-fn start(main: Main) -> Result<(Output, Queue), NoThread> {
+fn start(main: MainOutput) -> Result<(Output, Queue), NoThread> {
     let to_stderr = || {
         // A reader that has gone is no reason to stop.
         Queue::start("standard error", "log", |line| {
@@ -344,18 +349,18 @@ fn start(main: Main) -> Result<(Output, Queue), NoThread> {
         })
     };
     Ok(match main {
-        Main::Journal => {
-            // Only `ToJournal` writes there.
+        MainOutput::Journal => {
+            // Only `JournalLayer` writes there.
             let queue = Queue::start("the journal", "log", |_| true)?;
-            (journal::ToJournal::by(queue.clone()).boxed(), queue)
+            (journal::JournalLayer::new(queue.clone()).boxed(), queue)
         }
-        Main::Text => {
+        MainOutput::Text => {
             let queue = to_stderr()?;
             let writer = queue.clone();
             let output = text_output(move || writer.clone(), stderr_has_colours());
             (output, queue)
         }
-        Main::Json => {
+        MainOutput::Json => {
             let queue = to_stderr()?;
             let writer = queue.clone();
             (json_output(move || writer.clone()), queue)

@@ -31,7 +31,7 @@ struct Inner {
     output: &'static str,
     state: Mutex<State>,
     /// Signals that the queue has an item.
-    more: Condvar,
+    not_empty: Condvar,
     /// Signals that the queue is empty and the thread is idle.
     idle: Condvar,
 }
@@ -44,7 +44,7 @@ struct State {
     /// Lines that were lost since the last message about that.
     lost: u64,
     /// The output has refused the last line that it got.
-    refuses: bool,
+    last_write_failed: bool,
     is_busy: bool,
     /// A [`flush`](Queue::flush) has timed out on the line that is being written.
     is_stuck: bool,
@@ -59,8 +59,8 @@ struct Item {
 /// Work for the thread. Writing a line returns whether the output has accepted the line.
 enum Work {
     Write(Vec<u8>),
-    WriteBy(Box<dyn FnOnce() -> bool + Send>),
-    Do(Box<dyn FnOnce() + Send>),
+    WriteWith(Box<dyn FnOnce() -> bool + Send>),
+    Run(Box<dyn FnOnce() + Send>),
 }
 
 impl std::fmt::Debug for Item {
@@ -85,16 +85,16 @@ impl Queue {
         let inner = Arc::new(Inner {
             output,
             state: Mutex::default(),
-            more: Condvar::new(),
+            not_empty: Condvar::new(),
             idle: Condvar::new(),
         });
-        let lines = Arc::clone(&inner);
+        let queue = Arc::clone(&inner);
         threads::start(name, move || {
             loop {
-                match lines.next() {
-                    Work::Write(line) => lines.note(write(&line)),
-                    Work::WriteBy(work) => lines.note(work()),
-                    Work::Do(work) => work(),
+                match queue.next() {
+                    Work::Write(line) => queue.record_result(write(&line)),
+                    Work::WriteWith(work) => queue.record_result(work()),
+                    Work::Run(work) => work(),
                 }
             }
         })?;
@@ -109,23 +109,23 @@ impl Queue {
     /// Queues `work`, which writes a line of `bytes` bytes. The thread calls `work` after all earlier
     /// items. `work` returns whether the output has accepted the line.
     pub(super) fn push_work(&self, bytes: usize, work: impl FnOnce() -> bool + Send + 'static) {
-        self.add(Some(bytes), Work::WriteBy(Box::new(work)));
+        self.add(Some(bytes), Work::WriteWith(Box::new(work)));
     }
 
     /// Queues a task. The thread runs the task after all earlier items. A task is never dropped.
     pub(super) fn run(&self, task: impl FnOnce() + Send + 'static) {
-        self.add(None, Work::Do(Box::new(task)));
+        self.add(None, Work::Run(Box::new(task)));
     }
 
     fn add(&self, bytes: Option<usize>, work: Work) {
         let mut state = self.0.state.lock();
         state.bytes += bytes.unwrap_or(0);
         state.waiting.push_back(Item { bytes, work });
-        while state.bytes > MAX_BYTES && state.lose_oldest() {
+        while state.bytes > MAX_BYTES && state.drop_oldest_line() {
             counters::LOG_LINES_LOST.inc();
         }
         drop(state);
-        self.0.more.notify_one();
+        self.0.not_empty.notify_one();
     }
 
     /// Like [`flush`](Self::flush), but returns at once if an earlier flush has timed out and the
@@ -164,7 +164,7 @@ impl io::Write for Queue {
 
 impl State {
     /// Returns false if the queue holds no line.
-    fn lose_oldest(&mut self) -> bool {
+    fn drop_oldest_line(&mut self) -> bool {
         let oldest = self.waiting.iter().position(|item| item.bytes.is_some());
         let Some(lost) = oldest.and_then(|at| self.waiting.remove(at)) else {
             return false;
@@ -188,7 +188,7 @@ impl Inner {
             }
             // If the output refuses lines, a warning about lost lines would be lost too, and cause
             // another warning.
-            if state.lost > 0 && !state.refuses {
+            if state.lost > 0 && !state.last_write_failed {
                 let lost = std::mem::take(&mut state.lost);
                 // The thread is still busy: the warning adds a line to the queue.
                 drop(state);
@@ -198,14 +198,14 @@ impl Inner {
             }
             state.is_busy = false;
             self.idle.notify_all();
-            self.more.wait(&mut state);
+            self.not_empty.wait(&mut state);
         }
     }
 
     /// Notes whether the output has accepted a line.
-    fn note(&self, accepted: bool) {
+    fn record_result(&self, accepted: bool) {
         let mut state = self.state.lock();
-        state.refuses = !accepted;
+        state.last_write_failed = !accepted;
         if !accepted {
             state.lost += 1;
             counters::LOG_LINES_LOST.inc();

@@ -34,14 +34,14 @@ pub fn recent() -> Vec<RecentEvent> {
 
 /// Remembers events that have a `MESSAGE_ID`, except checkpoints: a node that takes writes logs one
 /// every ten seconds, and they would soon be all that is remembered.
-pub(super) struct Remember;
+pub(super) struct RecentEventsLayer;
 
-impl<S: Subscriber> Layer<S> for Remember {
+impl<S: Subscriber> Layer<S> for RecentEventsLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let metadata = event.metadata();
-        let mut is_news = IsNews(false);
-        event.record(&mut is_news);
-        if !is_news.0 {
+        let mut should_keep = ShouldKeep(false);
+        event.record(&mut should_keep);
+        if !should_keep.0 {
             return;
         }
         let remembered = RecentEvent {
@@ -56,9 +56,9 @@ impl<S: Subscriber> Layer<S> for Remember {
 }
 
 /// Finds out whether an event is worth remembering.
-struct IsNews(bool);
+struct ShouldKeep(bool);
 
-impl Visit for IsNews {
+impl Visit for ShouldKeep {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.0 |= field.name() == "MESSAGE_ID" && value != events::WAL_CHECKPOINT;
     }

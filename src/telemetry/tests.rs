@@ -157,7 +157,7 @@ fn a_journal_that_cannot_be_reached_is_reported_and_replaced() {
 fn a_journal_that_can_be_reached_is_the_only_main_output() {
     let (main, error) = main_output(LogFormat::Auto, || true, || Ok(()));
     assert!(error.is_none());
-    assert!(matches!(main, Main::Journal));
+    assert!(matches!(main, MainOutput::Journal));
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn a_log_file_on_a_full_disk_costs_one_warning() {
         [
             " INFO aspen: Going on",
             " INFO aspen::raft: Storage backend initialized: sqlite",
-            " WARN aspen::telemetry: Cannot write to the log file /dev/full: No space left on device (os error 28); lines are missing from it until this is cured",
+            " WARN aspen::telemetry: Cannot write to the log file /dev/full: No space left on device (os error 28); lines are missing from it until the problem is fixed",
         ]
     );
 }

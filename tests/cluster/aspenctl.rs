@@ -153,7 +153,7 @@ fn a_backup_is_verified_and_begins_a_new_cluster_that_others_join() {
     for id in 1..=3 {
         cluster.kill(id);
     }
-    assert!(printed(&offline(&["verify", backup]), 0).contains("the file is whole"));
+    assert!(printed(&offline(&["verify", backup]), 0).contains("the file is intact"));
 
     // Under the name of the state machine it is no backup, but a lie to the Raft log beside it.
     let data = cluster.data(2);
@@ -367,7 +367,7 @@ fn followers_are_restarted_first_and_the_leader_last_and_no_write_is_lost() {
     let told = text(&output);
     assert!(output.status.success(), "{told}");
     assert_eq!(order.len(), 3, "{told}");
-    assert!(told.contains("All are restarted"), "{told}");
+    assert!(told.contains("All nodes are restarted"), "{told}");
     assert_handed_over(&told, "leadership handed over");
     for writer in &mut writers {
         assert!(writer.acknowledged > 0);
@@ -414,7 +414,7 @@ fn a_cluster_is_migrated_one_by_one_after_dry_runs_and_compared_after_each_while
     let (_, dry) = restarted(&mut cluster, &asked, None, |cluster| migrate(cluster, dry));
     let told = printed(&dry, 0);
     assert_eq!(told.matches("dry run over").count(), 3, "{told}");
-    assert!(told.contains("All could be migrated"), "{told}");
+    assert!(told.contains("All nodes can be migrated"), "{told}");
     assert!(!asked.exists());
 
     // A restart that changes no configuration migrates nothing: that is a doubt.
@@ -432,7 +432,11 @@ fn a_cluster_is_migrated_one_by_one_after_dry_runs_and_compared_after_each_while
     });
     let told = printed(&output, 0);
     assert_eq!(order.len(), 3, "{told}");
-    assert_eq!(told.matches("all hold the same").count(), 4, "{told}");
+    assert_eq!(
+        told.matches("all nodes hold the same data").count(),
+        4,
+        "{told}"
+    );
     for id in 1..=3 {
         assert_eq!(cluster.status(id)["storage"]["backend"], "sqlite");
         assert_eq!(cluster.status(id)["migration"]["from"], "redb");
@@ -442,7 +446,7 @@ fn a_cluster_is_migrated_one_by_one_after_dry_runs_and_compared_after_each_while
         writer.check(cluster.address(1));
     }
     let (_, again) = restarted(&mut cluster, &asked, None, run);
-    assert!(printed(&again, 0).contains("All serve from SQLite already"));
+    assert!(printed(&again, 0).contains("All nodes serve from SQLite already"));
 }
 
 #[test]

@@ -119,5 +119,5 @@ fn a_node_that_answers_for_two_members_is_not_compared_with_itself() {
     ]);
     let run = crate::common::finished(&digest.output().unwrap());
     assert_ne!(run.code, 0, "{}", run.out);
-    assert!(run.err.contains("no load balancer"), "{}", run.err);
+    assert!(run.err.contains("not a load balancer"), "{}", run.err);
 }

@@ -71,18 +71,18 @@ fn a_member_that_is_gone_is_told_and_then_that_there_is_no_majority() {
     in_log(
         &cluster,
         leader,
-        "leads nobody: it has heard of no majority for",
+        "leads nobody: it has not heard from a majority for",
         0,
     );
     is_ready(address, false);
-    let told = "This node was elected and leads nobody: it reaches no majority.";
+    let told = "This node was elected, but it reaches no majority.";
     let none_serves = "Writes and linearizable reads are not served: ";
     on_page(address, &[told, none_serves, "not ready"]);
 }
 
 #[test]
 fn a_leader_that_has_a_majority_again_says_so() {
-    const LOST: &str = "leads nobody: it has heard of no majority for";
+    const LOST: &str = "leads nobody: it has not heard from a majority for";
     const AGAIN: &str = "has a majority again and leads in term";
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let away = cluster.others(cluster.leader())[0];
@@ -128,9 +128,9 @@ fn a_disk_that_hangs_is_told_and_that_it_answers_again() {
     };
     let health = until(|| get(address, "/health"), |answer| says(&answer.json()));
     assert_eq!(health.status, 503, "{health:?}");
-    let waits = "waits, and another node leads if one can: the disk does not answer";
+    let waits = "are blocked, and another node leads if one can: the disk does not answer";
     in_log(&cluster, 1, waits, 0);
-    let notice = format!("What is written here waits: {told}");
+    let notice = format!("Writes on this node wait: {told}");
     on_page(address, &[&notice, "degraded", "not ready"]);
     drop(frozen);
     let waited = waiting.join().unwrap().status;

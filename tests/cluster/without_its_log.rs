@@ -27,7 +27,7 @@ fn a_state_machine_without_its_log_joins_no_cluster_and_begins_one_by_the_printe
     let ended = new.launch(1, &new.members()).start().end().with(65);
     let last = ended.said.last().unwrap();
     assert!(last.contains("Raft log"), "{last}");
-    let (_, command) = ended.log.split_once("with what is here: ").unwrap();
+    let (_, command) = ended.log.split_once("with this data: ").unwrap();
 
     let programs = Path::new(env!("CARGO_BIN_EXE_aspenctl")).parent().unwrap();
     let path = format!("{}:/usr/bin:/bin", programs.display());

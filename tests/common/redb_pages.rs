@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use aspen::format::Kind;
 use aspen::migration::convert::{Conversion, convert};
-use aspen::migration::history::{Begun, Verified};
+use aspen::migration::history::{RunInfo, Verified};
 use aspen::migration::progress::{Control, Event, Observer, Phase};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -314,9 +314,9 @@ pub(crate) fn migrate(dir: &Path, bytes: &[u8]) -> Result<u64, String> {
         for_legacy: false,
         backup: None,
         verify: Verified::Full,
-        besides: 0,
+        extra_bytes: 0,
         retires: &[],
-        begun: &Begun::now("a test"),
+        run_info: &RunInfo::now("a test"),
     };
     let control = Control {
         observer: &Nobody,

@@ -228,7 +228,8 @@ fn a_source_that_the_system_keeps_without_a_reason_is_not_blamed_on_the_sticky_b
     let options = ["--trace=unlinkat", "--inject=unlinkat:error=EPERM"];
     let run = convert_with_faults(&options, &source, &target);
     assert_eq!(run.code, 78, "{run:?}");
-    let told = "state-machine.redb can be neither renamed nor removed: the system does not let";
+    let told =
+        "state-machine.redb can be neither renamed nor removed: the system denies permission";
     assert!(run.err.contains(told), "{run:?}");
 }
 

@@ -257,7 +257,7 @@ fn a_damaged_entry_is_named_and_nothing_is_changed() {
         (long, "entry 10 of the Raft log"),
         (misplaced, "says that it is entry 99"),
         (gap, "from entry 10 to entry 12"),
-        (foreign, "encoded as no node does it"),
+        (foreign, "has an encoding that no node writes"),
     ] {
         let message = refused(&dir, Backend::Memory);
         assert!(message.contains(said), "{message}");

@@ -25,7 +25,7 @@ fn with_a_limit(launch: Launch) -> Launch {
 /// The last word to the service manager, and the log's if there is one, name the step.
 #[track_caller]
 fn assert_hung_at(step: &str, ended: &Ended) {
-    let told = format!("no progress for 8 s and ends itself, at the step \"{step}\"");
+    let told = format!("no progress for 8 s and aborts at the step \"{step}\"");
     let last = ended.said.last().unwrap();
     assert!(
         last.starts_with("STATUS=Failed: ") && last.contains(&told),

@@ -199,7 +199,7 @@ fn the_log_of_another_life_is_refused() {
         let dir = fixture.unpack();
         let last = writes(&dir, backend, &[]);
         copy(other.join(LOG), dir.join(LOG)).unwrap();
-        let named = ["the two are of different nodes or times"];
+        let named = ["the two come from different nodes or times"];
         assert_eq!(inconsistent(&dir, backend, &named), [last, last]);
     }
 }
@@ -225,7 +225,10 @@ fn the_state_machine_of_another_node_that_was_alone_is_refused() {
         let keys = |first| [&[first][..], &["same"; 70]].concat();
         let (dir, other) = (used(backend, &keys("a")), used(backend, &keys("c")));
         copy(other.join(file), dir.join(file)).unwrap();
-        let named = ["the state machine is of cluster", "aspenctl restore --from"];
+        let named = [
+            "the state machine belongs to cluster",
+            "aspenctl restore --from",
+        ];
         refused(&dir, on(&dir, backend), 65, &named);
     }
 }

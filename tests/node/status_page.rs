@@ -310,7 +310,7 @@ fn a_full_disk_is_told_with_what_to_do_until_there_is_space_again() {
     browser.shows(&["healthy", "ready"]);
     // Less than the node keeps free of such a disk.
     disk.leave(6 << 20);
-    browser.shows(&["degraded", "No write is taken", "df -h"]);
+    browser.shows(&["degraded", "Writes are refused", "df -h"]);
     pictures(&mut browser, "full");
     disk.free_up();
     browser.until("document.getElementById('notices').innerText === ''");

@@ -198,7 +198,7 @@ fn the_age_of_the_last_backup_is_known_after_a_restart() {
     assert_eq!(last_backup(address), kept);
     open(&mut browser, address);
     // The page went by the browser's clock.
-    browser.value("Date.now = () => new Date().getTime() + 3 * 86400e3; look()");
+    browser.value("Date.now = () => new Date().getTime() + 3 * 86400e3; refresh()");
     assert!(!browser.text().contains("3 d 0 h"));
     browser.until(is_told);
     browser.assert_content();

@@ -161,7 +161,7 @@ fn a_reload_without_the_configuration_file_forgets_no_token() {
     assert_eq!(host.ok(status), "401");
     host.ok("mv /etc/aspen/config.toml /root; systemctl reload aspen-node");
     let told = format!("journalctl -q MESSAGE_ID={}", events::NOT_RELOADED);
-    host.wait_until(&format!("{told} | grep -q 'is there no more'"));
+    host.wait_until(&format!("{told} | grep -q 'no longer exists'"));
     assert_eq!(host.ok(status), "401");
     host.ok("mv /root/config.toml /etc/aspen/; systemctl reload aspen-node");
     host.wait_until(&format!(

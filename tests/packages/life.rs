@@ -80,7 +80,7 @@ fn the_nightly_backup_waits_to_be_enabled_and_makes_a_verified_file() {
     host.ok(PUT);
     host.ok("systemctl start aspen-backup");
     let verified = host.ok("aspenctl verify /var/backups/aspen/aspen-*.db");
-    assert!(verified.contains("the file is whole"), "{verified}");
+    assert!(verified.contains("the file is intact"), "{verified}");
     let modes = "stat -c '%a %U' /var/backups/aspen /var/backups/aspen/aspen-*.db";
     assert_eq!(host.ok(modes), "700 aspen\n600 aspen");
 }

@@ -149,6 +149,6 @@ fn three_machines_become_a_cluster_and_are_restarted_one_by_one() {
             until(may_restart, |answer| answer.status == 200);
         }
         let said = typed(&machines[0], block("aspenctl rolling-restart"));
-        assert!(said.ends_with("All are restarted"), "{said}");
+        assert!(said.ends_with("All nodes are restarted"), "{said}");
     });
 }

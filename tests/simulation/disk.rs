@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use aspen::storage::log::{Disk, DiskFile, Hand};
+use aspen::storage::log::{Disk, DiskFile, ManualWriter};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use redb::StorageBackend;
@@ -131,7 +131,7 @@ impl SimulatedDisk {
         self.state().unsynced.clear();
     }
 
-    async fn write_with(self, hand: Hand, power: u64) {
+    async fn write_with(self, writer: ManualWriter, power: u64) {
         loop {
             let pause = {
                 let mut state = self.state();
@@ -142,7 +142,7 @@ impl SimulatedDisk {
             while self.state().hangs {
                 sleep(HANGS).await;
             }
-            let there = hand.write();
+            let there = writer.write();
             let mut state = self.state();
             if state.power != power {
                 return;
@@ -173,7 +173,7 @@ impl Disk for SimulatedDisk {
         })
     }
 
-    fn asked(&self, hand: Hand) {
+    fn on_queued(&self, writer: ManualWriter) {
         let mut state = self.state();
         // A node that is being killed may ask for more outside of its runtime.
         let Ok(runtime) = Handle::try_current() else {
@@ -181,7 +181,7 @@ impl Disk for SimulatedDisk {
         };
         if state.on && !state.writing {
             state.writing = true;
-            runtime.spawn(self.clone().write_with(hand, state.power));
+            runtime.spawn(self.clone().write_with(writer, state.power));
         }
     }
 }

@@ -168,7 +168,7 @@ impl Machine {
                 }
             }
         }
-        node.hand_over().await;
+        node.prepare_to_stop().await;
         self.state().node = None;
         node.stop().await?;
         self.state().done += 1;

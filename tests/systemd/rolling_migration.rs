@@ -157,7 +157,7 @@ fn a_cluster_is_migrated_by_the_script_that_restarts_it_and_no_client_notices() 
         at_work(&mut clients, || {
             let run = script(&restart);
             assert_eq!(run.code, 0, "{run:?}");
-            assert!(run.out.ends_with("All are restarted\n"), "{run:?}");
+            assert!(run.out.ends_with("All nodes are restarted\n"), "{run:?}");
             // None leads that is restarted, whoever was elected meanwhile.
             let leaders = run.out.matches("(leader)\n").count();
             let handed_over = run.out.matches("leadership handed over").count();

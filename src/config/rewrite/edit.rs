@@ -118,7 +118,7 @@ fn parse(text: &str) -> Result<Document<&str>, Failure> {
 enum Form<'a> {
     Absent,
     /// Only tables inside it have headers.
-    Implied(&'a Table),
+    Implicit(&'a Table),
     /// With a header, which ends at the offset.
     Header(&'a Table, usize),
     /// As the prefix of dotted keys.
@@ -132,7 +132,7 @@ impl<'a> Form<'a> {
         match (item, item.and_then(Item::span)) {
             (None, _) => Ok(Self::Absent),
             (Some(Item::Table(table)), _) if table.is_dotted() => Ok(Self::Dotted(table)),
-            (Some(Item::Table(table)), _) if table.is_implicit() => Ok(Self::Implied(table)),
+            (Some(Item::Table(table)), _) if table.is_implicit() => Ok(Self::Implicit(table)),
             (Some(Item::Table(table)), Some(span)) => Ok(Self::Header(table, span.end)),
             (Some(Item::Value(Value::InlineTable(table))), Some(span)) if !table.is_dotted() => {
                 Ok(Self::Inline(table, span.start))
@@ -144,7 +144,7 @@ impl<'a> Form<'a> {
     fn table(&self) -> Option<&'a dyn TableLike> {
         match self {
             Self::Absent => None,
-            Self::Implied(table) | Self::Header(table, _) | Self::Dotted(table) => Some(*table),
+            Self::Implicit(table) | Self::Header(table, _) | Self::Dotted(table) => Some(*table),
             Self::Inline(table, _) => Some(*table),
         }
     }
@@ -156,7 +156,7 @@ struct Edits<'a> {
     line_end: &'static str,
     splices: Vec<(Range<usize>, String)>,
     /// Lines to append to the text.
-    tail: Vec<String>,
+    appended: Vec<String>,
 }
 
 impl<'a> Edits<'a> {
@@ -166,7 +166,7 @@ impl<'a> Edits<'a> {
             text,
             line_end,
             splices: Vec::new(),
-            tail: Vec::new(),
+            appended: Vec::new(),
         }
     }
 
@@ -189,7 +189,7 @@ impl<'a> Edits<'a> {
             return Ok(());
         }
         match form {
-            Form::Absent | Form::Implied(_) => self.begin(header, missing),
+            Form::Absent | Form::Implicit(_) => self.append_table(header, missing),
             Form::Header(_, end) => self.insert_after_line(*end, missing),
             Form::Dotted(table) => self.insert_dotted(*table, &missing)?,
             Form::Inline(table, start) => {
@@ -202,21 +202,22 @@ impl<'a> Edits<'a> {
     }
 
     /// Appends a new table at the end of the file, where it cannot interfere with other lines.
-    fn begin(&mut self, header: &[&str], lines: Vec<String>) {
+    fn append_table(&mut self, header: &[&str], lines: Vec<String>) {
         let text = self.text.trim_start_matches('\u{feff}');
-        let apart = text.is_empty() || text.ends_with("\n\n") || text.ends_with("\n\r\n");
-        if !self.tail.is_empty() || !apart {
-            self.tail.push(String::new());
+        let ends_with_blank_line =
+            text.is_empty() || text.ends_with("\n\n") || text.ends_with("\n\r\n");
+        if !self.appended.is_empty() || !ends_with_blank_line {
+            self.appended.push(String::new());
         }
-        self.tail
+        self.appended
             .extend(header.iter().map(|line| (*line).to_owned()));
-        self.tail.extend(lines);
+        self.appended.extend(lines);
     }
 
     fn insert_after_line(&mut self, offset: usize, lines: Vec<String>) {
-        let end = self.line_after(offset);
+        let end = self.next_line_start(offset);
         if end == self.text.len() {
-            self.tail.extend(lines);
+            self.appended.extend(lines);
         } else {
             let insert: String = lines
                 .iter()
@@ -233,11 +234,11 @@ impl<'a> Edits<'a> {
             .next()
             .and_then(|(name, _)| table.key(name)?.span());
         let key = first.ok_or(Failure::Form { key: CLUSTER })?;
-        let start = self.line_at(key.start);
-        let front = self.text.get(start..key.start).unwrap_or_default();
+        let start = self.line_start(key.start);
+        let prefix = self.text.get(start..key.start).unwrap_or_default();
         let insert = lines
             .iter()
-            .map(|line| format!("{front}{line}{}", self.line_end));
+            .map(|line| format!("{prefix}{line}{}", self.line_end));
         self.splices.push((start..start, insert.collect()));
         Ok(())
     }
@@ -250,24 +251,24 @@ impl<'a> Edits<'a> {
         let key = table.key(LAST_APPLIED).and_then(toml_edit::Key::span);
         let value = table.get(LAST_APPLIED).and_then(Item::span);
         if let (None, Some(key), Some(value)) = (migrated.last_applied, key, value) {
-            let line = self.line_at(key.start)..self.line_after(value.end);
+            let line = self.line_start(key.start)..self.next_line_start(value.end);
             self.splices.push((line, String::new()));
         }
     }
 
     /// Where the line that holds `offset` begins.
-    fn line_at(&self, offset: usize) -> usize {
+    fn line_start(&self, offset: usize) -> usize {
         let before = self.text.get(..offset).unwrap_or_default();
-        let mark = if before.starts_with('\u{feff}') {
+        let bom_len = if before.starts_with('\u{feff}') {
             '\u{feff}'.len_utf8()
         } else {
             0
         };
-        before.rfind('\n').map_or(mark, |at| at + 1)
+        before.rfind('\n').map_or(bom_len, |at| at + 1)
     }
 
     /// Where the line after the one that holds `offset` begins.
-    fn line_after(&self, offset: usize) -> usize {
+    fn next_line_start(&self, offset: usize) -> usize {
         let after = self.text.get(offset..).unwrap_or_default();
         after
             .find('\n')
@@ -278,17 +279,17 @@ impl<'a> Edits<'a> {
         self.splices.sort_by_key(|(range, _)| range.start);
         let mut new = String::with_capacity(self.text.len() + 1024);
         let mut copied = 0;
-        for (range, with) in &self.splices {
+        for (range, replacement) in &self.splices {
             new.push_str(self.text.get(copied..range.start).unwrap_or_default());
-            new.push_str(with);
+            new.push_str(replacement);
             copied = range.end;
         }
         new.push_str(self.text.get(copied..).unwrap_or_default());
-        let begun = !new.trim_start_matches('\u{feff}').is_empty();
-        if !self.tail.is_empty() && begun && !new.ends_with('\n') {
+        let has_content = !new.trim_start_matches('\u{feff}').is_empty();
+        if !self.appended.is_empty() && has_content && !new.ends_with('\n') {
             new.push_str(self.line_end);
         }
-        for line in &self.tail {
+        for line in &self.appended {
             new.push_str(line);
             new.push_str(self.line_end);
         }
@@ -320,16 +321,16 @@ pub(super) fn check(old: &str, new: &str, migrated: &Migrated) -> Result<(), Fai
     }
     let cluster = new_document.get(CLUSTER).and_then(Item::as_table_like);
     let cluster = cluster.ok_or(form(CLUSTER))?;
-    let says = |table: &dyn TableLike, row: &Row| {
+    let has_row = |table: &dyn TableLike, row: &Row| {
         let value = table.get(row.0).and_then(Item::as_value);
         value.is_some_and(|value| same(value, &row.1))
     };
-    if !says(cluster, &backend(migrated)) {
+    if !has_row(cluster, &backend(migrated)) {
         return Err(form("cluster.storage_backend"));
     }
     let table = cluster.get(MIGRATED).and_then(Item::as_table_like);
     let table = table.ok_or(form("cluster.migrated"))?;
-    let complete = record(migrated).iter().all(|row| says(table, row));
+    let complete = record(migrated).iter().all(|row| has_row(table, row));
     let stale = migrated.last_applied.is_none() && table.contains_key(LAST_APPLIED);
     if complete && !stale {
         Ok(())
@@ -358,22 +359,22 @@ fn collect<'a>(
     path: &mut Vec<String>,
     found: &mut BTreeMap<Vec<String>, &'a str>,
 ) {
-    let mut inside: Vec<(String, &Item)> = Vec::new();
+    let mut children: Vec<(String, &Item)> = Vec::new();
     if let Some(table) = item.as_table_like() {
-        inside.extend(table.iter().map(|(key, item)| (key.to_owned(), item)));
+        children.extend(table.iter().map(|(key, item)| (key.to_owned(), item)));
     }
     if let Some(tables) = item.as_array_of_tables() {
         for (at, table) in tables.iter().enumerate() {
             for (key, item) in table {
-                inside.push((format!("{at}.{key}"), item));
+                children.push((format!("{at}.{key}"), item));
             }
         }
     }
-    if inside.is_empty() {
+    if children.is_empty() {
         let value = item.as_value().and_then(|_| text.get(item.span()?));
         found.insert(path.clone(), value.unwrap_or_default());
     }
-    for (key, item) in inside {
+    for (key, item) in children {
         path.push(key);
         collect(text, item, path, found);
         path.pop();

@@ -18,12 +18,12 @@ fn a_character_that_nobody_sees_is_refused_in_every_value_by_name() {
         (
             "/da\u{a0}ta",
             r#""/da\u{a0}ta""#,
-            "has inside a no-break space (U+00A0)",
+            "contains a no-break space (U+00A0)",
         ),
         (
             "/da\u{200b}ta",
             r#""/da\u{200b}ta""#,
-            "has inside a zero width space (U+200B)",
+            "contains a zero width space (U+200B)",
         ),
         (
             "\u{feff}/data",
@@ -33,7 +33,7 @@ fn a_character_that_nobody_sees_is_refused_in_every_value_by_name() {
         (
             "/d\x1b[31m",
             r#""/d\u{1b}[31m""#,
-            "has inside a control character (U+001B)",
+            "contains a control character (U+001B)",
         ),
     ] {
         let told = format!(

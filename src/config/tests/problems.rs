@@ -46,7 +46,7 @@ fn a_link_that_leads_nowhere_is_no_missing_file() {
     std::os::unix::fs::symlink(given.dir.path().join("nowhere"), &link).unwrap();
     let told = format!(
         "the configuration file {} is a symbolic link to a file that does not exist; \
-         create or mount that, or remove the link",
+         create or mount that file, or remove the link",
         link.display()
     );
     for named in [None, Some(link)] {
@@ -237,7 +237,7 @@ fn a_log_filter_that_does_not_parse_is_refused() {
     assert_eq!(
         Given::nothing().env("RUST_LOG", "aspen=loud").problems(),
         [
-            "environment RUST_LOG: log.filter: found \"aspen=loud\", expected a log filter, such as \"info\" or \"info,aspen=debug\"; where it is meant for other programs, take it from this one's environment (env -u RUST_LOG)"
+            "environment RUST_LOG: log.filter: found \"aspen=loud\", expected a log filter, such as \"info\" or \"info,aspen=debug\"; if it is meant for other programs, unset it for this program (env -u RUST_LOG)"
         ]
     );
 }
@@ -247,7 +247,7 @@ fn a_log_filter_that_does_not_parse_is_refused() {
 fn what_kubernetes_sets_for_a_service_is_passed_over_and_told() {
     let given = Given::nothing().env("ASPEN_PORT", "tcp://10.0.0.11:8080");
     let report = given.load().unwrap().report();
-    let note = "# Note: ASPEN_PORT tells of a network service";
+    let note = "# Note: ASPEN_PORT is ignored: Kubernetes or Docker sets it for a network service";
     assert!(report.contains(note), "{report}");
     let given = Given::nothing().env("ASPEN_PORT", "8081");
     assert_eq!(given.problems().len(), 1);

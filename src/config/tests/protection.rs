@@ -12,8 +12,8 @@ fn an_address_that_others_reach_needs_an_explicit_word() {
     assert_eq!(
         wrong(open),
         [
-            "file FILE line 2: http.listen: found \"0.0.0.0:8080\", which other machines can reach, so that whoever reaches \
-             it could read and write everything; set http.tls_certificate, http.tls_key and http.token, or listen on a \
+            "file FILE line 2: http.listen: found \"0.0.0.0:8080\", which other machines can reach, so anyone \
+             there could read and write everything; set http.tls_certificate, http.tls_key and http.token, or listen on a \
              loopback address such as \"127.0.0.1:8080\", or set http.insecure = true to accept that"
         ]
     );
@@ -198,8 +198,8 @@ fn an_address_that_other_nodes_reach_needs_the_secret_or_all_of_tls() {
     assert_eq!(
         wrong(open),
         [
-            "file FILE line 2: cluster.peer_listen: found \"0.0.0.0:7000\", which other machines can reach, so that \
-             whoever reaches it could pose as a node; set cluster.secret to the same on all nodes, or \
+            "file FILE line 2: cluster.peer_listen: found \"0.0.0.0:7000\", which other machines can reach, so \
+             anyone there could pose as a node; set cluster.secret to the same value on all nodes, or \
              cluster.tls_certificate, cluster.tls_key, cluster.tls_ca, or listen on a loopback address such as \
              \"127.0.0.1:7000\""
         ]

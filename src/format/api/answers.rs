@@ -38,7 +38,7 @@ pub(crate) struct KeyValue<'a> {
 #[derive(Serialize, Deserialize, ToSchema)]
 pub(crate) struct Page<'a> {
     pub(crate) pairs: Vec<KeyValue<'a>>,
-    /// What to give as `after` for the next page; null when this is the last.
+    /// The `after` parameter for the next page; null on the last page.
     #[schema(required)]
     pub(crate) next: Option<Cow<'a, str>>,
 }
@@ -98,19 +98,19 @@ pub(crate) struct Status {
     #[serde(default)]
     #[schema(required)]
     pub(crate) feature_level: u32,
-    /// Members without which the cluster could go on to the next level that this node knows: they run an
+    /// Members that keep the cluster from reaching the next level that this node supports: they run an
     /// older release, or have not answered since this node started.
     #[serde(default)]
     #[schema(required)]
     pub(crate) feature_level_waits_for: Vec<u64>,
     /// `voter`, `learner`, `joining` (not added to a cluster yet), `removed`, or
-    /// `barred`: its id was known with other data.
+    /// `barred`: the cluster knows its id with different data.
     pub(crate) membership: String,
-    /// Null if this node is not barred; else the reason, for people.
+    /// Null if this node is not barred; else a message with the reason.
     #[schema(required)]
     pub(crate) barred: Option<String>,
     /// `leader`, `follower`, `candidate`, `learner` or `stopped`. A leader that has lost its
-    /// majority leads nobody, and is a candidate.
+    /// majority is reported as a candidate.
     pub(crate) role: String,
     pub(crate) term: u64,
     /// Id of the leader; null if none is known.
@@ -147,20 +147,20 @@ pub(crate) struct Status {
     #[schema(required)]
     pub(crate) quorum_age_ms: Option<u64>,
     pub(crate) storage: Storage,
-    /// Null if the disk has room for writes; else the reason, for people.
+    /// Null if the disk has space for writes; else a message with the reason.
     #[schema(required)]
     pub(crate) disk_full: Option<String>,
-    /// Null if no other process has locked the database; else which one has, and for how long, for
-    /// people.
+    /// Null if no other process has locked the database; else a message that names the process
+    /// and the duration.
     #[schema(required)]
     pub(crate) storage_locked: Option<String>,
-    /// Null if the disk answers in time; else what waits for it, and how long, for people.
+    /// Null if the disk answers in time; else a message that says what waits, and how long.
     #[schema(required)]
     pub(crate) disk_stalled: Option<String>,
-    /// Null if no difference between members was found; else which members differ, for people.
+    /// Null if no difference between members was found; else a message that names the members.
     #[schema(required)]
     pub(crate) members_differ: Option<String>,
-    /// Null if this node works; else why it is about to end, for people.
+    /// Null if this node works; else a message that says why it is about to exit.
     #[schema(required)]
     pub(crate) failed: Option<String>,
     /// The migration that made the state machine; null if none did.
@@ -178,13 +178,13 @@ pub(crate) struct Status {
     pub(crate) requests: RecentRequests,
 }
 
-/// Reads and writes of keys that this node has answered lately.
+/// Reads and writes of keys that this node has answered recently.
 #[derive(Default, Serialize, Deserialize, ToSchema)]
 pub(crate) struct RecentRequests {
-    /// How far back they are counted.
+    /// Length of the period in which the requests are counted.
     pub(crate) seconds: u64,
     pub(crate) total: u64,
-    /// Those of them that got a status of 500 or higher.
+    /// Number of requests that got a status of 500 or higher.
     pub(crate) failed: u64,
 }
 
@@ -202,7 +202,7 @@ pub(crate) struct Recovery {
     pub(crate) at: String,
     /// The backup, or the cluster that was lost.
     pub(crate) from: String,
-    /// What may be missing, for people.
+    /// A message that says which data may be missing.
     pub(crate) missing: String,
 }
 
@@ -242,11 +242,11 @@ pub(crate) struct Member {
     pub(crate) migrating: Option<Migrating>,
 }
 
-/// How far the migration of a member is.
+/// The progress of a member's migration.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Migrating {
     pub(crate) percent: u8,
-    /// About how many seconds it still takes; null while that cannot be told.
+    /// Estimated seconds until the end; null while there is no estimate.
     #[schema(required)]
     pub(crate) seconds_left: Option<u64>,
 }
@@ -319,7 +319,7 @@ pub(crate) struct Migration {
 /// The members of the cluster.
 #[derive(Default, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Members {
-    /// Id of the leader, which describes the members; null if none is known: then this node does.
+    /// Id of the leader, which supplied this list; null if none is known and this node supplied it.
     #[schema(required)]
     pub(crate) leader: Option<u64>,
     pub(crate) members: Vec<Member>,
@@ -365,7 +365,7 @@ pub(crate) struct Checks {
     /// Whether linearizable requests are served.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) raft: Option<Check>,
-    /// Whether the cluster can do without this node while it restarts.
+    /// Whether the cluster stays available while this node restarts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restart: Option<Check>,
     /// The size of the write-ahead log.
@@ -374,7 +374,7 @@ pub(crate) struct Checks {
     /// Whether entries can be applied, or another process has locked the database.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lock: Option<Check>,
-    /// Whether the disk has room for writes, and answers in time.
+    /// Whether the disk has space for writes, and answers in time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) disk: Option<Check>,
     /// Whether all members hold the same data, as far as they were compared.
@@ -388,7 +388,7 @@ pub(crate) struct Check {
     /// `healthy`, `degraded` or `unhealthy`; for `storage` that is not open, what the node is doing:
     /// `starting`, `migrating` or `stopping`.
     pub(crate) status: Cow<'static, str>,
-    /// What is wrong, for people.
+    /// A message that says what is wrong.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) message: Option<String>,
     /// Size of the write-ahead log.
@@ -412,7 +412,7 @@ pub(crate) struct MigrationCheck {
     pub(crate) backend: String,
     /// Number of keys that were read.
     pub(crate) keys: u64,
-    /// Why a migration would fail, for people; empty if it would succeed.
+    /// Messages that say why a migration would fail; empty if it would succeed.
     pub(crate) problems: Vec<String>,
 }
 

@@ -11,18 +11,18 @@ use utoipa::ToSchema;
 
 use crate::format::limits::MAX_BATCH_KEYS;
 
-/// What a key is set to.
+/// The new value of a key.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Set {
     /// The new value, at most 8 MiB of UTF-8.
     #[schema(example = "hello")]
     pub(crate) value: String,
-    /// What the key must hold for the write to happen, at most 8 MiB; null if
-    /// it must not exist. Without this field the write happens in any case.
+    /// The value that the key must have for the write to happen, at most 8 MiB; null if
+    /// the key must not exist. Without this field the write is unconditional.
     #[serde(
         default,
-        deserialize_with = "given",
+        deserialize_with = "present",
         skip_serializing_if = "Option::is_none"
     )]
     #[schema(value_type = Option<String>)]
@@ -32,33 +32,33 @@ pub(crate) struct Set {
 /// Keys to set and to delete at once.
 #[derive(Serialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-// Nodes read it as `ReadBatch`.
+// Nodes read it as `CappedBatch`.
 pub(crate) struct Batch {
     /// Keys and their new values. Together with `delete` at most 1024 keys and 8 MiB.
     #[serde(default)]
     #[schema(max_items = 1024)]
     pub(crate) set: Vec<Pair>,
-    /// Keys to remove; those that do not exist are passed over.
+    /// Keys to remove; those that do not exist are ignored.
     #[serde(default)]
     #[schema(max_items = 1024)]
     pub(crate) delete: Vec<String>,
 }
 
-/// A [`Batch`] that may have any length.
+/// A [`Batch`] as a node parses it: a list that is too long is counted, but not kept.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename = "Batch")]
-pub(crate) struct ReadBatch {
+pub(crate) struct CappedBatch {
     #[serde(default)]
-    pub(crate) set: First<Object<Pair>>,
+    pub(crate) set: CappedList<Object<Pair>>,
     #[serde(default)]
-    pub(crate) delete: First<String>,
+    pub(crate) delete: CappedList<String>,
 }
 
 /// The first items of a list, up to the limit of a batch. The others are only counted: a body has
 /// room for millions of empty keys, which need ten times as much space in memory.
-pub(crate) struct First<T> {
+pub(crate) struct CappedList<T> {
     pub(crate) items: Vec<T>,
-    pub(crate) others: usize,
+    pub(crate) excess: usize,
 }
 
 /// A key and its new value.
@@ -78,19 +78,19 @@ pub(crate) struct Pair {
     pub(crate) value: String,
 }
 
-/// Who shall lead.
+/// The node that is to become the leader.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Lead {
-    /// A voter's id; without it, the voter that has most of the Raft log.
+    /// A voter's id; without it, the voter with the most complete Raft log.
     #[serde(default)]
     pub(crate) id: Option<u64>,
 }
 
-/// Who shall be a member.
+/// The node that is to become a member.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-// A client in Go has a function `NewMember`, which makes a `Member`.
+// The schema has another name: a generated Go client has a constructor `NewMember` for `Member`.
 #[schema(as = SetMember)]
 pub(crate) struct NewMember {
     /// Its id, never used before by another node.
@@ -117,36 +117,36 @@ pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<T> {
 }
 
 /// Distinguishes a null field from a missing one.
-fn given<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<String>>, D::Error> {
+fn present<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Option<String>>, D::Error> {
     Option::deserialize(from).map(Some)
 }
 
-impl<T> Default for First<T> {
+impl<T> Default for CappedList<T> {
     fn default() -> Self {
-        let (items, others) = (Vec::new(), 0);
-        Self { items, others }
+        let (items, excess) = (Vec::new(), 0);
+        Self { items, excess }
     }
 }
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for First<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for CappedList<T> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         struct Items<T>(PhantomData<T>);
         impl<'de, T: Deserialize<'de>> Visitor<'de> for Items<T> {
-            type Value = First<T>;
+            type Value = CappedList<T>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a sequence")
             }
 
-            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<First<T>, A::Error> {
-                let mut first = First::default();
+            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<CappedList<T>, A::Error> {
+                let mut capped = CappedList::default();
                 while let Some(item) = list.next_element()? {
-                    match first.items.len() < MAX_BATCH_KEYS {
-                        true => first.items.push(item),
-                        false => first.others += 1,
+                    match capped.items.len() < MAX_BATCH_KEYS {
+                        true => capped.items.push(item),
+                        false => capped.excess += 1,
                     }
                 }
-                Ok(first)
+                Ok(capped)
             }
         }
         from.deserialize_seq(Items(PhantomData))

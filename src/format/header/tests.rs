@@ -168,7 +168,7 @@ fn a_file_that_is_a_header_and_terabytes_of_nothing_is_refused() {
     for (length, is_refused) in [(1 << 30, false), (1 << 36, true)] {
         file.set_len(length).unwrap();
         let read = Header::read(&file);
-        let found = matches!(read, Err(HeaderError::Hollow { .. }));
+        let found = matches!(read, Err(HeaderError::Sparse { .. }));
         assert_eq!(found, is_refused, "{length}: {read:?}");
     }
 }

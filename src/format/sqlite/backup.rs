@@ -81,10 +81,7 @@ pub fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError>
         )?;
         connection.close().map_err(|(_, error)| error)
     })();
-    written.map_err(|source| OpenError::Sqlite {
-        path: path.to_owned(),
-        source,
-    })
+    written.map_err(OpenError::sqlite(path))
 }
 
 /// Removes the summary of a backup from the metadata and returns it. A summary that a later release

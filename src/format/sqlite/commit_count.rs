@@ -30,14 +30,14 @@ use crate::format::record::{self, LogId};
 const OFFSET: usize = 60;
 /// Bytes before the first page in a log: its header, and that of a frame
 /// (<https://sqlite.org/fileformat2.html#wal_file_format>).
-const HEADERS: usize = 32 + 24;
+const WAL_HEADERS_BYTES: usize = 32 + 24;
 
 /// The count that is recorded at the beginning of a log; `None` if there is none.
 ///
 /// # Errors
 /// When it cannot be read.
-pub fn at_beginning(log: &File) -> io::Result<Option<u32>> {
-    let mut bytes = [0; HEADERS + OFFSET + 4];
+pub fn at_wal_start(log: &File) -> io::Result<Option<u32>> {
+    let mut bytes = [0; WAL_HEADERS_BYTES + OFFSET + 4];
     match log.read_exact_at(&mut bytes, 0) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
@@ -47,9 +47,9 @@ pub fn at_beginning(log: &File) -> io::Result<Option<u32>> {
         bytes.map_or(0, |bytes| u32::from_be_bytes(*bytes))
     };
     // The frame must belong to this log, not be left over from an older one, and must hold page 1.
-    let is_of_log = bytes[16..24] == bytes[40..48];
-    let noted = (is_of_log && number(32) == 1).then(|| number(HEADERS + OFFSET));
-    Ok(noted.filter(|count| *count != 0))
+    let salts_match = bytes[16..24] == bytes[40..48];
+    let recorded = (salts_match && number(32) == 1).then(|| number(WAL_HEADERS_BYTES + OFFSET));
+    Ok(recorded.filter(|count| *count != 0))
 }
 
 /// The count that is recorded in a database file, without its log; 0 if there is none. `None` if the
@@ -71,8 +71,8 @@ pub fn in_file(database: &File) -> io::Result<Option<u32>> {
 /// # Errors
 /// When SQLite cannot read it, or it is damaged.
 pub fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> {
-    const LAST: &str = "SELECT value FROM state_machine_meta WHERE key = ?1";
-    let mut select = connection.prepare_cached(LAST)?;
+    const SELECT: &str = "SELECT value FROM state_machine_meta WHERE key = ?1";
+    let mut select = connection.prepare_cached(SELECT)?;
     let last = select.query_row([record::LAST_APPLIED], |row| {
         record::last_applied(row.get_ref(0)?.as_blob()?).map_err(|error| {
             rusqlite::Error::FromSqlConversionFailure(0, Type::Blob, Box::new(error))
@@ -89,10 +89,10 @@ pub fn seen_by(connection: &Connection) -> rusqlite::Result<u32> {
     let next = last_applied(connection)?.map(|last| last.index.wrapping_add(1));
     let applied = u32::try_from(next.unwrap_or(0) & u64::from(u32::MAX)).unwrap_or(0);
     // The field never decreases, whichever program wrote it.
-    let noted = connection.query_row("PRAGMA user_version", [], |row| row.get::<_, i32>(0))?;
-    let noted = noted.cast_unsigned();
-    Ok(match noted != 0 && is_upto(applied, noted) {
-        true => noted,
+    let recorded = connection.query_row("PRAGMA user_version", [], |row| row.get::<_, i32>(0))?;
+    let recorded = recorded.cast_unsigned();
+    Ok(match recorded != 0 && is_at_most(applied, recorded) {
+        true => recorded,
         false => applied,
     })
 }
@@ -101,7 +101,7 @@ pub fn seen_by(connection: &Connection) -> rusqlite::Result<u32> {
 ///
 /// # Errors
 /// When SQLite cannot read or write it.
-pub fn note(connection: &Connection) -> rusqlite::Result<u32> {
+pub fn record_in_transaction(connection: &Connection) -> rusqlite::Result<u32> {
     let count = seen_by(connection)?;
     connection.pragma_update(None, "user_version", count.cast_signed())?;
     Ok(count)
@@ -111,19 +111,19 @@ pub fn note(connection: &Connection) -> rusqlite::Result<u32> {
 /// `highest`.
 #[must_use]
 pub fn is_between(before: u32, count: u32, highest: u32) -> bool {
-    count == before || ((before == 0 || is_upto(before, count)) && is_upto(count, highest))
+    count == before || ((before == 0 || is_at_most(before, count)) && is_at_most(count, highest))
 }
 
 /// Whether a log continues a database. The arguments are the counts at the beginning of the log, in the
 /// database alone, and in the database with its log.
 #[must_use]
-pub fn belong_together(at_beginning: Option<u32>, in_database: u32, with_log: u32) -> bool {
-    is_upto(in_database, with_log)
-        && at_beginning
-            .is_none_or(|beginning| in_database == with_log || is_upto(beginning, in_database))
+pub fn belong_together(at_wal_start: Option<u32>, in_database: u32, with_log: u32) -> bool {
+    is_at_most(in_database, with_log)
+        && at_wal_start
+            .is_none_or(|beginning| in_database == with_log || is_at_most(beginning, in_database))
 }
 
-/// Whether `b` is not lower than `a`. The count wraps around after 2^32 entries.
-fn is_upto(a: u32, b: u32) -> bool {
+/// Whether `a` is at most `b`. The count wraps around after 2^32 entries.
+fn is_at_most(a: u32, b: u32) -> bool {
     b.wrapping_sub(a) <= u32::MAX / 2
 }

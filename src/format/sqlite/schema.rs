@@ -2,7 +2,7 @@
 //!
 //! A trigger changes values that were confirmed, a view or a virtual table can have the name of one of
 //! Aspen's tables, and an unknown table holds data that a copy would leave behind. So the schema of an
-//! incoming file is compared with the statements that make the tables, word by word: any addition to a
+//! incoming file is compared with the statements that make the tables, token by token: an addition to a
 //! definition (checks, defaults, collations, generated columns) is refused. The tables that `ANALYZE`
 //! writes hold derived data and are allowed.
 
@@ -17,7 +17,7 @@ use super::{
 use crate::fs::shell;
 
 /// The tables of all releases.
-const OURS: [&str; 5] = [KV, META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY];
+const ASPEN_TABLES: [&str; 5] = [KV, META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY];
 
 /// Tables that SQLite makes by itself: the statistics of `ANALYZE`, and the counters that a table with
 /// `AUTOINCREMENT` leaves behind, which cannot be dropped.
@@ -47,16 +47,16 @@ impl Object {
             None => {
                 let name = format!("sqlite_autoindex_{}_", self.table);
                 self.kind == "index"
-                    && OURS.contains(&self.table.as_str())
+                    && ASPEN_TABLES.contains(&self.table.as_str())
                     && self.name.starts_with(&name)
             }
             Some(sql) if sql.len() > MAX_CHARACTERS => false,
             Some(sql) => {
-                let words = words(sql);
+                let tokens = tokens(sql);
                 self.kind == "table"
                     && self.name == self.table
-                    && words.get(2) == Some(&self.name)
-                    && known.contains(&words)
+                    && tokens.get(2) == Some(&self.name)
+                    && known.contains(&tokens)
             }
         }
     }
@@ -64,7 +64,7 @@ impl Object {
     /// Whether the file is still a state machine after this object is dropped. False if the object's
     /// name has a control character: the command that is printed could not be pasted into a shell.
     fn is_removable(&self) -> bool {
-        let is_ours = OURS
+        let is_ours = ASPEN_TABLES
             .iter()
             .any(|name| name.eq_ignore_ascii_case(&self.name));
         let is_kept = is_ours && self.kind == "table" || self.name.starts_with("sqlite_");
@@ -72,12 +72,12 @@ impl Object {
     }
 
     fn is_virtual(&self) -> bool {
-        let sql = self.sql.as_deref().map(words).unwrap_or_default();
-        sql.get(1).is_some_and(|word| word == "virtual")
+        let sql = self.sql.as_deref().map(tokens).unwrap_or_default();
+        sql.get(1).is_some_and(|token| token == "virtual")
     }
 
     /// The statement that drops it.
-    fn drop(&self) -> String {
+    fn drop_statement(&self) -> String {
         let name = self.name.replace('"', "\"\"");
         match self.kind.as_str() {
             // Dropping a virtual table also drops its shadow tables.
@@ -90,41 +90,41 @@ impl Object {
 /// The tokens of a statement, in lower case, since SQLite ignores case. The quotes that SQLite puts
 /// around the name of a renamed table are dropped. `IF NOT EXISTS` and comments need no care: SQLite
 /// does not keep the former, and no release wrote the latter.
-fn words(sql: &str) -> Vec<String> {
-    let mut words = Vec::new();
-    let mut word = String::new();
+fn tokens(sql: &str) -> Vec<String> {
+    let mut tokens = Vec::new();
+    let mut token = String::new();
     for c in sql.chars() {
         if c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii() {
-            word.push(c.to_ascii_lowercase());
+            token.push(c.to_ascii_lowercase());
             continue;
         }
-        if !word.is_empty() {
-            words.push(std::mem::take(&mut word));
+        if !token.is_empty() {
+            tokens.push(std::mem::take(&mut token));
         }
         if !matches!(c, ' ' | '\t' | '\n' | '\r' | '\x0c') {
-            words.push(c.to_string());
+            tokens.push(c.to_string());
         }
     }
-    if !word.is_empty() {
-        words.push(word);
+    if !token.is_empty() {
+        tokens.push(token);
     }
-    if let [_, _, open, _, close, ..] = words.as_slice()
+    if let [_, _, open, _, close, ..] = tokens.as_slice()
         && open == "\""
         && close == "\""
     {
-        words.remove(4);
-        words.remove(2);
+        tokens.remove(4);
+        tokens.remove(2);
     }
-    words
+    tokens
 }
 
 /// The statements of all tables that may be there.
-fn known() -> Vec<Vec<String>> {
+fn known_statements() -> Vec<Vec<String>> {
     [SCHEMA, MIGRATIONS_SCHEMA, IDEMPOTENCY_SCHEMA, SQLITE_TABLES]
         .iter()
         .flat_map(|statements| statements.split(';'))
-        .map(|statement| words(&statement.replace("IF NOT EXISTS", "")))
-        .filter(|words| !words.is_empty())
+        .map(|statement| tokens(&statement.replace("IF NOT EXISTS", "")))
+        .filter(|tokens| !tokens.is_empty())
         .collect()
 }
 
@@ -134,10 +134,7 @@ fn known() -> Vec<Vec<String>> {
 /// # Errors
 /// When one is missing, something else is there, or the schema cannot be read.
 pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
-    let failed = |source| OpenError::Sqlite {
-        path: path.to_owned(),
-        source,
-    };
+    let failed = OpenError::sqlite(path);
     super::require_tables(connection, path)?;
     let foreign = |found, cure| {
         Err(OpenError::Foreign {
@@ -152,7 +149,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     if encoding != "UTF-8" {
         return foreign(format!("text in {encoding}"), RESTORE.to_owned());
     }
-    let unknown = unknown(connection).map_err(failed)?;
+    let unknown = unknown_objects(connection).map_err(failed)?;
     if unknown.is_empty() {
         return Ok(());
     }
@@ -164,7 +161,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     if !unknown.iter().all(Object::is_removable) {
         return foreign(found, RESTORE.to_owned());
     }
-    foreign(found, remove(&unknown, path))
+    foreign(found, removal_advice(&unknown, path))
 }
 
 /// Drops the objects that no release wrote, where that is possible. Only for a copy that belongs to
@@ -173,8 +170,11 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
 /// # Errors
 /// When SQLite fails.
 pub fn strip(connection: &Connection) -> rusqlite::Result<()> {
-    for object in unknown(connection)?.iter().filter(|o| o.is_removable()) {
-        match connection.execute_batch(&object.drop()) {
+    for object in unknown_objects(connection)?
+        .iter()
+        .filter(|o| o.is_removable())
+    {
+        match connection.execute_batch(&object.drop_statement()) {
             // SQLite needs an extension to drop it. It stays, and the receiver of the copy decides.
             Err(error) if error.sqlite_error_code() == Some(ErrorCode::Unknown) => {}
             dropped => dropped?,
@@ -185,35 +185,35 @@ pub fn strip(connection: &Connection) -> rusqlite::Result<()> {
 
 /// The objects that no release wrote, in an order in which they can be dropped. Objects that SQLite
 /// drops together with their table or view are left out.
-fn unknown(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
-    let known = known();
+fn unknown_objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
+    let known = known_statements();
     let mut unknown = objects(connection)?;
     unknown.retain(|object| !object.is_known(&known));
-    let holders = unknown
+    let parents = unknown
         .iter()
         .filter(|o| o.kind == "table" || o.kind == "view");
-    let holders: Vec<_> = holders.map(|o| o.name.clone()).collect();
-    unknown.retain(|o| o.name == o.table || !holders.contains(&o.table));
+    let parents: Vec<_> = parents.map(|o| o.name.clone()).collect();
+    unknown.retain(|o| o.name == o.table || !parents.contains(&o.table));
     unknown.sort_by_key(|object| !object.is_virtual());
     Ok(unknown)
 }
 
-/// The command that drops `unknown`.
-fn remove(unknown: &[Object], path: &Path) -> String {
+/// Advice for the operator, with the command that drops the `unknown` objects.
+fn removal_advice(unknown: &[Object], path: &Path) -> String {
     let sqlite3 = shell::sqlite3(path);
-    let drops: Vec<_> = unknown.iter().map(Object::drop).collect();
+    let drops: Vec<_> = unknown.iter().map(Object::drop_statement).collect();
     let command = format!("{sqlite3} {}", shell::word(&drops.join("; ")));
     match unknown.iter().any(|object| object.kind == "table") {
         true => format!(
-            "copy what you need of it ({sqlite3} .dump shows all), then remove it: {command}"
+            "copy what you need of it ({sqlite3} .dump prints all data), then remove it: {command}"
         ),
         false => format!("remove it: {command}"),
     }
 }
 
 fn objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
-    let most = MAX_CHARACTERS + 1;
-    let select = format!("SELECT type, name, tbl_name, substr(sql, 1, {most}) FROM sqlite_schema");
+    let limit = MAX_CHARACTERS + 1;
+    let select = format!("SELECT type, name, tbl_name, substr(sql, 1, {limit}) FROM sqlite_schema");
     let mut select = connection.prepare(&select)?;
     let rows = select.query_map([], |row| {
         Ok(Object {
@@ -341,7 +341,7 @@ mod tests {
         let statements = [SCHEMA, statements].concat();
         connection.execute_batch(&statements).unwrap();
         strip(&connection).unwrap();
-        let left = unknown(&connection).unwrap();
+        let left = unknown_objects(&connection).unwrap();
         assert_eq!(left.iter().map(|o| &*o.name).collect::<Vec<_>>(), ["t"]);
     }
 }

@@ -84,7 +84,7 @@ fn paths_in_a_directory_that_is_held_lead_there_whatever_has_its_path() {
     drop(durable::create_new(&data.join("file")).unwrap());
     assert_eq!(durable::list(&data).unwrap(), ["file"]);
     assert!(moved.join("file").exists());
-    assert!(!held.has_its_path().unwrap());
+    assert!(!held.is_at_its_path().unwrap());
     drop(held);
     assert!(durable::create_new(&data.join("file")).is_err());
 }
@@ -150,7 +150,7 @@ fn a_watched_file_that_somebody_removes_is_lost() {
     std::fs::remove_file(&path).unwrap();
     // A check sees nothing while another test changes a name.
     let lost = (0..1_000).find_map(|_| {
-        drop(watched());
+        drop(WATCHED.lock());
         held.lost().unwrap()
     });
     assert_eq!(lost, Some("file".into()));
@@ -172,12 +172,12 @@ fn names_are_watched_only_while_their_directory_is_held() {
     let key = Entry::of(&path).unwrap().key().unwrap();
     let held = HeldDirectory::open(dir.path()).unwrap();
     watch(&path).unwrap();
-    assert!(watched().contains_key(&key));
+    assert!(WATCHED.lock().contains_key(&key));
     // Meanwhile no other test has the handle, as it would while it looks for its own.
     let all = HELD.write();
     drop(held);
     drop(all);
-    assert!(!watched().contains_key(&key));
+    assert!(!WATCHED.lock().contains_key(&key));
 }
 
 #[test]

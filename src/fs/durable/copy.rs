@@ -19,8 +19,8 @@ pub const COPY_CHUNK: u64 = 8 << 20;
 /// Bytes of a hole that are checked at once.
 const HOLE_BYTES: usize = 1 << 20;
 static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
-/// The kernel ignores what a request to read ahead has beyond the disk's `max_sectors_kb`. Most disks
-/// take the first of these lengths, and all take the second.
+/// The kernel cuts a read-ahead request to the disk's `max_sectors_kb`. Most disks accept the first of
+/// these lengths, and all accept the second.
 const AHEAD_BYTES: [u64; 2] = [1 << 20, 128 << 10];
 
 /// How [`copy`] made its copy.
@@ -100,10 +100,10 @@ fn copy_data(
 /// reading takes time, so no more than [`COPY_CHUNK`] is read at once.
 fn next_data(file: &File, at: u64, length: u64) -> io::Result<(u64, u64)> {
     let (start, end) = reported_data(file, at, length)?;
-    let seen = start.min(at + COPY_CHUNK);
-    Ok(match first_nonzero(file, at, seen)? {
-        Some(found) => (found, seen),
-        None if seen < start => (seen, seen),
+    let checked_end = start.min(at + COPY_CHUNK);
+    Ok(match first_nonzero(file, at, checked_end)? {
+        Some(found) => (found, checked_end),
+        None if checked_end < start => (checked_end, checked_end),
         None => (start, end),
     })
 }
@@ -198,23 +198,23 @@ pub fn write_back(file: &File, offset: u64, length: u64) -> io::Result<()> {
 
 /// Tells the kernel to read far ahead: the file is read from end to end. A hint, as above. The kernel's
 /// own read-ahead takes a third of the time of [`read_ahead`], because it uses larger pages.
-pub fn read_in_sequence(file: &File) {
+pub fn advise_sequential(file: &File) {
     advise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_SEQUENTIAL);
 }
 
 /// Tells the kernel not to read ahead: reads jump between distant places. A hint, as above.
-pub fn read_no_more_than_asked(file: &File) {
+pub fn advise_random(file: &File) {
     advise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM);
 }
 
 /// Asks the kernel to start reading a range, without waiting. A hint, as above.
 pub fn read_ahead(file: impl AsFd, offset: u64, length: u64) {
     let end = offset.saturating_add(length);
-    // Long requests need fewer operations of the disk. The short ones ask for what was ignored.
-    for most in AHEAD_BYTES {
+    // Long requests need fewer operations of the disk. The short ones cover what was cut off.
+    for max_bytes in AHEAD_BYTES {
         let mut at = offset;
         while at < end {
-            let wanted = (end - at).min(most);
+            let wanted = (end - at).min(max_bytes);
             advise(&file, at, wanted, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
             at += wanted;
         }

@@ -124,7 +124,7 @@ pub fn follow(path: &Path) -> io::Result<PathBuf> {
             _ => return Ok(path),
         };
         if nix::unistd::geteuid().is_root() && metadata.uid() != 0 {
-            return Err(entry.others_link_refused(metadata.uid()));
+            return Err(entry.foreign_link_error(metadata.uid()));
         }
         if is_descriptor(&path) {
             return Ok(path);

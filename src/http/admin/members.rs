@@ -7,11 +7,11 @@ use axum::response::Response;
 use crate::format::api::{answers, requests};
 use crate::http::error::{ApiError, Code};
 use crate::http::kv::json_body;
-use crate::http::openapi::{ChangeMembers, Inner, RemoveMember};
+use crate::http::openapi::{CommonErrors, RemoveMemberErrors, SetMemberErrors};
 use crate::http::{AppState, answer, input, status};
 use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
 
-async fn answer(shared: &AppState, node: Node, members: Members) -> Response {
+async fn members_answer(shared: &AppState, node: Node, members: Members) -> Response {
     let mut reports = node.reports(&members).await;
     let described = members.members.into_iter().map(|member| {
         let (condition, migrating) = match reports.remove(&member.id) {
@@ -50,20 +50,20 @@ fn migrating(progress: MigrationProgress) -> answers::Migrating {
     }
 }
 
-/// Who the members are and how they are.
+/// Lists the members and their state.
 #[utoipa::path(get, path = "/admin/members", tag = "members", operation_id = "members",
-    responses((status = 200, description = "The members", body = answers::Members), Inner))]
+    responses((status = 200, description = "The members", body = answers::Members), CommonErrors))]
 pub(crate) async fn list(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let node = shared.node()?;
     let members = node.members().await?;
-    Ok(answer(&shared, node, members).await)
+    Ok(members_answer(&shared, node, members).await)
 }
 
-/// Adds a node, makes a learner a voter, or changes an address. The same request
-/// again goes on where the last one stopped.
+/// Adds a node, makes a learner a voter, or changes an address. A repeated request
+/// continues where the previous one stopped.
 #[utoipa::path(post, path = "/admin/members", tag = "members", operation_id = "set_member",
     request_body = requests::NewMember,
-    responses((status = 200, description = "It is such a member", body = answers::Members), ChangeMembers))]
+    responses((status = 200, description = "The node is a member as requested", body = answers::Members), SetMemberErrors))]
 pub(crate) async fn set(
     State(shared): State<AppState>,
     request: Request,
@@ -74,20 +74,20 @@ pub(crate) async fn set(
     let members = node
         .set_member(member.id, member.peer, member.voter)
         .await?;
-    Ok(answer(&shared, node, members).await)
+    Ok(members_answer(&shared, node, members).await)
 }
 
-/// Removes a member. A leader hands over first.
+/// Removes a member. A leader first transfers leadership.
 #[utoipa::path(delete, path = "/admin/members/{id}", tag = "members", operation_id = "remove_member",
     params(("id" = u64, Path, description = "The member's id")),
-    responses((status = 200, description = "It is a member no more", body = answers::Members), RemoveMember))]
+    responses((status = 200, description = "The member is removed", body = answers::Members), RemoveMemberErrors))]
 pub(crate) async fn remove(
     State(shared): State<AppState>,
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;
-    input::nothing(uri.query())?;
+    input::no_parameters(uri.query())?;
     let id = id.parse().map_err(|_| {
         ApiError::new(
             Code::NoSuchMember,
@@ -95,5 +95,5 @@ pub(crate) async fn remove(
         )
     })?;
     let members = node.remove_member(id).await?;
-    Ok(answer(&shared, node, members).await)
+    Ok(members_answer(&shared, node, members).await)
 }

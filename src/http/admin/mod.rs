@@ -11,7 +11,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::error::{ApiError, Code};
-use super::openapi::{Checkpointing, Digesting, Files, Inner};
+use super::openapi::{CheckpointErrors, CommonErrors, DigestErrors, StorageErrors};
 use super::{AppState, answer, input};
 use crate::format::api::answers::{Digest, NODE_ID_HEADER, Position};
 use crate::storage::Checkpoint;
@@ -23,8 +23,8 @@ pub(super) struct Stopping {
     status: &'static str,
 }
 
-/// What a checkpoint did. All but the first is null on an engine that has no
-/// write-ahead log, where there is nothing to be done.
+/// The result of a checkpoint. If the engine has no write-ahead log, all fields except
+/// `checkpointed` are null.
 #[derive(Default, Serialize, ToSchema)]
 #[schema(as = Checkpoint)]
 pub(super) struct CheckpointDone {
@@ -74,25 +74,25 @@ pub(super) struct Snapshot {
     last_purged_index: Option<u64>,
 }
 
-/// Computes the digests of one consistent view while the node serves, which
-/// reads all of it. Compare those with the same `last_applied`: with `at`, the view is that of this
-/// entry, which the node may be about to apply.
+/// Computes the digests of one consistent view of the data, while the node serves. This reads all
+/// data. Compare only digests with the same `last_applied`. With `at`, the view ends at that entry;
+/// the node waits if it is about to apply the entry.
 #[utoipa::path(get, path = "/admin/digest", tag = "storage",
     params(("at" = Option<u64>, Query, description = "Index of the last entry in the view")),
     responses((status = 200, description = "The digests", body = Digest,
-        headers(("Aspen-Node-Id" = u64, description = "The node whose data was read"))), Digesting))]
+        headers(("Aspen-Node-Id" = u64, description = "The node whose data was read"))), DigestErrors))]
 pub(super) async fn digest(
     State(shared): State<AppState>,
     method: Method,
     uri: Uri,
 ) -> Result<Response, ApiError> {
-    let at = input::at(uri.query())?;
+    let at = input::digest_index(uri.query())?;
     let node = shared.node()?;
     if method == Method::HEAD {
         return Ok(answer::without_body(answer::JSON));
     }
     let _slot = shared.limits().digest()?;
-    let held = match at {
+    let digests = match at {
         None => node.digest().await?,
         Some(at) => node.digest_at(at).await?.ok_or_else(|| {
             let message = "this node is not at that entry; ask about a later one";
@@ -100,11 +100,11 @@ pub(super) async fn digest(
         })?,
     };
     let body = Digest {
-        keys: held.pairs.rows,
-        checksum: held.pairs.to_string(),
-        idempotency_keys: held.idempotency.rows,
-        idempotency_checksum: held.idempotency.to_string(),
-        last_applied: held.last_applied.map(Position::from),
+        keys: digests.pairs.rows,
+        checksum: digests.pairs.to_string(),
+        idempotency_keys: digests.idempotency.rows,
+        idempotency_checksum: digests.idempotency.to_string(),
+        last_applied: digests.last_applied.map(Position::from),
     };
     let mut response = answer::json(StatusCode::OK, &body);
     let id = node.status().node_id;
@@ -114,7 +114,7 @@ pub(super) async fn digest(
 
 /// Stops the node as SIGTERM does.
 #[utoipa::path(post, path = "/admin/shutdown", tag = "node",
-    responses((status = 202, description = "The node stops", body = Stopping), Inner))]
+    responses((status = 202, description = "The node stops", body = Stopping), CommonErrors))]
 pub(super) async fn shutdown(State(shared): State<AppState>) -> Result<Response, ApiError> {
     shared.node()?;
     shared.request_stop();
@@ -124,7 +124,7 @@ pub(super) async fn shutdown(State(shared): State<AppState>) -> Result<Response,
 
 /// Moves the write-ahead log into the database and truncates it.
 #[utoipa::path(post, path = "/admin/checkpoint", tag = "storage",
-    responses((status = 200, description = "Done", body = CheckpointDone), Checkpointing))]
+    responses((status = 200, description = "Done", body = CheckpointDone), CheckpointErrors))]
 pub(super) async fn checkpoint(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let done = shared.node()?.checkpoint().await?;
     let done = done.map(CheckpointDone::from).unwrap_or_default();
@@ -133,14 +133,14 @@ pub(super) async fn checkpoint(State(shared): State<AppState>) -> Result<Respons
 
 /// The same as `/admin/checkpoint`.
 #[utoipa::path(post, path = "/admin/checkpoint-wal", tag = "storage",
-    responses((status = 200, description = "Done", body = CheckpointDone), Checkpointing))]
+    responses((status = 200, description = "Done", body = CheckpointDone), CheckpointErrors))]
 pub(super) async fn checkpoint_wal(shared: State<AppState>) -> Result<Response, ApiError> {
     checkpoint(shared).await
 }
 
 /// Makes a Raft snapshot now, so that the log may be shortened.
 #[utoipa::path(post, path = "/admin/snapshot", tag = "storage",
-    responses((status = 200, description = "Done", body = Snapshot), Files))]
+    responses((status = 200, description = "Done", body = Snapshot), StorageErrors))]
 pub(super) async fn snapshot(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let done = shared.node()?.snapshot().await?;
     let snapshot = Snapshot {

@@ -13,11 +13,11 @@ use super::Timeouts;
 pub(super) enum Stage {
     /// To send the rest of a head.
     Head,
-    /// Nothing: the node is at work.
+    /// Nothing: the node is processing the request.
     Answering,
     /// To send a next request.
     Idle,
-    /// To stop sending; the last answer is out.
+    /// To stop sending; the last answer has been sent.
     Closing,
 }
 
@@ -27,7 +27,7 @@ pub(super) enum MissedDeadline {
     /// For the rest of a body: the route gets an error, and can answer.
     Body,
     /// Anything else.
-    Else,
+    Other,
 }
 
 /// The state of a connection, and when that state began.
@@ -36,15 +36,15 @@ pub(super) struct Activity {
     pub(super) stage: Stage,
     since: Instant,
     /// Since when the route waits for the next bytes of the body, if it does.
-    pub(super) upload: Option<Instant>,
+    pub(super) body_awaited_since: Option<Instant>,
     /// The route got an error, because the rest of the body did not come.
-    pub(super) expired: bool,
+    pub(super) body_expired: bool,
     /// When the client stopped reading, if it has stopped.
-    blocked: Option<Instant>,
+    blocked_since: Option<Instant>,
     /// The deadline for the client to read all answers that wait for it in memory.
-    due: Option<Instant>,
+    read_deadline: Option<Instant>,
     /// Part of a request has not been read.
-    pub(super) unread: bool,
+    pub(super) has_unread_input: bool,
 }
 
 impl Activity {
@@ -52,11 +52,11 @@ impl Activity {
         Self {
             stage: Stage::Head,
             since: Instant::now(),
-            upload: None,
-            expired: false,
-            blocked: None,
-            due: None,
-            unread: false,
+            body_awaited_since: None,
+            body_expired: false,
+            blocked_since: None,
+            read_deadline: None,
+            has_unread_input: false,
         }
     }
 
@@ -65,93 +65,102 @@ impl Activity {
     }
 
     /// Records that bytes have arrived.
-    pub(super) fn received(&mut self) {
+    pub(super) fn record_read(&mut self) {
         if self.stage == Stage::Idle {
             self.enter(Stage::Head);
         }
         if self.stage == Stage::Head {
-            self.unread = true;
+            self.has_unread_input = true;
         }
     }
 
-    /// A head is complete; `whole` when the request has no body.
-    pub(super) fn begin(&mut self, whole: bool) {
+    /// Records that the head of a request is complete.
+    pub(super) fn begin(&mut self, has_no_body: bool) {
         self.enter(Stage::Answering);
-        (self.upload, self.expired, self.unread) = (None, false, !whole);
+        self.body_awaited_since = None;
+        self.body_expired = false;
+        self.has_unread_input = !has_no_body;
     }
 
-    /// Records the result of a write.
-    pub(super) fn sent<T>(&mut self, polled: &Poll<T>) {
+    /// Records whether a write, a flush or a shutdown is blocked by the client.
+    pub(super) fn record_progress<T>(&mut self, polled: &Poll<T>) {
         match polled {
-            Poll::Ready(_) => self.blocked = None,
+            Poll::Ready(_) => self.blocked_since = None,
             Poll::Pending => {
-                self.blocked.get_or_insert_with(Instant::now);
+                self.blocked_since.get_or_insert_with(Instant::now);
             }
         }
     }
 
     /// Extends the deadline, because `bytes` more bytes wait for the client in memory.
-    pub(super) fn hold(&mut self, bytes: usize, times: &Timeouts) {
+    pub(super) fn extend_read_deadline(&mut self, bytes: usize, timeouts: &Timeouts) {
         let mebibytes = u32::try_from(bytes.div_ceil(1 << 20)).unwrap_or(u32::MAX);
-        let begins = self.due.unwrap_or_else(|| Instant::now() + times.stall);
-        self.due = Some(begins + times.mebibyte.saturating_mul(mebibytes));
+        let start = self
+            .read_deadline
+            .unwrap_or_else(|| Instant::now() + timeouts.stall);
+        self.read_deadline = Some(start + timeouts.mebibyte.saturating_mul(mebibytes));
     }
 
     /// Records the result of a flush. hyper flushes when it has no bytes left.
-    pub(super) fn flushed<T>(&mut self, polled: &Poll<T>) {
-        self.sent(polled);
+    pub(super) fn record_flush<T>(&mut self, polled: &Poll<T>) {
+        self.record_progress(polled);
         if polled.is_ready() {
-            self.due = None;
+            self.read_deadline = None;
         }
     }
 
     /// Records the result of writing a part of an answer. hyper is done with a body before the client
     /// has all of it.
-    pub(super) fn wrote(&mut self, polled: &Poll<io::Result<usize>>) {
-        self.sent(polled);
+    pub(super) fn record_write(&mut self, polled: &Poll<io::Result<usize>>) {
+        self.record_progress(polled);
         if self.stage == Stage::Idle && polled.is_ready() {
             self.since = Instant::now();
         }
     }
 
     /// Whether the client has sent only a part of a head.
-    pub(super) fn half_sent(&self) -> bool {
-        self.stage == Stage::Head && self.unread
+    pub(super) fn has_partial_head(&self) -> bool {
+        self.stage == Stage::Head && self.has_unread_input
     }
 
     /// The next deadline and its kind.
     pub(super) fn deadline(
         &self,
-        times: &Timeouts,
+        timeouts: &Timeouts,
         stopping: bool,
     ) -> Option<(Instant, MissedDeadline)> {
-        let limit = |time: Duration| if stopping { times.linger } else { time };
+        let limit = |time: Duration| if stopping { timeouts.linger } else { time };
         let stage = match self.stage {
-            Stage::Head => Some(limit(times.head)),
-            Stage::Idle => Some(limit(times.idle)),
+            Stage::Head => Some(limit(timeouts.head)),
+            Stage::Idle => Some(limit(timeouts.idle)),
             Stage::Answering | Stage::Closing => None,
         };
-        let stall = limit(times.stall);
+        let stall = limit(timeouts.stall);
         let all = [
-            (self.upload.map(|since| since + stall), MissedDeadline::Body),
             (
-                self.blocked.map(|since| since + stall),
-                MissedDeadline::Else,
+                self.body_awaited_since.map(|since| since + stall),
+                MissedDeadline::Body,
             ),
-            (self.due, MissedDeadline::Else),
-            (stage.map(|limit| self.since + limit), MissedDeadline::Else),
+            (
+                self.blocked_since.map(|since| since + stall),
+                MissedDeadline::Other,
+            ),
+            (self.read_deadline, MissedDeadline::Other),
+            (stage.map(|limit| self.since + limit), MissedDeadline::Other),
         ];
-        let all = all.into_iter().filter_map(|(at, owed)| Some((at?, owed)));
+        let all = all
+            .into_iter()
+            .filter_map(|(at, missed)| Some((at?, missed)));
         all.min_by_key(|(at, _)| *at)
     }
 
     /// A deadline has passed; false when the connection has to end.
-    pub(super) fn expire(&mut self, owed: MissedDeadline) -> bool {
-        if self.expired || owed == MissedDeadline::Else {
+    pub(super) fn expire(&mut self, missed: MissedDeadline) -> bool {
+        if self.body_expired || missed == MissedDeadline::Other {
             return false;
         }
         // The route gets the error when it is polled next, which is now.
-        (self.expired, self.upload) = (true, Some(Instant::now()));
+        (self.body_expired, self.body_awaited_since) = (true, Some(Instant::now()));
         true
     }
 }

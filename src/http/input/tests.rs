@@ -153,7 +153,7 @@ fn a_batch_is_taken_up_to_its_limits() {
 fn a_page_is_asked_for_by_name() {
     let page = |query: &str| range(Some(query)).unwrap().0;
     let usual = range(None).unwrap();
-    assert_eq!(usual.0.limit, USUAL_PAGE);
+    assert_eq!(usual.0.limit, DEFAULT_PAGE);
     assert_eq!((usual.0.prefix.as_str(), usual.0.after), ("", None));
     assert_eq!(usual.1, Consistency::Linearizable);
     assert_eq!(page("prefix=a%2Fb+c%2B"), page("&prefix=a/b%20c%2b&"));
@@ -271,8 +271,8 @@ fn other_queries_are_as_strict() {
         assert_eq!(verbose(query).unwrap(), expected);
     }
     assert_eq!(code(verbose(Some("verbose=maybe"))), Code::BadRequest);
-    assert!(nothing(None).is_ok());
-    assert_eq!(code(nothing(Some("expect=v"))), Code::BadRequest);
+    assert!(no_parameters(None).is_ok());
+    assert_eq!(code(no_parameters(Some("expect=v"))), Code::BadRequest);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 
-use super::histogram::Timed;
+use super::histogram::HistogramMetric;
 use crate::http::error::Code;
 use crate::telemetry::counters::{self, Count, DurationHistogram};
 
@@ -22,7 +22,7 @@ pub(super) fn registry() -> Registry {
         ),
         (
             "log_sync_duration",
-            "Time of it that the disk took to make it durable",
+            "Time that syncing the Raft log to the disk took",
             &counters::LOG_SYNCS,
         ),
         (
@@ -32,12 +32,12 @@ pub(super) fn registry() -> Registry {
         ),
         (
             "raft_snapshot_duration",
-            "Time that it took to make durable what is applied, so that the log may be shortened",
+            "Time that it took to make the applied entries durable, so that the log may be shortened",
             &counters::SNAPSHOTS_MADE,
         ),
         (
             "raft_snapshot_send_duration",
-            "Time until another node had a snapshot and had installed it",
+            "Time until another node had received and installed a snapshot",
             &counters::SNAPSHOTS_SENT,
         ),
         (
@@ -52,27 +52,27 @@ pub(super) fn registry() -> Registry {
         ),
         (
             "backup_duration",
-            "Time until a client had a whole backup",
+            "Time until a client had received a complete backup",
             &counters::BACKUPS,
         ),
     ];
     for (name, help, times) in times {
-        aspen.register_with_unit(name, help, Unit::Seconds, Timed(times));
+        aspen.register_with_unit(name, help, Unit::Seconds, HistogramMetric(times));
     }
     let counters: [(&str, &str, &Count); 3] = [
         (
             "logging_lost_lines",
-            "Lines of the node's own log that an output did not take",
+            "Lines of the text log that an output did not accept",
             &counters::LOG_LINES_LOST,
         ),
         (
             "backup_failures",
-            "Backups that were not made, or not taken to the end",
+            "Backups that failed, or were not downloaded completely",
             &counters::BACKUPS_FAILED,
         ),
         (
             "raft_leader_changes",
-            "How often this node learnt of another leader or another term of it",
+            "How often this node learnt of a new leader, or of a new term of the same leader",
             &counters::LEADER_CHANGES,
         ),
     ];
@@ -93,7 +93,7 @@ fn http(http: &mut Registry) {
     let open = ConstGauge::new(counters::CONNECTIONS.get());
     http.register("connections", "Connections that are open", open);
     let limit = ConstGauge::new(counters::CONNECTION_LIMIT.get());
-    let help = "Connections that there may be; 0 before the first";
+    let help = "Maximum number of connections; 0 before the first connection";
     http.register("connections_limit", help, limit);
     let failed = ConstCounter::new(counters::HANDSHAKES_FAILED.get());
     let help = "TLS handshakes with clients that failed";
@@ -103,25 +103,27 @@ fn http(http: &mut Registry) {
     for code in Code::ALL {
         let status = code.status().as_u16().to_string();
         let labels = [("code", code.name().to_owned()), ("status", status)];
-        errors.get_or_create_owned(&labels).inc_by(code.counted());
+        errors.get_or_create_owned(&labels).inc_by(code.total());
     }
-    let help = "Answers that were errors, those to requests that were not admitted included";
+    let help = "Error answers, including those to requests that were not admitted";
     http.register("errors", help, errors);
 }
 
 /// When certificates expire.
 fn certificates(aspen: &mut Registry) {
-    let ends = Family::<[(&str, &str); 1], Gauge>::default();
-    for (listener, end) in [
+    let expiries = Family::<[(&str, &str); 1], Gauge>::default();
+    for (listener, expiry) in [
         ("http", &counters::CERTIFICATE_EXPIRY),
-        ("peer", &counters::PEER_CERTIFICATE_ENDS),
+        ("peer", &counters::PEER_CERTIFICATE_EXPIRY),
     ] {
-        if end.get() > 0 {
-            let end = i64::try_from(end.get()).unwrap_or(i64::MAX);
-            ends.get_or_create_owned(&[("listener", listener)]).set(end);
+        if expiry.get() > 0 {
+            let expiry = i64::try_from(expiry.get()).unwrap_or(i64::MAX);
+            expiries
+                .get_or_create_owned(&[("listener", listener)])
+                .set(expiry);
         }
     }
-    let help = "When the certificate of a listener ends, in seconds since 1970";
+    let help = "When the certificate of a listener expires, in seconds since 1970";
     let name = "tls_certificate_expiry_timestamp";
-    aspen.register_with_unit(name, help, Unit::Seconds, ends);
+    aspen.register_with_unit(name, help, Unit::Seconds, expiries);
 }

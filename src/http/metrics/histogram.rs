@@ -11,15 +11,15 @@ use crate::telemetry::counters::DurationHistogram;
 
 /// Exports an owned or borrowed `DurationHistogram` in seconds.
 #[derive(Clone, Debug)]
-pub(super) struct Timed<T>(pub(super) T);
+pub(super) struct HistogramMetric<T>(pub(super) T);
 
-impl Default for Timed<Arc<DurationHistogram>> {
+impl Default for HistogramMetric<Arc<DurationHistogram>> {
     fn default() -> Self {
         Self(Arc::default())
     }
 }
 
-impl<T: Deref<Target = DurationHistogram> + Debug> EncodeMetric for Timed<T> {
+impl<T: Deref<Target = DurationHistogram> + Debug> EncodeMetric for HistogramMetric<T> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), Error> {
         let all = self.0.histogram();
         encoder.encode_histogram::<NoLabelSet>(all.sum, all.count, &all.buckets, None)
@@ -30,6 +30,6 @@ impl<T: Deref<Target = DurationHistogram> + Debug> EncodeMetric for Timed<T> {
     }
 }
 
-impl<T> TypedMetric for Timed<T> {
+impl<T> TypedMetric for HistogramMetric<T> {
     const TYPE: MetricType = MetricType::Histogram;
 }

@@ -27,7 +27,7 @@ pub(super) fn registry(shared: &AppState, status: Option<&Status>) -> Registry {
     let mut registry = Registry::default();
     let aspen = registry.sub_registry_with_prefix("aspen");
     let phase = shared.phase();
-    let help = "What the node is doing: 1 for that, 0 for all else";
+    let help = "The phase of the node: 1 for the current phase, 0 for the others";
     let phases = one_of("phase", &PHASES, phase.name());
     aspen.register("node_phase", help, phases);
     if let Phase::Migrating(progress) = phase {
@@ -41,19 +41,19 @@ pub(super) fn registry(shared: &AppState, status: Option<&Status>) -> Registry {
             ("node_id", status.node_id.to_string()),
             ("cluster_id", status.cluster_id.clone()),
         ];
-        aspen.register("node", "Which node of which cluster", Info::new(ids));
+        aspen.register("node", "The node id and the cluster id", Info::new(ids));
         raft(aspen.sub_registry_with_prefix("raft"), status);
         storage(aspen, status);
     }
     registry
 }
 
-/// A gauge for each name, 1 for `now` and 0 for the others.
-fn one_of(label: &'static str, names: &[&str], now: &str) -> Labelled {
+/// A gauge for each name, 1 for `current` and 0 for the others.
+fn one_of(label: &'static str, names: &[&str], current: &str) -> Labelled {
     let family = Labelled::default();
     for name in names {
         let gauge = family.get_or_create_owned(&[(label, (*name).to_owned())]);
-        gauge.set(i64::from(*name == now));
+        gauge.set(i64::from(*name == current));
     }
     family
 }
@@ -61,18 +61,18 @@ fn one_of(label: &'static str, names: &[&str], now: &str) -> Labelled {
 /// A migration that is under way.
 fn migrating(aspen: &mut Registry, progress: &Progress) {
     let done = ConstGauge::new(f64::from(progress.percent) / 100.0);
-    let (name, help) = ("migration_progress", "How far the migration is");
+    let (name, help) = ("migration_progress", "Progress of the migration, 0 to 1");
     aspen.register_with_unit(name, help, Unit::Other("ratio".to_owned()), done);
     let step = one_of("step", &[progress.phase], progress.phase);
-    aspen.register("migration_step", "The step that the migration is at", step);
+    aspen.register("migration_step", "The current step of the migration", step);
 }
 
 /// The migration that made the state machine.
 fn migrated(aspen: &mut Registry, record: &Record) {
     let last = aspen.sub_registry_with_prefix("last_migration");
     let keys = ConstGauge::new(record.keys);
-    last.register("keys", "Keys that it copied", keys);
-    let (name, help) = ("duration", "Time from its first look to its record");
+    last.register("keys", "Keys that the last migration copied", keys);
+    let (name, help) = ("duration", "Duration of the last migration");
     last.register_with_unit(
         name,
         help,
@@ -83,7 +83,7 @@ fn migrated(aspen: &mut Registry, record: &Record) {
         let end = ConstGauge::new(end.unix_timestamp());
         let (name, help) = (
             "completed_timestamp",
-            "When it ended, in seconds since 1970",
+            "When the last migration ended, in seconds since 1970",
         );
         last.register_with_unit(name, help, Unit::Seconds, end);
     }
@@ -101,14 +101,14 @@ fn migrated(aspen: &mut Registry, record: &Record) {
 
 /// Consensus.
 fn raft(raft: &mut Registry, status: &Status) {
-    let leads = u64::from(status.leader == Some(status.node_id));
-    let knows = u64::from(status.leader.is_some());
+    let is_leader = u64::from(status.leader == Some(status.node_id));
+    let has_leader = u64::from(status.leader.is_some());
     let (log, committed) = (status.last_log_index, status.committed);
     let applied = status.last_applied.map(|id| id.index);
     for (name, help, number) in [
         ("term", "The current term", Some(status.term)),
-        ("is_leader", "Whether this node leads", Some(leads)),
-        ("has_leader", "Whether a leader is known", Some(knows)),
+        ("is_leader", "Whether this node leads", Some(is_leader)),
+        ("has_leader", "Whether a leader is known", Some(has_leader)),
         ("last_log_index", "The last entry in the Raft log", log),
         ("committed_index", "The last entry on a majority", committed),
         ("applied_index", "The last entry applied here", applied),
@@ -123,7 +123,7 @@ fn raft(raft: &mut Registry, status: &Status) {
             raft.register(name, help, ConstGauge::new(number));
         }
     }
-    let help = "The Raft role of this node: 1 for it, 0 for all others";
+    let help = "The Raft role of this node: 1 for the current role, 0 for the others";
     raft.register("role", help, one_of("role", &ROLES, status.role));
     if let Some(milliseconds) = status.quorum_age_ms {
         #[allow(clippy::cast_precision_loss)] // seconds need no more
@@ -186,12 +186,12 @@ fn storage(aspen: &mut Registry, status: &Status) {
         ("log", "Size of the Raft log with its journal", log),
         (
             "disk_free",
-            "Free on the data directory's file system",
+            "Free space on the data directory's file system",
             disk.map(|disk| disk.free),
         ),
         (
             "disk_reserved",
-            "With less than this free, no write is taken",
+            "Writes are refused if less than this is free",
             disk.map(|disk| disk.reserved),
         ),
         (
@@ -205,7 +205,7 @@ fn storage(aspen: &mut Registry, status: &Status) {
         }
     }
     let full = ConstGauge::new(u64::from(status.full.is_some()));
-    let help = "Whether writes are refused for want of space";
+    let help = "Whether writes are refused because the disk is full";
     aspen.register("disk_full", help, full);
     let locked = ConstGauge::new(u64::from(status.locked.is_some()));
     let help = "Whether a lock of another process keeps entries from being applied";

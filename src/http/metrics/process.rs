@@ -16,7 +16,7 @@ pub(super) fn registry() -> Registry {
     if let Ok(stat) = process.stat() {
         #[allow(clippy::cast_precision_loss)] // seconds need no more
         let seconds = (stat.utime + stat.stime) as f64 / procfs::ticks_per_second().max(1) as f64;
-        let help = "Processor time, in the program and in the kernel for it";
+        let help = "User and system processor time";
         all.register_with_unit("cpu", help, Unit::Seconds, ConstCounter::new(seconds));
         let resident = ConstGauge::new(stat.rss_bytes().get());
         let help = "Memory that is in use";
@@ -34,7 +34,7 @@ pub(super) fn registry() -> Registry {
     if let Ok(limits) = process.limits()
         && let procfs::process::LimitValue::Value(limit) = limits.max_open_files.soft_limit
     {
-        let help = "File descriptors that there may be";
+        let help = "Maximum number of open file descriptors";
         all.register("max_fds", help, ConstGauge::new(limit));
     }
     registry

@@ -6,16 +6,16 @@ use std::time::Instant;
 
 use crate::format::api::answers::RecentRequests;
 
-/// Length of a step, in seconds.
-const STEP: u64 = 10;
-/// Number of steps that are kept: five minutes.
-const STEPS: usize = 30;
+/// Length of a time slot, in seconds.
+const SLOT_SECONDS: u64 = 10;
+/// Number of slots that are kept: five minutes.
+const SLOTS: usize = 30;
 
 /// The requests of the last minutes.
 pub(super) struct RequestWindow {
     began: Instant,
-    /// A ring buffer: a step's index is its number modulo [`STEPS`].
-    steps: [TimeSlot; STEPS],
+    /// A ring buffer: a slot's index is its number modulo [`SLOTS`].
+    slots: [TimeSlot; SLOTS],
 }
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ impl Default for RequestWindow {
     fn default() -> Self {
         Self {
             began: Instant::now(),
-            steps: Default::default(),
+            slots: Default::default(),
         }
     }
 }
@@ -40,49 +40,49 @@ impl RequestWindow {
         self.count_at(self.now(), failed);
     }
 
-    /// The totals of all steps in the window.
-    pub(super) fn all(&self) -> RecentRequests {
-        self.all_at(self.now())
+    /// The totals of all slots in the window.
+    pub(super) fn totals(&self) -> RecentRequests {
+        self.totals_at(self.now())
     }
 
-    /// The number of the present step.
+    /// The number of the current time slot.
     fn now(&self) -> u64 {
-        self.began.elapsed().as_secs() / STEP
+        self.began.elapsed().as_secs() / SLOT_SECONDS
     }
 
     fn count_at(&self, now: u64, failed: bool) {
-        let Some(step) = self.steps.get(place(now)) else {
+        let Some(slot) = self.slots.get(slot_index(now)) else {
             return;
         };
-        // One of the first threads in a new step resets the slot. Counts that other threads add at
+        // One of the first threads in a new time slot resets it. Counts that other threads add at
         // that moment may be lost, which costs less than a lock.
-        if step.number.load(Relaxed) != now && step.number.swap(now, Relaxed) != now {
-            step.total.store(0, Relaxed);
-            step.failed.store(0, Relaxed);
+        if slot.number.load(Relaxed) != now && slot.number.swap(now, Relaxed) != now {
+            slot.total.store(0, Relaxed);
+            slot.failed.store(0, Relaxed);
         }
-        step.total.fetch_add(1, Relaxed);
+        slot.total.fetch_add(1, Relaxed);
         if failed {
-            step.failed.fetch_add(1, Relaxed);
+            slot.failed.fetch_add(1, Relaxed);
         }
     }
 
-    fn all_at(&self, now: u64) -> RecentRequests {
-        let steps = self.steps.iter();
-        let known = steps.filter(|step| step.number.load(Relaxed) + STEPS as u64 > now);
-        let (total, failed) = known.fold((0, 0), |(total, failed), step| {
-            let (more, more_failed) = (step.total.load(Relaxed), step.failed.load(Relaxed));
+    fn totals_at(&self, now: u64) -> RecentRequests {
+        let slots = self.slots.iter();
+        let current = slots.filter(|slot| slot.number.load(Relaxed) + SLOTS as u64 > now);
+        let (total, failed) = current.fold((0, 0), |(total, failed), slot| {
+            let (more, more_failed) = (slot.total.load(Relaxed), slot.failed.load(Relaxed));
             (total + more, failed + more_failed)
         });
         RecentRequests {
-            seconds: STEP * STEPS as u64,
+            seconds: SLOT_SECONDS * SLOTS as u64,
             total,
             failed: failed.min(total),
         }
     }
 }
 
-fn place(step: u64) -> usize {
-    usize::try_from(step % STEPS as u64).unwrap_or_default()
+fn slot_index(number: u64) -> usize {
+    usize::try_from(number % SLOTS as u64).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -92,18 +92,21 @@ mod tests {
     #[test]
     fn requests_older_than_the_window_are_forgotten() {
         let recent = RequestWindow::default();
-        let all = |now| {
-            let all = recent.all_at(now);
-            (all.total, all.failed)
+        let totals = |now| {
+            let totals = recent.totals_at(now);
+            (totals.total, totals.failed)
         };
-        for step in [0, 0, 7] {
-            recent.count_at(step, step == 7);
+        for slot in [0, 0, 7] {
+            recent.count_at(slot, slot == 7);
         }
-        assert_eq!((all(7), all(29)), ((3, 1), (3, 1)));
-        assert_eq!((all(30), all(36), all(37)), ((1, 1), (1, 1), (0, 0)));
-        // Step 37 reuses the slot of step 7.
+        assert_eq!((totals(7), totals(29)), ((3, 1), (3, 1)));
+        assert_eq!(
+            (totals(30), totals(36), totals(37)),
+            ((1, 1), (1, 1), (0, 0))
+        );
+        // Slot 37 has the same index as slot 7.
         recent.count_at(37, false);
-        assert_eq!(all(37), (1, 0));
-        assert_eq!(recent.all().seconds, 300);
+        assert_eq!(totals(37), (1, 0));
+        assert_eq!(recent.totals().seconds, 300);
     }
 }

@@ -11,7 +11,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::histogram::Timed;
+use super::histogram::HistogramMetric;
 use super::recent::RequestWindow;
 use crate::format::api::answers::RecentRequests;
 use crate::telemetry::counters::DurationHistogram;
@@ -24,7 +24,7 @@ const STATUSES: std::ops::RangeInclusive<u16> = 200..=511;
 const KEYS: &str = "/api/kv";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Answered {
+struct AnswerLabels {
     method: &'static str,
     route: Arc<str>,
     status: u16,
@@ -36,25 +36,25 @@ struct RequestLabels {
     route: Arc<str>,
 }
 
-type Seconds = Family<RequestLabels, Timed<Arc<DurationHistogram>>>;
+type Seconds = Family<RequestLabels, HistogramMetric<Arc<DurationHistogram>>>;
 
 /// All request metrics.
 pub(in crate::http) struct Metrics {
     pub(super) registry: Registry,
-    requests: Family<Answered, Counter>,
+    requests: Family<AnswerLabels, Counter>,
     seconds: Seconds,
-    write_seconds: Timed<Arc<DurationHistogram>>,
+    write_seconds: HistogramMetric<Arc<DurationHistogram>>,
     pub(super) in_flight: Gauge,
     /// Recent requests to routes under [`KEYS`].
     recent: Arc<RequestWindow>,
 }
 
 impl Metrics {
-    /// Nothing counted yet. `started` is in seconds since 1970.
+    /// Registers the metrics. `started` is in seconds since 1970.
     pub(in crate::http) fn new(version: &'static str, started: f64) -> Self {
-        let requests = Family::<Answered, Counter>::default();
+        let requests = Family::<AnswerLabels, Counter>::default();
         let seconds = Seconds::default();
-        let (write_seconds, in_flight) = (Timed::default(), Gauge::default());
+        let (write_seconds, in_flight) = (HistogramMetric::default(), Gauge::default());
         let mut registry = Registry::default();
         let help = "When the process started, in seconds since 1970";
         let name = "process_start_time";
@@ -86,13 +86,13 @@ impl Metrics {
     /// The series of a route, by its template.
     pub(in crate::http) fn route(&self, template: &str) -> Series {
         let route = Arc::<str>::from(template);
-        let methods = METHODS.map(|method| OfMethod {
-            asked: RequestLabels {
+        let methods = METHODS.map(|method| MethodSeries {
+            labels: RequestLabels {
                 method,
                 route: Arc::clone(&route),
             },
             requests: self.requests.clone(),
-            all_seconds: self.seconds.clone(),
+            seconds_family: self.seconds.clone(),
             counters: STATUSES.map(|_| OnceLock::new()).collect(),
             seconds: OnceLock::new(),
         });
@@ -102,32 +102,32 @@ impl Metrics {
 
     /// The reads and writes of the last minutes, and how many of them failed.
     pub(in crate::http) fn recent(&self) -> RecentRequests {
-        self.recent.all()
+        self.recent.totals()
     }
 
     /// Counts a write.
-    pub(in crate::http) fn wrote(&self, time: Duration) {
+    pub(in crate::http) fn record_write(&self, time: Duration) {
         self.write_seconds.0.observe(time);
     }
 }
 
 /// The series of one route.
 pub(in crate::http) struct Series {
-    methods: [OfMethod; METHODS.len()],
+    methods: [MethodSeries; METHODS.len()],
     recent: Option<Arc<RequestWindow>>,
 }
 
-struct OfMethod {
-    asked: RequestLabels,
-    requests: Family<Answered, Counter>,
-    all_seconds: Seconds,
+struct MethodSeries {
+    labels: RequestLabels,
+    requests: Family<AnswerLabels, Counter>,
+    seconds_family: Seconds,
     counters: Box<[OnceLock<Counter>]>,
-    seconds: OnceLock<Timed<Arc<DurationHistogram>>>,
+    seconds: OnceLock<HistogramMetric<Arc<DurationHistogram>>>,
 }
 
 impl Series {
-    /// Counts an answer. `method` is the [`index`] of the request's method.
-    pub(in crate::http) fn answered(&self, method: usize, status: StatusCode, time: Duration) {
+    /// Counts an answer. `method` is the [`method_index`] of the request's method.
+    pub(in crate::http) fn record_answer(&self, method: usize, status: StatusCode, time: Duration) {
         let Some(series) = self.methods.get(method) else {
             return;
         };
@@ -136,26 +136,26 @@ impl Series {
         }
         series
             .seconds
-            .get_or_init(|| series.all_seconds.get_or_create_owned(&series.asked))
+            .get_or_init(|| series.seconds_family.get_or_create_owned(&series.labels))
             .0
             .observe(time);
         let status = status.as_u16();
-        let place = status.checked_sub(*STATUSES.start()).map(usize::from);
-        let Some(counter) = place.and_then(|place| series.counters.get(place)) else {
+        let offset = status.checked_sub(*STATUSES.start()).map(usize::from);
+        let Some(counter) = offset.and_then(|offset| series.counters.get(offset)) else {
             return;
         };
-        let labels = || Answered {
-            method: series.asked.method,
-            route: Arc::clone(&series.asked.route),
+        let answer_labels = || AnswerLabels {
+            method: series.labels.method,
+            route: Arc::clone(&series.labels.route),
             status,
         };
-        let counter = counter.get_or_init(|| series.requests.get_or_create_owned(&labels()));
+        let counter = counter.get_or_init(|| series.requests.get_or_create_owned(&answer_labels()));
         counter.inc();
     }
 }
 
 /// The index of a method's series.
-pub(in crate::http) fn index(method: &Method) -> usize {
+pub(in crate::http) fn method_index(method: &Method) -> usize {
     match *method {
         Method::GET => 0,
         Method::HEAD => 1,

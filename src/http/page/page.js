@@ -1,9 +1,9 @@
 "use strict";
-// The page asks this node and nobody else, every two seconds while it is looked at. Whatever it
-// shows it sets as text: nothing that the node says is ever taken for HTML.
+// The page polls only this node, every two seconds while the page is visible. It inserts all data
+// as text, never as HTML.
 
-const EVERY_MS = 2000;
-const KEPT = 150; // looks that the charts hold: five minutes
+const POLL_MS = 2000;
+const HISTORY_POINTS = 150; // samples in the charts: five minutes
 const TOKEN = "aspen-token";
 
 const $ = (id) => document.getElementById(id);
@@ -48,7 +48,7 @@ function facts(list, pairs) {
 }
 
 // Text with commands between backticks, as the node writes them too.
-function worded(text, className) {
+function richText(text, className) {
   const made = element("p", null, className);
   made.append(...text.split("`").map((part, place) => (place % 2 ? element("code", part) : part)));
   return made;
@@ -62,13 +62,13 @@ function badges(...all) {
 
 let nodeSeconds = 0; // the time of the last answer by the node's clock: the browser's may be wrong
 
-// Said only when it changes, so that a screen reader does not repeat it every two seconds.
-let noticed = "";
+// Updated only when the text changes, so that a screen reader does not repeat it every two seconds.
+let shownNotices = "";
 function notices(all) {
   const text = JSON.stringify(all);
-  if (text === noticed) return;
-  noticed = text;
-  $("notices").replaceChildren(...all.map(([words, grade]) => worded(words, "notice " + (grade || ""))));
+  if (text === shownNotices) return;
+  shownNotices = text;
+  $("notices").replaceChildren(...all.map(([words, grade]) => richText(words, "notice " + (grade || ""))));
 }
 
 function show(what) {
@@ -149,7 +149,7 @@ function disk(status, samples) {
 }
 
 // Another node's own page; only an address goes into the link, and only as http.
-function linked(member) {
+function memberLink(member) {
   const cell = element("td", "node " + member.id);
   if (typeof member.http === "string" && member.http && !/[^\w.:[\]-]/.test(member.http)) {
     const link = element("a", "node " + member.id);
@@ -165,7 +165,7 @@ let closed = false;
 async function allMembers() {
   if (closed) return null;
   try {
-    const answer = await ask("/admin/members");
+    const answer = await request("/admin/members");
     return answer.ok ? (await answer.json()).members : null;
   } catch (error) {
     if (!(error instanceof Unauthorized)) throw error;
@@ -174,7 +174,7 @@ async function allMembers() {
   }
 }
 
-// What the next failure of a voter does; nothing where that is not known, or a majority is lost.
+// How many more voters may fail; empty if that is unknown, or the majority is lost.
 function tolerance(members) {
   const voters = members.filter((member) => member.voter);
   if (voters.length < 2 || voters.some((member) => member.reachable === undefined || member.reachable === null)) return "";
@@ -183,8 +183,8 @@ function tolerance(members) {
   return spare > 0 ? "The cluster goes on if " + spare + " more voter" + (spare > 1 ? "s fail." : " fails.") : "";
 }
 
-// Whether a member is up: a word, its grade, and what there is to say beside it.
-function standing(member, here) {
+// Whether a member is up: the text of the badge, its grade, and details.
+function memberState(member, here) {
   const { reachable, last_heard_ms, migrating } = member;
   if (migrating) return ["migrating", "warn", [migrating.percent + " %", left(migrating.seconds_left)].filter(Boolean).join(", ")];
   if (reachable || here) return ["up", "good", ""];
@@ -197,19 +197,19 @@ function members(status, all) {
   rows("members", status.members.map((member) => {
     const role = (member.id === status.leader ? "leader, " : "") + (member.voter ? "voter" : "learner");
     const here = member.id === status.node_id;
-    const name = here ? element("td", "node " + member.id + " (this one)") : linked(member);
+    const name = here ? element("td", "node " + member.id + " (this one)") : memberLink(member);
     const known = (value, show) => (value === undefined || value === null ? "not known" : show(value));
     const never = member.reachable === false && member.last_heard_ms === null;
     const contact = never ? "not since the election" : known(member.last_heard_ms, (ms) => time(ms / 1000) + " ago");
     const { version, last_applied, disk_free_bytes } = member.condition || {};
-    const [word, grade, more] = standing(member, here);
+    const [word, grade, more] = memberState(member, here);
     const [up, words] = [element("td"), element("span")];
     words.append(element("span", word, "badge " + grade), more && " " + more);
     up.append(words);
     return [name, up, role, known(version, String), member.address, element("td", contact, member.reachable === false ? "silent" : ""), known(last_applied, count), known(member.lag, count), known(disk_free_bytes, bytes)];
   }));
   const others = !all && status.members.length > 1 && status.role !== "leader" && status.leader !== null;
-  $("members-note").textContent = others ? "How far each is behind and who is reachable is known to the leader, node " + status.leader + "." : tolerance(status.members);
+  $("members-note").textContent = others ? "The lag and the reachability of members are known to the leader, node " + status.leader + "." : tolerance(status.members);
 }
 
 // The latest log messages that matter.
@@ -243,7 +243,7 @@ function record(migration) {
 }
 
 // What to do with a node that takes no part.
-const OUTSIDE = {
+const MEMBERSHIP_ADVICE = {
   joining: (status) => "This node waits to be added to a cluster. On any member: `aspenctl members add " + status.node_id + " HOST:PORT`, with the address at which members reach its `cluster.peer_listen`.",
   removed: (status) => "This node was removed from its cluster, and gets no new data. If that was intended, stop it: `systemctl disable --now aspen-node`. If not, add it again with the data that it has. On any member: `aspenctl members add " + status.node_id + " HOST:PORT`",
   barred: (status) => "This node takes no part: " + status.barred,
@@ -253,10 +253,10 @@ const LOG = "`journalctl -t aspen-node -b -p warning`";
 const CHECKS = {
   storage: ["Storage", "The node ends and is started again. The journal has the reason: " + LOG],
   raft: ["Majority", "Writes and linearizable reads wait until a majority of the voters reach each other. See which nodes run, and what each says at `/readyz?verbose`."],
-  wal: ["Write-ahead log", "`fuser -v state-machine.db` names who reads an old state."],
+  wal: ["Write-ahead log", "`fuser -v state-machine.db` lists the processes that may read an old state."],
   lock: ["Lock", "Nothing is applied until the other process lets go of the database: end its transaction, or the process."],
-  disk: ["Disk", "Writes are taken again by themselves once the disk has space and answers. Space: `df -h`, and move old backups to another machine. A disk that does not answer: `dmesg` and `iostat -x 1`."],
-  data: ["Same data", "The members do not hold the same. Restart nothing before you know which of them is right: `aspenctl digest` names those that differ."],
+  disk: ["Disk", "Writes are accepted again once the disk has space and answers. Space: `df -h`, and move old backups to another machine. A disk that does not answer: `dmesg` and `iostat -x 1`."],
+  data: ["Same data", "The members hold different data. Restart nothing before you know which member is right: `aspenctl digest` names those that differ."],
 };
 
 function checks(found, takesPart) {
@@ -267,8 +267,8 @@ function checks(found, takesPart) {
     if (check.bytes !== undefined) item.append(" ", bytes(check.bytes));
     // A node that takes no part has its advice at the top.
     if (check.status !== "healthy" && (takesPart || key !== "raft")) {
-      if (check.message) item.append(worded(check.message));
-      item.append(worded(advice, "quiet"));
+      if (check.message) item.append(richText(check.message));
+      item.append(richText(advice, "quiet"));
     }
     return item;
   });
@@ -298,11 +298,11 @@ const mean = (samples, name) => {
   return many ? value(samples, name + "_sum") / many : null;
 };
 
-const ofKeys = (labels) => /^\/api\/kv(\/|$)/.test(labels.route);
-const reads = (labels) => ofKeys(labels) && labels.method === "GET";
-const writes = (labels) => ofKeys(labels) && ["PUT", "POST", "DELETE"].includes(labels.method);
+const isKeyRoute = (labels) => /^\/api\/kv(\/|$)/.test(labels.route);
+const reads = (labels) => isKeyRoute(labels) && labels.method === "GET";
+const writes = (labels) => isKeyRoute(labels) && ["PUT", "POST", "DELETE"].includes(labels.method);
 
-// The p99 latency since the look before; null where there was no request.
+// The p99 latency since the previous poll; null if there was no request.
 function p99(before, after, of) {
   const name = "aspen_http_request_duration_seconds_bucket";
   const bounds = new Map();
@@ -335,7 +335,7 @@ function remember(samples, status) {
   const point = { at: now, wal: status.storage.wal_bytes, log: status.storage.log_bytes, reads: null, writes: null, readTime: null, writeTime: null };
   // A counter that has become smaller is another process's: the node was restarted.
   const total = (of) => sum(samples, "aspen_http_requests_total", of);
-  if (last && total(ofKeys) >= sum(last.samples, "aspen_http_requests_total", ofKeys)) {
+  if (last && total(isKeyRoute) >= sum(last.samples, "aspen_http_requests_total", isKeyRoute)) {
     const seconds = (now - last.at) / 1000;
     const rate = (of) => (total(of) - sum(last.samples, "aspen_http_requests_total", of)) / seconds;
     [point.reads, point.writes] = [rate(reads), rate(writes)];
@@ -344,7 +344,7 @@ function remember(samples, status) {
   }
   last = { at: now, samples };
   history.push(point);
-  if (history.length > KEPT) history.shift();
+  if (history.length > HISTORY_POINTS) history.shift();
 }
 
 // ---- Charts
@@ -356,14 +356,14 @@ const CHARTS = [
 ];
 const [WIDTH, HEIGHT, LEFT, TOP, BOTTOM] = [400, 120, 66, 8, 16];
 
-function drawn(name, attributes, text) {
+function svgElement(name, attributes, text) {
   const made = document.createElementNS("http://www.w3.org/2000/svg", name);
   for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, value);
   if (text !== undefined) made.textContent = text;
   return made;
 }
 
-// A round number that is not below: the end of the axis.
+// The end of the axis: a round number that is at least `most`.
 function round(most) {
   if (!(most > 0)) return 1;
   const power = 10 ** Math.floor(Math.log10(most));
@@ -376,17 +376,17 @@ function chart([title, format, ...lines]) {
   caption.append(element("b", title));
   const values = lines.flatMap(([, key]) => history.map((point) => point[key]).filter((v) => v !== null));
   const end = round(Math.max(0, ...values));
-  const svg = drawn("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img", preserveAspectRatio: "none" });
+  const svg = svgElement("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img", preserveAspectRatio: "none" });
   const y = (v) => HEIGHT - BOTTOM - (v / end) * (HEIGHT - TOP - BOTTOM);
   for (const part of [0, 0.5, 1]) {
-    svg.append(drawn("line", { class: "grid", x1: LEFT, x2: WIDTH, y1: y(part * end), y2: y(part * end) }));
+    svg.append(svgElement("line", { class: "grid", x1: LEFT, x2: WIDTH, y1: y(part * end), y2: y(part * end) }));
   }
-  const spoken = [];
+  const ariaParts = [];
   const shown = Math.max(30, history.length);
   lines.forEach(([name, key], place) => {
     const latest = history.length && history[history.length - 1][key] !== null ? format(history[history.length - 1][key]) : "none";
     caption.append(element("span", name + " " + latest));
-    spoken.push(name + " " + latest);
+    ariaParts.push(name + " " + latest);
     // A gap where nothing is known.
     let path = "";
     history.forEach((point, n) => {
@@ -397,9 +397,9 @@ function chart([title, format, ...lines]) {
       const alone = starts && (n + 1 === history.length || history[n + 1][key] === null);
       if (alone) path += "h.5";
     });
-    svg.append(drawn("path", { class: place ? "second" : "first", d: path }));
+    svg.append(svgElement("path", { class: place ? "second" : "first", d: path }));
   });
-  svg.setAttribute("aria-label", title + ": " + spoken.join(", ") + ". The axis ends at " + format(end) + ".");
+  svg.setAttribute("aria-label", title + ": " + ariaParts.join(", ") + ". The axis ends at " + format(end) + ".");
   figure.append(caption, svg);
   return [figure, end, format];
 }
@@ -439,10 +439,10 @@ const STEPS = {
   "log-verify": ["compares the copy with the log", entries],
 };
 
-let watched = false; // whether this page saw a migration
+let sawMigration = false; // whether this page saw a migration
 
 function migrating({ percent, seconds_left }, live) {
-  watched = true;
+  sawMigration = true;
   badges(["migrating", "warn"]);
   document.title = "Aspen: migrating, " + percent + " %";
   $("migrating-bar").value = percent;
@@ -459,7 +459,7 @@ function migrating({ percent, seconds_left }, live) {
   rows("kept", (live.files || []).map((file) => [file.name, file.backup || "a backup beside it, once it is made", bytes(file.bytes)]));
 }
 
-async function ask(path) {
+async function request(path) {
   const token = sessionStorage.getItem(TOKEN);
   const headers = token ? { Authorization: "Bearer " + token } : {};
   // A proxy may show the page below a path of its own. Unlike the address, the origin has no password.
@@ -470,10 +470,10 @@ async function ask(path) {
   return answer;
 }
 
-async function look() {
-  const health = await (await ask("/health")).json();
+async function refresh() {
+  const health = await (await request("/health")).json();
   if (health.status === "migrating") {
-    migrating(health, await (await ask("/livez?verbose")).json());
+    migrating(health, await (await request("/livez?verbose")).json());
     notices([]);
     show("migrating");
     return;
@@ -486,9 +486,9 @@ async function look() {
     return;
   }
   const [status, ready, metrics] = await Promise.all([
-    ask("/status").then((answer) => answer.json()),
-    ask("/readyz?verbose").then((answer) => answer.json()),
-    ask("/metrics").then((answer) => answer.text()),
+    request("/status").then((answer) => answer.json()),
+    request("/readyz?verbose").then((answer) => answer.json()),
+    request("/metrics").then((answer) => answer.text()),
   ]);
   // It may have begun to stop between two answers.
   if (!status.storage) return;
@@ -497,15 +497,15 @@ async function look() {
   const samples = parse(metrics);
   remember(samples, status);
   const messages = [];
-  if (watched && status.migration) {
+  if (sawMigration && status.migration) {
     const { keys, seconds, backup } = status.migration;
     messages.push(["The migration is done: " + count(keys) + " keys copied and verified in " + time(seconds) + "." + (backup ? " The old data is kept as " + backup : ""), "good"]);
   }
   if (status.failed) messages.push(["This node cannot go on: " + status.failed, "bad"]);
-  const advice = OUTSIDE[status.membership];
+  const advice = MEMBERSHIP_ADVICE[status.membership];
   if (advice) messages.push([advice(status), "warn"]);
-  if (status.disk_full) messages.push(["No write is taken: " + status.disk_full, "bad"]);
-  if (status.disk_stalled) messages.push(["What is written here waits: " + status.disk_stalled, "bad"]);
+  if (status.disk_full) messages.push(["Writes are refused: " + status.disk_full, "bad"]);
+  if (status.disk_stalled) messages.push(["Writes on this node wait: " + status.disk_stalled, "bad"]);
   if (status.members_differ) messages.push(["The members hold different data: " + status.members_differ, "bad"]);
   if (status.storage_locked) messages.push(["Nothing is applied: " + status.storage_locked, "bad"]);
   const { total, failed } = status.requests;
@@ -517,7 +517,7 @@ async function look() {
     const serves = ready.status === "ready";
     messages.push(["Not reachable: node " + silent.join(", node ") + "." + (serves ? " The others serve." : "") + " On its machine: `systemctl status aspen-node`", serves ? "warn" : "bad"]);
   }
-  if (status.role === "candidate" && status.quorum_age_ms !== null) messages.push(["This node was elected and leads nobody: it reaches no majority.", "bad"]);
+  if (status.role === "candidate" && status.quorum_age_ms !== null) messages.push(["This node was elected, but it reaches no majority.", "bad"]);
   if (ready.status !== "ready" && !status.failed && !advice) {
     messages.push(["Writes and linearizable reads are not served: " + ((ready.checks && ready.checks.raft && ready.checks.raft.message) || "no majority confirms the leader"), "bad"]);
   }
@@ -539,31 +539,31 @@ async function look() {
 let answered = null;
 let timer = null;
 
-async function again() {
+async function poll() {
   clearTimeout(timer);
   try {
-    await look();
+    await refresh();
     answered = Date.now();
     $("fresh").textContent = "as of " + new Date().toLocaleTimeString("en-GB");
   } catch (error) {
     if (error instanceof Unauthorized) {
-      refused();
+      askForToken();
       return;
     }
     const since = answered ? " since " + new Date(answered).toLocaleTimeString("en-GB") : "";
-    notices([["No answer from the node" + since + ". It is asked again and again; what is below is old. On its machine: `systemctl status aspen-node`", "bad"]]);
+    notices([["No answer from the node" + since + ". The page keeps trying; the data below is old. On its machine: `systemctl status aspen-node`", "bad"]]);
     badges(["no answer", "bad"]);
   }
-  timer = setTimeout(again, EVERY_MS);
+  timer = setTimeout(poll, POLL_MS);
 }
 
-// While nobody looks the node is not asked.
+// A hidden page does not poll.
 document.addEventListener("visibilitychange", () => {
   clearTimeout(timer);
-  if (!document.hidden && $("login").hidden) again();
+  if (!document.hidden && $("login").hidden) poll();
 });
 
-function refused() {
+function askForToken() {
   const wrong = sessionStorage.getItem(TOKEN) !== null;
   sessionStorage.removeItem(TOKEN);
   badges(["token needed", "warn"]);
@@ -582,7 +582,7 @@ $("token-form").addEventListener("submit", (event) => {
   if (/[^\x21-\x7e]/.test(token)) return notices([["That token has a blank or an invisible character in it.", "bad"]]);
   sessionStorage.setItem(TOKEN, token);
   closed = false;
-  again();
+  poll();
 });
 
 $("forget").addEventListener("click", () => {
@@ -590,4 +590,4 @@ $("forget").addEventListener("click", () => {
   location.reload();
 });
 
-again();
+poll();

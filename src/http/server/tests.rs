@@ -318,7 +318,7 @@ async fn silent_connections_over_the_limit_keep_no_later_one_from_its_answer() {
     settings.max_connections = 1;
     let server = start(LONG_TIMEOUTS, &settings).await;
     let mut silent = Vec::new();
-    for _ in 0..=MAX_OVER {
+    for _ in 0..=MAX_OVER_LIMIT {
         silent.push(server.connect().await);
     }
     let answer = server.ask(GET).await;
@@ -436,7 +436,7 @@ async fn where_no_connection_may_be_accepted_that_is_tried_again_after_pauses() 
         std::future::ready(Err(Errno::EPERM.into()))
     };
     let mut told = RateLimit::new(LOG_INTERVAL);
-    let accepted = timeout(60 * PAUSES.1, accept(forbidden, &mut told));
+    let accepted = timeout(60 * BACKOFF.1, accept(forbidden, &mut told));
     assert!(accepted.await.is_err());
     assert!((60..100).contains(&tries.get()), "{tries:?}");
 }

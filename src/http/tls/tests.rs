@@ -9,7 +9,7 @@ use std::time::Duration;
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
 use super::*;
-use crate::certificate::SOON;
+use crate::certificate::EXPIRY_WARNING_TIME;
 use crate::exit::Exit;
 
 /// A directory with a certificate for localhost and its key.
@@ -130,7 +130,12 @@ fn a_certificate_that_clients_refuse_and_a_key_that_all_can_read_are_warned_of()
 
     let files = Files::of(2020, 2031);
     let end = SystemTime::UNIX_EPOCH + Duration::from_secs(1_924_992_000);
-    let (_, warnings) = read(&files.certificate(), &files.key(), end - SOON / 2).unwrap();
+    let (_, warnings) = read(
+        &files.certificate(),
+        &files.key(),
+        end - EXPIRY_WARNING_TIME / 2,
+    )
+    .unwrap();
     assert!(
         warnings[0].contains("expires at 2031-01-01"),
         "{warnings:?}"

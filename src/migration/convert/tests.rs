@@ -23,7 +23,7 @@ impl Observer for Listener {
     fn work(&self, _: Phase, _: u64, _: u64) {}
 }
 
-fn to_sqlite<'a>(source: &'a Path, target: &'a Path, begun: &'a Begun) -> Conversion<'a> {
+fn to_sqlite<'a>(source: &'a Path, target: &'a Path, run_info: &'a RunInfo) -> Conversion<'a> {
     Conversion {
         source,
         target,
@@ -31,9 +31,9 @@ fn to_sqlite<'a>(source: &'a Path, target: &'a Path, begun: &'a Begun) -> Conver
         for_legacy: false,
         backup: None,
         verify: Verified::Full,
-        besides: 0,
+        extra_bytes: 0,
         retires: &[],
-        begun,
+        run_info,
     }
 }
 
@@ -67,8 +67,8 @@ fn rows_that_redb_reads_differently_are_found_and_the_copy_is_made_of_those_that
         };
         assert!(matches!(why, Unsortable::Different), "{why}");
 
-        let begun = Begun::now("a test");
-        let request = to_sqlite(&path, &target, &begun);
+        let run_info = RunInfo::now("a test");
+        let request = to_sqlite(&path, &target, &run_info);
         let listener = Listener::default();
         let control = Control {
             observer: &listener,
@@ -96,10 +96,10 @@ fn a_damaged_source_is_told_as_such_on_a_disk_without_room_for_its_copy() {
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[places[10].0 as usize + 200] ^= 1;
     std::fs::write(&path, bytes).unwrap();
-    let begun = Begun::now("a test");
+    let run_info = RunInfo::now("a test");
     let request = Conversion {
-        besides: 1 << 60,
-        ..to_sqlite(&path, &target, &begun)
+        extra_bytes: 1 << 60,
+        ..to_sqlite(&path, &target, &run_info)
     };
     let control = Control {
         observer: &Listener::default(),
@@ -118,12 +118,12 @@ fn a_copy_holds_its_record_which_counts_no_idempotent_writes_where_there_are_non
     let [path, target] =
         ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));
     some_leaves(&path);
-    let begun = Begun::now("a test");
+    let run_info = RunInfo::now("a test");
     let control = Control {
         observer: &Listener::default(),
         stop: Arc::default(),
     };
-    let done = convert(&to_sqlite(&path, &target, &begun), &control).unwrap();
+    let done = convert(&to_sqlite(&path, &target, &run_info), &control).unwrap();
     assert_eq!(done.record.idempotency_keys, None);
     // The file itself is locked until it is published.
     std::fs::copy(done.unpublished.temporary.path(), &target).unwrap();
@@ -138,11 +138,11 @@ fn a_record_says_how_long_the_whole_migration_took() {
     let [path, target] =
         ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));
     some_leaves(&path);
-    let begun = Begun::now("a test");
+    let run_info = RunInfo::now("a test");
     let control = Control {
         observer: &Listener::default(),
         stop: Arc::default(),
     };
-    let done = convert(&to_sqlite(&path, &target, &begun), &control).unwrap();
+    let done = convert(&to_sqlite(&path, &target, &run_info), &control).unwrap();
     assert_ne!(done.record.seconds.total, 0.0);
 }

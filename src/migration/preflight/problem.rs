@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::config::settings::BackupKind;
 use crate::exit::Exit;
 use crate::format::sqlite::MAX_ROW_BYTES;
-use crate::fs::obstacles::Fixed;
+use crate::fs::obstacles::Obstacle;
 use crate::fs::shell;
 
 /// Problems that must be solved first.
@@ -56,7 +56,7 @@ pub enum Problem {
         /// The file or directory.
         path: PathBuf,
         /// Why.
-        why: Fixed,
+        why: Obstacle,
     },
     /// The backup must be a hard link, but the file cannot be linked.
     NoLink {
@@ -94,8 +94,8 @@ impl std::fmt::Display for Problem {
                 "not enough disk space in {}: {needed} bytes are needed, {found} are {}{}",
                 dir.display(),
                 match by_quota {
-                    true => "left of this user's quota; free some, or raise it (quota)",
-                    false => "free; free some (df -h)",
+                    true => "left of this user's quota; free some space, or raise the quota",
+                    false => "free; free some space (df -h)",
                 },
                 match backup {
                     Some(BackupKind::Copy) => ", or set migration.backup = \"link\"",
@@ -110,7 +110,7 @@ impl std::fmt::Display for Problem {
             ),
             Self::NotWritable(dir) => write!(
                 f,
-                "this user may not write to {}; make it the owner (chown)",
+                "this user may not write to {}; make this user the owner (chown)",
                 dir.display()
             ),
             Self::ReadOnly(dir) => write!(
@@ -127,8 +127,8 @@ impl std::fmt::Display for Problem {
             ),
             Self::NoLink { path, why } => write!(
                 f,
-                "{} can have no hard link, which migration.backup = \"link\" needs ({why}); set that to \
-                 \"auto\" or \"copy\"",
+                "cannot create a hard link to {} ({why}), but migration.backup = \"link\" needs one; \
+                 set migration.backup to \"auto\" or \"copy\"",
                 path.display()
             ),
             Self::NoSharedMemory(dir) => write!(
@@ -144,33 +144,33 @@ impl std::fmt::Display for Problem {
             ),
             Self::InTheWay(path) => write!(
                 f,
-                "{} belongs to a database that is not there, and SQLite would play it into the copy; \
+                "{} belongs to a database that is not there, and SQLite would replay it into the copy; \
                  if that database is of no use any more: {}",
                 path.display(),
                 shell::remove(std::slice::from_ref(path))
             ),
             Self::HugeRow { number, bytes } => write!(
                 f,
-                "the row of key number {number} in key order has {bytes} bytes, and SQLite takes \
-                 {MAX_ROW_BYTES} at most; delete it with the old version, then try again"
+                "row {number} (counted in key order) has {bytes} bytes, but SQLite accepts at most \
+                 {MAX_ROW_BYTES}; delete its key with the old version, then try again"
             ),
         }
     }
 }
 
 /// Why a file cannot be renamed or removed, and what to do about it.
-fn reason(why: Fixed) -> &'static str {
+fn reason(why: Obstacle) -> &'static str {
     match why {
-        Fixed::Mount => {
+        Obstacle::Mount => {
             "it is a mount of its own; mount the whole data directory instead of this file"
         }
-        Fixed::Immutable => "it is immutable; take that from it (chattr -i)",
-        Fixed::AppendOnly => "it can only be appended to; take that from it (chattr -a)",
-        Fixed::Refused => {
-            "the system does not let this user; make it the owner of the file and of its directory \
-             (chown)"
+        Obstacle::Immutable => "it is immutable; remove that attribute (chattr -i)",
+        Obstacle::AppendOnly => "it is append-only; remove that attribute (chattr -a)",
+        Obstacle::Refused => {
+            "the system denies permission; make this user the owner of the file and of its \
+             directory (chown)"
         }
-        Fixed::Sticky => {
+        Obstacle::Sticky => {
             "it belongs to another user, and its directory has the sticky bit; make this user its \
              owner (chown)"
         }
@@ -232,11 +232,11 @@ mod tests {
     #[test]
     fn a_file_that_cannot_be_moved_is_reported_with_its_remedy() {
         for (why, cure) in [
-            (Fixed::Mount, "mount the whole data directory"),
-            (Fixed::Immutable, "chattr -i"),
-            (Fixed::AppendOnly, "chattr -a"),
-            (Fixed::Sticky, "chown"),
-            (Fixed::Refused, "chown"),
+            (Obstacle::Mount, "mount the whole data directory"),
+            (Obstacle::Immutable, "chattr -i"),
+            (Obstacle::AppendOnly, "chattr -a"),
+            (Obstacle::Sticky, "chown"),
+            (Obstacle::Refused, "chown"),
         ] {
             let path = "/data/file".into();
             let message = Problem::Fixed { path, why }.to_string();

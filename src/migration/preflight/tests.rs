@@ -71,15 +71,15 @@ fn remembered_idempotent_writes_count_for_what_they_take() {
     drop(table);
     write.commit().unwrap();
     drop(database);
-    let wanted = PlannedWrites {
+    let planned = PlannedWrites {
         target: &target,
         kind: Kind::Sqlite,
         backup: None,
-        besides: 0,
+        extra_bytes: 0,
         retires: &[],
     };
     let source = Source::open(&source, Arc::default()).unwrap();
-    let (needed, problems) = measure(&source, wanted).unwrap();
+    let (needed, problems) = measure(&source, planned).unwrap();
     assert!(problems.is_empty(), "{problems:?}");
     let theirs = needed - RESERVE_BYTES - FIXED_BYTES;
     let least = 1_000 * record.len() as u64;
@@ -92,17 +92,17 @@ fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
     let dir = tempfile::tempdir().unwrap();
     let [redb, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
     std::fs::write(&redb, vec![1; 1 << 20]).unwrap();
-    let wanted = PlannedWrites {
+    let planned = PlannedWrites {
         target: &target,
         kind: Kind::Sqlite,
         backup: None,
-        besides: 0,
+        extra_bytes: 0,
         retires: &[],
     };
     let most = usize::try_from(MAX_ROW_BYTES - ROW_OVERHEAD_BYTES).unwrap();
     // Nobody writes to it, so that it takes no memory.
     let huge = String::from_utf8(vec![0; most]).unwrap();
-    let found = rehearse(&redb, wanted, |take| {
+    let found = rehearse(&redb, planned, |take| {
         take("", &huge);
         take("k", &huge);
         Ok::<_, DurableError>(())
@@ -115,7 +115,7 @@ fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
 
     for rows in [1, 20_000] {
         let value = "v".repeat(1_000);
-        let found = rehearse(&redb, wanted, |take| {
+        let found = rehearse(&redb, planned, |take| {
             (0..rows).for_each(|row| take(&row.to_string(), &value));
             Ok::<_, DurableError>(())
         });
@@ -138,16 +138,19 @@ fn sorted_rows_are_given_up_only_where_there_is_no_room_for_the_copy() {
     let dir = tempfile::tempdir().unwrap();
     let [path, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
     some_leaves(&path);
-    for (besides, has_room) in [(0, true), (1 << 60, false)] {
-        let wanted = PlannedWrites {
+    for (extra_bytes, has_room) in [(0, true), (1 << 60, false)] {
+        let planned = PlannedWrites {
             target: &target,
             kind: Kind::Sqlite,
             backup: None,
-            besides,
+            extra_bytes,
             retires: &[],
         };
         let mut source = sorted(&path).unwrap();
-        assert_eq!(measured(&mut source, wanted).unwrap().is_empty(), has_room);
+        assert_eq!(
+            check_rows(&mut source, planned).unwrap().is_empty(),
+            has_room
+        );
         assert_eq!(source.sorting_bytes() > 0, has_room);
     }
 }
@@ -158,36 +161,36 @@ fn sorted_rows_need_their_space_beside_that_of_the_copy() {
     let dir = tempfile::tempdir().unwrap();
     let [path, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
     some_leaves(&path);
-    let wanted = PlannedWrites {
+    let planned = PlannedWrites {
         target: &target,
         kind: Kind::Sqlite,
         backup: None,
-        besides: 0,
+        extra_bytes: 0,
         retires: &[],
     };
     let mut source = sorted(&path).unwrap();
-    let (with, sorting) = (written_at_most(&source, wanted), source.sorting_bytes());
+    let (with, sorting) = (written_at_most(&source, planned), source.sorting_bytes());
     assert!(sorting > 0);
     source.leave_to_engine(Unsortable::NoRoom(sorting));
-    assert_eq!(with, written_at_most(&source, wanted) + sorting);
+    assert_eq!(with, written_at_most(&source, planned) + sorting);
 }
 
 #[test]
 fn a_dry_run_counts_the_rows_though_the_backup_takes_no_space() {
     let dir = tempfile::tempdir().unwrap();
     let [redb, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
-    let wanted = PlannedWrites {
+    let planned = PlannedWrites {
         target: &target,
         kind: Kind::Sqlite,
         backup: None,
-        besides: 0,
+        extra_bytes: 0,
         retires: &[],
     };
-    let (free, _) = left(dir.path()).unwrap().unwrap();
+    let (free, _) = writable_bytes(dir.path()).unwrap().unwrap();
     let value = String::from_utf8(vec![0; 64 << 20]).unwrap();
     // Far too many, whatever others remove meanwhile.
     let rows = 10_000 + free / value.len() as u64;
-    let found = rehearse(&redb, wanted, |take| {
+    let found = rehearse(&redb, planned, |take| {
         (0..rows).for_each(|_| take("key", &value));
         Ok::<_, DurableError>(())
     });
@@ -211,18 +214,18 @@ fn a_backup_that_is_yet_to_be_made_and_other_writes_add_to_the_space_for_the_cop
     let [path, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
     some_leaves(&path);
     let source = Source::open(&path, Arc::default()).unwrap();
-    let most = |backup, besides| {
-        let wanted = PlannedWrites {
+    let most = |backup, extra_bytes| {
+        let planned = PlannedWrites {
             target: &target,
             kind: Kind::Sqlite,
             backup,
-            besides,
+            extra_bytes,
             retires: &[],
         };
-        written_at_most(&source, wanted)
+        written_at_most(&source, planned)
     };
     let (copy, by_copy) = (most(None, 0), Some(BackupKind::Copy));
-    let backup = backup::bytes_needed(&path.metadata().unwrap());
+    let backup = backup::allocated_bytes(&path.metadata().unwrap());
     assert_eq!(most(by_copy, 1_000), copy + backup + 1_000);
     std::fs::copy(&path, dir.path().join("source.redb.backup-20260101-000000")).unwrap();
     assert_eq!(most(by_copy, 1_000), copy + 1_000);
@@ -239,20 +242,20 @@ fn the_upper_bound_is_not_much_more_than_twice_the_source() {
 fn a_dry_run_leaves_room_for_the_idempotent_writes_that_the_file_may_hold() {
     let dir = tempfile::tempdir().unwrap();
     let [redb, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
-    let wanted = PlannedWrites {
+    let planned = PlannedWrites {
         target: &target,
         kind: Kind::Sqlite,
         backup: None,
-        besides: 0,
+        extra_bytes: 0,
         retires: &[],
     };
-    let (free, _) = left(dir.path()).unwrap().unwrap();
+    let (free, _) = writable_bytes(dir.path()).unwrap().unwrap();
     let value = String::from_utf8(vec![0; 64 << 20]).unwrap();
     // Only a dry run that lacks room says how much it needs.
     let rows = 10_000 + free / value.len() as u64;
     let needed = |length| {
         std::fs::write(&redb, vec![1; length]).unwrap();
-        let found = rehearse(&redb, wanted, |take| {
+        let found = rehearse(&redb, planned, |take| {
             (0..rows).for_each(|_| take("key", &value));
             Ok::<_, DurableError>(())
         });

@@ -21,13 +21,13 @@ impl LeaderClient {
         time_limit: Duration,
     ) -> Result<CommandOutcome, CommandError> {
         let began = Instant::now();
-        let within = |rest: Duration| rest.saturating_sub(began.elapsed());
+        let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         loop {
-            let done = match self.known() {
-                KnownLeader::Nobody => Err(Refusal::NotLeader),
-                KnownLeader::Me => self.carry_out(command.clone()).await,
+            let done = match self.known_leader() {
+                KnownLeader::Unknown => Err(Refusal::NotLeader),
+                KnownLeader::Me => self.execute(command.clone()).await,
                 KnownLeader::Other { id, address } => {
-                    self.ask_command(id, &address, command.clone()).await
+                    self.forward_command(id, &address, command.clone()).await
                 }
             };
             match done {
@@ -37,25 +37,26 @@ impl LeaderClient {
                 Err(Refusal::NotYet(why)) => return Err(CommandError::NotYet(why)),
                 Err(Refusal::Unconfirmed) => return Err(CommandError::Unconfirmed),
                 Err(Refusal::NotLeader)
-                    if within(time_limit).is_zero() || self.no_member().is_some() =>
+                    if remaining(time_limit).is_zero() || self.why_not_member().is_some() =>
                 {
-                    return Err(self.nobody().into());
+                    return Err(self.no_leader_error().into());
                 }
-                Err(Refusal::NotLeader) => self.change(within(time_limit)).await?,
+                Err(Refusal::NotLeader) => {
+                    self.wait_for_leader_change(remaining(time_limit)).await?;
+                }
             }
         }
     }
 
     /// Carries out a command on this node, if it leads.
-    pub(in crate::raft) async fn carry_out(
+    pub(in crate::raft) async fn execute(
         &self,
         command: Command,
     ) -> Result<CommandOutcome, Refusal> {
         match command {
             Command::Lead(to) => {
-                let led =
-                    leadership_transfer::hand_over(&self.raft, &self.peers, to, self.election)
-                        .await?;
+                let led = leadership_transfer::transfer(&self.raft, &self.peers, to, self.election)
+                    .await?;
                 Ok(CommandOutcome::Leadership {
                     leader: led.leader,
                     term: led.term,
@@ -63,13 +64,13 @@ impl LeaderClient {
             }
             Command::Members => self.members(),
             Command::SetMember { id, peer, voter } => {
-                let _changing = self.begin_change()?;
-                self.check_data(id, &peer).await?;
+                let _guard = self.begin_change()?;
+                self.check_incarnation(id, &peer).await?;
                 members::set_member(&self.raft, id, &peer, voter, self.election).await?;
                 self.members()
             }
             Command::RemoveMember(id) => {
-                let _changing = self.begin_change()?;
+                let _guard = self.begin_change()?;
                 members::remove_member(&self.raft, &self.peers, id, self.election).await?;
                 self.members()
             }
@@ -83,16 +84,16 @@ impl LeaderClient {
     /// Refuses to add a node under the id of an earlier node that had other data, or while that is not
     /// known yet: members that knew the earlier node would never admit the new one, and would wait for
     /// it. A leader cannot check itself: it hands leadership over, and the next leader checks.
-    async fn check_data(&self, id: u64, peer: &str) -> Result<(), Refusal> {
-        if members::moves_itself(&self.raft, id, peer) {
-            leadership_transfer::hand_over(&self.raft, &self.peers, None, self.election).await?;
+    async fn check_incarnation(&self, id: u64, peer: &str) -> Result<(), Refusal> {
+        if members::changes_own_address(&self.raft, id, peer) {
+            leadership_transfer::transfer(&self.raft, &self.peers, None, self.election).await?;
             return Err(Refusal::NotLeader);
         }
         match self.peers.has_other_data(id, peer).await {
             Ok(false) => Ok(()),
             Ok(true) => Err(Refusal::Refused(format!(
-                "node {id} was met before, with other data than the node at {peer} has; start that \
-                 one with an id that was never used"
+                "node {id} was met before, with other data than the node at {peer} has; start the \
+                 new node with an id that was never used"
             ))),
             Err(_) if members::is_member(&self.raft, id) => Ok(()),
             Err(why) => Err(Refusal::NotYet(format!(
@@ -111,37 +112,37 @@ impl LeaderClient {
     /// One change of members at a time.
     fn begin_change(&self) -> Result<MutexGuard<'_, ()>, Refusal> {
         let busy = |_| Refusal::NotYet("another change of members is under way".into());
-        self.changing.try_lock().map_err(busy)
+        self.membership_change.try_lock().map_err(busy)
     }
 
     /// Completes a membership change that another leader left unfinished.
     pub(in crate::raft) async fn complete_change(&self) {
         // If the lock is taken, the change under way completes the old one first.
-        if let Ok(_changing) = self.begin_change()
+        if let Ok(_guard) = self.begin_change()
             && let Err(refusal) = members::complete_change(&self.raft).await
         {
-            tracing::debug!("A change of members is still halfway: {refusal:?}");
+            tracing::debug!("A change of members is still incomplete: {refusal:?}");
         }
     }
 
-    async fn ask_command(
+    async fn forward_command(
         &self,
         id: u64,
         address: &str,
         command: Command,
     ) -> Result<CommandOutcome, Refusal> {
-        let Some(link) = self.reach(id, address).await else {
+        let Some(link) = self.connect_to_leader(id, address).await else {
             return Err(Refusal::NotLeader);
         };
         let asked = async { link?.call(&Call::Command(command), COMMAND_TIME).await };
         match asked.await {
             Ok(Answer::Commanded(done)) => done,
             Ok(Answer::NoMember(at)) => {
-                self.peers.local().removed(at);
+                self.peers.local().record_removal(at);
                 Err(Refusal::NotLeader)
             }
             Ok(_) => Err(Refusal::Unconfirmed),
-            Err(error) if error.is_undone() => Err(Refusal::NotLeader),
+            Err(error) if error.had_no_effect() => Err(Refusal::NotLeader),
             Err(error) => {
                 tracing::debug!("A command is unconfirmed: {error}");
                 Err(Refusal::Unconfirmed)

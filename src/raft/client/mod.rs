@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout};
 
 use self::write_batcher::PendingWrite;
 use super::Raft;
-use super::leadership_transfer::leads_and_knows_all;
+use super::leadership_transfer::is_established_leader;
 use super::network::{CONNECT_TIME, Link, PeerError, Peers};
 use super::types::from_log_id;
 use super::{Consistency, REQUEST_TIME, RequestError, WriteGate, Written};
@@ -45,7 +45,7 @@ use crate::format::write_result::WriteResult;
 /// How long to wait before checking the leader again, if nothing has changed.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// How a read is confirmed; see above.
+/// How a read is confirmed; see the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Confirmation {
     /// By an answer of a majority since the read began.
@@ -64,18 +64,18 @@ pub(super) struct LeaderClient {
     queue: mpsc::UnboundedSender<PendingWrite>,
     election: Duration,
     /// Has a receiver for each message of forwarded writes that is under way.
-    foreign: Arc<watch::Sender<()>>,
+    forwarded_writes: Arc<watch::Sender<()>>,
     /// Held during a membership change.
-    changing: Arc<tokio::sync::Mutex<()>>,
+    membership_change: Arc<tokio::sync::Mutex<()>>,
     /// The start time of the last round that a majority confirmed and whose index is applied here.
-    recent: Arc<Mutex<Option<Instant>>>,
+    last_confirmed_round: Arc<Mutex<Option<Instant>>>,
     /// How long the majority took to confirm the last read on this node as their leader.
     round_trip: Arc<Mutex<Duration>>,
 }
 
 /// The leader, if this node knows it and its address.
 enum KnownLeader {
-    Nobody,
+    Unknown,
     Me,
     Other { id: u64, address: String },
 }
@@ -89,9 +89,9 @@ impl LeaderClient {
             gate,
             queue,
             election,
-            foreign: Arc::new(watch::channel(()).0),
-            changing: Arc::default(),
-            recent: Arc::default(),
+            forwarded_writes: Arc::new(watch::channel(()).0),
+            membership_change: Arc::default(),
+            last_confirmed_round: Arc::default(),
             round_trip: Arc::default(),
         };
         // The task ends when the last handle is dropped, so its own handle must not keep the queue
@@ -100,7 +100,7 @@ impl LeaderClient {
             queue: mpsc::unbounded_channel().0,
             ..leader.clone()
         };
-        tokio::spawn(sending.forward(waiting));
+        tokio::spawn(sending.run_batches(waiting));
         leader
     }
 
@@ -112,23 +112,25 @@ impl LeaderClient {
         time_limit: Duration,
     ) -> Result<Written, RequestError> {
         let began = Instant::now();
-        let within = |rest: Duration| rest.saturating_sub(began.elapsed());
-        let once = matches!(request, Request::Idempotent(_));
+        let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
+        let idempotent = matches!(request, Request::Idempotent(_));
         // After an unconfirmed attempt, a later refusal does not prove that nothing was done.
         let mut unconfirmed = false;
         loop {
-            let result = match self.refuses() {
+            let result = match self.write_refusal() {
                 // Refused at once: the writes before it in the queue may wait for the disk.
                 Some(result) => Ok(result),
                 // Cloning the request for each attempt would keep the event loop busy during the
                 // election.
-                None if matches!(self.known(), KnownLeader::Nobody) => Ok(WriteResult::NotLeader),
+                None if matches!(self.known_leader(), KnownLeader::Unknown) => {
+                    Ok(WriteResult::NotLeader)
+                }
                 None => {
                     let (result, reply) = oneshot::channel();
                     let request = request.clone();
                     match self.queue.send(PendingWrite { request, result }) {
                         Ok(()) => {
-                            let reply = timeout(within(REQUEST_TIME), reply).await;
+                            let reply = timeout(remaining(REQUEST_TIME), reply).await;
                             reply.map(|reply| reply.unwrap_or(WriteResult::Unconfirmed))
                         }
                         Err(_) if unconfirmed => return Err(RequestError::Unconfirmed),
@@ -147,78 +149,74 @@ impl LeaderClient {
                 WriteResult::Stalled(why) if !unconfirmed => {
                     return Err(RequestError::Stalled(why));
                 }
-                WriteResult::NotLeader if !unconfirmed => match within(time_limit) {
-                    _ if self.no_member().is_some() => return Err(self.nobody()),
-                    Duration::ZERO => return Err(self.nobody()),
+                WriteResult::NotLeader if !unconfirmed => match remaining(time_limit) {
+                    _ if self.why_not_member().is_some() => return Err(self.no_leader_error()),
+                    Duration::ZERO => return Err(self.no_leader_error()),
                     rest => rest,
                 },
                 WriteResult::Unconfirmed
                 | WriteResult::NotLeader
                 | WriteResult::DiskFull(_)
                 | WriteResult::Locked(_)
-                | WriteResult::Stalled(_) => match within(REQUEST_TIME) {
+                | WriteResult::Stalled(_) => match remaining(REQUEST_TIME) {
                     Duration::ZERO => return Err(RequestError::Unconfirmed),
-                    _ if !once => return Err(RequestError::Unconfirmed),
+                    _ if !idempotent => return Err(RequestError::Unconfirmed),
                     rest => rest,
                 },
             };
-            match self.change(rest).await {
+            match self.wait_for_leader_change(rest).await {
                 Err(_) if unconfirmed => return Err(RequestError::Unconfirmed),
                 changed => changed?,
             }
         }
     }
 
-    /// How a read that begins now has to be confirmed; `None` if what is applied here is recent
-    /// enough.
+    /// How a read that begins now has to be confirmed; `None` if the local state machine is
+    /// recent enough.
     pub(super) fn confirmation(&self, consistency: Consistency) -> Option<Confirmation> {
-        let age = || self.recent().map(|began| began.elapsed());
+        let age = || self.last_confirmed_round.lock().map(|at| at.elapsed());
         match consistency {
             Consistency::Stale => None,
-            _ if self.has_all_alone() => None,
+            _ if self.is_up_to_date_sole_member() => None,
             Consistency::Linearizable => Some(Confirmation::Majority),
             Consistency::Lease => Some(Confirmation::Lease),
-            Consistency::Bounded(most) if age().is_some_and(|age| age <= most) => None,
+            Consistency::Bounded(max_age) if age().is_some_and(|age| age <= max_age) => None,
             Consistency::Bounded(_) => Some(Confirmation::Majority),
         }
     }
 
     /// Whether this node is the only member, and has applied every entry that another node has seen.
-    fn has_all_alone(&self) -> bool {
+    fn is_up_to_date_sole_member(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = &metrics.membership_config;
         members.nodes().all(|(id, _)| *id == metrics.id)
             && metrics.last_applied >= *members.log_id()
-            && leads_and_knows_all(&metrics)
-    }
-
-    fn recent(&self) -> Option<Instant> {
-        *self.recent.lock()
+            && is_established_leader(&metrics)
     }
 
     /// Records that a majority confirmed the round that began at `began`, and its index is applied
     /// here.
-    fn note(&self, began: Instant) {
-        let mut recent = self.recent.lock();
+    fn record_confirmed_round(&self, began: Instant) {
+        let mut last = self.last_confirmed_round.lock();
         // Rounds may overtake each other.
-        *recent = (*recent).max(Some(began));
+        *last = (*last).max(Some(began));
     }
 
-    /// Waits until this node has applied all that was committed when the call began. If there is no
-    /// leader, waits for one for `time_limit`.
+    /// Waits until this node has applied every entry that was committed when the call began. If
+    /// there is no leader, waits up to `time_limit` for one.
     pub(super) async fn confirm(
         &self,
         confirmation: Confirmation,
         time_limit: Duration,
     ) -> Result<(), RequestError> {
         let began = Instant::now();
-        let within = |rest: Duration| rest.saturating_sub(began.elapsed());
+        let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         loop {
             let asked = Instant::now();
-            let confirmed = timeout(within(REQUEST_TIME), async {
-                match self.known() {
-                    KnownLeader::Nobody => Ok(None),
+            let confirmed = timeout(remaining(REQUEST_TIME), async {
+                match self.known_leader() {
+                    KnownLeader::Unknown => Ok(None),
                     KnownLeader::Me => self.read_index(confirmation).await,
                     KnownLeader::Other { id, address } => {
                         self.ask_read_index(id, &address, confirmation).await
@@ -227,25 +225,26 @@ impl LeaderClient {
             });
             match confirmed.await.unwrap_or(Err(RequestError::Timeout))? {
                 Some(upto) => {
-                    self.applied(upto, within(REQUEST_TIME)).await?;
-                    // A lease relies on the clocks of other nodes, and a bound must not.
+                    self.wait_until_applied(upto, remaining(REQUEST_TIME))
+                        .await?;
+                    // A lease relies on the clocks of other nodes, and bounded staleness must not.
                     if confirmation == Confirmation::Majority {
-                        self.note(asked);
+                        self.record_confirmed_round(asked);
                     }
                     return Ok(());
                 }
-                None if within(time_limit).is_zero() || self.no_member().is_some() => {
-                    return Err(self.nobody());
+                None if remaining(time_limit).is_zero() || self.why_not_member().is_some() => {
+                    return Err(self.no_leader_error());
                 }
-                None => self.change(within(time_limit)).await?,
+                None => self.wait_for_leader_change(remaining(time_limit)).await?,
             }
         }
     }
 
     /// The state of this node's disk, as reported to peers. A node that is about to stop reports
     /// that it can neither write nor lead.
-    pub(super) fn disk(&self) -> Answer {
-        let stays = !self.gate.condition.is_leaving();
+    pub(super) fn disk_state(&self) -> Answer {
+        let stays = !self.gate.condition.is_about_to_stop();
         Answer::Disk {
             writes: stays && self.gate.can_follow(),
             leads: stays && self.gate.can_lead(),
@@ -254,19 +253,19 @@ impl LeaderClient {
 
     /// Returns once another node leads and the local disk hangs. Writes that this node accepted may
     /// still be committed, but this node will not learn of that soon.
-    async fn fell_behind(&self) {
+    async fn until_deposed_and_stalled(&self) {
         let id = self.gate.id;
-        self.deposed(id).await;
+        self.until_deposed(id).await;
         self.gate.condition.hangs().await;
     }
 
     /// Returns once no forwarded writes are under way here.
-    pub(super) async fn answered(&self) {
-        self.foreign.closed().await;
+    pub(super) async fn until_forwarded_writes_end(&self) {
+        self.forwarded_writes.closed().await;
     }
 
     /// Why this node refuses writes at the moment, if it leads.
-    fn refuses(&self) -> Option<WriteResult> {
+    fn write_refusal(&self) -> Option<WriteResult> {
         let leads = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
@@ -275,18 +274,18 @@ impl LeaderClient {
         leads.then(|| self.gate.refusal()).flatten()
     }
 
-    fn known(&self) -> KnownLeader {
+    fn known_leader(&self) -> KnownLeader {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
-            None => KnownLeader::Nobody,
+            None => KnownLeader::Unknown,
             Some(id) if id == metrics.id => KnownLeader::Me,
             Some(id) => {
                 let members = metrics.membership_config.membership();
                 let stored = members.get_node(&id).map_or("", |node| &node.addr);
                 match self.peers.address(id, stored) {
                     // A joining node hears of a leader before it has the members' addresses.
-                    unknown if unknown.is_empty() => KnownLeader::Nobody,
+                    unknown if unknown.is_empty() => KnownLeader::Unknown,
                     address => KnownLeader::Other { id, address },
                 }
             }
@@ -294,7 +293,7 @@ impl LeaderClient {
     }
 
     /// Why this node is not an active member, so that waiting for a leader is useless; `None` if it is.
-    pub(in crate::raft) fn no_member(&self) -> Option<String> {
+    pub(in crate::raft) fn why_not_member(&self) -> Option<String> {
         let local = self.peers.local();
         if let Some(why) = local.barred() {
             return Some(format!("this node takes no part in the cluster: {why}"));
@@ -317,13 +316,13 @@ impl LeaderClient {
     }
 
     /// The error for a request that found no leader: the cluster has none, or this node is no member.
-    fn nobody(&self) -> RequestError {
-        self.no_member()
+    fn no_leader_error(&self) -> RequestError {
+        self.why_not_member()
             .map_or(RequestError::NoLeader, RequestError::NoMember)
     }
 
     /// Returns once node `id` does not lead any more, as far as this node knows.
-    async fn deposed(&self, id: u64) {
+    async fn until_deposed(&self, id: u64) {
         let mut metrics = self.raft.server_metrics();
         while metrics.borrow_watched().current_leader == Some(id) {
             if metrics.changed().await.is_err() {
@@ -334,16 +333,16 @@ impl LeaderClient {
 
     /// A connection to node `id`; `None` if that node loses leadership before it is connected. Then
     /// nothing was sent, and the next leader can be asked.
-    async fn reach(&self, id: u64, address: &str) -> Option<Result<Link, PeerError>> {
+    async fn connect_to_leader(&self, id: u64, address: &str) -> Option<Result<Link, PeerError>> {
         tokio::select! {
             biased;
             link = self.peers.link(id, address, CONNECT_TIME) => Some(link),
-            () = self.deposed(id) => None,
+            () = self.until_deposed(id) => None,
         }
     }
 
     /// Waits until the known leader may have changed, or for a short time.
-    async fn change(&self, time_limit: Duration) -> Result<(), RequestError> {
+    async fn wait_for_leader_change(&self, time_limit: Duration) -> Result<(), RequestError> {
         let mut metrics = self.raft.server_metrics();
         // Changes from before this call do not count.
         let _ = metrics.changed().now_or_never();
@@ -354,7 +353,11 @@ impl LeaderClient {
         }
     }
 
-    async fn applied(&self, upto: LogId, time_limit: Duration) -> Result<(), RequestError> {
+    async fn wait_until_applied(
+        &self,
+        upto: LogId,
+        time_limit: Duration,
+    ) -> Result<(), RequestError> {
         let read = ReadLogId::from_log_id(from_log_id(upto));
         let wait = Linearizer::new(upto.node_id, read, None);
         tokio::select! {

@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Confirmation, LeaderClient};
 use crate::format::entry::Vote;
-use crate::format::peer::{Answer, Call, TELLS_VOTES};
+use crate::format::peer::{Answer, Call, LAST_VOTE_PROTOCOL};
 use crate::format::record::LogId;
 use crate::raft::election_timing::READERS_LEASE;
 use crate::raft::network::{CONNECT_TIME, Link};
@@ -42,7 +42,7 @@ use crate::raft::{REQUEST_TIME, RequestError};
 const HEAD_START: Duration = Duration::from_millis(5);
 
 /// What a leader knows when a read has begun.
-struct Leading {
+struct LeaderView {
     /// The last committed entry, or the leader's first one if that comes later. Its term and node are
     /// the leader's.
     upto: LogId,
@@ -50,7 +50,7 @@ struct Leading {
     voters: Vec<BTreeSet<u64>>,
 }
 
-impl Leading {
+impl LeaderView {
     /// Whether these nodes are a majority, of both sets while the voters change.
     fn is_majority(&self, nodes: &BTreeSet<u64>) -> bool {
         let mut sets = self.voters.iter();
@@ -75,8 +75,8 @@ impl LeaderClient {
                 let began = Instant::now();
                 let confirmed = tokio::select! {
                     biased;
-                    confirmed = self.by_heartbeats(ReadPolicy::ReadIndex.into()) => confirmed,
-                    Some(upto) = self.by_votes() => Ok(Some(upto)),
+                    confirmed = self.confirm_by_heartbeats(ReadPolicy::ReadIndex.into()) => confirmed,
+                    Some(upto) = self.confirm_by_votes() => Ok(Some(upto)),
                 };
                 *self.round_trip.lock() = began.elapsed();
                 confirmed
@@ -84,7 +84,8 @@ impl LeaderClient {
             // If the answers are too old for the lease, the leader asks for new ones.
             Confirmation::Lease => {
                 let lease = Some(READERS_LEASE.of(self.election));
-                self.by_heartbeats(LinearizerOption::new(lease, true)).await
+                self.confirm_by_heartbeats(LinearizerOption::new(lease, true))
+                    .await
             }
         }
     }
@@ -96,11 +97,11 @@ impl LeaderClient {
         from: u64,
         vote: Option<Vote>,
     ) -> Result<Option<LogId>, RequestError> {
-        if let Some(leading) = self.leading().await
-            && leading.is_latest_for(vote)
-            && leading.is_majority(&BTreeSet::from([self.gate.id, from]))
+        if let Some(leader_view) = self.leader_view().await
+            && leader_view.is_latest_for(vote)
+            && leader_view.is_majority(&BTreeSet::from([self.gate.id, from]))
         {
-            return Ok(Some(leading.upto));
+            return Ok(Some(leader_view.upto));
         }
         self.read_index(Confirmation::Majority).await
     }
@@ -110,7 +111,10 @@ impl LeaderClient {
         self.gate.log.vote()
     }
 
-    async fn by_heartbeats(&self, by: LinearizerOption) -> Result<Option<LogId>, RequestError> {
+    async fn confirm_by_heartbeats(
+        &self,
+        by: LinearizerOption,
+    ) -> Result<Option<LogId>, RequestError> {
         match self.raft.get_read_linearizer(by).await {
             Ok(linearizer) => Ok(Some(to_log_id(linearizer.read_log_id().log_id()))),
             Err(error) if error.fatal().is_some() => Err(RequestError::Stopping),
@@ -119,31 +123,31 @@ impl LeaderClient {
     }
 
     /// The read index, confirmed by votes; `None` if no majority answers that it knows no later leader.
-    async fn by_votes(&self) -> Option<LogId> {
+    async fn confirm_by_votes(&self) -> Option<LogId> {
         let is_near = *self.round_trip.lock() < HEAD_START;
         if is_near {
             sleep(HEAD_START).await;
         }
-        let leading = self.leading().await?;
-        let mut voters: BTreeSet<u64> = leading.voters.iter().flatten().copied().collect();
+        let leader_view = self.leader_view().await?;
+        let mut voters: BTreeSet<u64> = leader_view.voters.iter().flatten().copied().collect();
         voters.remove(&self.gate.id);
         let links = voters.into_iter().filter_map(|id| self.peers.open(id));
         let mut answers: FuturesUnordered<_> = links.filter_map(ask_vote).collect();
         let mut agree = BTreeSet::from([self.gate.id]);
-        while !leading.is_majority(&agree) {
+        while !leader_view.is_majority(&agree) {
             if let Ok(Some((id, vote))) = answers.next().await?
-                && leading.is_latest_for(vote)
+                && leader_view.is_latest_for(vote)
             {
                 agree.insert(id);
             }
         }
-        Some(leading.upto)
+        Some(leader_view.upto)
     }
 
     /// `None` if this node does not lead, or has not heard from a majority for a while: then
     /// heartbeats decide.
-    async fn leading(&self) -> Option<Leading> {
-        let upto = self.by_heartbeats(ReadPolicy::LeaseRead.into());
+    async fn leader_view(&self) -> Option<LeaderView> {
+        let upto = self.confirm_by_heartbeats(ReadPolicy::LeaseRead.into());
         let state = self.raft.with_raft_state(|state| {
             let members = state.membership_state.effective().membership();
             (
@@ -156,7 +160,7 @@ impl LeaderClient {
         // Between these two answers, a later leader may have added voters that have never voted.
         // Only this leader's own voters can confirm that there was no later leader.
         let is_same = (vote.term, vote.node_id) == (upto.term, upto.node_id);
-        is_same.then_some(Leading { upto, voters })
+        is_same.then_some(LeaderView { upto, voters })
     }
 
     /// Asks node `id`, the leader, for the read index.
@@ -166,12 +170,12 @@ impl LeaderClient {
         address: &str,
         confirmation: Confirmation,
     ) -> Result<Option<LogId>, RequestError> {
-        // The read has begun.
+        // The vote must be read after the read has begun.
         let vote = self.last_vote();
         let asked = async {
             let link = self.peers.link(id, address, CONNECT_TIME).await?;
             let call = match confirmation {
-                Confirmation::Majority if link.protocol() >= TELLS_VOTES => {
+                Confirmation::Majority if link.protocol() >= LAST_VOTE_PROTOCOL => {
                     Call::ReadIndexWithVote(vote)
                 }
                 Confirmation::Majority => Call::ReadIndex,
@@ -183,12 +187,12 @@ impl LeaderClient {
             biased;
             answered = asked => answered,
             // The next leader can answer as well.
-            () = self.deposed(id) => return Ok(None),
+            () = self.until_deposed(id) => return Ok(None),
         };
         match answered {
             Ok(Answer::ReadIndex(upto)) => Ok(upto),
             Ok(Answer::NoMember(at)) => {
-                self.peers.local().removed(at);
+                self.peers.local().record_removal(at);
                 Ok(None)
             }
             Ok(_) => Ok(None),
@@ -207,12 +211,14 @@ type VoteQuery = JoinHandle<Option<(u64, Option<Vote>)>>;
 /// Asks a voter for its last vote, unless it runs an older release or has too many such queries
 /// pending.
 fn ask_vote(link: Link) -> Option<VoteQuery> {
-    let place = link.question().filter(|_| link.protocol() >= TELLS_VOTES)?;
+    let permit = link
+        .vote_query_permit()
+        .filter(|_| link.protocol() >= LAST_VOTE_PROTOCOL)?;
     // A separate task, which continues when the read no longer needs the answer: a peer closes a
     // connection on which many requests are cancelled.
     Some(tokio::spawn(async move {
         let answer = link.call(&Call::LastVote, REQUEST_TIME).await;
-        drop(place);
+        drop(permit);
         match answer {
             Ok(Answer::LastVote(vote)) => Some((link.id(), vote)),
             _ => None,
@@ -224,8 +230,8 @@ fn ask_vote(link: Link) -> Option<VoteQuery> {
 mod tests {
     use super::*;
 
-    fn leading(voters: &[&[u64]]) -> Leading {
-        Leading {
+    fn leader_view(voters: &[&[u64]]) -> LeaderView {
+        LeaderView {
             upto: LogId {
                 term: 5,
                 node_id: 2,
@@ -242,7 +248,7 @@ mod tests {
     fn a_majority_is_one_of_both_sets_while_voters_change() {
         let is_majority = |voters: &[&[u64]], nodes: &[u64]| {
             let nodes = nodes.iter().copied().collect();
-            leading(voters).is_majority(&nodes)
+            leader_view(voters).is_majority(&nodes)
         };
         assert!(is_majority(&[&[1]], &[1]));
         assert!(is_majority(&[&[1, 2, 3]], &[1, 3]));
@@ -263,10 +269,10 @@ mod tests {
                 node_id,
                 committed: false,
             };
-            leading(&[&[1, 2, 3]]).is_latest_for(Some(vote))
+            leader_view(&[&[1, 2, 3]]).is_latest_for(Some(vote))
         };
         assert!(agrees(5, 2) && agrees(5, 1) && agrees(4, 3));
         assert!(!agrees(5, 3) && !agrees(6, 1));
-        assert!(leading(&[&[1, 2, 3]]).is_latest_for(None));
+        assert!(leader_view(&[&[1, 2, 3]]).is_latest_for(None));
     }
 }

@@ -25,7 +25,7 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// How many messages with writes may be in flight at once. Each waits for one fsync on the leader
 /// and one on a follower, and the log batches their writes again.
-const MAX_UNDER_WAY: usize = 8;
+const MAX_IN_FLIGHT: usize = 8;
 
 /// A write that waits to be sent.
 pub(super) struct PendingWrite {
@@ -38,14 +38,14 @@ struct Responder {
     /// `None` once the result is sent.
     result: Option<oneshot::Sender<WriteResult>>,
     /// Whether the write is idempotent.
-    once: bool,
+    idempotent: bool,
 }
 
 impl Responder {
-    fn tell(&mut self, result: WriteResult) {
-        if let Some(asker) = self.result.take() {
+    fn respond(&mut self, result: WriteResult) {
+        if let Some(responder) = self.result.take() {
             // A client that went away does not wait for its answer.
-            let _ = asker.send(result);
+            let _ = responder.send(result);
         }
     }
 }
@@ -56,7 +56,7 @@ impl LeaderClient {
         &self,
         requests: Vec<Request>,
     ) -> Vec<WriteResult> {
-        let _under_way = self.foreign.subscribe();
+        let _in_flight = self.forwarded_writes.subscribe();
         self.propose_all(requests).await
     }
 
@@ -74,9 +74,9 @@ impl LeaderClient {
         tokio::select! {
             biased;
             _ = self.gate.condition.unlocked() => {}
-            () = self.deposed(self.gate.id) => {}
+            () = self.until_deposed(self.gate.id) => {}
         }
-        if let Some(result) = self.refuses() {
+        if let Some(result) = self.write_refusal() {
             return vec![result; count];
         }
         let mut results = Vec::with_capacity(count);
@@ -101,100 +101,105 @@ impl LeaderClient {
             biased;
             _ = timeout(REQUEST_TIME, proposed) => {}
             _ = self.gate.condition.long_locked() => {}
-            () = self.fell_behind() => {}
+            () = self.until_deposed_and_stalled() => {}
         }
         results.resize(count, WriteResult::Unconfirmed);
         results
     }
 
     /// Sends the queued writes in batches, each to the current leader.
-    pub(super) async fn forward(self, mut waiting: mpsc::UnboundedReceiver<PendingWrite>) {
-        let places = Arc::new(Semaphore::new(MAX_UNDER_WAY));
-        let mut taken = Vec::new();
+    pub(super) async fn run_batches(self, mut waiting: mpsc::UnboundedReceiver<PendingWrite>) {
+        let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
+        let mut queued = Vec::new();
         loop {
             // Acquire the permit first, so that writes that arrive meanwhile join the batch.
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else {
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
                 return;
             };
-            if taken.is_empty() {
-                if waiting.recv_many(&mut taken, MAX_BATCH).await == 0 {
+            if queued.is_empty() {
+                if waiting.recv_many(&mut queued, MAX_BATCH).await == 0 {
                     return;
                 }
                 // Requests that are being read right now join, too: for consensus and log, many
                 // writes are little more work than one.
                 yield_now().await;
-                while taken.len() < MAX_BATCH
+                while queued.len() < MAX_BATCH
                     && let Ok(next) = waiting.try_recv()
                 {
-                    taken.push(next);
+                    queued.push(next);
                 }
             }
             // Drop writes whose callers have given up and reported them as unconfirmed.
-            taken.retain(|waiting| !waiting.result.is_closed());
-            if taken.is_empty() {
+            queued.retain(|waiting| !waiting.result.is_closed());
+            if queued.is_empty() {
                 continue;
             }
             let mut bytes = 0;
             let fits = |waiting: &PendingWrite| {
-                let room = bytes < BATCH_BYTES;
+                let has_space = bytes < BATCH_BYTES;
                 bytes += waiting.request.bytes();
-                room
+                has_space
             };
-            let count = taken.iter().map(fits).take_while(|fits| *fits).count();
-            let batch: Vec<_> = taken.drain(..count).collect();
+            let count = queued.iter().map(fits).take_while(|fits| *fits).count();
+            let batch: Vec<_> = queued.drain(..count).collect();
             let leader = self.clone();
-            tokio::spawn(async move { leader.send(batch, place).await });
+            tokio::spawn(async move { leader.send(batch, permit).await });
         }
     }
 
-    async fn send(&self, batch: Vec<PendingWrite>, place: OwnedSemaphorePermit) {
-        let (requests, mut askers): (Vec<_>, Vec<_>) = batch
+    async fn send(&self, batch: Vec<PendingWrite>, permit: OwnedSemaphorePermit) {
+        let (requests, mut responders): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .map(|waiting| {
-                let once = matches!(waiting.request, Request::Idempotent(_));
+                let idempotent = matches!(waiting.request, Request::Idempotent(_));
                 let result = Some(waiting.result);
-                (waiting.request, Responder { result, once })
+                (waiting.request, Responder { result, idempotent })
             })
             .unzip();
-        let results = match self.known() {
+        let results = match self.known_leader() {
             KnownLeader::Me => self.propose_all(requests).await,
             KnownLeader::Other { id, address } => {
-                let mut forwarded = pin!(self.forwarded(id, &address, requests));
+                let mut forwarded = pin!(self.forward_writes(id, &address, requests));
                 tokio::select! {
                     biased;
                     results = &mut forwarded => results,
-                    () = self.deposed(id) => {
+                    () = self.until_deposed(id) => {
                         // The old leader may answer late or never. Later writes must not wait for
                         // that, and idempotent ones can be sent to the next leader.
-                        drop(place);
-                        for asker in askers.iter_mut().filter(|asker| asker.once) {
-                            asker.tell(WriteResult::Unconfirmed);
+                        drop(permit);
+                        for responder in responders.iter_mut().filter(|responder| responder.idempotent) {
+                            responder.respond(WriteResult::Unconfirmed);
                         }
                         forwarded.await
                     }
                 }
             }
-            KnownLeader::Nobody => vec![WriteResult::NotLeader; askers.len()],
+            KnownLeader::Unknown => vec![WriteResult::NotLeader; responders.len()],
         };
-        for (result, asker) in results.into_iter().zip(&mut askers) {
-            asker.tell(result);
+        for (result, responder) in results.into_iter().zip(&mut responders) {
+            responder.respond(result);
         }
     }
 
-    async fn forwarded(&self, id: u64, address: &str, requests: Vec<Request>) -> Vec<WriteResult> {
+    async fn forward_writes(
+        &self,
+        id: u64,
+        address: &str,
+        requests: Vec<Request>,
+    ) -> Vec<WriteResult> {
         let count = requests.len();
-        let Some(link) = self.reach(id, address).await else {
+        let Some(link) = self.connect_to_leader(id, address).await else {
             return vec![WriteResult::NotLeader; count];
         };
         let answered = async { link?.call(&Call::Write(requests), REQUEST_TIME).await };
         match answered.await {
             Ok(Answer::Written(results)) if results.len() == count => results,
             Ok(Answer::NoMember(at)) => {
-                self.peers.local().removed(at);
+                self.peers.local().record_removal(at);
                 vec![WriteResult::NotLeader; count]
             }
             Ok(_) => vec![WriteResult::Unconfirmed; count],
-            Err(error) if error.is_undone() => vec![WriteResult::NotLeader; count],
+            Err(error) if error.had_no_effect() => vec![WriteResult::NotLeader; count],
             Err(error) => {
                 tracing::debug!("Forwarded writes are unconfirmed: {}", Chain(&error));
                 vec![WriteResult::Unconfirmed; count]

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
 
-use super::message_checks::{adoptable, impossible, taken_back, written_anew};
+use super::message_checks::{adoptable_vote, implausible, reverted_entry, rewritten_entry};
 use super::{APPEND_TIME, Link, Local, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
 use crate::format::entry::Vote;
 use crate::format::peer::{Append, Appended, decode, encode};
@@ -72,7 +72,7 @@ struct AppendSender<S> {
     pending: VecDeque<Pending>,
     bytes: usize,
     /// The time of the last answer, or the last time at which no append was pending.
-    progress: Instant,
+    last_progress: Instant,
 }
 
 /// Streams `input` to a peer, which may take `time_limit` to begin its answer.
@@ -87,8 +87,8 @@ where
 {
     let (sender, mut receiver) = mpsc::channel(1);
     let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-    let asked = link.clone();
-    let opened = async move { asked.stream(grpc::APPEND, messages, time_limit).await };
+    let stream_link = link.clone();
+    let opened = async move { stream_link.stream(grpc::APPEND, messages, time_limit).await };
     let sending = AppendSender {
         answers: Answers::Awaited(Box::pin(opened)),
         peers,
@@ -96,13 +96,13 @@ where
         input: Some((input, sender)),
         pending: VecDeque::new(),
         bytes: 0,
-        progress: Instant::now(),
+        last_progress: Instant::now(),
     };
     stream::unfold(Some(sending), |sending| async {
         let mut sending = sending?;
         let answer = sending.next().await?;
-        let goes_on = matches!(answer, Ok(Ok(_)));
-        Some((answer.map_err(rpc_error), goes_on.then_some(sending)))
+        let continues = matches!(answer, Ok(Ok(_)));
+        Some((answer.map_err(rpc_error), continues.then_some(sending)))
     })
     .boxed()
 }
@@ -111,18 +111,18 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
     /// The next answer; sends meanwhile.
     async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, PeerError>> {
         loop {
-            let deadline = self.progress + APPEND_TIME;
+            let deadline = self.last_progress + APPEND_TIME;
             let waiting = !self.pending.is_empty();
-            let room = !waiting || self.bytes < WINDOW_BYTES;
+            let window_open = !waiting || self.bytes < WINDOW_BYTES;
             tokio::select! {
                 biased;
-                answer = self.answers.next(&self.link) => match self.answered(answer) {
+                answer = self.answers.next(&self.link) => match self.handle_answer(answer) {
                     Some(Ok(Ok(upto))) if self.is_repeated(upto.as_ref()) => {}
                     reply => return reply,
                 },
-                asked = next_append(&mut self.input), if room && self.input.is_some() => {
-                    if let Err(error) = self.send(asked) {
-                        return Some(Err(self.link.nonsense(&error)));
+                next = next_append(&mut self.input), if window_open && self.input.is_some() => {
+                    if let Err(error) = self.send(next) {
+                        return Some(Err(self.link.invalid_answer(&error)));
                     }
                 }
                 () = sleep_until(deadline), if waiting => return Some(Err(self.link.timeout())),
@@ -132,9 +132,9 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
 
     fn send(
         &mut self,
-        asked: Option<(AppendEntriesRequest<Types>, mpsc::OwnedPermit<Bytes>)>,
+        next: Option<(AppendEntriesRequest<Types>, mpsc::OwnedPermit<Bytes>)>,
     ) -> Result<(), RecordError> {
-        let Some((request, place)) = asked else {
+        let Some((request, permit)) = next else {
             self.input = None;
             return Ok(());
         };
@@ -147,7 +147,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         let message = encode(&append)?;
         let last = append.entries.last().map(|entry| entry.log_id);
         if self.pending.is_empty() {
-            self.progress = Instant::now();
+            self.last_progress = Instant::now();
         }
         self.bytes += message.len();
         self.pending.push_back(Pending {
@@ -156,7 +156,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             last: last.or(append.prev),
             bytes: message.len(),
         });
-        place.send(message.into());
+        permit.send(message.into());
         Ok(())
     }
 
@@ -170,7 +170,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         next.is_some_and(|next| next.last == upto.map(to_log_id))
     }
 
-    fn answered(
+    fn handle_answer(
         &mut self,
         answer: Result<Option<Bytes>, PeerError>,
     ) -> Option<Result<StreamAppendResult<Types>, PeerError>> {
@@ -185,31 +185,32 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         };
         let answer = match decode::<Appended>(&answer) {
             Ok(answer) => answer,
-            Err(error) => return Some(Err(self.link.nonsense(&error))),
+            Err(error) => return Some(Err(self.link.invalid_answer(&error))),
         };
         let Some(pending) = self.pending.pop_front() else {
-            return Some(Err(self.link.nonsense(&"to what was not asked")));
+            return Some(Err(self.link.invalid_answer(&"no append is pending")));
         };
         self.bytes -= pending.bytes;
-        self.progress = Instant::now();
+        self.last_progress = Instant::now();
         Some(match answer {
             Appended::Upto(upto) if upto == pending.last => {
                 if let Some(upto) = upto {
-                    self.peers.confirmed(self.link.id(), pending.vote, upto);
+                    self.peers
+                        .record_confirmed(self.link.id(), pending.vote, upto);
                 }
                 Ok(Ok(upto.map(from_log_id)))
             }
             Appended::Conflict(at) if Some(at) == pending.prev => {
-                let lacks = self.peers.lacks(self.link.id(), pending.vote, at);
+                let checked = self.peers.check_conflict(self.link.id(), pending.vote, at);
                 // openraft assumes that this never happens, and would go on with the next entries
                 // for ever.
-                lacks.map(|()| Err(StreamAppendError::Conflict(from_log_id(at))))
+                checked.map(|()| Err(StreamAppendError::Conflict(from_log_id(at))))
             }
             Appended::HigherVote(vote) => {
-                let vote = from_vote(adoptable(vote, pending.vote));
+                let vote = from_vote(adoptable_vote(vote, pending.vote));
                 Ok(Err(StreamAppendError::HigherVote(vote)))
             }
-            other => Err(self.link.nonsense(&format!("{other:?}"))),
+            other => Err(self.link.invalid_answer(&format!("{other:?}"))),
         })
     }
 }
@@ -219,8 +220,8 @@ async fn next_append<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin>(
     input: &mut Option<(S, mpsc::Sender<Bytes>)>,
 ) -> Option<(AppendEntriesRequest<Types>, mpsc::OwnedPermit<Bytes>)> {
     let (input, sender) = input.as_mut()?;
-    let place = sender.clone().reserve_owned().await.ok()?;
-    Some((input.next().await?, place))
+    let permit = sender.clone().reserve_owned().await.ok()?;
+    Some((input.next().await?, permit))
 }
 
 /// The follower's end: handles the stream of appends from node `from`, and returns the answers.
@@ -230,23 +231,27 @@ pub(in crate::raft) fn receive(
     from: u64,
     messages: Streaming<Bytes>,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
-    let wrong = Arc::new(Mutex::new(None));
-    let noticed = Arc::clone(&wrong);
-    let (asked, local) = (raft.clone(), Arc::clone(local));
+    let refusal_reason = Arc::new(Mutex::new(None));
+    let refusal_slot = Arc::clone(&refusal_reason);
+    let (owned_raft, local) = (raft.clone(), Arc::clone(local));
     let appends = stream::unfold(messages, move |mut messages| {
-        let (noticed, raft, local) = (Arc::clone(&noticed), asked.clone(), Arc::clone(&local));
+        let (refusal_slot, raft, local) = (
+            Arc::clone(&refusal_slot),
+            owned_raft.clone(),
+            Arc::clone(&local),
+        );
         async move {
             // A broken connection ends the stream in the same way as a closed one.
             let message = messages.message().await.ok()??;
-            match understand(&raft, &local, &message, from) {
+            match decode_and_check(&raft, &local, &message, from) {
                 Ok(append) => {
-                    local.hear_leader();
+                    local.record_leader_contact();
                     Some((append, messages))
                 }
                 Err(why) => {
                     let what = format!("an append that was refused: {why}");
-                    local.refusals.misunderstood(from, &what);
-                    *noticed.lock() = Some(why);
+                    local.refusals.log_invalid_message(from, &what);
+                    *refusal_slot.lock() = Some(why);
                     None
                 }
             }
@@ -254,7 +259,7 @@ pub(in crate::raft) fn receive(
     });
     let answers = raft.stream_append(appends).map(answer);
     let refusal = stream::poll_fn(move |_| {
-        let why = wrong.lock().take();
+        let why = refusal_reason.lock().take();
         std::task::Poll::Ready(why.map(|why| Err(Status::invalid_argument(why))))
     });
     answers.chain(refusal).boxed()
@@ -271,7 +276,7 @@ fn answer(result: Result<StreamAppendResult<Types>, Fatal<Types>>) -> Result<Byt
     Ok(bytes.into())
 }
 
-fn understand(
+fn decode_and_check(
     raft: &Raft,
     local: &Local,
     message: &[u8],
@@ -279,30 +284,26 @@ fn understand(
 ) -> Result<AppendEntriesRequest<Types>, String> {
     let append: Append = decode(message).map_err(|error| error.to_string())?;
     check(&append, from)?;
-    if let Some(what) = impossible(raft, &append.vote, append.prev) {
+    if let Some(what) = implausible(raft, &append.vote, append.prev) {
         return Err(what.to_owned());
     }
-    if let Some(applied) = taken_back(raft, &append) {
-        let own = local.id();
+    if let Some(applied) = reverted_entry(raft, &append) {
         local.bar(&format!(
-            "node {from} leads without entry {applied}, which this node has applied: a member has \
-             forgotten writes that were answered, as one does that was restored from an older copy. \
-             They are here: keep this data directory. To go on with it, stop the others and run \
-             aspenctl new-cluster; to give them up, aspenctl members remove {own}"
+            "node {from} leads without entry {applied}, which this node has applied: a member has lost \
+             confirmed writes, for example because it was restored from an older copy. {}",
+            lost_writes_advice(local.id())
         ));
-        return Err("it would take back what was applied".to_owned());
+        return Err("it would revert an applied entry".to_owned());
     }
-    if let Some((log, _)) = &local.recorded_in
-        && let Some(entry) = written_anew(log, &append)
+    if let Some((log, _)) = &local.log_and_path
+        && let Some(entry) = rewritten_entry(log, &append)
     {
-        let own = local.id();
         local.bar(&format!(
-            "node {from} leads and has written entry {entry} a second time: it was set back to an earlier \
-             state while it ran, as a virtual machine with its memory, and has forgotten writes that were \
-             answered. They are here: keep this data directory. To go on with it, stop the others and run \
-             aspenctl new-cluster; to give them up, aspenctl members remove {own}"
+            "node {from} leads and has written entry {entry} a second time: it was rolled back while it \
+             ran, for example as a virtual machine with its memory, and has lost confirmed writes. {}",
+            lost_writes_advice(local.id())
         ));
-        return Err("it has another entry under an id that is taken".to_owned());
+        return Err("it has a different entry under an existing log id".to_owned());
     }
     let entries = append.entries.into_iter().map(from_entry);
     Ok(AppendEntriesRequest {
@@ -315,25 +316,36 @@ fn understand(
     })
 }
 
+/// The advice for the operator of node `id`, which has confirmed writes that the leader lacks.
+fn lost_writes_advice(id: u64) -> String {
+    format!(
+        "This node still has those writes: keep this data directory. To continue with it, stop the \
+         other nodes and run aspenctl new-cluster. To discard the writes, run \
+         aspenctl members remove {id}"
+    )
+}
+
 /// Whether a leader can have sent this.
 fn check(append: &Append, from: u64) -> Result<(), &'static str> {
     if !append.vote.committed || append.vote.node_id != from {
         return Err("it is not from the leader that it names");
     }
     let leader = (append.vote.term, append.vote.node_id);
-    let of = |id: &LogId| (id.term, id.node_id);
+    let leader_of = |id: &LogId| (id.term, id.node_id);
     let mut before = append.prev;
     for id in append.entries.iter().map(|entry| entry.log_id) {
         let expected = match before {
             Some(before) => before.index.checked_add(1),
             None => Some(0),
         };
-        if Some(id.index) != expected || before.is_some_and(|before| of(&before) > of(&id)) {
-            return Err("its entries do not follow each other");
+        if Some(id.index) != expected
+            || before.is_some_and(|before| leader_of(&before) > leader_of(&id))
+        {
+            return Err("its entries are not consecutive");
         }
         before = Some(id);
     }
-    if before.is_some_and(|last| of(&last) > leader) {
+    if before.is_some_and(|last| leader_of(&last) > leader) {
         return Err("its entries are of a later term than its leader");
     }
     Ok(())

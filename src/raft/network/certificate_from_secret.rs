@@ -47,8 +47,8 @@ pub(super) fn make(
     Ok(OwnCertificate {
         chain: vec![certificate.into()],
         key: PrivateKeyDer::Pkcs8(key.serialize_der().into()),
-        ends: 0,
-        doubts: Vec::new(),
+        expiry: 0,
+        warnings: Vec::new(),
     })
 }
 

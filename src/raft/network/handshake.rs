@@ -21,7 +21,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use super::Local;
-use super::peer_identities::{Found, doubled, older_copy, other_data};
+use super::peer_identities::{
+    ProcessClass, duplicate_message, older_copy_message, other_data_message,
+};
 use crate::format::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
 use crate::format::versions;
 use crate::raft::transport::Connection;
@@ -31,7 +33,7 @@ const MAX_BYTES: u16 = 4096;
 /// The maximum number of characters in a reason.
 const MAX_REASON: usize = 400;
 /// The timeout for the TCP connection: less than `CONNECT_TIME`.
-const REACH_TIME: Duration = Duration::from_millis(1800);
+const TCP_CONNECT_TIME: Duration = Duration::from_millis(1800);
 
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +51,7 @@ pub(in crate::raft) enum HandshakeError {
         source: io::Error,
     },
     /// A message that cannot be read.
-    #[error("what speaks there is no Aspen node of this release")]
+    #[error("the other end is no Aspen node of this release")]
     Message(#[from] serde_json::Error),
     /// The other end refuses.
     #[error("refused: {0}")]
@@ -62,7 +64,7 @@ pub(in crate::raft) enum HandshakeError {
     Migrating(MigrationProgress),
     /// This node refuses the other end.
     #[error("{0}")]
-    Unfit(String),
+    Rejected(String),
 }
 
 impl HandshakeError {
@@ -92,7 +94,7 @@ pub(in crate::raft) async fn connect(
     local: &Local,
     address: &str,
 ) -> Result<Box<dyn Connection>, HandshakeError> {
-    let connected = timeout(REACH_TIME, local.connect(address)).await;
+    let connected = timeout(TCP_CONNECT_TIME, local.connect(address)).await;
     let connected = connected.unwrap_or_else(|_| {
         let why = "name resolution or the network takes too long";
         Err(io::Error::new(io::ErrorKind::TimedOut, why))
@@ -111,10 +113,10 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     if let Some(why) = local.barred() {
-        return Err(unfit(why));
+        return Err(rejected(why));
     }
     let Some(cluster) = local.cluster() else {
-        return Err(unfit("this node belongs to no cluster yet"));
+        return Err(rejected("this node belongs to no cluster yet"));
     };
     let requests = purpose == Purpose::Requests;
     let before = local.session(to);
@@ -146,46 +148,50 @@ where
             agreed,
             history,
         } => (protocol, process, cluster, agreed, history),
-        Verdict::OtherCluster(reason) => return Err(HandshakeError::OtherCluster(cut(&reason))),
+        Verdict::OtherCluster(why) => return Err(HandshakeError::OtherCluster(sanitize(&why))),
         Verdict::Refused(reason) => return Err(refused(&reason)),
         Verdict::Migrating(progress) => return Err(HandshakeError::Migrating(progress)),
-        Verdict::Again => return Err(refused("it asks who this is for ever")),
+        Verdict::Again => return Err(refused("it asks for the hello again and again")),
         Verdict::Barred(reason) => {
-            local.bar(&cut(&reason));
+            local.bar(&sanitize(&reason));
             return Err(refused(&reason));
         }
     };
     if versions::common_protocol([protocol; 2]).is_none() {
-        let why = "it answers by a version of the peer protocol that this node does not speak";
-        return Err(unfit(why));
+        let why = "it answers with a version of the peer protocol that this node does not speak";
+        return Err(rejected(why));
     }
     if requests {
-        match local.find(to, process, &history) {
-            Found::Known | Found::Started => {}
-            Found::OtherData => return Err(unfit(other_data(to))),
-            Found::OlderCopy => return Err(unfit(older_copy(to))),
-            Found::Doubled => return Err(unfit(doubled(to))),
-            Found::Earlier => return Err(unfit(format!("another node {to} came after it"))),
+        match local.classify(to, process, &history) {
+            ProcessClass::Known | ProcessClass::Restarted => {}
+            ProcessClass::OtherData => return Err(rejected(other_data_message(to))),
+            ProcessClass::OlderCopy => return Err(rejected(older_copy_message(to))),
+            ProcessClass::Duplicate => return Err(rejected(duplicate_message(to))),
+            ProcessClass::Replaced => {
+                let why = format!("a later process of node {to} has replaced it");
+                return Err(rejected(why));
+            }
         }
-        local.meet(to, process, before).await.map_err(unfit)?;
+        let accepted = local.accept_process(to, process, before).await;
+        accepted.map_err(rejected)?;
         local
             .record_cluster(&cluster, agreed)
             .await
-            .map_err(unfit)?;
+            .map_err(rejected)?;
     }
     Ok(Agreed { process, protocol })
 }
 
-pub(in crate::raft) fn unfit(reason: impl Into<String>) -> HandshakeError {
-    HandshakeError::Unfit(reason.into())
+pub(in crate::raft) fn rejected(reason: impl Into<String>) -> HandshakeError {
+    HandshakeError::Rejected(reason.into())
 }
 
 fn refused(reason: &str) -> HandshakeError {
-    HandshakeError::Refused(cut(reason))
+    HandshakeError::Refused(sanitize(reason))
 }
 
 /// Sanitizes a peer's text for the text log: removes control characters, and truncates it.
-pub(in crate::raft) fn cut(text: &str) -> String {
+pub(in crate::raft) fn sanitize(text: &str) -> String {
     let visible = text.chars().filter(|c| !c.is_control());
     visible.take(MAX_REASON).collect()
 }

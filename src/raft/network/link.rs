@@ -21,7 +21,7 @@ use tonic::{Status, Streaming};
 use super::grpc::{self, FLOW_WINDOW_BYTES, Http2, PING_INTERVAL, PING_TIMEOUT};
 use super::handshake::{self, Agreed, HandshakeError};
 use super::peer_error::PeerError;
-use super::peer_identities::Found;
+use super::peer_identities::ProcessClass;
 use super::reachability::Reachability;
 use super::tls::PeerCertificates;
 use super::{CONNECT_TIME, Local};
@@ -44,7 +44,7 @@ pub(in crate::raft) struct Link {
     http: Http2,
     protocol: u32,
     /// One permit for each pending vote query.
-    questions: Arc<Semaphore>,
+    vote_queries: Arc<Semaphore>,
 }
 
 impl Link {
@@ -54,13 +54,11 @@ impl Link {
         call: &Call,
         time_limit: Duration,
     ) -> Result<Answer, PeerError> {
-        let message = encode(call).map_err(|error| self.nonsense(&error))?;
+        let message = encode(call).map_err(|error| self.invalid_answer(&error))?;
         let answer = timeout(time_limit, self.http.unary(grpc::CALL, message.into()));
-        let answer = answer
-            .await
-            .map_err(|_| PeerError::Timeout { id: self.id })?;
+        let answer = answer.await.map_err(|_| self.timeout())?;
         let answer = answer.map_err(|status| self.lost(status))?;
-        decode(&answer).map_err(|error| self.nonsense(&error))
+        decode(&answer).map_err(|error| self.invalid_answer(&error))
     }
 
     /// A stream of messages, and the stream of answers.
@@ -74,13 +72,13 @@ impl Link {
         S: futures_util::Stream<Item = Bytes> + Send + 'static,
     {
         let answers = timeout(time_limit, self.http.stream(path, messages)).await;
-        let answers = answers.map_err(|_| PeerError::Timeout { id: self.id })?;
+        let answers = answers.map_err(|_| self.timeout())?;
         answers.map_err(|status| self.lost(status))
     }
 
     /// A permit for a vote query, if one is free.
-    pub(in crate::raft) fn question(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.questions).try_acquire_owned().ok()
+    pub(in crate::raft) fn vote_query_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.vote_queries).try_acquire_owned().ok()
     }
 
     pub(in crate::raft) fn id(&self) -> u64 {
@@ -108,8 +106,8 @@ impl Link {
         }
     }
 
-    pub(super) fn nonsense(&self, what: &dyn std::fmt::Display) -> PeerError {
-        PeerError::Nonsense {
+    pub(super) fn invalid_answer(&self, what: &dyn std::fmt::Display) -> PeerError {
+        PeerError::InvalidAnswer {
             id: self.id,
             what: what.to_string(),
         }
@@ -126,7 +124,7 @@ struct Inner {
     slots: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Slot>>>>,
     reachability: Reachability,
     /// Followers that lack entries that they have confirmed.
-    forgot: Mutex<BTreeSet<u64>>,
+    lost_entries: Mutex<BTreeSet<u64>>,
     confirmed: Confirmed,
 }
 
@@ -135,17 +133,17 @@ type Confirmed = Mutex<BTreeMap<u64, (Vote, LogId)>>;
 
 #[derive(Default)]
 struct Slot {
-    open: Option<Open>,
+    open: Option<SharedConnection>,
     failed: Option<(Instant, PeerError)>,
 }
 
 /// A connection that requests share.
 #[derive(Clone)]
-struct Open {
+struct SharedConnection {
     address: String,
     link: Link,
     /// Set when no further requests may be sent on it.
-    over: Arc<AtomicBool>,
+    closed: Arc<AtomicBool>,
 }
 
 impl Peers {
@@ -156,7 +154,7 @@ impl Peers {
             addresses,
             slots: Mutex::default(),
             reachability: Reachability::default(),
-            forgot: Mutex::default(),
+            lost_entries: Mutex::default(),
             confirmed: Mutex::default(),
         }))
     }
@@ -165,7 +163,7 @@ impl Peers {
         &self.0.local
     }
 
-    /// Why others could not be reached when it was last tried.
+    /// The error of the last connection attempt, for each peer that is unreachable.
     pub(in crate::raft) fn failures(&self) -> Vec<String> {
         self.0.reachability.failures()
     }
@@ -179,7 +177,7 @@ impl Peers {
     ) -> Result<Link, PeerError> {
         let asked = Instant::now();
         if let Some(why) = self.0.local.barred() {
-            return Err(self.unreached(id, stored, HandshakeError::Unfit(why)));
+            return Err(self.unreached(id, stored, HandshakeError::Rejected(why)));
         }
         let address = self.address(id, stored);
         let slot = {
@@ -218,8 +216,8 @@ impl Peers {
         });
         match timeout(time_limit, connecting).await {
             Ok(Ok(connected)) => connected,
-            Ok(Err(_)) => Err(self.unreached(id, stored, broken("the node is stopping").into())),
-            Err(_) => Err(self.unreached(id, stored, too_slow().into())),
+            Ok(Err(_)) => Err(self.unreached(id, stored, stopping().into())),
+            Err(_) => Err(self.unreached(id, stored, timed_out().into())),
         }
     }
 
@@ -231,35 +229,32 @@ impl Peers {
     }
 
     /// Records that node `id` has confirmed the log up to `upto` to the leader with this vote.
-    pub(super) fn confirmed(&self, id: u64, vote: Vote, upto: LogId) {
+    pub(super) fn record_confirmed(&self, id: u64, vote: Vote, upto: LogId) {
         let mut confirmed = self.0.confirmed.lock();
         let before = confirmed.get(&id).filter(|(of, _)| *of == vote);
         // A later append may end before the entry that the node has already confirmed.
-        let most = before.map_or(upto, |(_, before)| upto.max(*before));
-        confirmed.insert(id, (vote, most));
+        let highest = before.map_or(upto, |(_, before)| upto.max(*before));
+        confirmed.insert(id, (vote, highest));
     }
 
     /// Node `id` reports to the leader with this vote that it lacks the entry `at`. If it had
     /// confirmed that entry, this node stops all communication with it, and returns an error.
-    pub(super) fn lacks(&self, id: u64, vote: Vote, at: LogId) -> Result<(), PeerError> {
-        let confirmed = {
-            let confirmed = self.0.confirmed.lock();
-            confirmed.get(&id).copied()
-        };
+    pub(super) fn check_conflict(&self, id: u64, vote: Vote, at: LogId) -> Result<(), PeerError> {
+        let confirmed = self.0.confirmed.lock().get(&id).copied();
         let Some((_, upto)) = confirmed.filter(|(of, upto)| *of == vote && at.index <= upto.index)
         else {
             return Ok(());
         };
-        if !self.0.forgot.lock().insert(id) {
-            return Err(PeerError::Forgot { id });
+        if !self.0.lost_entries.lock().insert(id) {
+            return Err(PeerError::LostEntries { id });
         }
         tracing::error!(
             MESSAGE_ID = events::MEMBER_FORGOT,
             ASPEN_MEMBER = id,
-            "Node {id} lacks entry {} and has confirmed all up to {}: its data directory was \
-             restored from an older copy, or its disk has lost what was synced. Nothing more is \
-             sent to it; remove it (aspenctl members remove {id}), and add a node with an id \
-             that was never used and an empty data directory",
+            "Node {id} lacks entry {}, although it has confirmed all entries up to {}: its data \
+             directory was restored from an older copy, or its disk has lost synced data. Nothing \
+             more is sent to it; remove it (aspenctl members remove {id}), and add a node with \
+             an id that was never used and an empty data directory",
             at.index,
             upto.index
         );
@@ -267,35 +262,37 @@ impl Peers {
         // This closes its connections.
         tokio::spawn(async move {
             if let Err(why) = local.mark_data_lost(id).await {
-                tracing::debug!("It is not recorded that node {id} has forgotten: {why}");
+                tracing::debug!("Cannot record that node {id} has lost entries: {why}");
             }
         });
-        Err(PeerError::Forgot { id })
+        Err(PeerError::LostEntries { id })
     }
 
     /// A separate connection for a snapshot, which would delay all other requests on the shared one.
-    pub(super) async fn own_link(&self, id: u64, stored: &str) -> Result<Link, PeerError> {
+    pub(super) async fn dedicated_link(&self, id: u64, stored: &str) -> Result<Link, PeerError> {
         Ok(self.connect(id, &self.address(id, stored)).await?.link)
     }
 
     /// Connects to member `id`: each node records the other's incarnation, and learns its process.
-    pub(in crate::raft) async fn meet(&self, id: u64, stored: &str) {
+    pub(in crate::raft) async fn exchange_identities(&self, id: u64, stored: &str) {
         // The caller tries again.
         if !self.local().record_incarnation_if_known(id).await {
             let _ = self.connect(id, &self.address(id, stored)).await;
         } else if self.local().session(id).is_none() {
-            let _ = timeout(CONNECT_TIME, self.say(id, Purpose::Requests)).await;
+            let _ = timeout(CONNECT_TIME, self.handshake_only(id, Purpose::Requests)).await;
         }
     }
 
     /// Only does the handshake with node `id`. Returns the process that answers.
-    pub(in crate::raft) async fn say(
+    pub(in crate::raft) async fn handshake_only(
         &self,
         id: u64,
         purpose: Purpose,
     ) -> Result<Process, HandshakeError> {
-        let (_, _, there) = self.greet(id, &self.address(id, ""), purpose).await?;
-        Ok(there.process)
+        let (_, _, agreed) = self
+            .connect_and_handshake(id, &self.address(id, ""), purpose)
+            .await?;
+        Ok(agreed.process)
     }
 
     /// Whether the node at `address` has another incarnation than the one recorded for node `id`.
@@ -308,25 +305,28 @@ impl Peers {
         if !self.local().has_met(id) {
             return Ok(false);
         }
-        let asked = timeout(CONNECT_TIME, self.greet(id, address, Purpose::Identify));
-        let (_, _, there) = asked.await.map_err(|_| too_slow())??;
-        Ok(self.local().find(id, there.process, &[]) == Found::OtherData)
+        let asked = timeout(
+            CONNECT_TIME,
+            self.connect_and_handshake(id, address, Purpose::Identify),
+        );
+        let (_, _, agreed) = asked.await.map_err(|_| timed_out())??;
+        Ok(self.local().classify(id, agreed.process, &[]) == ProcessClass::OtherData)
     }
 
-    async fn greet(
+    async fn connect_and_handshake(
         &self,
         id: u64,
         address: &str,
         purpose: Purpose,
     ) -> Result<(Box<dyn Connection>, Option<PeerCertificates>, Agreed), HandshakeError> {
         let local = self.local();
-        let greeting = async {
+        let connecting = async {
             let stream = handshake::connect(local, address).await?;
-            let (mut stream, shown) = local.connect_tls(stream, id).await?;
+            let (mut stream, certificates) = local.connect_tls(stream, id).await?;
             let agreed = handshake::ask(&mut stream, local, id, purpose).await?;
-            Ok((stream, shown, agreed))
+            Ok((stream, certificates, agreed))
         };
-        greeting
+        connecting
             .await
             .map_err(|error: HandshakeError| error.explained(local))
     }
@@ -351,17 +351,17 @@ impl Peers {
         }
     }
 
-    async fn connect(&self, id: u64, address: &str) -> Result<Open, PeerError> {
+    async fn connect(&self, id: u64, address: &str) -> Result<SharedConnection, PeerError> {
         let dialed = timeout(CONNECT_TIME, self.dial(id, address)).await;
-        let whom = format!("{id} at {address}");
-        match dialed.unwrap_or_else(|_| Err(too_slow().into())) {
+        let peer = format!("{id} at {address}");
+        match dialed.unwrap_or_else(|_| Err(timed_out().into())) {
             Ok(open) => {
-                if self.0.reachability.reached(&whom) {
+                if self.0.reachability.reached(&peer) {
                     tracing::info!(
                         MESSAGE_ID = events::PEER_CONNECTED,
                         ASPEN_MEMBER = id,
                         ASPEN_PEER_ADDRESS = address,
-                        "Node {whom} is connected"
+                        "Node {peer} is connected"
                     );
                 }
                 Ok(open)
@@ -373,7 +373,7 @@ impl Peers {
                     source: Arc::new(source),
                 };
                 let text = Chain(&error).to_string();
-                if self.0.reachability.failed(&whom, &text) {
+                if self.0.reachability.failed(&peer, &text) {
                     tracing::warn!(
                         MESSAGE_ID = events::PEER_UNREACHABLE,
                         ASPEN_MEMBER = id,
@@ -386,10 +386,12 @@ impl Peers {
         }
     }
 
-    async fn dial(&self, id: u64, address: &str) -> Result<Open, HandshakeError> {
-        let (stream, shown, agreed) = self.greet(id, address, Purpose::Requests).await?;
+    async fn dial(&self, id: u64, address: &str) -> Result<SharedConnection, HandshakeError> {
+        let (stream, certificates, agreed) = self
+            .connect_and_handshake(id, address, Purpose::Requests)
+            .await?;
         let (cut, is_cut) = watch::channel(false);
-        let mut http = hyper::client::conn::http2::Builder::new(Tasks(is_cut));
+        let mut http = hyper::client::conn::http2::Builder::new(ConnectionTasks(is_cut));
         http.timer(TokioTimer::new())
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
@@ -398,42 +400,42 @@ impl Peers {
             .initial_connection_window_size(FLOW_WINDOW_BYTES);
         let connected = http.handshake(TokioIo::new(stream)).await;
         let (sender, connection) = connected.map_err(io::Error::other)?;
-        let over = Arc::new(AtomicBool::new(false));
-        let (unwelcome, over_flag) = (
+        let closed = Arc::new(AtomicBool::new(false));
+        let (until_rejected, closed_flag) = (
             self.local()
-                .until_rejected(id, agreed.process.session, shown),
-            Arc::clone(&over),
+                .until_rejected(id, agreed.process.session, certificates),
+            Arc::clone(&closed),
         );
         // The connection ends when it breaks, or when the last sender is dropped.
         tokio::spawn(async move {
             let mut connection = pin!(connection);
             tokio::select! {
                 _ = &mut connection => {}
-                () = unwelcome => {
-                    over_flag.store(true, Ordering::Relaxed);
+                () = until_rejected => {
+                    closed_flag.store(true, Ordering::Relaxed);
                     let _ = timeout(DRAIN_TIME, connection).await;
                     cut.send_replace(true);
                 }
             }
         });
-        Ok(Open {
+        Ok(SharedConnection {
             address: address.to_owned(),
             link: Link {
                 id,
                 http: Http2(sender),
                 protocol: agreed.protocol,
-                questions: Arc::new(Semaphore::new(MAX_VOTE_QUERIES)),
+                vote_queries: Arc::new(Semaphore::new(MAX_VOTE_QUERIES)),
             },
-            over,
+            closed,
         })
     }
 }
 
 /// Runs the tasks of a connection until the connection is cut.
 #[derive(Clone)]
-struct Tasks(watch::Receiver<bool>);
+struct ConnectionTasks(watch::Receiver<bool>);
 
-impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Tasks {
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for ConnectionTasks {
     fn execute(&self, task: F) {
         let mut cut = self.0.clone();
         tokio::spawn(async move {
@@ -454,15 +456,15 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Tasks 
 impl Slot {
     fn usable(&self, wanted: &str) -> Option<Link> {
         let open = self.open.as_ref()?;
-        let is_over = open.over.load(Ordering::Relaxed) || open.link.http.0.is_closed();
-        (open.address == wanted && !is_over).then(|| open.link.clone())
+        let is_closed = open.closed.load(Ordering::Relaxed) || open.link.http.0.is_closed();
+        (open.address == wanted && !is_closed).then(|| open.link.clone())
     }
 }
 
-fn broken(why: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, why)
+fn stopping() -> io::Error {
+    io::Error::new(io::ErrorKind::ConnectionAborted, "the node is stopping")
 }
 
-fn too_slow() -> io::Error {
+fn timed_out() -> io::Error {
     io::ErrorKind::TimedOut.into()
 }

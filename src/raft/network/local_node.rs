@@ -22,7 +22,7 @@ use parking_lot::RwLock;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use super::peer_identities::{Found, PeerIdentities};
+use super::peer_identities::{PeerIdentities, ProcessClass};
 use super::refusals::Refusals;
 use super::tls::{PeerCertificates, Secured, Tls};
 use crate::blocking::blocking;
@@ -42,11 +42,11 @@ pub(in crate::raft) struct Local {
     tls: Option<Tls>,
     transport: Arc<dyn Transport>,
     process: Process,
-    /// The short session ids ([`Process::mark`]) of the latest starts on this data, newest first.
+    /// The [`Process::short_session`] of each of the latest starts on this data, newest first.
     pub(in crate::raft) history: Vec<u64>,
     /// The log in which changes are recorded.
-    pub(in crate::raft) recorded_in: Option<(Log, PathBuf)>,
-    /// Held while something is recorded.
+    pub(in crate::raft) log_and_path: Option<(Log, PathBuf)>,
+    /// Held while a record is written to the log.
     recording: Mutex<()>,
     /// When the last append from a leader arrived, heartbeats included. It counts even if a hung
     /// disk keeps this node from confirming it.
@@ -87,7 +87,7 @@ impl Local {
                 starts: 0,
             },
             history: Vec::new(),
-            recorded_in: None,
+            log_and_path: None,
             recording: Mutex::new(()),
             leader_heard: parking_lot::Mutex::default(),
             changes: watch::Sender::default(),
@@ -107,7 +107,7 @@ impl Local {
         let met = identity_records::met(log, &path)?;
         let last = identity_records::last_met(log, &path)?;
         self.state.write().identities = PeerIdentities::recorded(met, &last);
-        self.recorded_in = Some((log.clone(), path));
+        self.log_and_path = Some((log.clone(), path));
         Ok(())
     }
 
@@ -122,28 +122,31 @@ impl Local {
         &mut self,
         protection: &Protection,
     ) -> Result<Vec<String>, TlsError> {
-        let (tls, doubts) = Tls::load(self.id, protection)?;
+        let (tls, warnings) = Tls::load(self.id, protection)?;
         self.tls = Some(tls);
-        Ok(doubts)
+        Ok(warnings)
     }
 
     /// Loads another secret or newer certificates. Connections that these would refuse are closed.
-    pub(in crate::raft) fn renew(&self, protection: &Protection) -> Result<Vec<String>, TlsError> {
+    pub(in crate::raft) fn reload_tls(
+        &self,
+        protection: &Protection,
+    ) -> Result<Vec<String>, TlsError> {
         let renewed = self.tls.as_ref().map(|tls| tls.reload(protection));
         renewed.unwrap_or_else(|| Ok(Vec::new()))
     }
 
-    /// Connects to `address`, without TLS as yet.
+    /// Connects to `address`, without starting TLS.
     pub(in crate::raft) async fn connect(&self, address: &str) -> io::Result<Box<dyn Connection>> {
-        let mut reached = resolve(address).await?;
+        let mut addresses = resolve(address).await?;
         let protected = self.tls.is_some();
-        reached.retain(|address| protected || address.ip().to_canonical().is_loopback());
-        if reached.is_empty() {
+        addresses.retain(|address| protected || address.ip().to_canonical().is_loopback());
+        if addresses.is_empty() {
             let why = "it is on another machine, which needs TLS: set \
                        cluster.secret, or cluster.tls_certificate, cluster.tls_key and cluster.tls_ca";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
-        self.transport.connect(reached).await
+        self.transport.connect(addresses).await
     }
 
     /// Starts TLS on a connection to node `id`, if TLS is configured.
@@ -226,7 +229,7 @@ impl Local {
     }
 
     /// Notes that there is a leader, which may be this node.
-    pub(in crate::raft) fn hear_leader(&self) {
+    pub(in crate::raft) fn record_leader_contact(&self) {
         *self.leader_heard.lock() = Some(Instant::now());
     }
 
@@ -268,12 +271,8 @@ impl Local {
 
     /// A member's address in the membership; empty if `id` is no member.
     pub(in crate::raft) fn address_of(&self, id: u64) -> String {
-        self.state
-            .read()
-            .members
-            .get(&id)
-            .cloned()
-            .unwrap_or_default()
+        let state = self.state.read();
+        state.members.get(&id).cloned().unwrap_or_default()
     }
 
     pub(in crate::raft) fn is_member(&self, id: u64) -> bool {
@@ -306,7 +305,7 @@ impl Local {
     }
 
     /// Notes that another node knows a membership, at index `at`, without this node.
-    pub(in crate::raft) fn removed(&self, at: u64) {
+    pub(in crate::raft) fn record_removal(&self, at: u64) {
         let mut state = self.state.write();
         let known = state.members_at.is_some() && Some(at) > state.members_at;
         if known && Some(at) > state.removed_at {
@@ -361,8 +360,13 @@ impl Local {
     }
 
     /// Classifies a process that claims to be node `id`, on data with this history.
-    pub(in crate::raft) fn find(&self, id: u64, process: Process, history: &[u64]) -> Found {
-        self.state.read().identities.find(id, process, history)
+    pub(in crate::raft) fn classify(
+        &self,
+        id: u64,
+        process: Process,
+        history: &[u64],
+    ) -> ProcessClass {
+        self.state.read().identities.classify(id, process, history)
     }
 
     /// The current process of node `id`.
@@ -372,7 +376,7 @@ impl Local {
 
     /// Makes `process` the current process of node `id`. `before` is the session that the caller saw
     /// earlier. Fails if the current session is now neither `before` nor the session of `process`.
-    pub(in crate::raft) async fn meet(
+    pub(in crate::raft) async fn accept_process(
         &self,
         id: u64,
         process: Process,
@@ -387,15 +391,15 @@ impl Local {
         }
         let is_new = {
             let mut state = self.state.write();
-            state.identities.take(id, process);
+            state.identities.set_current(id, process);
             state.members.contains_key(&id) && !state.identities.is_recorded(id)
         };
         self.changes.send_replace(());
         if is_new {
-            self.keep(id).await?;
+            self.record_incarnation(id).await?;
         }
         if let Some((log, _)) = self
-            .recorded_in
+            .log_and_path
             .as_ref()
             .filter(|_| current != Some(process.session) && self.has_met(id))
         {
@@ -408,22 +412,17 @@ impl Local {
     pub(in crate::raft) async fn record_incarnation_if_known(&self, id: u64) -> bool {
         let _recording = self.recording.lock().await;
         let was_met = self.state.read().identities.incarnation(id).is_some();
-        was_met && self.keep(id).await.is_ok()
+        was_met && self.record_incarnation(id).await.is_ok()
     }
 
     /// Records the incarnation of node `id`, a member.
-    async fn keep(&self, id: u64) -> Result<(), String> {
+    async fn record_incarnation(&self, id: u64) -> Result<(), String> {
         let mut recorded = self.state.read().identities.to_record();
-        recorded.extend(
-            self.state
-                .read()
-                .identities
-                .incarnation(id)
-                .map(|known| (id, known)),
-        );
+        let incarnation = self.state.read().identities.incarnation(id);
+        recorded.extend(incarnation.map(|known| (id, known)));
         self.record(move |log, path| identity_records::record_met(log, &recorded, path))
             .await?;
-        self.state.write().identities.keep(id);
+        self.state.write().identities.mark_recorded(id);
         Ok(())
     }
 
@@ -434,7 +433,7 @@ impl Local {
     }
 
     /// Records that node `id` has lost confirmed entries. From now on, every process with that id is
-    /// classified as [`Found::OtherData`].
+    /// classified as [`ProcessClass::OtherData`].
     pub(in crate::raft) async fn mark_data_lost(&self, id: u64) -> Result<(), String> {
         let _recording = self.recording.lock().await;
         self.state.write().identities.mark_data_lost(id);
@@ -450,17 +449,18 @@ impl Local {
         self: &Arc<Self>,
         id: u64,
         session: u128,
-        shown: Option<PeerCertificates>,
+        certificates: Option<PeerCertificates>,
     ) -> impl Future<Output = ()> + Send + 'static {
         let (local, mut changes) = (Arc::clone(self), self.changes.subscribe());
-        let distrusted = self.tls.as_ref().zip(shown);
-        let distrusted = distrusted.map(|(tls, shown)| tls.distrusted(shown));
+        let until_distrusted = self.tls.as_ref().zip(certificates);
+        let until_distrusted =
+            until_distrusted.map(|(tls, certificates)| tls.until_distrusted(certificates));
         async move {
-            let left = async {
+            let rejected = async {
                 loop {
                     {
                         let state = local.state.read();
-                        if state.barred.is_some() || !state.identities.is_welcome(id, session) {
+                        if state.barred.is_some() || !state.identities.is_accepted(id, session) {
                             return;
                         }
                     }
@@ -468,12 +468,12 @@ impl Local {
                     let _ = changes.changed().await;
                 }
             };
-            match distrusted {
-                Some(distrusted) => tokio::select! {
-                    () = left => {}
-                    () = distrusted => {}
+            match until_distrusted {
+                Some(until_distrusted) => tokio::select! {
+                    () = rejected => {}
+                    () = until_distrusted => {}
                 },
-                None => left.await,
+                None => rejected.await,
             }
         }
     }
@@ -482,7 +482,7 @@ impl Local {
         &self,
         write: impl FnOnce(&Log, &std::path::Path) -> Result<(), StartError> + Send + 'static,
     ) -> Result<(), String> {
-        let Some((log, path)) = self.recorded_in.clone() else {
+        let Some((log, path)) = self.log_and_path.clone() else {
             return Ok(());
         };
         let written = blocking(move || write(&log, &path)).await;

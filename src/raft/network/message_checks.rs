@@ -11,35 +11,35 @@ use crate::storage::log::Log;
 
 /// How far ahead of this node another node can be: a hundred years of continuous elections, or of a
 /// million writes a second.
-const TERMS_AHEAD: u64 = 1 << 36;
-const ENTRIES_AHEAD: u64 = 1 << 52;
+const MAX_TERMS_AHEAD: u64 = 1 << 36;
+const MAX_ENTRIES_AHEAD: u64 = 1 << 52;
 
 /// Why no node can have sent this, if so: elections and writes never reach such a term or index. If
 /// this node adopted it, there might be no next term or index.
-pub(in crate::raft) fn impossible(
+pub(in crate::raft) fn implausible(
     raft: &Raft,
     vote: &Vote,
     last: Option<LogId>,
 ) -> Option<&'static str> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
-    if vote.term > metrics.current_term.saturating_add(TERMS_AHEAD) {
-        return Some("a term that no election leads to");
+    if vote.term > metrics.current_term.saturating_add(MAX_TERMS_AHEAD) {
+        return Some("an impossibly high term");
     }
     let last = last?;
     let known = metrics.last_log_index.unwrap_or(0);
-    if last.index > known.saturating_add(ENTRIES_AHEAD) {
-        return Some("a place in the log that no write leads to");
+    if last.index > known.saturating_add(MAX_ENTRIES_AHEAD) {
+        return Some("an impossibly high log index");
     }
     (last.term > vote.term).then_some("an entry of a later term than its own")
 }
 
-/// A peer's vote, as the leader that sent it `sent` may adopt it.
+/// Converts the vote that a peer `answered` into one that the leader with vote `sent` may adopt.
 ///
 /// A copy of this node may have asked for votes in a later term. openraft would adopt that vote as its
 /// own, and go on leading in the earlier term. So it gets a vote for node 0, which does not exist, and
 /// steps down.
-pub(in crate::raft) fn adoptable(answered: Vote, sent: Vote) -> Vote {
+pub(in crate::raft) fn adoptable_vote(answered: Vote, sent: Vote) -> Vote {
     match answered.node_id == sent.node_id && answered.term > sent.term {
         true => Vote {
             node_id: 0,
@@ -54,7 +54,7 @@ pub(in crate::raft) fn adoptable(answered: Vote, sent: Vote) -> Vote {
 ///
 /// An elected leader has all that a majority has confirmed, unless a member was restored from an
 /// older copy and has forgotten it. openraft assumes that this never happens.
-pub(in crate::raft) fn taken_back(raft: &Raft, append: &Append) -> Option<LogId> {
+pub(in crate::raft) fn reverted_entry(raft: &Raft, append: &Append) -> Option<LogId> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let applied = metrics.last_applied.as_ref().map(to_log_id)?;
@@ -67,9 +67,9 @@ pub(in crate::raft) fn taken_back(raft: &Raft, append: &Append) -> Option<LogId>
     let upto = append.prev.into_iter().chain(entries);
     // Terms never decrease in a log, so the last of these entries that is applied here is enough.
     let last = upto.take_while(|id| id.index <= applied.index).last()?;
-    let of = |id: LogId| (id.term, id.node_id);
+    let leader_of = |id: LogId| (id.term, id.node_id);
     let is_other = last.index == applied.index && last != applied;
-    (is_other || of(last) > of(applied)).then_some(applied)
+    (is_other || leader_of(last) > leader_of(applied)).then_some(applied)
 }
 
 /// An entry of the append that this node has under the same id, with another content.
@@ -77,17 +77,17 @@ pub(in crate::raft) fn taken_back(raft: &Raft, append: &Append) -> Option<LogId>
 /// No leader writes two entries at one index. But a leader whose virtual machine was rolled back with
 /// its memory has forgotten the entries that it wrote since, and openraft mistakes the new entries for
 /// those. Only entries in memory are compared: the others elect another leader before there are many.
-pub(in crate::raft) fn written_anew(log: &Log, append: &Append) -> Option<LogId> {
+pub(in crate::raft) fn rewritten_entry(log: &Log, append: &Append) -> Option<LogId> {
     let (first, last) = (append.entries.first()?, append.entries.last()?);
     let first = first.log_id.index;
-    let places = first..last.log_id.index.saturating_add(1);
-    let known = log.read_recent(&places, u64::MAX)?;
-    let pairs = append.entries.iter().zip(known.unwrap_or_default());
+    let indexes = first..last.log_id.index.saturating_add(1);
+    let known = log.read_recent(&indexes, u64::MAX)?;
+    let mut pairs = append.entries.iter().zip(known.unwrap_or_default());
     let is_other = |(new, known): &(&Entry, Entry)| {
-        let are_writes = matches!((&new.payload, &known.payload), (Payload::Normal(_), _));
-        are_writes && new.log_id == known.log_id && new.payload != known.payload
+        let is_write = matches!(new.payload, Payload::Normal(_));
+        is_write && new.log_id == known.log_id && new.payload != known.payload
     };
-    pairs.into_iter().find(is_other).map(|(new, _)| new.log_id)
+    pairs.find(is_other).map(|(new, _)| new.log_id)
 }
 
 #[cfg(test)]
@@ -132,8 +132,8 @@ mod tests {
             committed: None,
             entries: entries(values),
         };
-        assert_eq!(written_anew(&log, &append(["a", "b"])), None);
-        let anew = written_anew(&log, &append(["a", "c"]));
+        assert_eq!(rewritten_entry(&log, &append(["a", "b"])), None);
+        let anew = rewritten_entry(&log, &append(["a", "c"]));
         assert_eq!(anew.map(|id| id.index), Some(1));
         log.close().unwrap();
     }

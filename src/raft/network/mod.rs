@@ -82,15 +82,15 @@ pub(super) fn has_others<'a>(members: impl IntoIterator<Item = &'a u64>, id: u64
 }
 
 /// Logs the warnings about the certificate.
-pub(super) fn warn_of(protection: &Protection, doubts: &[String]) {
+pub(super) fn log_certificate_warnings(protection: &Protection, warnings: &[String]) {
     let Protection::Certificates(files) = protection else {
         return;
     };
-    for doubt in doubts {
+    for warning in warnings {
         tracing::warn!(
             MESSAGE_ID = events::CERTIFICATE_DOUBTFUL,
             ASPEN_CERTIFICATE = %files.certificate.display(),
-            "{doubt}"
+            "{warning}"
         );
     }
 }

@@ -9,7 +9,7 @@ use super::handshake::HandshakeError;
 use crate::format::peer::MigrationProgress;
 use crate::raft::types::Types;
 
-/// Why a peer did not do what was asked.
+/// Why a request to a peer failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(in crate::raft) enum PeerError {
     /// There is no connection: nothing was sent.
@@ -30,15 +30,15 @@ pub(in crate::raft) enum PeerError {
     Lost { id: u64, source: Box<Status> },
     /// The peer has lost entries that it had confirmed. Nothing more is sent to it.
     #[error("node {id} lacks what it has confirmed")]
-    Forgot { id: u64 },
+    LostEntries { id: u64 },
     /// The peer may have processed the request.
-    #[error("node {id} answered {what}, which makes no sense")]
-    Nonsense { id: u64, what: String },
+    #[error("node {id} sent an invalid answer: {what}")]
+    InvalidAnswer { id: u64, what: String },
 }
 
 impl PeerError {
-    /// Whether it is certain that nothing was done.
-    pub(in crate::raft) fn is_undone(&self) -> bool {
+    /// Whether the peer certainly did not process the request.
+    pub(in crate::raft) fn had_no_effect(&self) -> bool {
         matches!(self, Self::Unreached { .. } | Self::Closing { .. })
     }
 
@@ -60,8 +60,8 @@ pub(in crate::raft) fn rpc_error(error: PeerError) -> RPCError<Types> {
     match error {
         PeerError::Unreached { .. }
         | PeerError::Timeout { .. }
-        | PeerError::Forgot { .. }
-        | PeerError::Nonsense { .. } => RPCError::Unreachable(Unreachable::new(&error)),
+        | PeerError::LostEntries { .. }
+        | PeerError::InvalidAnswer { .. } => RPCError::Unreachable(Unreachable::new(&error)),
         PeerError::Lost { .. } | PeerError::Closing { .. } => {
             RPCError::Network(NetworkError::new(&error))
         }

@@ -35,27 +35,27 @@ struct PeerIdentity {
     incarnation: u128,
     /// Whether the incarnation is on disk.
     recorded: bool,
-    /// In the order in which they came; the last is the current one.
+    /// In order of arrival; the last is the current one.
     sessions: Vec<u128>,
     /// The sessions that were found to run at the same time.
-    doubled: Vec<u128>,
+    duplicates: Vec<u128>,
     /// The peer's last known process, seen by this process or by an earlier one.
     last: Option<Process>,
 }
 
 /// The classification of a process that claims a node id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::raft) enum Found {
+pub(in crate::raft) enum ProcessClass {
     /// The first process under its id, or the current one.
     Known,
     /// A new process on the known data.
-    Started,
+    Restarted,
     /// A new process on a copy of the data; the original was started again after the copy was made.
     OlderCopy,
     /// A process that a later one has replaced.
-    Earlier,
+    Replaced,
     /// One of two processes that were found to run at the same time.
-    Doubled,
+    Duplicate,
     /// A process with another incarnation.
     OtherData,
 }
@@ -72,57 +72,62 @@ impl PeerIdentities {
     ) -> Self {
         let identities = incarnations.into_iter().map(|(id, incarnation)| {
             let last = last.get(&id).copied();
-            let holder = PeerIdentity {
+            let identity = PeerIdentity {
                 incarnation,
                 recorded: true,
                 last: last.filter(|last| last.incarnation == incarnation),
                 ..PeerIdentity::default()
             };
-            (id, holder)
+            (id, identity)
         });
         Self(identities.collect())
     }
 
     /// The incarnations that the log has to record.
     pub(in crate::raft) fn to_record(&self) -> BTreeMap<u64, u128> {
-        let recorded = self.0.iter().filter(|(_, holder)| holder.recorded);
+        let recorded = self.0.iter().filter(|(_, identity)| identity.recorded);
         recorded
-            .map(|(id, holder)| (*id, holder.incarnation))
+            .map(|(id, identity)| (*id, identity.incarnation))
             .collect()
     }
 
     /// The last process of each member, for the log to record.
     pub(in crate::raft) fn last(&self) -> BTreeMap<u64, Process> {
-        let members = self.0.iter().filter(|(_, holder)| holder.recorded);
+        let members = self.0.iter().filter(|(_, identity)| identity.recorded);
         members
-            .filter_map(|(id, holder)| Some((*id, holder.last?)))
+            .filter_map(|(id, identity)| Some((*id, identity.last?)))
             .collect()
     }
 
-    pub(in crate::raft) fn find(&self, id: u64, process: Process, history: &[u64]) -> Found {
-        let Some(holder) = self.0.get(&id) else {
-            return Found::Known;
+    pub(in crate::raft) fn classify(
+        &self,
+        id: u64,
+        process: Process,
+        history: &[u64],
+    ) -> ProcessClass {
+        let Some(identity) = self.0.get(&id) else {
+            return ProcessClass::Known;
         };
         let Process {
             incarnation,
             session,
             ..
         } = process;
-        match holder.sessions.last() {
+        match identity.sessions.last() {
             // The id is not a member's, so neither side has promised anything under it.
-            _ if holder.incarnation != incarnation && !holder.recorded => Found::Known,
-            _ if holder.incarnation != incarnation => Found::OtherData,
-            _ if holder.doubled.contains(&session) => Found::Doubled,
-            Some(current) if *current == session => Found::Known,
-            Some(_) if holder.sessions.contains(&session) => Found::Earlier,
-            _ if holder
+            _ if identity.incarnation != incarnation && !identity.recorded => ProcessClass::Known,
+            _ if identity.incarnation != incarnation => ProcessClass::OtherData,
+            _ if identity.duplicates.contains(&session) => ProcessClass::Duplicate,
+            Some(current) if *current == session => ProcessClass::Known,
+            Some(_) if identity.sessions.contains(&session) => ProcessClass::Replaced,
+            _ if identity
                 .last
-                .is_some_and(|last| !goes_on(process, history, last)) =>
+                .is_some_and(|last| !continues_from(process, history, last)) =>
             {
-                Found::OlderCopy
+                ProcessClass::OlderCopy
             }
-            None => Found::Known,
-            Some(_) => Found::Started,
+            None => ProcessClass::Known,
+            Some(_) => ProcessClass::Restarted,
         }
     }
 
@@ -133,96 +138,98 @@ impl PeerIdentities {
 
     /// The highest feature level that the current process of a node reads, once that process is known.
     pub(in crate::raft) fn feature_level(&self, id: u64) -> Option<u32> {
-        let holder = self.0.get(&id)?;
-        let current = holder.last.filter(|_| !holder.sessions.is_empty());
+        let identity = self.0.get(&id)?;
+        let current = identity.last.filter(|_| !identity.sessions.is_empty());
         current.map(|process| process.feature_level)
     }
 
     /// Whether the incarnation of node `id` is recorded durably.
     pub(in crate::raft) fn is_recorded(&self, id: u64) -> bool {
-        self.0.get(&id).is_some_and(|holder| holder.recorded)
+        self.0.get(&id).is_some_and(|identity| identity.recorded)
     }
 
     /// The known incarnation of node `id`.
     pub(in crate::raft) fn incarnation(&self, id: u64) -> Option<u128> {
-        self.0.get(&id).map(|holder| holder.incarnation)
+        self.0.get(&id).map(|identity| identity.incarnation)
     }
 
     /// Makes `process` the current one of node `id`.
-    pub(in crate::raft) fn take(&mut self, id: u64, process: Process) {
-        let non_members = self.0.iter().filter(|(_, holder)| !holder.recorded);
+    pub(in crate::raft) fn set_current(&mut self, id: u64, process: Process) {
+        let non_members = self.0.iter().filter(|(_, identity)| !identity.recorded);
         let non_members: Vec<_> = non_members.map(|(id, _)| *id).collect();
         if non_members.len() >= MAX_NON_MEMBERS && !self.0.contains_key(&id) {
-            // Any of them: none is a member.
+            // Any non-member may be forgotten.
             if let Some(forgotten) = non_members.first() {
                 self.0.remove(forgotten);
             }
         }
-        let holder = self.0.entry(id).or_default();
-        if holder.incarnation != process.incarnation {
-            holder.incarnation = process.incarnation;
-            holder.sessions.clear();
+        let identity = self.0.entry(id).or_default();
+        if identity.incarnation != process.incarnation {
+            identity.incarnation = process.incarnation;
+            identity.sessions.clear();
         }
-        if holder.sessions.last() != Some(&process.session) {
-            if holder.sessions.len() >= MAX_SESSIONS {
-                holder.sessions.remove(0);
+        if identity.sessions.last() != Some(&process.session) {
+            if identity.sessions.len() >= MAX_SESSIONS {
+                identity.sessions.remove(0);
             }
-            holder.sessions.push(process.session);
+            identity.sessions.push(process.session);
         }
-        holder.last = Some(process);
+        identity.last = Some(process);
     }
 
     /// Marks the incarnation of node `id`, a member, as recorded durably.
-    pub(in crate::raft) fn keep(&mut self, id: u64) {
-        if let Some(holder) = self.0.get_mut(&id) {
-            holder.recorded = true;
+    pub(in crate::raft) fn mark_recorded(&mut self, id: u64) {
+        if let Some(identity) = self.0.get_mut(&id) {
+            identity.recorded = true;
         }
     }
 
     /// These processes of node `id` run at once.
     pub(in crate::raft) fn mark_duplicates(&mut self, id: u64, sessions: [u128; 2]) {
-        if let Some(holder) = self.0.get_mut(&id) {
-            holder.doubled = sessions.to_vec();
+        if let Some(identity) = self.0.get_mut(&id) {
+            identity.duplicates = sessions.to_vec();
         }
     }
 
     /// Node `id` has lost confirmed entries: from now on, any data that it has counts as other data.
     pub(in crate::raft) fn mark_data_lost(&mut self, id: u64) {
-        let holder = self.0.entry(id).or_default();
-        (holder.incarnation, holder.recorded) = (LOST, true);
+        let identity = self.0.entry(id).or_default();
+        (identity.incarnation, identity.recorded) = (LOST, true);
     }
 
     /// Whether this node still exchanges requests with a process that it has accepted.
-    pub(in crate::raft) fn is_welcome(&self, id: u64, session: u128) -> bool {
-        self.0.get(&id).is_none_or(|holder| {
-            let is_current = holder.sessions.last().is_none_or(|last| *last == session);
-            is_current && holder.incarnation != LOST && !holder.doubled.contains(&session)
+    pub(in crate::raft) fn is_accepted(&self, id: u64, session: u128) -> bool {
+        self.0.get(&id).is_none_or(|identity| {
+            let is_current = identity.sessions.last().is_none_or(|last| *last == session);
+            is_current && identity.incarnation != LOST && !identity.duplicates.contains(&session)
         })
     }
 }
 
 /// The message for the operator if two processes run as node `id`.
-pub(in crate::raft) fn doubled(id: u64) -> String {
+pub(in crate::raft) fn duplicate_message(id: u64) -> String {
     format!(
-        "two processes run as node {id}, on copies of one data directory, and neither counts: stop \
-         both, set the copy aside, and start the other one again. If that is refused, replace the member"
+        "two processes run as node {id}, on copies of one data directory, and both are barred: \
+         stop both, move the copy away, and start the original again. If the cluster refuses it, \
+         replace the member"
     )
 }
 
 /// The message for the operator if node `id` runs on an older copy of its data.
-pub(in crate::raft) fn older_copy(id: u64) -> String {
+pub(in crate::raft) fn older_copy_message(id: u64) -> String {
     format!(
-        "node {id} was started again since its data directory was copied, and this is the copy: it may \
-         have forgotten votes and entries. Put the newer directory back, or remove the node (aspenctl \
-         members remove {id}) and add a new one. If too few others are left for that, as when all were \
-         set back: aspenctl new-cluster, on the node that aspenctl status names"
+        "node {id} runs on a copy of its data directory, and the original was started again after the \
+         copy was made: it may have forgotten votes and entries. Put the newer directory back, or \
+         remove the node (aspenctl members remove {id}) and add a new one. If too few nodes are left \
+         for that, for example because all were restored from copies, run aspenctl new-cluster on \
+         the node that aspenctl status names"
     )
 }
 
 /// The message for the operator if node `id` has come back with other data.
-pub(in crate::raft) fn other_data(id: u64) -> String {
+pub(in crate::raft) fn other_data_message(id: u64) -> String {
     format!(
-        "node {id} was here before with other data, and may have forgotten votes and entries: remove \
+        "node {id} was known with other data before, and may have forgotten votes and entries: remove \
          it (aspenctl members remove {id}), and add a node with an id that was never used and an \
          empty data directory"
     )
@@ -230,7 +237,7 @@ pub(in crate::raft) fn other_data(id: u64) -> String {
 
 /// Whether `process` works on the data that `last` left, as far as its history shows: the history has
 /// `last` at the expected position. An older copy never has it there, however often it is started.
-fn goes_on(process: Process, history: &[u64], last: Process) -> bool {
+fn continues_from(process: Process, history: &[u64], last: Process) -> bool {
     if process.starts == 0 || last.starts == 0 || process.session == last.session {
         return true;
     }
@@ -238,8 +245,8 @@ fn goes_on(process: Process, history: &[u64], last: Process) -> bool {
     let Some(since) = since.filter(|since| *since > 0) else {
         return false;
     };
-    let there = usize::try_from(since).ok().and_then(|at| history.get(at));
-    there.is_none_or(|mark| *mark == last.mark())
+    let recorded_mark = usize::try_from(since).ok().and_then(|at| history.get(at));
+    recorded_mark.is_none_or(|mark| *mark == last.short_session())
 }
 
 #[cfg(test)]
@@ -258,20 +265,44 @@ mod tests {
     #[test]
     fn a_restart_is_distinguished_from_a_second_process_and_from_other_data() {
         let mut identities = PeerIdentities::recorded(BTreeMap::from([(2, 7)]), &BTreeMap::new());
-        assert_eq!(identities.find(2, process(7, 1), &[]), Found::Known);
-        assert_eq!(identities.find(2, process(8, 1), &[]), Found::OtherData);
-        identities.take(2, process(7, 1));
-        assert_eq!(identities.find(2, process(7, 1), &[]), Found::Known);
-        assert_eq!(identities.find(2, process(7, 2), &[]), Found::Started);
-        identities.take(2, process(7, 2));
-        assert_eq!(identities.find(2, process(7, 1), &[]), Found::Earlier);
-        assert!(!identities.is_welcome(2, 1) && identities.is_welcome(2, 2));
+        assert_eq!(
+            identities.classify(2, process(7, 1), &[]),
+            ProcessClass::Known
+        );
+        assert_eq!(
+            identities.classify(2, process(8, 1), &[]),
+            ProcessClass::OtherData
+        );
+        identities.set_current(2, process(7, 1));
+        assert_eq!(
+            identities.classify(2, process(7, 1), &[]),
+            ProcessClass::Known
+        );
+        assert_eq!(
+            identities.classify(2, process(7, 2), &[]),
+            ProcessClass::Restarted
+        );
+        identities.set_current(2, process(7, 2));
+        assert_eq!(
+            identities.classify(2, process(7, 1), &[]),
+            ProcessClass::Replaced
+        );
+        assert!(!identities.is_accepted(2, 1) && identities.is_accepted(2, 2));
         identities.mark_duplicates(2, [1, 2]);
-        assert_eq!(identities.find(2, process(7, 2), &[]), Found::Doubled);
-        assert_eq!(identities.find(2, process(7, 1), &[]), Found::Doubled);
-        assert!(!identities.is_welcome(2, 2));
+        assert_eq!(
+            identities.classify(2, process(7, 2), &[]),
+            ProcessClass::Duplicate
+        );
+        assert_eq!(
+            identities.classify(2, process(7, 1), &[]),
+            ProcessClass::Duplicate
+        );
+        assert!(!identities.is_accepted(2, 2));
         // A process that is started after the other one was stopped is neither of the two.
-        assert_eq!(identities.find(2, process(7, 3), &[]), Found::Started);
+        assert_eq!(
+            identities.classify(2, process(7, 3), &[]),
+            ProcessClass::Restarted
+        );
     }
 
     #[test]
@@ -281,22 +312,25 @@ mod tests {
             ..process(7, session)
         };
         let mut identities = PeerIdentities::default();
-        identities.take(2, start(1, 4));
-        identities.keep(2);
+        identities.set_current(2, start(1, 4));
+        identities.mark_recorded(2);
         let recorded = PeerIdentities::recorded(identities.to_record(), &identities.last());
-        for (identities, next) in [(&identities, Found::Started), (&recorded, Found::Known)] {
-            let find = |session, starts, history: &[u64]| {
-                identities.find(2, start(session, starts), history)
+        for (identities, next) in [
+            (&identities, ProcessClass::Restarted),
+            (&recorded, ProcessClass::Known),
+        ] {
+            let classify = |session, starts, history: &[u64]| {
+                identities.classify(2, start(session, starts), history)
             };
-            assert_eq!(find(1, 4, &[1, 9]), Found::Known);
-            assert_eq!(find(2, 5, &[2, 1, 9]), next);
-            assert_eq!(find(2, 6, &[2, 3, 1, 9]), next);
+            assert_eq!(classify(1, 4, &[1, 9]), ProcessClass::Known);
+            assert_eq!(classify(2, 5, &[2, 1, 9]), next);
+            assert_eq!(classify(2, 6, &[2, 3, 1, 9]), next);
             for (starts, history) in [(3, &[2, 8][..]), (4, &[2, 9]), (5, &[2, 3, 9])] {
-                assert_eq!(find(2, starts, history), Found::OlderCopy);
+                assert_eq!(classify(2, starts, history), ProcessClass::OlderCopy);
             }
             // The last known start is too long ago, or the process reports no starts.
-            assert_eq!(find(2, 900, &[2, 3]), next);
-            assert_eq!(find(2, 0, &[]), next);
+            assert_eq!(classify(2, 900, &[2, 3]), next);
+            assert_eq!(classify(2, 0, &[]), next);
         }
         // Other data under the same id has nothing to do with it.
         let other = PeerIdentities::recorded(BTreeMap::from([(2, 8)]), &identities.last());
@@ -306,10 +340,10 @@ mod tests {
     #[test]
     fn non_members_are_forgotten_before_members_and_are_never_recorded() {
         let mut identities = PeerIdentities::default();
-        identities.take(2, process(7, 1));
-        identities.keep(2);
+        identities.set_current(2, process(7, 1));
+        identities.mark_recorded(2);
         for id in 10..10_000 {
-            identities.take(id, process(1, 1));
+            identities.set_current(id, process(1, 1));
         }
         assert_eq!(identities.0.len(), MAX_NON_MEMBERS + 1);
         assert_eq!(identities.to_record(), BTreeMap::from([(2, 7)]));
@@ -318,10 +352,13 @@ mod tests {
     #[test]
     fn a_node_that_lost_confirmed_entries_always_counts_as_other_data() {
         let mut identities = PeerIdentities::default();
-        identities.take(2, process(7, 1));
+        identities.set_current(2, process(7, 1));
         identities.mark_data_lost(2);
-        assert_eq!(identities.find(2, process(7, 1), &[]), Found::OtherData);
+        assert_eq!(
+            identities.classify(2, process(7, 1), &[]),
+            ProcessClass::OtherData
+        );
         assert_eq!(identities.to_record(), BTreeMap::from([(2, LOST)]));
-        assert!(!identities.is_welcome(2, 1));
+        assert!(!identities.is_accepted(2, 1));
     }
 }

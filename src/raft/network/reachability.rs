@@ -36,30 +36,30 @@ impl Default for Reachability {
 }
 
 impl Reachability {
-    /// Notes that `whom` was reached. Returns whether to log it: this is the first contact, or the
+    /// Notes that `peer` was reached. Returns whether to log it: this is the first contact, or the
     /// last logged line reported a failure.
-    pub(super) fn reached(&self, whom: &str) -> bool {
+    pub(super) fn reached(&self, peer: &str) -> bool {
         let mut state = self.0.lock();
-        let is_first = !state.peers.contains_key(whom);
-        let last = state.last_attempt(whom);
+        let is_first = !state.peers.contains_key(peer);
+        let last = state.last_attempt(peer);
         last.failure = None;
         last.logged.take().is_some() || is_first
     }
 
-    /// Notes why `whom` was not reached. Returns whether to log it.
-    pub(super) fn failed(&self, whom: &str, why: &str) -> bool {
+    /// Notes why `peer` was not reached. Returns whether to log it.
+    pub(super) fn failed(&self, peer: &str, why: &str) -> bool {
         let mut state = self.0.lock();
         let reason = Some(without_digits(why));
-        let last = state.last_attempt(whom);
+        let last = state.last_attempt(peer);
         last.failure = Some(why.to_owned());
-        if last.logged == reason || state.limit.check(whom, why) != Line::New {
+        if last.logged == reason || state.limit.check(peer, why) != Line::New {
             return false;
         }
-        state.last_attempt(whom).logged = reason;
+        state.last_attempt(peer).logged = reason;
         true
     }
 
-    /// Why peers could not be reached when it was last tried.
+    /// The error of the last connection attempt, for each peer that is unreachable.
     pub(super) fn failures(&self) -> Vec<String> {
         let state = self.0.lock();
         let last = state.peers.values();
@@ -68,11 +68,11 @@ impl Reachability {
 }
 
 impl State {
-    fn last_attempt(&mut self, whom: &str) -> &mut LastAttempt {
-        if self.peers.len() >= MAX_SUBJECTS && !self.peers.contains_key(whom) {
+    fn last_attempt(&mut self, peer: &str) -> &mut LastAttempt {
+        if self.peers.len() >= MAX_SUBJECTS && !self.peers.contains_key(peer) {
             self.peers.clear();
         }
-        self.peers.entry(whom.to_owned()).or_default()
+        self.peers.entry(peer.to_owned()).or_default()
     }
 }
 

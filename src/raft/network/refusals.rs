@@ -36,20 +36,20 @@ impl Default for Refusals {
 }
 
 impl Refusals {
-    /// What to log when `whom` is refused, if anything.
-    pub(in crate::raft) fn news(&self, whom: &str, why: &str) -> Option<String> {
+    /// What to log when `peer` is refused, if anything.
+    pub(in crate::raft) fn line_for(&self, peer: &str, why: &str) -> Option<String> {
         let why: String = why.chars().take(MAX_CHARACTERS).collect();
         let mut limits = self.0.lock();
-        match limits.of_each.check(whom, &why) {
+        match limits.of_each.check(peer, &why) {
             Line::New => Some(why),
             Line::Known => None,
-            Line::TooMany => limits.one_of_many(why),
+            Line::TooMany => limits.summary_line(why),
         }
     }
 
     /// Logs that node `from` sent an invalid message, unless the limits suppress the line.
-    pub(in crate::raft) fn misunderstood(&self, from: u64, what: &str) {
-        if let Some(what) = self.news(&from.to_string(), what) {
+    pub(in crate::raft) fn log_invalid_message(&self, from: u64, what: &str) {
+        if let Some(what) = self.line_for(&from.to_string(), what) {
             tracing::warn!(
                 MESSAGE_ID = events::PEER_MISUNDERSTOOD,
                 ASPEN_MEMBER = from,
@@ -61,17 +61,17 @@ impl Refusals {
     /// What to log when an unidentified peer is refused, if anything.
     pub(in crate::raft) fn line_for_unknown_peer(&self, why: &str) -> Option<String> {
         let why = why.chars().take(MAX_CHARACTERS).collect();
-        self.0.lock().one_of_many(why)
+        self.0.lock().summary_line(why)
     }
 
-    /// Forgets the reasons that were logged for `whom`, so that they may be logged again.
-    pub(in crate::raft) fn forget(&self, whom: &str) {
-        self.0.lock().of_each.forget(whom);
+    /// Forgets the reasons that were logged for `peer`, so that they may be logged again.
+    pub(in crate::raft) fn forget(&self, peer: &str) {
+        self.0.lock().of_each.forget(peer);
     }
 }
 
 impl RefusalLimits {
-    fn one_of_many(&mut self, why: String) -> Option<String> {
+    fn summary_line(&mut self, why: String) -> Option<String> {
         Some(match self.others.allow()? {
             0 => why,
             more => format!("{why}; so were {more} others before it"),
@@ -82,23 +82,23 @@ impl RefusalLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::log_limit::FEW;
+    use crate::telemetry::log_limit::MAX_LINES_PER_SUBJECT;
 
     /// Regression: a peer with an expired certificate was logged once a second for as long as it
     /// tried, because the text of the refusal contains the time.
     #[test]
     fn a_reason_that_differs_in_numbers_only_is_said_once() {
         let refusals = Refusals::default();
-        let news = |whom, time: u64| {
+        let is_logged = |peer, time: u64| {
             let why = format!("certificate expired: verification time {time}");
-            refusals.news(whom, &why).is_some()
+            refusals.line_for(peer, &why).is_some()
         };
-        assert!(news("10.0.0.3", 1_795_602_143));
-        assert!(!news("10.0.0.3", 1_795_602_144));
-        assert!(news("10.0.0.4", 1_795_602_144));
+        assert!(is_logged("10.0.0.3", 1_795_602_143));
+        assert!(!is_logged("10.0.0.3", 1_795_602_144));
+        assert!(is_logged("10.0.0.4", 1_795_602_144));
         refusals.forget("10.0.0.3");
-        assert!(news("10.0.0.3", 1_795_602_145));
-        assert!(!news("10.0.0.4", 1_795_602_145));
+        assert!(is_logged("10.0.0.3", 1_795_602_145));
+        assert!(!is_logged("10.0.0.4", 1_795_602_145));
     }
 
     /// A line of 4 KiB for each connection filled the log.
@@ -108,19 +108,19 @@ mod tests {
         let mut reported = 0;
         for n in 0..10_000_usize {
             let why = "x".repeat(1 + n % 4000);
-            let news = refusals.news("10.0.0.3", &why);
+            let line = refusals.line_for("10.0.0.3", &why);
             refusals.forget("10.0.0.3");
-            reported += news.map_or(0, |text| {
+            reported += line.map_or(0, |text| {
                 assert!(text.len() <= MAX_CHARACTERS);
                 1
             });
         }
-        assert_eq!(reported, FEW + 1);
+        assert_eq!(reported, MAX_LINES_PER_SUBJECT + 1);
         tokio::time::advance(SUMMARY_INTERVAL).await;
-        let news = refusals.news("10.0.0.3", "another").unwrap_or_default();
-        assert!(news.ends_with(" others before it"), "{news}");
-        assert!(refusals.news("10.0.0.4", "another").is_some());
+        let line = refusals.line_for("10.0.0.3", "another").unwrap_or_default();
+        assert!(line.ends_with(" others before it"), "{line}");
+        assert!(refusals.line_for("10.0.0.4", "another").is_some());
         tokio::time::advance(HOUR).await;
-        assert!(refusals.news("10.0.0.3", "another").is_some());
+        assert!(refusals.line_for("10.0.0.3", "another").is_some());
     }
 }

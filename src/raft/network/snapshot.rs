@@ -1,8 +1,8 @@
 //! The transfer of a snapshot from the leader's state machine to another node's.
 //!
 //! 1. The leader makes a copy, as a file without a name, and its digest.
-//! 2. It offers the copy. The other node answers from which byte on it needs the copy. If it needs
-//!    nothing, because there is a newer leader or it has as much already, that is the end.
+//! 2. It offers the copy. The other node answers from which byte on it needs the copy. The transfer
+//!    ends here if there is a newer leader, or if the node already has these entries.
 //! 3. The bytes follow, and are written as they arrive. Writeback is started every few megabytes,
 //!    so that the last sync is short.
 //! 4. When all are there, the digest is checked and the file synced. The last entry and the
@@ -13,8 +13,8 @@
 //! - One snapshot is received at a time: its file has one name. The file belongs to the task that
 //!   holds the lock of [`Receiver`]. It is kept as long as the same copy may be offered again, but
 //!   not across a restart.
-//! - After a broken connection the same copy goes on where it stopped. Another
-//!   copy begins anew.
+//! - After a broken connection the transfer of the same copy resumes where it stopped. Another
+//!   copy starts from the first byte.
 //! - A snapshot that was not received completely and correctly is never installed.
 
 mod send;
@@ -38,7 +38,7 @@ pub(in crate::raft) use self::send::send;
 #[cfg(test)]
 pub(in crate::raft) use self::send::send_as;
 use super::Local;
-use super::message_checks::impossible;
+use super::message_checks::implausible;
 use crate::blocking::blocking;
 use crate::format::entry::Vote;
 use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
@@ -54,7 +54,7 @@ use crate::telemetry::{Chain, counters, events, milliseconds};
 const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// Writeback is started each time this many bytes have been written.
-const WRITEBACK: u64 = 8 << 20;
+const WRITEBACK_BYTES: u64 = 8 << 20;
 
 /// Receives snapshots.
 pub(in crate::raft) struct Receiver {
@@ -68,7 +68,7 @@ pub(in crate::raft) struct Receiver {
 struct Partial {
     digest: u128,
     bytes: u64,
-    have: u64,
+    received: u64,
     hash: Xxh3,
     file: Arc<File>,
 }
@@ -87,40 +87,40 @@ impl Receiver {
     }
 
     /// The file for an offer, and how many bytes of it are there already.
-    async fn take_up(
+    async fn open_partial(
         &self,
-        mut held: PartialGuard,
+        mut guard: PartialGuard,
         head: &SnapshotHead,
     ) -> Result<(PartialGuard, u64), Status> {
         let (digest, bytes) = (head.digest, head.bytes);
-        if let Some(partial) = held.as_ref()
+        if let Some(partial) = guard.as_ref()
             && (partial.digest, partial.bytes) == (digest, bytes)
         {
-            let have = partial.have;
-            return Ok((held, have));
+            let received = partial.received;
+            return Ok((guard, received));
         }
         let path = self.path.clone();
         // Removes the partial file of another copy: freeing its blocks takes time.
-        let begun = blocking(move || {
-            *held = None;
+        let created = blocking(move || {
+            *guard = None;
             storage::discard_snapshot(&path)?;
-            *held = Some(Partial {
+            *guard = Some(Partial {
                 digest,
                 bytes,
-                have: 0,
+                received: 0,
                 hash: Xxh3::new(),
                 file: Arc::new(durable::create_new(&path)?),
             });
-            Ok::<_, durable::DurableError>(held)
+            Ok::<_, durable::DurableError>(guard)
         });
-        let held = begun.await.map_err(|error| failed(&error))?;
-        Ok((held.map_err(|error| failed(&error))?, 0))
+        let guard = created.await.map_err(|error| internal_error(&error))?;
+        Ok((guard.map_err(|error| internal_error(&error))?, 0))
     }
 
-    async fn forget(&self, mut held: PartialGuard) {
+    async fn discard_partial(&self, mut guard: PartialGuard) {
         let path = self.path.clone();
         let removed = blocking(move || {
-            *held = None;
+            *guard = None;
             storage::discard_snapshot(&path)
         });
         if let Ok(Err(error)) = removed.await {
@@ -129,7 +129,7 @@ impl Receiver {
     }
 }
 
-fn failed(error: &(dyn std::error::Error + 'static)) -> Status {
+fn internal_error(error: &(dyn std::error::Error + 'static)) -> Status {
     Status::internal(Chain(error).to_string())
 }
 
@@ -143,13 +143,13 @@ pub(in crate::raft) fn receive(
     let receiver = Arc::clone(receiver);
     // In a task of its own: an installation that has begun must not be given up.
     tokio::spawn(async move {
-        if let Err(status) = take(&receiver, from, messages, &answers).await {
-            let whose = format!("snapshot of {from}");
-            if let Some(why) = receiver.local.refusals.news(&whose, status.message()) {
+        if let Err(status) = receive_and_install(&receiver, from, messages, &answers).await {
+            let subject = format!("snapshot of {from}");
+            if let Some(why) = receiver.local.refusals.line_for(&subject, status.message()) {
                 tracing::warn!(
                     MESSAGE_ID = events::SNAPSHOT_FAILED,
                     ASPEN_MEMBER = from,
-                    "The snapshot from node {from} was not taken: {why}"
+                    "The snapshot from node {from} was not installed: {why}"
                 );
             }
             let _ = answers.send(Err(status)).await;
@@ -160,7 +160,7 @@ pub(in crate::raft) fn receive(
 
 type Answers = mpsc::Sender<Result<Bytes, Status>>;
 
-async fn take(
+async fn receive_and_install(
     receiver: &Receiver,
     from: u64,
     mut messages: Streaming<Bytes>,
@@ -169,75 +169,79 @@ async fn take(
     let offer = next(&mut messages).await?;
     let head: SnapshotHead =
         decode(&offer).map_err(|error| Status::invalid_argument(error.to_string()))?;
-    if let Some(vote) = unneeded(receiver, from, &head)? {
-        return say(answers, SnapshotAnswer::Done(vote)).await;
+    if let Some(vote) = check_offer(receiver, from, &head)? {
+        return send_answer(answers, SnapshotAnswer::Done(vote)).await;
     }
     let busy = |_| Status::unavailable("another snapshot is being received");
-    let held = Arc::clone(&receiver.partial)
+    let guard = Arc::clone(&receiver.partial)
         .try_lock_owned()
         .map_err(busy)?;
-    let (mut held, have) = receiver.take_up(held, &head).await?;
-    say(answers, SnapshotAnswer::From(have)).await?;
-    let Some(partial) = held.as_mut() else {
+    let (mut guard, received) = receiver.open_partial(guard, &head).await?;
+    send_answer(answers, SnapshotAnswer::From(received)).await?;
+    let Some(partial) = guard.as_mut() else {
         return Err(Status::internal("the file is gone"));
     };
-    while partial.have < partial.bytes {
+    while partial.received < partial.bytes {
         let chunk = next(&mut messages).await?;
         if let Err(status) = partial.write(chunk).await {
-            receiver.forget(held).await;
+            receiver.discard_partial(guard).await;
             return Err(status);
         }
     }
     let installed = install(receiver, from, head, partial).await;
     // The file was consumed, or is of no use.
-    receiver.forget(held).await;
-    say(answers, SnapshotAnswer::Done(installed?)).await
+    receiver.discard_partial(guard).await;
+    send_answer(answers, SnapshotAnswer::Done(installed?)).await
 }
 
 async fn next(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
     let message = timeout(STALL_TIME, messages.message()).await;
     let message =
-        message.map_err(|_| Status::deadline_exceeded("the snapshot does not go on"))??;
+        message.map_err(|_| Status::deadline_exceeded("the snapshot transfer has stalled"))??;
     message.ok_or_else(|| Status::invalid_argument("the snapshot ends early"))
 }
 
-async fn say(answers: &Answers, answer: SnapshotAnswer) -> Result<(), Status> {
-    let answer = encode(&answer).map_err(|error| failed(&error))?;
+async fn send_answer(answers: &Answers, answer: SnapshotAnswer) -> Result<(), Status> {
+    let answer = encode(&answer).map_err(|error| internal_error(&error))?;
     let gone = |_| Status::cancelled("the sender is gone");
     answers.send(Ok(answer.into())).await.map_err(gone)
 }
 
 /// The vote to answer with when the snapshot is not needed; an error when no
 /// leader can have sent it.
-fn unneeded(receiver: &Receiver, from: u64, head: &SnapshotHead) -> Result<Option<Vote>, Status> {
-    let wrong = |why: &str| Err(Status::invalid_argument(why));
+fn check_offer(
+    receiver: &Receiver,
+    from: u64,
+    head: &SnapshotHead,
+) -> Result<Option<Vote>, Status> {
+    let invalid = |why: &str| Err(Status::invalid_argument(why));
     if !head.vote.committed || head.vote.node_id != from {
-        return wrong("it is not from the leader that it names");
+        return invalid("it is not from the leader that it names");
     }
     let Some(last) = head.last_applied else {
-        return wrong("it is empty");
+        return invalid("it is empty");
     };
     if (last.term, last.node_id) > (head.vote.term, head.vote.node_id) {
-        return wrong("it is of a later term than its leader");
+        return invalid("it is of a later term than its leader");
     }
     let cluster = receiver.local.agreed_cluster();
     if head.cluster.is_some() && cluster.is_some() && cluster != head.cluster {
-        return wrong("it is of another cluster");
+        return invalid("it belongs to another cluster");
     }
-    if let Some(what) = impossible(&receiver.raft, &head.vote, Some(last)) {
-        return wrong(what);
+    if let Some(what) = implausible(&receiver.raft, &head.vote, Some(last)) {
+        return invalid(what);
     }
     let metrics = receiver.raft.metrics();
     let metrics = metrics.borrow_watched();
     let vote = to_vote(&metrics.vote);
-    let of = |vote: &Vote| (vote.term, vote.node_id, vote.committed);
-    if of(&vote) > of(&head.vote) {
+    let order = |vote: &Vote| (vote.term, vote.node_id, vote.committed);
+    if order(&vote) > order(&head.vote) {
         return Ok(Some(vote));
     }
     let committed = metrics.local_committed.as_ref().map(to_log_id);
     match committed {
         Some(committed) if last > committed && last.index <= committed.index => {
-            wrong("it contradicts what a majority has confirmed")
+            invalid("it contradicts what a majority has confirmed")
         }
         // openraft would not install it: this node has these entries already.
         Some(committed) if last <= committed => Ok(Some(head.vote)),
@@ -248,16 +252,16 @@ fn unneeded(receiver: &Receiver, from: u64, head: &SnapshotHead) -> Result<Optio
 impl Partial {
     async fn write(&mut self, chunk: Bytes) -> Result<(), Status> {
         let length = chunk.len() as u64;
-        if length == 0 || length > self.bytes - self.have {
+        if length == 0 || length > self.bytes - self.received {
             return Err(Status::invalid_argument(
-                "the snapshot is longer than it said",
+                "the snapshot is longer than its announced size",
             ));
         }
         self.hash.update(&chunk);
-        let (file, at) = (Arc::clone(&self.file), self.have);
+        let (file, at) = (Arc::clone(&self.file), self.received);
         let written = blocking(move || {
             file.write_all_at(&chunk, at)?;
-            if at / WRITEBACK != (at + length) / WRITEBACK {
+            if at / WRITEBACK_BYTES != (at + length) / WRITEBACK_BYTES {
                 durable::start_writeback(&file, 0, 0);
             }
             Ok(())
@@ -265,8 +269,8 @@ impl Partial {
         let written = written
             .await
             .unwrap_or_else(|error| Err(std::io::Error::other(error)));
-        written.map_err(|error| failed(&error))?;
-        self.have += length;
+        written.map_err(|error| internal_error(&error))?;
+        self.received += length;
         Ok(())
     }
 }
@@ -293,20 +297,21 @@ async fn install(
     let checked = {
         let path = path.clone();
         blocking(move || {
-            durable::fsync(&file, &path).map_err(|error| failed(&error))?;
-            storage::inspect_snapshot(&path).map_err(|error| failed(&error))
+            durable::fsync(&file, &path).map_err(|error| internal_error(&error))?;
+            storage::inspect_snapshot(&path).map_err(|error| internal_error(&error))
         })
     };
-    let found = checked.await.map_err(|error| failed(&error))??;
+    let found = checked.await.map_err(|error| internal_error(&error))??;
     if found != offered {
         return Err(Status::invalid_argument(
-            "the snapshot is not of the state that was offered",
+            "the snapshot does not hold the state that was offered",
         ));
     }
     let snapshot = Snapshot {
         meta: Meta {
             last_log_id: found.last_applied.map(from_log_id),
-            last_membership: from_stored(&found.membership).map_err(|error| failed(&error))?,
+            last_membership: from_stored(&found.membership)
+                .map_err(|error| internal_error(&error))?,
         },
         snapshot: SnapshotData::Received(path),
     };

@@ -8,8 +8,8 @@
 //!
 //! - A certificate is for one node: it holds the name of that node ([`name_of`]), and is valid for
 //!   servers and clients.
-//! - Newer secrets and certificates also apply to existing connections: [`Tls::distrusted`] finds
-//!   the connections that would be refused now.
+//! - Newer secrets and certificates also apply to existing connections: [`Tls::until_distrusted`]
+//!   finds the connections that would be refused now.
 //! - No session is resumed: a ticket would outlive the certificate for which it was given.
 
 use std::io;
@@ -77,8 +77,8 @@ impl PeerCertificates {
     }
 
     /// Whether it is the certificate of node `id`.
-    pub(in crate::raft) fn names(&self, id: u64) -> bool {
-        self.chain.first().is_some_and(|own| names(own, id))
+    pub(in crate::raft) fn is_for_node(&self, id: u64) -> bool {
+        self.chain.first().is_some_and(|own| is_for_node(own, id))
     }
 }
 
@@ -88,7 +88,7 @@ impl Tls {
         id: u64,
         protection: &Protection,
     ) -> Result<(Self, Vec<String>), TlsError> {
-        let (current, doubts) = read(id, protection)?;
+        let (current, warnings) = read(id, protection)?;
         let current = watch::Sender::new(Arc::new(current));
         let by_secret = matches!(protection, Protection::Secret { .. });
         let tls = Self {
@@ -96,15 +96,15 @@ impl Tls {
             by_secret,
             current,
         };
-        Ok((tls, doubts))
+        Ok((tls, warnings))
     }
 
     /// Loads the configuration again, like [`Self::load`]. New connections use it, and
-    /// [`Self::distrusted`] checks existing connections against it.
+    /// [`Self::until_distrusted`] checks existing connections against it.
     pub(in crate::raft) fn reload(&self, protection: &Protection) -> Result<Vec<String>, TlsError> {
-        let (current, doubts) = read(self.id, protection)?;
+        let (current, warnings) = read(self.id, protection)?;
         self.current.send_replace(Arc::new(current));
-        Ok(doubts)
+        Ok(warnings)
     }
 
     /// Protects a connection to node `id`.
@@ -116,16 +116,16 @@ impl Tls {
         let name = ServerName::try_from(name_of(id)).map_err(io::Error::other)?;
         let connector = self.current.borrow().connector.clone();
         let stream = connector.connect(name, stream).await?;
-        let shown = PeerCertificates::new(stream.get_ref().1.peer_certificates());
-        Ok((Box::new(stream), Some(shown)))
+        let certificates = PeerCertificates::new(stream.get_ref().1.peer_certificates());
+        Ok((Box::new(stream), Some(certificates)))
     }
 
     /// Protects a connection from another node.
     pub(in crate::raft) async fn accept(&self, stream: Box<dyn Connection>) -> io::Result<Secured> {
         let acceptor = self.current.borrow().acceptor.clone();
         let stream = acceptor.accept(stream).await?;
-        let shown = PeerCertificates::new(stream.get_ref().1.peer_certificates());
-        Ok((Box::new(stream), Some(shown)))
+        let certificates = PeerCertificates::new(stream.get_ref().1.peer_certificates());
+        Ok((Box::new(stream), Some(certificates)))
     }
 
     /// Why a connection failed, if the error shows it.
@@ -138,7 +138,7 @@ impl Tls {
                 }
                 (_, true) => "it does not know this node's cluster.secret",
                 (CertificateError::UnknownIssuer, false) => {
-                    "nobody in this node's cluster.tls_ca has signed its certificate"
+                    "its certificate is not signed by an authority in this node's cluster.tls_ca"
                 }
                 _ => "its certificate is not accepted",
             },
@@ -147,7 +147,7 @@ impl Tls {
                 "it looks for another node at this address; look at the members' addresses"
             }
             (rustls::Error::AlertReceived(_), true) => {
-                "it does not accept this node: cluster.secret differs; give all nodes the same"
+                "it does not accept this node: cluster.secret differs; give all nodes the same secret"
             }
             (rustls::Error::AlertReceived(_), false) => {
                 "it does not accept this node's certificate; its log messages have the reason"
@@ -161,15 +161,17 @@ impl Tls {
 
     /// Resolves once a peer with this certificate would be refused. A certificate that has only
     /// expired since then stays accepted: it was valid when it was shown.
-    pub(in crate::raft) fn distrusted(
+    pub(in crate::raft) fn until_distrusted(
         &self,
-        shown: PeerCertificates,
+        certificates: PeerCertificates,
     ) -> impl Future<Output = ()> + Send + 'static {
         let mut current = self.current.subscribe();
         async move {
-            let refuses = |now: &Arc<Current>| match &*shown.chain {
-                [own, between @ ..] => {
-                    let verified = now.verifier.verify_client_cert(own, between, shown.at);
+            let refuses = |now: &Arc<Current>| match &*certificates.chain {
+                [own, intermediates @ ..] => {
+                    let verified =
+                        now.verifier
+                            .verify_client_cert(own, intermediates, certificates.at);
                     verified.is_err()
                 }
                 [] => true,
@@ -183,13 +185,13 @@ impl Tls {
 }
 
 /// Whether a certificate names node `id`, and is for servers and clients.
-fn names(certificate: &CertificateDer<'_>, id: u64) -> bool {
+fn is_for_node(certificate: &CertificateDer<'_>, id: u64) -> bool {
     let named = || {
         let name = ServerName::try_from(name_of(id)).ok()?;
         let parsed = ParsedCertificate::try_from(certificate).ok()?;
         verify_server_name(&parsed, &name).ok()
     };
-    named().is_some() && certificate::is_for_both_ends(certificate)
+    named().is_some() && certificate::allows_server_and_client_auth(certificate)
 }
 
 /// This node's certificate, and the verifiers for the certificates of peers.
@@ -205,7 +207,7 @@ struct Material {
 /// # Errors
 /// When a file cannot be read or used.
 pub fn check_protection(id: u64, protection: &Protection) -> Result<Vec<String>, TlsError> {
-    read(id, protection).map(|(_, doubts)| doubts)
+    read(id, protection).map(|(_, warnings)| warnings)
 }
 
 fn read(id: u64, protection: &Protection) -> Result<(Current, Vec<String>), TlsError> {
@@ -213,7 +215,7 @@ fn read(id: u64, protection: &Protection) -> Result<(Current, Vec<String>), TlsE
         Protection::Secret { own, second } => from_secret(id, own, second.as_ref())?,
         Protection::Certificates(files) => from_files(id, files)?,
     };
-    let (ends, doubts) = (material.own.ends, material.own.doubts.clone());
+    let (expiry, warnings) = (material.own.expiry, material.own.warnings.clone());
     let current = configure(material).map_err(|source| match protection {
         Protection::Certificates(files) => TlsError::Unusable {
             certificate: files.certificate.clone(),
@@ -222,20 +224,20 @@ fn read(id: u64, protection: &Protection) -> Result<(Current, Vec<String>), TlsE
         },
         Protection::Secret { .. } => TlsError::Derived(source),
     })?;
-    counters::PEER_CERTIFICATE_ENDS.set(ends);
-    Ok((current, doubts))
+    counters::PEER_CERTIFICATE_EXPIRY.set(expiry);
+    Ok((current, warnings))
 }
 
 fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
-    let mut own = certificate::own(&files.certificate, &files.key, NAMES, SystemTime::now())?;
-    if !own.chain.first().is_some_and(|own| names(own, id)) {
+    let mut own = certificate::read_own(&files.certificate, &files.key, NAMES, SystemTime::now())?;
+    if !own.chain.first().is_some_and(|own| is_for_node(own, id)) {
         return Err(TlsError::NotThisNode {
             path: files.certificate.clone(),
             name: name_of(id),
         });
     }
     let mut authorities = RootCertStore::empty();
-    for authority in certificate::all(&files.ca, AUTHORITIES)? {
+    for authority in certificate::read_all(&files.ca, AUTHORITIES)? {
         let added = authorities.add(authority);
         added.map_err(|source| TlsError::Authority {
             path: files.ca.clone(),
@@ -245,7 +247,7 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
     let revoked = files
         .crl
         .as_ref()
-        .map(|path| certificate::all(path, REVOKED));
+        .map(|path| certificate::read_all(path, REVOKED));
     let revoked = revoked.transpose()?.unwrap_or_default();
     let path = || files.crl.clone().unwrap_or_default();
     if certificate::share_an_issuer(&revoked) {
@@ -264,8 +266,8 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
             .verify_client_cert(first, rest, UnixTime::now())
             .err()
     };
-    let unlisted = refusal(&*without_lists);
-    if unlisted.is_none()
+    let refusal_without_lists = refusal(&*without_lists);
+    if refusal_without_lists.is_none()
         && refusal(&*clients).is_some_and(|why| why != CertificateError::Revoked.into())
     {
         return Err(TlsError::RevokedByOther(path()));
@@ -273,9 +275,9 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
     // Old connections stay open, so this would show only when a node restarts.
     if let Some(rustls::Error::InvalidCertificate(
         CertificateError::UnknownIssuer | CertificateError::BadSignature,
-    )) = unlisted
+    )) = refusal_without_lists
     {
-        own.doubts.push(format!(
+        own.warnings.push(format!(
             "no authority in {} has signed {}: nodes with the same cluster.tls_ca refuse every new \
              connection of this node",
             files.ca.display(),
@@ -293,9 +295,9 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
 fn from_secret(id: u64, secret: &Secret, second: Option<&Secret>) -> Result<Material, TlsError> {
     let mut authorities = RootCertStore::empty();
     let own = certificate_from_secret::make(&name_of(id), id, secret, second, &mut authorities);
-    let own = own.map_err(|error| derivation(&error))?;
+    let own = own.map_err(|error| derivation_error(&error))?;
     let (servers, clients) =
-        verifiers(authorities, Vec::new()).map_err(|error| derivation(&error))?;
+        verifiers(authorities, Vec::new()).map_err(|error| derivation_error(&error))?;
     Ok(Material {
         own,
         servers,
@@ -305,7 +307,7 @@ fn from_secret(id: u64, secret: &Secret, second: Option<&Secret>) -> Result<Mate
 
 /// Wraps an error from deriving the certificates. This cannot happen with a secret that the
 /// configuration accepts.
-fn derivation(error: &dyn std::fmt::Display) -> TlsError {
+fn derivation_error(error: &dyn std::fmt::Display) -> TlsError {
     TlsError::Derived(rustls::Error::General(error.to_string()))
 }
 

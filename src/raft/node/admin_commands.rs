@@ -22,7 +22,7 @@ use crate::storage::{Range, StateMachine, StorageError};
 use crate::telemetry::counters;
 
 /// Pairs and bytes that a dry run reads at a time.
-const PAGE: usize = 1000;
+const PAGE_PAIRS: usize = 1000;
 const PAGE_BYTES: usize = 1 << 20;
 
 /// How long a member may take to report its condition: the caller waits for all members.
@@ -35,8 +35,8 @@ const RECORD_TIME: Duration = Duration::from_secs(1);
 impl Node {
     /// Refreshes the disk figures that [`status`](Self::status) reports. Does not wait for a disk
     /// that hangs.
-    pub async fn ask_disk(&self) {
-        self.0.on_disk.ask().await;
+    pub async fn refresh_disk_usage(&self) {
+        self.0.disk_usage.ask().await;
     }
 
     /// Transfers leadership to `to`, or else to the voter with the most entries. Returns once it leads.
@@ -57,7 +57,9 @@ impl Node {
     pub async fn members(&self) -> Result<Members, CommandError> {
         let asked = self.0.leader.command(Command::Members, Duration::ZERO);
         match asked.await {
-            Ok(CommandOutcome::Members { leader, members }) => Ok(self.led_by(leader, members)),
+            Ok(CommandOutcome::Members { leader, members }) => {
+                Ok(self.members_from_leader(leader, members))
+            }
             Err(CommandError::Request(RequestError::Stopping)) => {
                 Err(RequestError::Stopping.into())
             }
@@ -68,7 +70,7 @@ impl Node {
         }
     }
 
-    fn led_by(&self, leader: u64, members: Vec<MemberState>) -> Members {
+    fn members_from_leader(&self, leader: u64, members: Vec<MemberState>) -> Members {
         Members {
             leader: Some(leader),
             members: members::with_reachable(members, true, self.0.options.election_timeout),
@@ -139,7 +141,9 @@ impl Node {
 
     async fn change(&self, command: Command) -> Result<Members, CommandError> {
         match self.command(command).await? {
-            CommandOutcome::Members { leader, members } => Ok(self.led_by(leader, members)),
+            CommandOutcome::Members { leader, members } => {
+                Ok(self.members_from_leader(leader, members))
+            }
             _ => Err(CommandError::Unconfirmed),
         }
     }
@@ -169,16 +173,16 @@ impl Node {
             return Ok(None);
         }
         let dir = DataDir::new(self.0.gate.space.dir());
-        let rehearsed = self.on(&OPERATORS, move |machine| {
+        let rehearsed = self.run_on(&OPERATORS, move |machine| {
             let (redb, sqlite) = (dir.redb(), dir.sqlite());
-            let wanted = PlannedWrites {
+            let planned = PlannedWrites {
                 target: &sqlite,
                 kind: Kind::Sqlite,
                 backup: Some(backup),
-                besides: 0,
+                extra_bytes: 0,
                 retires: std::slice::from_ref(&redb),
             };
-            preflight::rehearse(&redb, wanted, |take| each(machine, take))
+            preflight::rehearse(&redb, planned, |take| for_each_pair(machine, take))
         });
         rehearsed.await.map(Some)
     }
@@ -189,9 +193,12 @@ impl Node {
 }
 
 /// Passes every pair to `take`, page by page, so that no view is held for long.
-fn each(machine: &dyn StateMachine, take: &mut dyn FnMut(&str, &str)) -> Result<(), StorageError> {
+fn for_each_pair(
+    machine: &dyn StateMachine,
+    take: &mut dyn FnMut(&str, &str),
+) -> Result<(), StorageError> {
     let mut range = Range {
-        limit: PAGE,
+        limit: PAGE_PAIRS,
         max_bytes: PAGE_BYTES,
         ..Range::default()
     };

@@ -25,18 +25,18 @@ impl Node {
     /// Hands leadership over before a stop, if this node leads and another can.
     /// Requests are still served. Returns once writes that others forwarded here
     /// are answered, after some seconds at most. The node never asks for votes again.
-    pub async fn hand_over(&self) {
+    pub async fn prepare_to_stop(&self) {
         let Inner {
             raft,
             leader,
             peers,
             options,
-            disk,
+            stall_monitor,
             gate,
             ..
         } = &*self.0;
-        gate.condition.leave();
-        disk.end().await;
+        gate.condition.prepare_to_stop();
+        stall_monitor.end().await;
         raft.runtime_config().elect(false);
         // Votes that it asked for before may still come in.
         let waiting = raft.wait(Some(options.election_timeout));
@@ -46,7 +46,7 @@ impl Node {
         );
         // A candidate that gets no answers cannot win.
         let _ = decided.await;
-        match leadership_transfer::hand_over(raft, peers, None, options.election_timeout).await {
+        match leadership_transfer::transfer(raft, peers, None, options.election_timeout).await {
             Ok(_) | Err(Refusal::NotLeader) => {}
             Err(Refusal::Refused(why)) => tracing::info!("Leadership is not handed over: {why}"),
             Err(refusal) => tracing::warn!(
@@ -56,10 +56,13 @@ impl Node {
             ),
         }
         // This node may have been the leader until a moment ago.
-        if timeout(ANSWER_TIME, leader.answered()).await.is_err() {
+        if timeout(ANSWER_TIME, leader.until_forwarded_writes_end())
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 MESSAGE_ID = events::REQUESTS_CUT_OFF,
-                "Writes of other nodes' were still under way after {ANSWER_TIME:?}"
+                "Writes that other nodes forwarded were still under way after {ANSWER_TIME:?}"
             );
         }
     }
@@ -70,13 +73,13 @@ impl Node {
     /// When a file cannot be closed; nothing durable is lost by it.
     pub async fn stop(&self) -> Result<(), StartError> {
         let node = &self.0;
-        node.compaction.abort();
-        node.comparing.abort();
-        node.keeping.abort();
+        node.compaction_task.abort();
+        node.comparison_task.abort();
+        node.membership_watcher.abort();
         node.service.leave().await;
-        node.listening.abort();
-        node.watching.abort();
-        node.disk.end().await;
+        node.peer_server.abort();
+        node.change_reporter.abort();
+        node.stall_monitor.end().await;
         let condition = &node.gate.condition;
         condition.stop();
         if !condition.disk_progress().hangs {
@@ -87,8 +90,8 @@ impl Node {
             tracing::warn!(
                 MESSAGE_ID = events::DISK_STALLED,
                 ASPEN_DATA_DIR = %node.gate.space.dir().display(),
-                "The disk does not answer: the files in {} are left as after a kill, and the next \
-                 start goes on from there",
+                "The disk does not answer: the files in {} are left as after a kill, and the \
+                 next start recovers them",
                 node.gate.space.dir().display()
             );
             Ok(())
@@ -100,7 +103,7 @@ impl Node {
         if node.raft.shutdown().await.is_err() {
             tracing::error!(
                 MESSAGE_ID = events::REQUESTS_CUT_OFF,
-                "Consensus did not end in order"
+                "Consensus did not shut down cleanly"
             );
         }
         let (log, machine) = (node.gate.log.clone(), Arc::clone(&node.state_machine));

@@ -7,8 +7,10 @@ use tokio::time::timeout;
 
 use crate::format::peer::{Hello, Process, Purpose, Verdict};
 use crate::format::versions;
-use crate::raft::network::handshake::{Agreed, HandshakeError, cut, read, unfit, write};
-use crate::raft::network::peer_identities::{Found, doubled, older_copy, other_data};
+use crate::raft::network::handshake::{Agreed, HandshakeError, read, rejected, sanitize, write};
+use crate::raft::network::peer_identities::{
+    ProcessClass, duplicate_message, older_copy_message, other_data_message,
+};
 use crate::raft::network::tls::{PeerCertificates, name_of};
 use crate::raft::network::{Local, Peers};
 
@@ -19,23 +21,23 @@ const IDENTIFY_TIME: Duration = Duration::from_millis(700);
 pub(in crate::raft) async fn answer<S>(
     stream: &mut S,
     peers: &Peers,
-    shown: Option<&PeerCertificates>,
+    certificates: Option<&PeerCertificates>,
 ) -> Result<Option<(u64, Agreed)>, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let local = peers.local();
     let hello: Hello = read(stream).await?;
-    let verdict = match identities(&hello, local, shown) {
+    let verdict = match check_hello(&hello, local, certificates) {
         Err(refusal) => refusal,
-        Ok(both) => match &hello.purpose {
-            Purpose::Requests => judge(stream, &hello, both, peers).await?,
-            Purpose::Identify => accepted(local, both),
-            Purpose::Bar(whom, why) => {
-                if whom.session == local.process().session && local.is_member(hello.from) {
-                    local.bar(&cut(why));
+        Ok(common) => match &hello.purpose {
+            Purpose::Requests => classify_and_accept(stream, &hello, common, peers).await?,
+            Purpose::Identify => accepted(local, common),
+            Purpose::Bar(peer, why) => {
+                if peer.session == local.process().session && local.is_member(hello.from) {
+                    local.bar(&sanitize(why));
                 }
-                accepted(local, both)
+                accepted(local, common)
             }
         },
     };
@@ -47,7 +49,7 @@ where
         }
         Verdict::Accepted { .. } | Verdict::Again | Verdict::Migrating(_) => Ok(None),
         Verdict::Refused(reason) | Verdict::OtherCluster(reason) | Verdict::Barred(reason) => {
-            Err(unfit(reason))
+            Err(rejected(reason))
         }
     }
 }
@@ -60,21 +62,21 @@ struct Common {
     agreed: bool,
 }
 
-fn accepted(local: &Local, both: Common) -> Verdict {
+fn accepted(local: &Local, common: Common) -> Verdict {
     Verdict::Accepted {
-        protocol: both.protocol,
+        protocol: common.protocol,
         process: local.process(),
-        cluster: both.cluster,
-        agreed: both.agreed,
+        cluster: common.cluster,
+        agreed: common.agreed,
         history: local.history.clone(),
     }
 }
 
 /// Classifies the connecting process, and remembers it.
-async fn judge<S>(
+async fn classify_and_accept<S>(
     stream: &mut S,
     hello: &Hello,
-    both: Common,
+    common: Common,
     peers: &Peers,
 ) -> Result<Verdict, HandshakeError>
 where
@@ -82,75 +84,81 @@ where
 {
     let (local, from, process) = (peers.local(), hello.from, hello.process);
     let before = local.session(from);
-    let found = local.find(from, process, &hello.history);
-    let beside = match found {
-        Found::Known => None,
-        Found::Doubled => return Ok(Verdict::Barred(doubled(from))),
-        Found::OtherData => {
-            let there = identify(peers, from).await;
-            let in_use =
-                there.is_some_and(|there| local.find(from, there, &[]) != Found::OtherData);
+    let found = local.classify(from, process, &hello.history);
+    let other_session = match found {
+        ProcessClass::Known => None,
+        ProcessClass::Duplicate => return Ok(Verdict::Barred(duplicate_message(from))),
+        ProcessClass::OtherData => {
+            let answering = identify(peers, from).await;
+            let in_use = answering.is_some_and(|answering| {
+                local.classify(from, answering, &[]) != ProcessClass::OtherData
+            });
             return Ok(Verdict::Barred(match in_use {
-                true => in_use_already(from),
-                false => other_data(from),
+                true => id_in_use_message(from),
+                false => other_data_message(from),
             }));
         }
         // The process that replaced this one: both are running.
-        Found::Earlier => before,
-        Found::Started | Found::OlderCopy => {
-            let there = identify(peers, from).await;
-            let there = there.filter(|there| there.incarnation == process.incarnation);
-            there.map(|there| there.session)
+        ProcessClass::Replaced => before,
+        ProcessClass::Restarted | ProcessClass::OlderCopy => {
+            let answering = identify(peers, from).await;
+            let answering =
+                answering.filter(|answering| answering.incarnation == process.incarnation);
+            answering.map(|answering| answering.session)
         }
     };
-    if found == Found::OlderCopy || before.is_some_and(|before| before != process.session) {
+    if found == ProcessClass::OlderCopy || before.is_some_and(|before| before != process.session) {
         // This hello may have waited unread since its process ended.
         write(stream, &Verdict::Again).await?;
         let again: Hello = read(stream).await?;
         if again.process != process {
-            return Ok(Verdict::Refused("it is somebody else now".to_owned()));
+            return Ok(Verdict::Refused(
+                "the repeated hello is from another process".to_owned(),
+            ));
         }
     }
-    if let Some(beside) = beside.filter(|beside| *beside != process.session) {
-        local.mark_duplicates(from, [beside, process.session]);
+    if let Some(other_session) =
+        other_session.filter(|other_session| *other_session != process.session)
+    {
+        local.mark_duplicates(from, [other_session, process.session]);
         let other = Process {
-            session: beside,
+            session: other_session,
             ..process
         };
         notify_barred(peers, from, other);
-        return Ok(Verdict::Barred(doubled(from)));
+        return Ok(Verdict::Barred(duplicate_message(from)));
     }
     // If a majority has accepted the older copy, it is too late to bar it. `message_checks` detects
     // the entries that it rolls back.
-    if found == Found::OlderCopy && !hello.admitted {
-        return Ok(Verdict::Barred(older_copy(from)));
+    if found == ProcessClass::OlderCopy && !hello.admitted {
+        return Ok(Verdict::Barred(older_copy_message(from)));
     }
-    if let Err(reason) = local.meet(from, process, before).await {
+    if let Err(reason) = local.accept_process(from, process, before).await {
         return Ok(Verdict::Refused(reason));
     }
-    if let Err(reason) = local.record_cluster(&both.cluster, both.agreed).await {
+    if let Err(reason) = local.record_cluster(&common.cluster, common.agreed).await {
         return Ok(Verdict::Refused(reason));
     }
-    Ok(accepted(local, both))
+    Ok(accepted(local, common))
 }
 
 /// The process that answers at the address of node `id`, if any.
 async fn identify(peers: &Peers, id: u64) -> Option<Process> {
-    let there = timeout(IDENTIFY_TIME, peers.say(id, Purpose::Identify)).await;
-    there.ok()?.ok()
+    let answering = timeout(IDENTIFY_TIME, peers.handshake_only(id, Purpose::Identify)).await;
+    answering.ok()?.ok()
 }
 
 /// Tells a process of node `id` that it is barred, if it listens at that node's address.
 fn notify_barred(peers: &Peers, id: u64, process: Process) {
     let peers = peers.clone();
     tokio::spawn(async move {
-        let purpose = Purpose::Bar(process, doubled(id));
+        let purpose = Purpose::Bar(process, duplicate_message(id));
         // If this fails, the process learns it when it next connects.
-        let _ = timeout(IDENTIFY_TIME, peers.say(id, purpose)).await;
+        let _ = timeout(IDENTIFY_TIME, peers.handshake_only(id, purpose)).await;
     });
 }
 
-fn in_use_already(id: u64) -> String {
+fn id_in_use_message(id: u64) -> String {
     format!(
         "node.id {id} is in use: node {id} of this cluster runs, with other data. Give this node an \
          id that was never used and an empty data directory, and start it with cluster.join = true"
@@ -158,10 +166,10 @@ fn in_use_already(id: u64) -> String {
 }
 
 /// The protocol that both speak, and the cluster that both belong to.
-fn identities(
+fn check_hello(
     hello: &Hello,
     local: &Local,
-    shown: Option<&PeerCertificates>,
+    certificates: Option<&PeerCertificates>,
 ) -> Result<Common, Verdict> {
     let refused = |why| Err(Verdict::Refused(why));
     let Some(protocol) = versions::common_protocol(hello.protocols) else {
@@ -171,10 +179,10 @@ fn identities(
              {highest}; upgrade from one release to the next"
         ));
     };
-    if let Some(why) = unreadable(hello, local) {
+    if let Some(why) = feature_level_mismatch(hello, local) {
         return refused(why);
     }
-    if shown.is_some_and(|shown| !shown.names(hello.from)) {
+    if certificates.is_some_and(|certificates| !certificates.is_for_node(hello.from)) {
         let from = hello.from;
         return refused(format!(
             "the certificate is not that of node {from}, which has to name {}",
@@ -197,7 +205,7 @@ fn identities(
     }
     if hello.from == local.id() {
         return refused(format!(
-            "this is node {} itself; ids are used once",
+            "this is node {} itself; each node needs its own id",
             local.id()
         ));
     }
@@ -205,11 +213,13 @@ fn identities(
         Some(cluster) if cluster == hello.cluster => {
             (cluster, !local.is_provisional() || !hello.provisional)
         }
-        Some(cluster) => choose_id(hello, local, cluster).map_err(|verdict| match verdict {
-            // A barred node serves no clients, so a peer that checks for another cluster can ignore it.
-            Verdict::OtherCluster(why) if local.barred().is_some() => Verdict::Refused(why),
-            verdict => verdict,
-        })?,
+        Some(cluster) => {
+            choose_cluster_id(hello, local, cluster).map_err(|verdict| match verdict {
+                // A barred node serves no clients, so a peer that checks for another cluster can ignore it.
+                Verdict::OtherCluster(why) if local.barred().is_some() => Verdict::Refused(why),
+                verdict => verdict,
+            })?
+        }
         None if local.joins() && !hello.provisional => (hello.cluster.clone(), true),
         None if local.joins() => return refused("the cluster has agreed on no id yet".into()),
         None => return refused("this node belongs to no cluster yet".into()),
@@ -222,7 +232,7 @@ fn identities(
 }
 
 /// Why one of the two nodes cannot read what the other's cluster writes, if so.
-fn unreadable(hello: &Hello, local: &Local) -> Option<String> {
+fn feature_level_mismatch(hello: &Hello, local: &Local) -> Option<String> {
     let (ours, theirs) = (local.process(), hello.process);
     let (used, old, known) = match hello.feature_level > ours.feature_level {
         true => (hello.feature_level, local.id(), ours.feature_level),
@@ -243,27 +253,32 @@ fn unreadable(hello: &Hello, local: &Local) -> Option<String> {
 /// when it was upgraded knows older members, and has another id. So the agreed id wins, or else the
 /// id of the later membership. Both memberships must have the same addresses for both nodes; the
 /// memberships of two different clusters do not.
-fn choose_id(hello: &Hello, local: &Local, ours: String) -> Result<(String, bool), Verdict> {
-    let here = [local.address_of(hello.from), local.address_of(local.id())];
-    let related = here == hello.addresses && here.iter().all(|address| !address.is_empty());
+fn choose_cluster_id(
+    hello: &Hello,
+    local: &Local,
+    ours: String,
+) -> Result<(String, bool), Verdict> {
+    let known_addresses = [local.address_of(hello.from), local.address_of(local.id())];
+    let related = known_addresses == hello.addresses
+        && known_addresses.iter().all(|address| !address.is_empty());
     let theirs = || hello.cluster.clone();
     match (local.is_provisional(), hello.provisional) {
         (false, true) if related => Ok((ours, true)),
         (true, false) if related => Ok((theirs(), true)),
         (true, true) if related && local.members_at() > hello.members_at => Ok((ours, false)),
         (true, true) if related && local.members_at() < hello.members_at => Ok((theirs(), false)),
-        _ if here[0].is_empty() => Err(Verdict::OtherCluster(format!(
+        _ if known_addresses[0].is_empty() => Err(Verdict::OtherCluster(format!(
             "this is cluster {ours}, not {}, and node {} is not a member of it, or not any more. If \
-             its own cluster serves, leave its data alone: it is this node that is in the wrong place. \
-             Only to move it here, give it an empty data directory, an id that was never used, and \
-             cluster.join = true",
-            cut(&hello.cluster),
+             its own cluster serves, leave its data alone: this node is the one in the wrong place. \
+             Only if you want to move that node to this cluster, give it an empty data directory, \
+             an id that was never used, and cluster.join = true",
+            sanitize(&hello.cluster),
             hello.from
         ))),
         _ => Err(Verdict::OtherCluster(format!(
             "this is cluster {ours}, not {}; a data directory belongs to one cluster, and nodes that \
              form one need the same cluster.initial_members",
-            cut(&hello.cluster)
+            sanitize(&hello.cluster)
         ))),
     }
 }

@@ -30,7 +30,7 @@ pub(super) struct IdentifiedPeer {
     pub(super) id: u64,
     pub(super) process: Process,
     pub(super) stream: Box<dyn Connection>,
-    pub(super) shown: Option<PeerCertificates>,
+    pub(super) certificates: Option<PeerCertificates>,
 }
 
 /// A handshake that is under way.
@@ -58,10 +58,10 @@ impl HandshakeQueue {
     /// Begins the handshake on a new connection.
     pub(super) fn admit(&mut self, stream: Box<dyn Connection>, from: IpAddr) {
         if self.pending_peers.len() >= MAX_PENDING_PEERS {
-            self.make_room();
+            self.evict_one();
         }
-        let greeting = greet(stream, from, Arc::clone(&self.service));
-        let task = self.handshakes.spawn(greeting);
+        let handshake = run_handshake(stream, from, Arc::clone(&self.service));
+        let task = self.handshakes.spawn(handshake);
         self.pending_peers.push(PendingPeer { from, task });
     }
 
@@ -69,27 +69,32 @@ impl HandshakeQueue {
     /// may be dropped at any time.
     pub(super) async fn next(&mut self) -> IdentifiedPeer {
         loop {
-            let (task, known) = match self.handshakes.join_next_with_id().await {
-                Some(Ok((task, known))) => (task, known),
+            let (task, identified) = match self.handshakes.join_next_with_id().await {
+                Some(Ok((task, identified))) => (task, identified),
                 // The connection was evicted.
                 Some(Err(error)) => (error.id(), None),
                 None => std::future::pending().await,
             };
-            self.pending_peers.retain(|there| there.task.id() != task);
-            if let Some(known) = known {
-                return known;
+            self.pending_peers
+                .retain(|pending| pending.task.id() != task);
+            if let Some(identified) = identified {
+                return identified;
             }
         }
     }
 
-    fn make_room(&mut self) {
-        let from: Vec<_> = self.pending_peers.iter().map(|there| there.from).collect();
+    fn evict_one(&mut self) {
+        let from: Vec<_> = self
+            .pending_peers
+            .iter()
+            .map(|pending| pending.from)
+            .collect();
         let Some(at) = index_to_evict(&from) else {
             return;
         };
         let PendingPeer { from, task } = self.pending_peers.remove(at);
         task.abort();
-        let why = "it did not show who it is while many others came";
+        let why = "it did not identify itself while many other connections were waiting";
         log_refusal(
             from,
             self.service.local().refusals.line_for_unknown_peer(why),
@@ -117,19 +122,19 @@ fn origin(address: IpAddr) -> IpAddr {
 }
 
 /// Identifies the peer, and logs a refusal. The port is left out, since it changes each time.
-async fn greet(
+async fn run_handshake(
     stream: Box<dyn Connection>,
     from: IpAddr,
     service: Arc<Service>,
 ) -> Option<IdentifiedPeer> {
-    let (local, until) = (service.local(), Instant::now() + CONNECT_TIME);
+    let (local, deadline) = (service.local(), Instant::now() + CONNECT_TIME);
     let network = origin(from).to_string();
-    let too_slow = || HandshakeError::from(std::io::Error::from(std::io::ErrorKind::TimedOut));
-    let accepted = match timeout_at(until, local.accept(stream)).await {
+    let timed_out = || HandshakeError::from(std::io::Error::from(std::io::ErrorKind::TimedOut));
+    let accepted = match timeout_at(deadline, local.accept(stream)).await {
         Ok(accepted) => accepted.map_err(HandshakeError::from),
-        Err(_) => Err(too_slow()),
+        Err(_) => Err(timed_out()),
     };
-    let (mut stream, shown) = match accepted {
+    let (mut stream, certificates) = match accepted {
         Ok(accepted) => accepted,
         Err(error) => {
             let why = Chain(&error.explained(local)).to_string();
@@ -137,9 +142,9 @@ async fn greet(
             return None;
         }
     };
-    let answering = accept_handshake::answer(&mut stream, &service.peers, shown.as_ref());
-    let answered = timeout_at(until, answering).await;
-    match answered.unwrap_or_else(|_| Err(too_slow())) {
+    let answering = accept_handshake::answer(&mut stream, &service.peers, certificates.as_ref());
+    let answered = timeout_at(deadline, answering).await;
+    match answered.unwrap_or_else(|_| Err(timed_out())) {
         Ok(Some((id, Agreed { process, protocol }))) => {
             local.refusals.forget(&network);
             tracing::debug!("Node {id} connected from {from}, and speaks version {protocol}");
@@ -147,14 +152,14 @@ async fn greet(
                 id,
                 process,
                 stream,
-                shown,
+                certificates,
             })
         }
         // The peer only asked for this node's identity.
         Ok(None) => None,
         Err(error) => {
             let why = Chain(&error).to_string();
-            log_refusal(from, local.refusals.news(&network, &why));
+            log_refusal(from, local.refusals.line_for(&network, &why));
             None
         }
     }
@@ -176,26 +181,26 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn goes(from: &[&str]) -> Option<usize> {
+    fn evicted(from: &[&str]) -> Option<usize> {
         let from: Vec<_> = from.iter().map(|text| text.parse().unwrap()).collect();
         index_to_evict(&from)
     }
 
     #[test]
     fn the_oldest_connection_of_the_busiest_origin_is_evicted() {
-        assert_eq!(goes(&[]), None);
-        assert_eq!(goes(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]), Some(0));
+        assert_eq!(evicted(&[]), None);
+        assert_eq!(evicted(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]), Some(0));
         assert_eq!(
-            goes(&["10.0.0.1", "10.0.0.9", "10.0.0.2", "10.0.0.9"]),
+            evicted(&["10.0.0.1", "10.0.0.9", "10.0.0.2", "10.0.0.9"]),
             Some(1)
         );
         assert_eq!(
-            goes(&["10.0.0.1", "::ffff:10.0.0.9", "10.0.0.2", "10.0.0.9"]),
+            evicted(&["10.0.0.1", "::ffff:10.0.0.9", "10.0.0.2", "10.0.0.9"]),
             Some(1)
         );
         // A machine can use any number of addresses in its network.
         assert_eq!(
-            goes(&["2001:db8::1", "2001:db8:0:1::1", "2001:db8:0:1::2"]),
+            evicted(&["2001:db8::1", "2001:db8:0:1::1", "2001:db8:0:1::2"]),
             Some(1)
         );
     }

@@ -53,7 +53,7 @@ pub(super) async fn serve(
 ) {
     let listener = match listener {
         Some(listener) => listener,
-        None => match company(address, &service).await {
+        None => match listen_when_peers_exist(address, &service).await {
             Some(listener) => listener,
             None => return,
         },
@@ -63,7 +63,10 @@ pub(super) async fn serve(
 }
 
 /// A listener once there is another member; `None` when the node stops before.
-async fn company(address: SocketAddr, service: &Service) -> Option<Box<dyn Listener>> {
+async fn listen_when_peers_exist(
+    address: SocketAddr,
+    service: &Service,
+) -> Option<Box<dyn Listener>> {
     let mut metrics = service.raft.server_metrics();
     loop {
         let members = metrics.borrow_watched().membership_config.clone();
@@ -90,7 +93,7 @@ async fn company(address: SocketAddr, service: &Service) -> Option<Box<dyn Liste
 async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
     let mut queue = HandshakeQueue::new(Arc::clone(service));
     let mut connections = JoinSet::new();
-    let mut leaving = pin!(service.left());
+    let mut leaving = pin!(service.until_stopping());
     loop {
         // Reap finished connections.
         while connections.try_join_next().is_some() {}
@@ -99,15 +102,15 @@ async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => queue.admit(stream, from.ip().to_canonical()),
                 Err(error) => {
-                    tracing::debug!("A peer could not be let in: {error}");
+                    tracing::debug!("Cannot accept a connection from a peer: {error}");
                     tokio::time::sleep(PAUSE).await;
                 }
             },
-            known = queue.next() => match connections.len() {
+            peer = queue.next() => match connections.len() {
                 0..MAX_CONNECTIONS => {
-                    connections.spawn(connection(known, Arc::clone(service)));
+                    connections.spawn(serve_connection(peer, Arc::clone(service)));
                 }
-                _ => tracing::debug!("Node {} has to wait: too many connections", known.id),
+                _ => tracing::debug!("Node {} is disconnected: too many connections", peer.id),
             },
         }
     }
@@ -116,22 +119,24 @@ async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
     while connections.join_next().await.is_some() {}
 }
 
-async fn connection(known: IdentifiedPeer, service: Arc<Service>) {
+async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
     let IdentifiedPeer {
         id: from,
         process,
         stream,
-        shown,
-    } = known;
+        certificates,
+    } = peer;
     // Held until the connection ends: a stop waits for that.
     let _open = service.leaving.subscribe();
-    let left = service.left();
-    let unwelcome = service.local().until_rejected(from, process.session, shown);
+    let until_stopping = service.until_stopping();
+    let until_rejected = service
+        .local()
+        .until_rejected(from, process.session, certificates);
     let (closing, is_closing) = watch::channel(false);
     let leaving = async {
         tokio::select! {
-            () = left => {}
-            () = unwelcome => {}
+            () = until_stopping => {}
+            () = until_rejected => {}
         }
         closing.send_replace(true);
     };

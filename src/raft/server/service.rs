@@ -25,7 +25,7 @@ use crate::raft::client::{Confirmation, LeaderClient};
 use crate::raft::comparison_state::ComparisonState;
 use crate::raft::disk_usage::DiskUsageReader;
 use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, MAX_MESSAGE_BYTES, SNAPSHOT};
-use crate::raft::network::message_checks::impossible;
+use crate::raft::network::message_checks::implausible;
 use crate::raft::network::snapshot::Receiver;
 use crate::raft::network::{Local, Peers, append, snapshot};
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
@@ -114,7 +114,7 @@ impl Service {
     }
 
     /// Resolves when the node stops.
-    pub(super) fn left(&self) -> impl Future<Output = ()> + Send + 'static {
+    pub(super) fn until_stopping(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut leaving = self.leaving.subscribe();
         async move { drop(leaving.wait_for(|leaving| *leaving).await) }
     }
@@ -148,22 +148,22 @@ impl Service {
         let message = message.ok_or_else(|| Status::invalid_argument("no message"))?;
         let call = decode::<Call>(&message).map_err(|error| {
             let what = format!("a request that was refused: {error}");
-            self.local().refusals.misunderstood(from, &what);
+            self.local().refusals.log_invalid_message(from, &what);
             Status::invalid_argument(error.to_string())
         })?;
         // Otherwise writes of megabytes would be in memory twice until they are done.
         drop(message);
-        let answer = self.carry_out(from, call).await?;
+        let answer = self.execute(from, call).await?;
         let answer = encode(&answer).map_err(|error| Status::internal(error.to_string()))?;
         let answer = futures_util::future::ready(Ok(answer.into()));
         Ok(Box::pin(futures_util::stream::once(answer)))
     }
 
-    /// Refuses node `from` if it is no member, and says by which membership. A candidate that may
+    /// Refuses node `from` if it is no member, with the index of the membership. A candidate that may
     /// know a later membership than this node is not refused.
-    fn no_member(&self, from: u64, call: &Call) -> Option<Answer> {
+    fn refuse_non_member(&self, from: u64, call: &Call) -> Option<Answer> {
         let at = self.local().members_at()?;
-        let knows = match call {
+        let last_log_id = match call {
             Call::Vote(candidacy) | Call::PreVote(candidacy) => candidacy.last_log_id,
             Call::Transfer { .. } => return None,
             Call::Write(_)
@@ -177,12 +177,12 @@ impl Service {
             | Call::ReadIndexWithVote(_)
             | Call::LastVote => None,
         };
-        let is_old = knows.is_none_or(|last| last.index < at);
+        let is_old = last_log_id.is_none_or(|last| last.index < at);
         (is_old && !self.local().is_member(from)).then_some(Answer::NoMember(at))
     }
 
-    async fn carry_out(&self, from: u64, call: Call) -> Result<Answer, Status> {
-        if let Some(answer) = self.no_member(from, &call) {
+    async fn execute(&self, from: u64, call: Call) -> Result<Answer, Status> {
+        if let Some(answer) = self.refuse_non_member(from, &call) {
             return Ok(answer);
         }
         match call {
@@ -192,16 +192,16 @@ impl Service {
             | Call::PreVote(_)
                 if self.vote_lease.holds() =>
             {
-                Ok(self.no_vote())
+                Ok(self.deny_vote())
             }
             Call::Vote(candidacy) => {
-                let asked = self.understand(&candidacy, from)?;
+                let asked = self.vote_request(&candidacy, from)?;
                 let answer = voted(&self.raft.vote(asked).await.map_err(stopped)?);
                 self.votes.durable().await;
                 Ok(answer)
             }
             Call::PreVote(candidacy) => {
-                let asked = self.understand(&candidacy, from)?;
+                let asked = self.vote_request(&candidacy, from)?;
                 Ok(voted(&self.raft.pre_vote(asked).await.map_err(stopped)?))
             }
             Call::Transfer {
@@ -210,9 +210,12 @@ impl Service {
                 last_log_id,
             } => {
                 if leader.node_id != from || !leader.committed {
-                    return Err(self.refused(from, "a transfer from a leader that it is not"));
+                    return Err(self.refused(
+                        from,
+                        "a leadership transfer, but is not the leader that it names",
+                    ));
                 }
-                if let Some(what) = impossible(&self.raft, &leader, last_log_id) {
+                if let Some(what) = implausible(&self.raft, &leader, last_log_id) {
                     return Err(self.refused(from, what));
                 }
                 let last = last_log_id.map(from_log_id);
@@ -229,7 +232,7 @@ impl Service {
                 }))
             }
             Call::Write(requests) => {
-                // A node refuses these itself when a client asks for them.
+                // The forwarding node should have refused a write that exceeds the limits.
                 if let Some(why) = requests.iter().find_map(|r| limits::check_request(r).err()) {
                     return Err(self.refused(from, &format!("a write that is refused: {why}")));
                 }
@@ -242,14 +245,14 @@ impl Service {
                 read_index(self.leader.read_index_for(from, vote).await)
             }
             Call::LastVote => Ok(Answer::LastVote(self.leader.last_vote())),
-            Call::Disk => Ok(self.leader.disk()),
+            Call::Disk => Ok(self.leader.disk_state()),
             Call::Hold(at) => Ok(Answer::Held(self.comparison.at(at))),
             Call::Compared(found) => {
                 self.comparison.note(found);
                 Ok(Answer::Noted)
             }
             Call::Condition => Ok(Answer::Condition(self.condition().await)),
-            Call::Command(command) => Ok(Answer::Commanded(self.leader.carry_out(command).await)),
+            Call::Command(command) => Ok(Answer::Commanded(self.leader.execute(command).await)),
         }
     }
 
@@ -272,7 +275,7 @@ impl Service {
     }
 
     /// The answer of a voter that must not vote yet.
-    fn no_vote(&self) -> Answer {
+    fn deny_vote(&self) -> Answer {
         let vote = self.raft.server_metrics().borrow_watched().vote;
         Answer::Voted {
             vote: to_vote(&vote),
@@ -282,11 +285,11 @@ impl Service {
     }
 
     /// A candidate may ask for itself only.
-    fn understand(&self, candidacy: &Candidacy, from: u64) -> Result<VoteRequest<Types>, Status> {
+    fn vote_request(&self, candidacy: &Candidacy, from: u64) -> Result<VoteRequest<Types>, Status> {
         if candidacy.vote.node_id != from || candidacy.vote.committed {
-            return Err(self.refused(from, "a candidacy that is not its own"));
+            return Err(self.refused(from, "a vote request that is not its own"));
         }
-        if let Some(what) = impossible(&self.raft, &candidacy.vote, candidacy.last_log_id) {
+        if let Some(what) = implausible(&self.raft, &candidacy.vote, candidacy.last_log_id) {
             return Err(self.refused(from, what));
         }
         let mut request = VoteRequest::new(
@@ -298,7 +301,7 @@ impl Service {
     }
 
     fn refused(&self, from: u64, what: &str) -> Status {
-        self.local().refusals.misunderstood(from, what);
+        self.local().refusals.log_invalid_message(from, what);
         Status::invalid_argument(what)
     }
 }

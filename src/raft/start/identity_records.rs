@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::StartError;
@@ -23,7 +24,7 @@ const ORPHANED: &str = "orphaned";
 /// Key of the incarnation, 16 bytes, little-endian: see [`Local`](crate::raft::network::Local).
 const INCARNATION: &str = "incarnation";
 
-/// Key of the number of starts of this data, and of the [marks](Process::mark) of its last
+/// Key of the number of starts of this data, and of the [marks](Process::short_session) of its last
 /// processes, the newest first: 8 bytes each, little-endian.
 const STARTS: &str = "starts";
 
@@ -57,12 +58,7 @@ pub(in crate::raft) struct Identity {
 
 /// The identity that the log records.
 pub(in crate::raft) fn recorded(log: &Log, path: &Path) -> Result<Option<Identity>, StartError> {
-    let Some(bytes) = log.meta(IDENTITY)? else {
-        return Ok(None);
-    };
-    serde_json::from_slice(&bytes)
-        .map(Some)
-        .map_err(|source| identity_damaged(path, source))
+    read_json(log, IDENTITY, path)
 }
 
 /// Records the identity.
@@ -95,7 +91,7 @@ pub(in crate::raft) fn count_start(
     let before = log.meta(STARTS)?.unwrap_or_default();
     let mut before = before.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     let starts = before.next().unwrap_or(0) + 1;
-    let marks = std::iter::once(process.mark()).chain(before);
+    let marks = std::iter::once(process.short_session()).chain(before);
     let marks: Vec<_> = marks.take(MAX_MARKS).collect();
     let record = [&[starts], &marks[..]].concat();
     let record: Vec<_> = record.into_iter().flat_map(u64::to_le_bytes).collect();
@@ -110,12 +106,7 @@ pub(in crate::raft) fn last_met(
     log: &Log,
     path: &Path,
 ) -> Result<BTreeMap<u64, Process>, StartError> {
-    let bytes = log.meta(LAST_MET)?;
-    let read = bytes.map(|bytes| serde_json::from_slice(&bytes));
-    let read = read.transpose();
-    Ok(read
-        .map_err(|source| identity_damaged(path, source))?
-        .unwrap_or_default())
+    Ok(read_json(log, LAST_MET, path)?.unwrap_or_default())
 }
 
 /// Records these processes without waiting. Otherwise a peer that comes back would have to wait for
@@ -128,10 +119,7 @@ pub(in crate::raft) fn save_last_met(log: &Log, last: &BTreeMap<u64, Process>) {
 
 /// The incarnation of each known peer, by node id.
 pub(in crate::raft) fn met(log: &Log, path: &Path) -> Result<BTreeMap<u64, u128>, StartError> {
-    let Some(bytes) = log.meta(MET)? else {
-        return Ok(BTreeMap::new());
-    };
-    serde_json::from_slice(&bytes).map_err(|source| identity_damaged(path, source))
+    Ok(read_json(log, MET, path)?.unwrap_or_default())
 }
 
 /// Records the incarnations of the known peers.
@@ -161,6 +149,17 @@ pub(in crate::raft) fn last_backup(log: &Log) -> Result<Option<u64>, StartError>
 /// Records the time of the last backup without waiting. Calls `done` when the record is durable.
 pub(in crate::raft) fn save_last_backup(log: &Log, at: u64, done: Done) {
     log.save_meta(LAST_BACKUP, &at.to_le_bytes(), done);
+}
+
+fn read_json<T: DeserializeOwned>(
+    log: &Log,
+    key: &'static str,
+    path: &Path,
+) -> Result<Option<T>, StartError> {
+    let value = log.meta(key)?.map(|bytes| serde_json::from_slice(&bytes));
+    value
+        .transpose()
+        .map_err(|source| identity_damaged(path, source))
 }
 
 fn identity_damaged(path: &Path, source: serde_json::Error) -> StartError {

@@ -24,7 +24,7 @@ pub(in crate::raft) fn check(
     log: &Log,
     applied: LogId,
     path: &Path,
-    way_out: &dyn Fn() -> String,
+    restore: &dyn Fn() -> String,
 ) -> Result<(), StartError> {
     let mut seen = BTreeSet::new();
     for index in (applied.index.saturating_sub(ENTRIES)..=applied.index).rev() {
@@ -35,23 +35,24 @@ pub(in crate::raft) fn check(
         let Payload::Normal(request) = &entry.payload else {
             continue;
         };
-        for (key, left) in left_by(request) {
+        for (key, final_value) in writes_of(request) {
             // A later entry also wrote this key.
             if !seen.insert(key.to_owned()) {
                 continue;
             }
-            let Left::Known(value) = left else {
+            let FinalValue::Known(value) = final_value else {
                 continue;
             };
             if machine.get(&[key.to_owned()])? != [value.map(str::to_owned)] {
                 return Err(StartError::Inconsistent(format!(
-                    "the state machine has applied up to {applied}, but does not hold what entry {} of \
-                     the log {} wrote: they are of two copies of this node that ran apart, or somebody \
-                     changed the database. Restore both from one backup. Only if no other node is \
-                     left, begin a new cluster with this state machine: {}",
+                    "the state machine has applied up to {applied}, but does not hold what entry \
+                     {} of the log {} wrote: they come from two copies of this node that ran \
+                     separately, or somebody changed the database. Restore both from one backup. \
+                     Only if no other node is left, begin a new cluster with this state machine: \
+                     {}",
                     entry.log_id,
                     path.display(),
-                    way_out()
+                    restore()
                 )));
             }
         }
@@ -60,42 +61,44 @@ pub(in crate::raft) fn check(
 }
 
 /// What a key holds after a request.
-enum Left<'r> {
+enum FinalValue<'r> {
     /// This value, or none.
     Known(Option<&'r str>),
     /// The value depends on the previous state.
     Unknown,
 }
 
-type KeyWrite<'r> = (&'r str, Left<'r>);
+type KeyWrite<'r> = (&'r str, FinalValue<'r>);
 
 /// The keys that a request may write. If a key occurs twice, the last value counts.
-fn left_by(request: &Request) -> Vec<KeyWrite<'_>> {
-    by_change(request, |once| {
+fn writes_of(request: &Request) -> Vec<KeyWrite<'_>> {
+    writes_of_change(request, |once| {
         // The request may repeat an earlier one, and then it writes nothing.
-        let written = by_change(&once.change, |never| match *never {});
+        let written = writes_of_change(&once.change, |never| match *never {});
         let written = written.into_iter();
-        written.map(|(key, _)| (key, Left::Unknown)).collect()
+        written.map(|(key, _)| (key, FinalValue::Unknown)).collect()
     })
 }
 
-fn by_change<'r, O>(
+fn writes_of_change<'r, O>(
     change: &'r Change<O>,
-    other: impl FnOnce(&'r O) -> Vec<KeyWrite<'r>>,
+    idempotent: impl FnOnce(&'r O) -> Vec<KeyWrite<'r>>,
 ) -> Vec<KeyWrite<'r>> {
     fn set((key, value): &(String, String)) -> KeyWrite<'_> {
-        (key, Left::Known(Some(value)))
+        (key, FinalValue::Known(Some(value)))
     }
     match change {
-        Change::Set { key, value } => vec![(key, Left::Known(Some(value)))],
+        Change::Set { key, value } => vec![(key, FinalValue::Known(Some(value)))],
         Change::SetMulti { pairs } => pairs.iter().rev().map(set).collect(),
-        Change::Delete { key } => vec![(key, Left::Known(None))],
+        Change::Delete { key } => vec![(key, FinalValue::Known(None))],
         Change::Batch { set: pairs, delete } => {
-            let deleted = delete.iter().map(|key| (key.as_str(), Left::Known(None)));
+            let deleted = delete
+                .iter()
+                .map(|key| (key.as_str(), FinalValue::Known(None)));
             pairs.iter().map(set).chain(deleted).collect()
         }
-        Change::CompareAndSet { key, .. } => vec![(key, Left::Unknown)],
-        Change::Idempotent(once) => other(once),
+        Change::CompareAndSet { key, .. } => vec![(key, FinalValue::Unknown)],
+        Change::Idempotent(once) => idempotent(once),
         Change::Name { .. } | Change::Level { .. } => Vec::new(),
     }
 }

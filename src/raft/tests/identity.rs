@@ -152,7 +152,9 @@ async fn a_node_that_was_alone_does_not_start_beside_the_cluster_that_the_others
         panic!("it started");
     };
     assert!(
-        error.to_string().contains("which is of another one"),
+        error
+            .to_string()
+            .contains("which belongs to another cluster"),
         "{error}"
     );
 }

@@ -132,7 +132,7 @@ async fn a_leader_that_stops_hands_over_first_and_no_write_on_another_node_fails
             .map(|(_, node)| writing(node.clone(), "key"))
             .collect();
         tokio::time::sleep(Duration::from_millis(50)).await;
-        cluster.node(leader).hand_over().await;
+        cluster.node(leader).prepare_to_stop().await;
         assert_ne!(cluster.node(leader).status().leader, Some(leader));
         cluster.stop(leader).await;
         let next = cluster.leader().await;
@@ -152,7 +152,7 @@ async fn a_node_that_is_told_to_stop_is_not_elected_any_more() {
     let mut cluster = Cluster::all(&SQLITE).await;
     let leader = cluster.leader().await;
     let others: Vec<_> = (1..=3).filter(|id| *id != leader).collect();
-    cluster.node(others[0]).hand_over().await;
+    cluster.node(others[0]).prepare_to_stop().await;
     for _ in 0..3 {
         // The other one has to lead each time, however often there is an election.
         let leader = cluster.leader().await;
@@ -166,7 +166,7 @@ async fn a_node_that_is_told_to_stop_is_not_elected_any_more() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_company_just_stops() {
     let cluster = Cluster::all(&[Backend::Sqlite]).await;
-    cluster.node(1).hand_over().await;
+    cluster.node(1).prepare_to_stop().await;
     let refused = cluster.node(1).transfer_leadership(None).await;
     assert!(
         matches!(refused, Err(CommandError::Refused(_))),

@@ -74,7 +74,7 @@ async fn only_a_member_can_bar_a_node() {
     set(cluster.node(1), "key", "value").await.unwrap();
     let outsider = stranger(&cluster, 9, &cluster.id().await, SECRET);
     let bar = Purpose::Bar(cluster.node(1).process(), "a lie".to_owned());
-    outsider.say(1, bar).await.unwrap();
+    outsider.handshake_only(1, bar).await.unwrap();
     assert_eq!(get(cluster.node(1), "key").await.as_deref(), Some("value"));
 }
 

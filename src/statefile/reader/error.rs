@@ -37,8 +37,9 @@ pub enum SourceError {
     Changed(PathBuf),
     /// A program was killed in the middle of a transaction.
     #[error(
-        "{} holds half a transaction of a program that was killed, and {} what takes it back, which \
-         SQLite does when the database is next opened for writing; have it do so, then try again: \
+        "{} holds half a transaction of a program that was killed, and {} is its rollback journal. \
+         SQLite rolls the transaction back when the database is next opened for writing. Run this \
+         command, then try again: \
          {} 'SELECT count(*) FROM state_machine_kv'",
         path.display(),
         journal.display(),
@@ -88,10 +89,10 @@ pub enum SourceError {
     },
     /// Its newest commit is damaged and redb would fall back to the one before.
     #[error(
-        "{} is damaged: its last commit (transaction {transaction}) fails its checksum, and going on \
-         would silently lose that commit; the file was left as it is: restore it from a backup, or, \
-         if the node was killed or lost its power while it wrote, start and stop it once with the \
-         release and the storage_backend that it had: it goes back by that commit",
+        "{} is damaged: its last commit (transaction {transaction}) fails its checksum, and continuing \
+         would silently lose that commit; the file was left as it is: restore it from a backup. Or, \
+         if the node was killed or lost power during a write, start and stop it once with its previous \
+         release and storage_backend: the node then rolls that commit back",
         path.display()
     )]
     LastCommitDamaged {
@@ -151,7 +152,7 @@ pub enum SourceError {
     Stopped,
 }
 
-/// Why the rows of a source that is larger than memory are read in key order.
+/// Why the rows of a source that is larger than memory cannot be sorted. Its engine then reads them.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsortable {
     /// Only redb knows the content of the file after recovery.
@@ -161,13 +162,13 @@ pub enum Unsortable {
     #[error("it has a row of more than {} MiB", LONGEST_LEAF_BYTES >> 20)]
     LongRow,
     /// There is no room to sort.
-    #[error("sorting its rows takes {0} bytes on the disk, for which there is no room")]
+    #[error("there is no room on the disk for sorting its rows, which takes {0} bytes")]
     NoRoom(u64),
     /// The file that sorting needs cannot be made.
     #[error("its rows cannot be sorted")]
     NoFile(#[from] DurableError),
     /// Its branch pages are damaged, or those of another table.
-    #[error("its pages cannot be followed")]
+    #[error("its B-trees cannot be read")]
     Tree(#[from] TreeError),
     /// Its leaves are damaged.
     #[error("its leaves do not match their checksums")]
@@ -176,7 +177,7 @@ pub enum Unsortable {
     #[error("its keys are out of order")]
     OutOfOrder,
     /// Its engine reports a different number of rows, or a different value for a key.
-    #[error("its rows were sorted wrongly")]
+    #[error("its sorted rows differ from the rows that its engine reads")]
     Different,
     /// A file cannot be read or written.
     #[error("reading and sorting its rows failed")]
@@ -184,6 +185,22 @@ pub enum Unsortable {
 }
 
 impl SourceError {
+    /// Adds the file to an I/O error.
+    pub(super) fn read(path: &Path) -> impl Fn(io::Error) -> Self + Copy {
+        move |source| Self::Read {
+            path: path.to_owned(),
+            source,
+        }
+    }
+
+    /// Adds the file to an error about its header.
+    pub(super) fn header(path: &Path) -> impl Fn(HeaderError) -> Self + Copy {
+        move |source| Self::Header {
+            path: path.to_owned(),
+            source,
+        }
+    }
+
     /// The file that the error is about.
     #[must_use]
     pub fn path(&self) -> Option<&Path> {

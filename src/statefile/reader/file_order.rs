@@ -134,7 +134,7 @@ impl Source {
         }
         require_room(dir, leaves.bytes())?;
         let (mut sorter, mut forgotten) = (Sorter::new(durable::create_unnamed(dir)?), 0);
-        durable::read_in_sequence(&self.file);
+        durable::advise_sequential(&self.file);
         let mut read_once = |at: u64, chunk: &mut [u8]| {
             // In whole pieces: the kernel keeps a large page of which only a part is given up.
             let passed = at - at % durable::COPY_CHUNK;

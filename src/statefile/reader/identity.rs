@@ -9,7 +9,7 @@ use crate::format::Kind;
 use crate::format::header::Header;
 use crate::fs::durable;
 
-/// What identifies a source and what it says about itself, before it is opened.
+/// The facts about a source that are known before its engine opens it.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// redb or SQLite.
@@ -54,32 +54,26 @@ pub(super) fn open_file(path: &Path) -> Result<File, SourceError> {
     }
     durable::open(path).map_err(|source| match source.kind() {
         io::ErrorKind::NotFound => SourceError::Missing(path.to_owned()),
-        _ => SourceError::Read {
-            path: path.to_owned(),
-            source,
-        },
+        _ => SourceError::read(path)(source),
     })
 }
 
 pub(super) fn identity_of(path: &Path, file: &File) -> Result<Identity, SourceError> {
-    let read = |source| SourceError::Read {
-        path: path.to_owned(),
-        source,
-    };
+    let read = SourceError::read(path);
     let metadata = file.metadata().map_err(read)?;
-    let not = |found| {
+    let not_a_database = |found| {
         Err(SourceError::NotADatabase {
             path: path.to_owned(),
             found,
         })
     };
     if !metadata.is_file() {
-        return not("not a regular file");
+        return not_a_database("not a regular file");
     }
     let kind = Kind::of(file).map_err(read)?;
     let identity = match kind {
-        Kind::Empty => return not("it is empty"),
-        Kind::Unknown => return not("its first bytes are of neither"),
+        Kind::Empty => return not_a_database("it is empty"),
+        Kind::Unknown => return not_a_database("its first bytes match neither format"),
         Kind::Sqlite => Identity {
             kind,
             fingerprint: sqlite::fingerprint(path, &metadata),
@@ -89,10 +83,7 @@ pub(super) fn identity_of(path: &Path, file: &File) -> Result<Identity, SourceEr
             length: metadata.len(),
         },
         Kind::Redb => {
-            let header_error = |source| SourceError::Header {
-                path: path.to_owned(),
-                source,
-            };
+            let header_error = SourceError::header(path);
             let header = Header::read(file).map_err(header_error)?;
             let commit = header.commit().map_err(header_error)?;
             if !matches!(commit.version, 2 | 3) {

@@ -19,25 +19,19 @@ const LOCK_BYTES: (i64, i64) = (0x4000_0000, 512);
 ///
 /// # Errors
 /// When another process has the source open.
-pub fn hold(path: &Path, file: &File) -> Result<(), SourceError> {
+pub fn lock_shared(path: &Path, file: &File) -> Result<(), SourceError> {
     match fs2::FileExt::try_lock_shared(file) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
             Err(SourceError::InUse(path.to_owned()))
         }
-        Err(source) => Err(SourceError::Read {
-            path: path.to_owned(),
-            source,
-        }),
+        Err(source) => Err(SourceError::read(path)(source)),
     }
 }
 
 /// Locks the database until `file` is closed. Fails if it cannot be read without being changed.
-pub(super) fn hold_sqlite(path: &Path, file: &File) -> Result<(), SourceError> {
-    let read = |source| SourceError::Read {
-        path: path.to_owned(),
-        source,
-    };
+pub(super) fn lock_sqlite(path: &Path, file: &File) -> Result<(), SourceError> {
+    let read = SourceError::read(path);
     if !lock_as_reader(file).map_err(read)? {
         return Err(SourceError::InUse(path.to_owned()));
     }

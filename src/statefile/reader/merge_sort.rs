@@ -34,23 +34,23 @@ const MERGE_BYTES: usize = 32 << 20;
 const READ_BYTES: usize = 1 << 20;
 /// Minimum bytes of a run that are read at once: 32 MiB are enough for 2,000 runs, 32 GB of rows.
 const MIN_READ_BYTES: usize = 16 << 10;
-/// The header of each group: its length, its checksum, its place in the source.
-const HEAD: usize = 8 + 8 + 8;
-/// Offset of the place in the header. The checksum covers the group from this offset on.
-const PLACE: usize = 16;
+/// The header of each group: its length, its checksum, its position in the source.
+const HEADER_BYTES: usize = 8 + 8 + 8;
+/// Offset of the position in the header. The checksum covers the group from this offset on.
+const POSITION_OFFSET: usize = 16;
 /// Before each key and each value: its length.
-const LENGTH: usize = 4;
+const LENGTH_BYTES: usize = 4;
 
 /// Bytes that a group of one row needs in addition to its key and its value.
-pub(super) const BESIDE_ROW: u64 = (HEAD + 2 * LENGTH) as u64;
+pub(super) const ROW_OVERHEAD_BYTES: u64 = (HEADER_BYTES + 2 * LENGTH_BYTES) as u64;
 
 /// Bytes that sorting leaves free for other users of the disk.
-const SPARED_BYTES: u64 = 64 << 20;
+const RESERVE_BYTES: u64 = 64 << 20;
 
 /// Fails unless `dir` has space for `bytes` bytes of rows. Rows from redb's leaves need at most 1 %
 /// more: lengths take as much space as in redb, and a group's header is small compared to its leaf.
 pub(super) fn require_room(dir: &Path, bytes: u64) -> Result<(), Unsortable> {
-    let wanted = (bytes + bytes / 100).saturating_add(SPARED_BYTES);
+    let wanted = (bytes + bytes / 100).saturating_add(RESERVE_BYTES);
     let limits = [durable::free_space(dir)?, obstacles::quota_left(dir)];
     match limits.into_iter().flatten().min() {
         Some(free) if free < wanted => Err(Unsortable::NoRoom(wanted)),
@@ -62,7 +62,7 @@ pub(super) fn require_room(dir: &Path, bytes: u64) -> Result<(), Unsortable> {
 pub(super) struct Sorter {
     file: Arc<File>,
     run_bytes: usize,
-    collected: Groups,
+    buffered: Groups,
     /// Where in the file each run begins and ends.
     runs: Vec<(u64, u64)>,
     /// The thread that writes the last run. It returns its buffer for reuse.
@@ -79,7 +79,7 @@ impl Sorter {
         Self {
             file: Arc::new(file),
             run_bytes,
-            collected: Groups::default(),
+            buffered: Groups::default(),
             runs: Vec::new(),
             writer: None,
         }
@@ -87,13 +87,13 @@ impl Sorter {
 
     /// The next row of the group that [`end_group`](Self::end_group) will end.
     pub(super) fn row(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        self.collected.row(key, value)
+        self.buffered.row(key, value)
     }
 
-    /// Ends the group that was read at `place` of the source.
-    pub(super) fn end_group(&mut self, place: u64) -> io::Result<()> {
-        self.collected.end_group(place);
-        match self.collected.bytes.len() < self.run_bytes {
+    /// Ends the group that was read at `position` of the source.
+    pub(super) fn end_group(&mut self, position: u64) -> io::Result<()> {
+        self.buffered.end_group(position);
+        match self.buffered.bytes.len() < self.run_bytes {
             true => Ok(()),
             false => self.end_run(),
         }
@@ -101,8 +101,8 @@ impl Sorter {
 
     /// Starts a thread that writes the buffered groups as a run.
     fn end_run(&mut self) -> io::Result<()> {
-        let memory = self.written()?;
-        let groups = std::mem::replace(&mut self.collected, memory);
+        let spare = self.join_writer()?;
+        let groups = std::mem::replace(&mut self.buffered, spare);
         let start = self.runs.last().map_or(0, |run| run.1);
         self.runs.push((start, start + groups.bytes.len() as u64));
         let (file, keep) = (Arc::clone(&self.file), 2 * self.run_bytes);
@@ -112,7 +112,7 @@ impl Sorter {
     }
 
     /// Waits until the last run is written.
-    fn written(&mut self) -> io::Result<Groups> {
+    fn join_writer(&mut self) -> io::Result<Groups> {
         let Some(writer) = self.writer.take() else {
             return Ok(Groups::default());
         };
@@ -123,10 +123,10 @@ impl Sorter {
     /// Ends the sorting. `order` is the hash of the groups in the order of the source. A scan that
     /// finds them in another order fails.
     pub(super) fn finish(mut self, order: u64) -> io::Result<Sorted> {
-        if !self.collected.places.is_empty() {
+        if !self.buffered.ranges.is_empty() {
             self.end_run()?;
         }
-        self.written()?;
+        self.join_writer()?;
         Ok(Sorted {
             file: self.file,
             runs: self.runs,
@@ -140,13 +140,13 @@ impl Sorter {
 struct Groups {
     bytes: Vec<u8>,
     /// Where each begins and ends.
-    places: Vec<(usize, usize)>,
+    ranges: Vec<(usize, usize)>,
 }
 
 impl Groups {
     fn row(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         if self.bytes.len() == self.end() {
-            self.bytes.extend_from_slice(&[0; HEAD]);
+            self.bytes.extend_from_slice(&[0; HEADER_BYTES]);
         }
         for part in [key, value] {
             let length = u32::try_from(part.len()).map_err(io::Error::other)?;
@@ -158,33 +158,34 @@ impl Groups {
 
     /// Where the last group ends.
     fn end(&self) -> usize {
-        self.places.last().map_or(0, |group| group.1)
+        self.ranges.last().map_or(0, |group| group.1)
     }
 
-    fn end_group(&mut self, place: u64) {
+    fn end_group(&mut self, position: u64) {
         let (start, end) = (self.end(), self.bytes.len());
         if start == end {
             return;
         }
-        let (head, rows) = self.bytes[start..].split_at_mut(HEAD);
+        let (head, rows) = self.bytes[start..].split_at_mut(HEADER_BYTES);
         head[..8].copy_from_slice(&(rows.len() as u64).to_le_bytes());
-        head[PLACE..].copy_from_slice(&place.to_le_bytes());
-        let checksum = xxh3_64(&self.bytes[start + PLACE..]);
-        self.bytes[start + 8..start + PLACE].copy_from_slice(&checksum.to_le_bytes());
-        self.places.push((start, end));
+        head[POSITION_OFFSET..].copy_from_slice(&position.to_le_bytes());
+        let checksum = xxh3_64(&self.bytes[start + POSITION_OFFSET..]);
+        self.bytes[start + 8..start + POSITION_OFFSET].copy_from_slice(&checksum.to_le_bytes());
+        self.ranges.push((start, end));
     }
 
     /// Writes the groups to `file` at offset `start`, sorted by their first keys, and returns the
     /// emptied buffer. Capacity beyond `keep` bytes, which a huge group needed, is freed.
     fn write(mut self, file: &File, start: u64, keep: usize) -> io::Result<Self> {
         let bytes = &self.bytes;
-        let first_key = |&(start, end): &(usize, usize)| part(&bytes[start + HEAD..end]);
-        self.places
+        let first_key =
+            |&(start, end): &(usize, usize)| split_field(&bytes[start + HEADER_BYTES..end]);
+        self.ranges
             .sort_unstable_by(|a, b| first_key(a).cmp(&first_key(b)));
         let (mut out, mut at) = (Vec::with_capacity(READ_BYTES), start);
-        for (n, &(from, to)) in self.places.iter().enumerate() {
+        for (n, &(from, to)) in self.ranges.iter().enumerate() {
             out.extend_from_slice(&bytes[from..to]);
-            if out.len() >= READ_BYTES || n + 1 == self.places.len() {
+            if out.len() >= READ_BYTES || n + 1 == self.ranges.len() {
                 file.write_all_at(&out, at)?;
                 durable::start_writeback(file, at, out.len() as u64);
                 at += out.len() as u64;
@@ -195,16 +196,16 @@ impl Groups {
         // useful for other data.
         durable::write_back(file, start, at - start)?;
         durable::forget(file, start, at - start);
-        self.places.clear();
+        self.ranges.clear();
         self.bytes.clear();
         self.bytes.shrink_to(keep);
         Ok(self)
     }
 }
 
-/// The key or value that `rows` begin with, and what follows it.
-fn part(rows: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = rows.split_first_chunk::<LENGTH>()?;
+/// Splits `rows` into the first key or value, and the rest.
+fn split_field(rows: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = rows.split_first_chunk::<LENGTH_BYTES>()?;
     rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)
 }
 
@@ -229,35 +230,34 @@ impl Sorted {
     /// When the rows cannot be read back as they were written, or the source has them in another
     /// order. The error may be detected only after the last row.
     pub(super) fn scan(&self, sink: RowSink<'_>) -> Result<(), Unsortable> {
-        durable::read_no_more_than_asked(&self.file);
-        let room = MERGE_BYTES / self.runs.len().max(1);
-        let room = room.clamp(MIN_READ_BYTES, READ_BYTES);
+        durable::advise_random(&self.file);
+        let read_bytes = MERGE_BYTES / self.runs.len().max(1);
+        let read_bytes = read_bytes.clamp(MIN_READ_BYTES, READ_BYTES);
         let mut runs = Vec::new();
-        let mut first = BinaryHeap::new();
+        let mut heap = BinaryHeap::new();
         for (n, &(at, end)) in self.runs.iter().enumerate() {
             let mut run = Run {
                 file: &self.file,
                 at,
                 end,
-                room,
+                read_bytes,
                 bytes: Vec::new(),
                 used: 0,
             };
             if let Some(key) = run.first_key()? {
-                first.push(Reverse((key.to_vec(), n)));
+                heap.push(Reverse((key.to_vec(), n)));
             }
             runs.push(run);
         }
         let (mut last, mut order) = (None, OrderHash::default());
-        while let Some(Reverse((_, n))) = first.pop() {
-            let (place, group) = runs[n].group()?;
-            order.push(place);
-            match hand_over(group, &mut last, sink)? {
-                Ok(()) => {}
-                Err(StopScan) => return Ok(()),
+        while let Some(Reverse((_, n))) = heap.pop() {
+            let (position, group) = runs[n].group()?;
+            order.push(position);
+            if emit_group(group, &mut last, sink)?.is_err() {
+                return Ok(());
             }
             if let Some(key) = runs[n].first_key()? {
-                first.push(Reverse((key.to_vec(), n)));
+                heap.push(Reverse((key.to_vec(), n)));
             }
         }
         match order.finish() == self.order {
@@ -267,22 +267,22 @@ impl Sorted {
     }
 }
 
-/// Hands over the rows of a group, whose keys must come after the `last` one.
-fn hand_over(
+/// Passes the rows of a group to `sink`. Their keys must come after the key `last`.
+fn emit_group(
     mut rows: &[u8],
     last: &mut Option<Vec<u8>>,
     sink: RowSink<'_>,
 ) -> Result<Result<(), StopScan>, Unsortable> {
     let mut before = last.as_deref();
     while !rows.is_empty() {
-        let (key, rest) = part(rows).ok_or_else(damaged)?;
-        let (value, rest) = part(rest).ok_or_else(damaged)?;
+        let (key, rest) = split_field(rows).ok_or_else(damaged)?;
+        let (value, rest) = split_field(rest).ok_or_else(damaged)?;
         if before.is_some_and(|before| before >= key) {
             return Err(Unsortable::OutOfOrder);
         }
         let text = |bytes| std::str::from_utf8(bytes).map_err(io::Error::other);
-        if let Err(enough) = sink(text(key)?, text(value)?) {
-            return Ok(Err(enough));
+        if let Err(stop) = sink(text(key)?, text(value)?) {
+            return Ok(Err(stop));
         }
         (before, rows) = (Some(key), rest);
     }
@@ -293,7 +293,7 @@ fn hand_over(
 
 fn damaged() -> io::Error {
     io::Error::other(
-        "what was written to sort its rows does not come back the same; check memory and disk",
+        "the temporary file for sorting returned different bytes than were written; check memory and disk",
     )
 }
 
@@ -304,7 +304,7 @@ struct Run<'a> {
     at: u64,
     end: u64,
     /// Bytes read at once, unless a group is longer.
-    room: usize,
+    read_bytes: usize,
     bytes: Vec<u8>,
     /// How many of `bytes` are used up.
     used: usize,
@@ -318,47 +318,47 @@ impl Run<'_> {
             return Ok(None);
         }
         // Read only the key, not the whole group: hundreds of runs may each have a huge group next.
-        self.need(HEAD + LENGTH)?;
-        let length = self.bytes[self.used + HEAD..].first_chunk::<LENGTH>();
+        self.fill_buffer(HEADER_BYTES + LENGTH_BYTES)?;
+        let length = self.bytes[self.used + HEADER_BYTES..].first_chunk::<LENGTH_BYTES>();
         let length = length.map(|length| u32::from_le_bytes(*length));
         let length = length.and_then(|length| usize::try_from(length).ok());
-        self.need(HEAD + LENGTH + length.ok_or_else(damaged)?)?;
-        let (key, _) = part(&self.bytes[self.used + HEAD..]).ok_or_else(damaged)?;
+        self.fill_buffer(HEADER_BYTES + LENGTH_BYTES + length.ok_or_else(damaged)?)?;
+        let (key, _) = split_field(&self.bytes[self.used + HEADER_BYTES..]).ok_or_else(damaged)?;
         Ok(Some(key))
     }
 
-    /// Takes the next group: its place and its rows.
+    /// Takes the next group: its position and its rows.
     fn group(&mut self) -> io::Result<(u64, &[u8])> {
         let length = self.rows()?.len();
         let start = self.used;
-        self.used += HEAD + length;
-        let (head, proven) = self.bytes[start..self.used].split_at(PLACE);
-        let (place, rows) = proven.split_first_chunk::<8>().ok_or_else(damaged)?;
-        match head[8..] == xxh3_64(proven).to_le_bytes() {
-            true => Ok((u64::from_le_bytes(*place), rows)),
+        self.used += HEADER_BYTES + length;
+        let (head, covered) = self.bytes[start..self.used].split_at(POSITION_OFFSET);
+        let (position, rows) = covered.split_first_chunk::<8>().ok_or_else(damaged)?;
+        match head[8..] == xxh3_64(covered).to_le_bytes() {
+            true => Ok((u64::from_le_bytes(*position), rows)),
             false => Err(damaged()),
         }
     }
 
     /// The rows of the next group.
     fn rows(&mut self) -> io::Result<&[u8]> {
-        self.need(HEAD)?;
+        self.fill_buffer(HEADER_BYTES)?;
         let length = self.bytes[self.used..].first_chunk::<8>();
         let length = length.map(|length| u64::from_le_bytes(*length));
         let length = length.and_then(|length| usize::try_from(length).ok());
-        let end = length.and_then(|length| length.checked_add(HEAD));
+        let end = length.and_then(|length| length.checked_add(HEADER_BYTES));
         let end = end.ok_or_else(damaged)?;
-        self.need(end)?;
-        Ok(&self.bytes[self.used + HEAD..self.used + end])
+        self.fill_buffer(end)?;
+        Ok(&self.bytes[self.used + HEADER_BYTES..self.used + end])
     }
 
     /// Reads until the buffer has `wanted` unused bytes.
-    fn need(&mut self, wanted: usize) -> io::Result<()> {
+    fn fill_buffer(&mut self, wanted: usize) -> io::Result<()> {
         let have = self.bytes.len() - self.used;
         if have >= wanted {
             return Ok(());
         }
-        let more = (wanted.max(self.room) - have) as u64;
+        let more = (wanted.max(self.read_bytes) - have) as u64;
         let more = more.min(self.end - self.at);
         let length = usize::try_from(more).map_err(io::Error::other)?;
         if have + length < wanted {
@@ -366,12 +366,12 @@ impl Run<'_> {
         }
         self.bytes.drain(..self.used);
         self.used = 0;
-        self.bytes.shrink_to(self.room);
+        self.bytes.shrink_to(self.read_bytes);
         self.bytes.resize(have + length, 0);
         self.file.read_exact_at(&mut self.bytes[have..], self.at)?;
         durable::forget(self.file, self.at, more);
         self.at += more;
-        let next = (self.room as u64).min(self.end - self.at);
+        let next = (self.read_bytes as u64).min(self.end - self.at);
         durable::read_ahead(self.file, self.at, next);
         Ok(())
     }
@@ -395,7 +395,7 @@ mod tests {
             sorter.end_group(group).unwrap();
         }
         let mut order = OrderHash::default();
-        places.for_each(|place| order.push(place));
+        places.for_each(|position| order.push(position));
         sorter.finish(order.finish()).unwrap()
     }
 
@@ -429,7 +429,7 @@ mod tests {
             file: &sorted.file,
             at,
             end,
-            room: MIN_READ_BYTES,
+            read_bytes: MIN_READ_BYTES,
             bytes: Vec::new(),
             used: 0,
         };
@@ -461,10 +461,10 @@ mod tests {
 
     #[test]
     fn groups_that_the_source_has_in_another_order_are_found() {
-        let exchanged = (0..500).map(|place| match place {
+        let exchanged = (0..500).map(|position| match position {
             100 => 101,
             101 => 100,
-            place => place,
+            position => position,
         });
         let sorted = sorted(exchanged);
         assert!(matches!(read(&sorted), Err(Unsortable::OutOfOrder)));
@@ -474,12 +474,12 @@ mod tests {
     fn a_run_holds_many_groups_and_a_read_may_end_anywhere_in_them() {
         let sorted = sorted(0..500);
         let (at, end) = sorted.runs[0];
-        for room in 1..2 * HEAD {
+        for read_bytes in 1..2 * HEADER_BYTES {
             let mut run = Run {
                 file: &sorted.file,
                 at,
                 end,
-                room,
+                read_bytes,
                 bytes: Vec::new(),
                 used: 0,
             };

@@ -24,7 +24,7 @@ pub struct Metadata {
     pub cluster: Option<String>,
     /// The cluster's feature level; 0 where none is recorded.
     pub feature_level: u32,
-    /// What a backup held when it was made. Not in `records`: a copy of a backup is no backup.
+    /// The summary that was saved in a backup. Not in `records`, so that a copy does not inherit it.
     pub backup: Option<Contents>,
 }
 
@@ -78,31 +78,31 @@ impl Metadata {
     #[must_use]
     pub fn cluster_id(&self) -> Option<&str> {
         let recorded = self.backup.as_ref();
-        let recorded = recorded.and_then(|held| held.cluster_id.as_deref());
+        let recorded = recorded.and_then(|saved| saved.cluster_id.as_deref());
         self.cluster.as_deref().or(recorded)
     }
 
-    /// Fails if a backup no longer holds what it held when it was made.
+    /// Fails if this is a backup and `found` differs from the summary that was saved in it.
     ///
     /// # Errors
     /// [`SourceError::SqliteDamaged`].
-    pub fn require_same(&self, path: &Path, found: &Contents) -> Result<(), SourceError> {
-        let Some(held) = &self.backup else {
+    pub fn require_intact_backup(&self, path: &Path, found: &Contents) -> Result<(), SourceError> {
+        let Some(saved) = &self.backup else {
             return Ok(());
         };
         let now = Contents {
-            made_at: held.made_at.clone(),
-            cluster_id: held.cluster_id.clone(),
+            made_at: saved.made_at.clone(),
+            cluster_id: saved.cluster_id.clone(),
             ..found.clone()
         };
-        if *held == now {
+        if *saved == now {
             return Ok(());
         }
         Err(SourceError::SqliteDamaged {
             path: path.to_owned(),
             complaint: format!(
-                "it does not hold what it held when it was made, at {}",
-                held.made_at
+                "its contents have changed since it was made, at {}",
+                saved.made_at
             ),
         })
     }
@@ -124,10 +124,12 @@ mod tests {
             }
             let text = serde_json::to_vec(&record).unwrap();
             let records = BTreeMap::from([("backup_contents".to_owned(), text)]);
-            let held = Metadata::new(records).unwrap();
-            assert!(held.backup.is_some());
-            assert_eq!(held.cluster_id(), id);
-            held.require_same(Path::new("backup.db"), &found).unwrap();
+            let saved = Metadata::new(records).unwrap();
+            assert!(saved.backup.is_some());
+            assert_eq!(saved.cluster_id(), id);
+            saved
+                .require_intact_backup(Path::new("backup.db"), &found)
+                .unwrap();
         }
     }
 }

@@ -25,8 +25,8 @@ pub use self::error::{SourceError, Unsortable};
 use self::file_order::Sorting;
 pub use self::identity::{Identity, identify};
 use self::identity::{identity_of, open_file};
-pub use self::lock::hold;
-use self::lock::hold_sqlite;
+pub use self::lock::lock_shared;
+use self::lock::lock_sqlite;
 pub use self::metadata::Metadata;
 use self::redb::{EngineError, FormatV2, FormatV3, Redb};
 use self::sqlite::SqliteReader;
@@ -80,16 +80,13 @@ impl LockedSource {
     /// # Errors
     /// When it is missing, forbidden, in use, or no database by its header.
     pub fn lock(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
-        let read = |source| SourceError::Read {
-            path: path.to_owned(),
-            source,
-        };
+        let read = SourceError::read(path);
         let file = open_file(path)?;
-        hold(path, &file)?;
+        lock_shared(path, &file)?;
         // Identify it only under the lock: another process may have written to it until then.
         let mut identity = identity_of(path, &file)?;
         if identity.kind == Kind::Sqlite {
-            hold_sqlite(path, &file)?;
+            lock_sqlite(path, &file)?;
             identity = identity_of(path, &file)?;
         }
         let overlay = match identity.kind {
@@ -244,9 +241,9 @@ impl Source {
     ///
     /// # Errors
     /// When anything is damaged, or the file is something else.
-    pub fn check_integrity(&mut self, holds: FileRole) -> Result<(), SourceError> {
+    pub fn check_integrity(&mut self, role: FileRole) -> Result<(), SourceError> {
         // A Raft log was written in key order: the kernel's own read-ahead works better for it.
-        if let (Some(overlay), FileRole::StateMachine) = (&self.overlay, holds) {
+        if let (Some(overlay), FileRole::StateMachine) = (&self.overlay, role) {
             overlay.read_children_ahead(!overlay.fits_into_memory());
         }
         // Either way every checksum is verified. SQLite has none, and its own check comes first.
@@ -280,7 +277,7 @@ impl Source {
             Err(error) => return Err(self.damaged(error)),
         }
         self.require_newest_commit()?;
-        self.require(holds)
+        self.require_role(role)
     }
 
     /// Fails when redb went back to an earlier commit than the header names.
@@ -288,20 +285,14 @@ impl Source {
         let Some(overlay) = &self.overlay else {
             return Ok(());
         };
-        let header = |source| SourceError::Header {
-            path: self.path.clone(),
-            source,
-        };
+        let header = SourceError::header(&self.path);
         let wanted = Header::read(&self.file)
             .and_then(|h| h.commit())
             .map_err(header)?;
         let mut bytes = [0; HEADER_BYTES];
         overlay
             .read_at(0, &mut bytes)
-            .map_err(|source| SourceError::Read {
-                path: self.path.clone(),
-                source,
-            })?;
+            .map_err(SourceError::read(&self.path))?;
         let opened = Header::parse(bytes, overlay.length())
             .and_then(|h| h.commit())
             .map_err(header)?;

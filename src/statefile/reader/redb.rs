@@ -36,10 +36,10 @@ pub enum EngineError {
     #[error("its keys are out of order")]
     OutOfOrder,
     /// A panic inside redb, which damaged files can cause.
-    #[error("redb gave up on it: {0}")]
+    #[error("redb failed internally: {0}")]
     Panic(String),
     /// The sink ended the scan.
-    #[error("the rows were no longer wanted")]
+    #[error("the scan was stopped")]
     Stopped,
 }
 
@@ -107,11 +107,11 @@ macro_rules! engine {
                 result
             }
 
-            /// Hands every row of `table` to `take`, in key order, until that fails.
-            fn each_row<K: $redb::Key + 'static, V: $redb::Value + 'static>(
+            /// Hands every row of `table` to `visit`, in key order, until that fails.
+            fn for_each_row<K: $redb::Key + 'static, V: $redb::Value + 'static>(
                 &self,
                 table: &str,
-                mut take: impl FnMut(K::SelfType<'_>, V::SelfType<'_>) -> Result<(), EngineError>,
+                mut visit: impl FnMut(K::SelfType<'_>, V::SelfType<'_>) -> Result<(), EngineError>,
             ) -> Result<(), EngineError> {
                 #[allow(unused_imports)]
                 use $redb::{$($traits,)* ReadableTable as _};
@@ -121,7 +121,7 @@ macro_rules! engine {
                     let table = read.open_table(definition).map_err(redb_error)?;
                     for row in table.iter().map_err(redb_error)? {
                         let (key, value) = row.map_err(redb_error)?;
-                        take(key.value(), value.value())?;
+                        visit(key.value(), value.value())?;
                     }
                     Ok(())
                 })
@@ -158,7 +158,7 @@ macro_rules! engine {
 
             fn read_meta(&self, table: &str) -> Result<BTreeMap<String, Vec<u8>>, EngineError> {
                 let (mut rows, mut size) = (BTreeMap::new(), MetadataSize::default());
-                self.each_row::<&str, &[u8]>(table, |key, value| {
+                self.for_each_row::<&str, &[u8]>(table, |key, value| {
                     size.add(key.len() + value.len())?;
                     rows.insert(key.to_owned(), value.to_vec());
                     Ok(())
@@ -173,27 +173,27 @@ macro_rules! engine {
                     let read = db.begin_read().map_err(redb_error)?;
                     let definition = $redb::TableDefinition::<&str, &str>::new(table);
                     let table = read.open_table(definition).map_err(redb_error)?;
-                    let mut before = None;
+                    let mut previous = None;
                     for row in table.iter().map_err(redb_error)? {
                         let (key, value) = row.map_err(redb_error)?;
-                        if before.is_some_and(|before: $redb::AccessGuard<'_, &str>| before.value() >= key.value()) {
+                        if previous.is_some_and(|previous: $redb::AccessGuard<'_, &str>| previous.value() >= key.value()) {
                             return Err(EngineError::OutOfOrder);
                         }
                         sink(key.value(), value.value()).map_err(|_| EngineError::Stopped)?;
-                        before = Some(key);
+                        previous = Some(key);
                     }
                     Ok(())
                 })
             }
 
             fn scan_entries(&self, table: &str, sink: EntrySink<'_>) -> Result<(), EngineError> {
-                self.each_row::<u64, &[u8]>(table, |index, entry| {
+                self.for_each_row::<u64, &[u8]>(table, |index, entry| {
                     sink(index, entry).map_err(|_| EngineError::Stopped)
                 })
             }
 
             fn scan_idempotency(&self, table: &str, sink: IdempotentSink<'_>) -> Result<(), EngineError> {
-                self.each_row::<u64, (&str, &[u8])>(table, |index, (key, record)| {
+                self.for_each_row::<u64, (&str, &[u8])>(table, |index, (key, record)| {
                     sink(index, key, record).map_err(|_| EngineError::Stopped)
                 })
             }

@@ -5,7 +5,7 @@
 //! index in memory (exclusive locking mode through the VFS that does not lock) and is configured
 //! not to checkpoint on close. If there is no log, `immutable=1` keeps SQLite from creating one.
 //!
-//! SQLite takes no lock either way; [`hold_sqlite`](super::lock::hold_sqlite) takes the one that its
+//! SQLite takes no lock either way; [`lock_sqlite`](super::lock::lock_sqlite) takes the one that its
 //! readers take. A rollback journal that a killed program left cannot be replayed without writing to
 //! the database, so such a source is refused ([`hot_journal`]).
 
@@ -46,7 +46,7 @@ pub enum SqliteError {
     },
     /// A row that no release wrote. Its key is not named, since logs must not hold keys.
     #[error(
-        "{} is damaged: the {column} in row {row} of state_machine_kv is {found}, not text; look at it \
+        "{} is damaged: the {column} in row {row} of state_machine_kv is {found}, not text; inspect the row \
          ({} {}) and correct or delete it, or restore the file from a backup",
         path.display(),
         shell::sqlite3(path),
@@ -93,15 +93,12 @@ pub(crate) struct SqliteReader {
 impl SqliteReader {
     /// Opens `path`, which must be a state machine.
     pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
-        let sqlite = |source| OpenError::Sqlite {
-            path: path.to_owned(),
-            source,
-        };
+        let sqlite = OpenError::sqlite(path);
         let opened = (|| {
-            let connection = if durable::exists(&log_of(path)) {
+            let connection = if durable::exists(&wal_path(path)) {
                 Connection::open_with_flags_and_vfs(resolved(path), READ_ONLY, c"unix-none")
             } else {
-                without_log(path)
+                open_without_wal(path)
             }?;
             sqlite::harden(&connection)?;
             connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
@@ -113,13 +110,13 @@ impl SqliteReader {
             Ok(connection)
         })();
         let connection = opened.map_err(sqlite)?;
-        require_own_log(&connection, path)?;
+        require_matching_wal(&connection, path)?;
         schema::check(&connection, path)?;
-        Ok(Self::within(connection, path))
+        Ok(Self::from_transaction(connection, path))
     }
 
     /// Reads through a `connection` to `path` that has begun a transaction.
-    pub(crate) fn within(connection: Connection, path: &Path) -> Self {
+    pub(crate) fn from_transaction(connection: Connection, path: &Path) -> Self {
         Self {
             path: path.to_owned(),
             connection,
@@ -189,7 +186,7 @@ impl SqliteReader {
     }
 
     fn select(&self, select: &str, sink: TableSink<'_>) -> Result<(), SqliteError> {
-        let mut wrong = None;
+        let mut invalid_row = None;
         let scanned = (|| {
             let mut select = self.connection.prepare(select)?;
             let mut rows = select.query([])?;
@@ -198,11 +195,11 @@ impl SqliteReader {
                 let (key, value) = match (key, value) {
                     (Ok(key), Ok(value)) => (key, value),
                     (Err(found), _) => {
-                        wrong = Some((row.get(2)?, "key", found));
+                        invalid_row = Some((row.get(2)?, "key", found));
                         break;
                     }
                     (_, Err(found)) => {
-                        wrong = Some((row.get(2)?, "value", found));
+                        invalid_row = Some((row.get(2)?, "value", found));
                         break;
                     }
                 };
@@ -213,7 +210,7 @@ impl SqliteReader {
             Ok(())
         })();
         self.context(scanned)?;
-        wrong.map_or(Ok(()), |(row, column, found)| {
+        invalid_row.map_or(Ok(()), |(row, column, found)| {
             Err(SqliteError::Row {
                 path: self.path.clone(),
                 row,
@@ -246,29 +243,26 @@ impl SqliteReader {
 }
 
 /// Fails if the write-ahead log beside the database belongs to another state of the database.
-fn require_own_log(connection: &Connection, path: &Path) -> Result<(), OpenError> {
+fn require_matching_wal(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     let [log, index, _] = names::sqlite_companions(&resolved(path));
-    let at_beginning = match durable::open(&log) {
+    let at_wal_start = match durable::open(&log) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened.and_then(|log| commit_count::at_beginning(&log)),
+        opened => opened.and_then(|log| commit_count::at_wal_start(&log)),
     };
-    let at_beginning = at_beginning.map_err(|source| OpenError::File {
+    let at_wal_start = at_wal_start.map_err(|source| OpenError::File {
         path: log.clone(),
         source,
     })?;
-    let alone = without_log(path).map_err(|source| OpenError::Sqlite {
-        path: path.to_owned(),
-        source,
-    })?;
+    let without_wal = open_without_wal(path).map_err(OpenError::sqlite(path))?;
     let counts = (
-        commit_count::seen_by(&alone),
+        commit_count::seen_by(&without_wal),
         commit_count::seen_by(connection),
     );
     // Without its log, a database may look truncated. Damage that remains with the log is found later.
     if let (Ok(in_database), Ok(with_log)) = counts
-        && !commit_count::belong_together(at_beginning, in_database, with_log)
+        && !commit_count::belong_together(at_wal_start, in_database, with_log)
     {
-        return Err(OpenError::OtherLog {
+        return Err(OpenError::MismatchedWal {
             path: path.to_owned(),
             log,
             index,
@@ -278,9 +272,9 @@ fn require_own_log(connection: &Connection, path: &Path) -> Result<(), OpenError
 }
 
 /// Opens the database as if it had no write-ahead log.
-fn without_log(path: &Path) -> rusqlite::Result<Connection> {
+fn open_without_wal(path: &Path) -> rusqlite::Result<Connection> {
     let flags = READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
-    let connection = Connection::open_with_flags(immutable(path), flags)?;
+    let connection = Connection::open_with_flags(immutable_uri(path), flags)?;
     sqlite::harden(&connection)?;
     Ok(connection)
 }
@@ -289,7 +283,7 @@ fn without_log(path: &Path) -> rusqlite::Result<Connection> {
 /// its log distinguish one state from another.
 pub(crate) fn fingerprint(path: &Path, metadata: &std::fs::Metadata) -> String {
     use std::os::unix::fs::MetadataExt as _;
-    let log = durable::metadata(&log_of(path)).ok();
+    let log = durable::metadata(&wal_path(path)).ok();
     // A program that only reads may create an empty log.
     let log = log.filter(|log| log.len() > 0);
     let mut identity = Vec::new();
@@ -302,7 +296,7 @@ pub(crate) fn fingerprint(path: &Path, metadata: &std::fs::Metadata) -> String {
 }
 
 /// Where the write-ahead log of `path` is, if there is one.
-pub(crate) fn log_of(path: &Path) -> PathBuf {
+pub(crate) fn wal_path(path: &Path) -> PathBuf {
     let [log, ..] = names::sqlite_companions(&resolved(path));
     log
 }
@@ -344,7 +338,7 @@ fn text(column: ValueRef<'_>) -> Result<&str, &'static str> {
 }
 
 /// `path` as a URI (<https://sqlite.org/uri.html>) that declares the file immutable.
-fn immutable(path: &Path) -> String {
+fn immutable_uri(path: &Path) -> String {
     use std::os::unix::ffi::OsStrExt as _;
     let mut uri = "file:".to_owned();
     for &byte in resolved(path).as_os_str().as_bytes() {

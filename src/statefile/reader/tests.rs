@@ -123,7 +123,7 @@ fn write_sqlite(path: &Path, rows: &[(String, String)], removed: usize) {
         write.commit().unwrap();
     }
     std::fs::copy(&running, path).unwrap();
-    let [from, to] = [&running, path].map(sqlite::log_of);
+    let [from, to] = [&running, path].map(sqlite::wal_path);
     std::fs::copy(from, to).unwrap();
 }
 
@@ -201,7 +201,7 @@ fn the_check_finds_in_an_index_what_sqlites_complete_check_finds() {
 
 fn passes_in_sequence(path: &Path) -> bool {
     let reader = SqliteReader::open(path).unwrap();
-    matches!(reader.check_in_sequence(&|| false), Ok(None))
+    matches!(reader.check_sequentially(&|| false), Ok(None))
 }
 
 /// The length of an entry's header is written with two bytes. A scan reads that, and a search does not.
@@ -296,7 +296,7 @@ fn leaves(path: &Path, each: &mut dyn FnMut(u64, u64)) -> bool {
     let found =
         redb_tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read, &|_, _| {});
     let found = found.unwrap();
-    found.each_place(each);
+    found.for_each_leaf(each);
     found.read(&mut read, &mut |_| Ok(())).unwrap()
 }
 

@@ -21,10 +21,7 @@ pub(super) fn walk(
     scope: Scope,
 ) -> Result<(), SourceError> {
     let damaged = |source: TreeError| match source {
-        TreeError::Read(source) => SourceError::Read {
-            path: path.to_owned(),
-            source,
-        },
+        TreeError::Read(source) => SourceError::read(path)(source),
         TreeError::Foreign => SourceError::WrongContent {
             path: path.to_owned(),
             wanted: "database",
@@ -35,10 +32,7 @@ pub(super) fn walk(
             source: EngineError::Tree(source),
         },
     };
-    let header_error = |source| SourceError::Header {
-        path: path.to_owned(),
-        source,
-    };
+    let header_error = SourceError::header(path);
     let header = Header::read(file).map_err(header_error)?;
     let commit = header.commit().map_err(header_error)?;
     let mut read = |at, page: &mut [u8]| overlay.read_page(at, page);

@@ -30,34 +30,34 @@ impl FileRole {
     }
 
     /// Whether a table may have rows: it is carried over, or derived from a table that is.
-    fn may_have(self, table: &str) -> bool {
-        let made = match self {
+    fn may_have_rows(self, table: &str) -> bool {
+        let optional = match self {
             Self::StateMachine => [tables::IDEMPOTENCY, tables::IDEMPOTENCY_KEYS].as_slice(),
             Self::RaftLog => &[],
         };
-        self.tables().contains(&table) || table == tables::SNAPSHOTS || made.contains(&table)
+        self.tables().contains(&table) || table == tables::SNAPSHOTS || optional.contains(&table)
     }
 }
 
 impl Source {
     /// Fails unless the file has the expected role. A table that is not carried over must be empty
     /// or derived, or data would be lost.
-    pub(super) fn require(&self, holds: FileRole) -> Result<(), SourceError> {
+    pub(super) fn require_role(&self, role: FileRole) -> Result<(), SourceError> {
         let Engine::Redb(engine) = &self.engine else {
             return Ok(());
         };
         let found = engine.tables().map_err(|error| self.damaged(error))?;
-        let not = |why| {
+        let wrong_content = |why| {
             Err(SourceError::WrongContent {
                 path: self.path.clone(),
-                wanted: holds.name(),
+                wanted: role.name(),
                 why,
             })
         };
-        for needed in holds.tables() {
+        for needed in role.tables() {
             if !found.iter().any(|table| table.name == needed) {
                 let names: Vec<_> = found.iter().map(|table| table.name.as_str()).collect();
-                return not(format!(
+                return wrong_content(format!(
                     "it has no table {needed} (it has: {})",
                     names.join(", ")
                 ));
@@ -65,9 +65,9 @@ impl Source {
         }
         match found
             .iter()
-            .find(|t| t.rows > 0 && !holds.may_have(&t.name))
+            .find(|t| t.rows > 0 && !role.may_have_rows(&t.name))
         {
-            Some(table) => not(format!(
+            Some(table) => wrong_content(format!(
                 "its table {} has {} rows that a migration would leave behind",
                 table.name, table.rows
             )),

@@ -31,7 +31,7 @@ fn to_newest_error(error: redb2::Error) -> redb::Error {
 }
 
 /// The metadata records that a legacy node knows.
-fn known(metadata: &Metadata) -> Records {
+fn legacy_records(metadata: &Metadata) -> Records {
     let mut records = metadata.records.clone();
     records.retain(|name, _| [record::LAST_APPLIED, record::LAST_MEMBERSHIP].contains(&&**name));
     records
@@ -46,7 +46,7 @@ pub(crate) fn build(
     metadata: &Metadata,
     stop: &AtomicBool,
 ) -> Result<(), TargetError> {
-    let database = fill(path, file, &mut feed, &known(metadata), stop)?;
+    let database = fill(path, file, &mut feed, &legacy_records(metadata), stop)?;
     // Drain the feed: the reader ends only when everything was consumed.
     while feed.next_idempotent().is_some() {}
     finish(path, &database)
@@ -59,7 +59,7 @@ pub(crate) fn verify(
     expected: Expected<'_>,
     control: &CopyControl<'_>,
 ) -> Result<(), TargetError> {
-    let database = checked(path, file)?;
+    let database = open_checked(path, file)?;
     let wanted = expected.read.rows_digest;
     let found = read_back(path, &database, wanted.rows, control)?;
     expected.compare_count(found.rows, control)?;
@@ -68,10 +68,10 @@ pub(crate) fn verify(
         sampled: None,
         of: found.rows,
     });
-    let records = on("read the metadata of", path, || {
-        all(&database.begin_read()?, META)
+    let records = with_context("read the metadata of", path, || {
+        read_records(&database.begin_read()?, META)
     })?;
-    compare_records(&known(expected.metadata), &records)?;
+    compare_records(&legacy_records(expected.metadata), &records)?;
     control.observer.verified(VerifiedPart::Metadata);
     control.observer.verified(VerifiedPart::Digest(wanted));
     Ok(())
@@ -80,17 +80,17 @@ pub(crate) fn verify(
 /// Makes a Raft log in the empty `file` that has the metadata `records` and no
 /// entry, and reads it back.
 pub(crate) fn build_log(path: &Path, file: &File, records: &Records) -> Result<(), TargetError> {
-    on("create", path, || {
+    with_context("create", path, || {
         let database = open(file)?;
         let write = database.begin_write()?;
         write.open_table(RAFT_LOG)?;
         write.open_table(SNAPSHOTS)?;
-        put_all(&write, RAFT_META, records)?;
+        write_records(&write, RAFT_META, records)?;
         Ok(write.commit()?)
     })?;
-    let database = checked(path, file)?;
-    let found = on("read back", path, || {
-        all(&database.begin_read()?, RAFT_META)
+    let database = open_checked(path, file)?;
+    let found = with_context("read back", path, || {
+        read_records(&database.begin_read()?, RAFT_META)
     })?;
     compare_records(records, &found)
 }

@@ -5,7 +5,10 @@ use std::path::{Path, PathBuf};
 
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _};
 
-use super::redb::{RAFT_LOG, RAFT_META, all, begin, checked, finish, on, open, put_all};
+use super::redb::{
+    RAFT_LOG, RAFT_META, begin, finish, open, open_checked, read_records, with_context,
+    write_records,
+};
 use super::redb_file::TRANSACTION_BYTES;
 use super::{Records, TargetError};
 use crate::format::digest::{Digest, Digester};
@@ -13,7 +16,7 @@ use crate::format::digest::{Digest, Digester};
 /// The contents of a log that are compared to verify a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogContents {
-    /// Number and digest of the entries; see [`add`].
+    /// Number and digest of the entries; see [`add_to_digest`].
     pub(crate) entries: Digest,
     /// The metadata.
     pub(crate) records: Records,
@@ -21,7 +24,7 @@ pub(crate) struct LogContents {
 
 /// Adds an entry to the digest of a log: its key is the index, big-endian, so
 /// that byte order is the order of the entries.
-pub(crate) fn add(digester: &mut Digester, index: u64, entry: &[u8]) {
+pub(crate) fn add_to_digest(digester: &mut Digester, index: u64, entry: &[u8]) {
     digester.row(&index.to_be_bytes(), entry);
 }
 
@@ -30,7 +33,7 @@ pub(crate) struct LogWriter {
     path: PathBuf,
     database: Database,
     /// Entries that are not in the file yet; [`TRANSACTION_BYTES`] and one entry at most.
-    waiting: Vec<(u64, Vec<u8>)>,
+    buffered: Vec<(u64, Vec<u8>)>,
     bytes: u64,
 }
 
@@ -38,18 +41,18 @@ impl LogWriter {
     /// Makes the tables in the empty `file`, which `path` names for messages,
     /// and writes the metadata.
     pub(crate) fn create(path: &Path, file: &File, records: &Records) -> Result<Self, TargetError> {
-        let database = on("create", path, || {
+        let database = with_context("create", path, || {
             let database = open(file)?;
             let write = begin(&database)?;
             write.open_table(RAFT_LOG)?;
-            put_all(&write, RAFT_META, records)?;
+            write_records(&write, RAFT_META, records)?;
             write.commit()?;
             Ok(database)
         })?;
         Ok(Self {
             path: path.to_owned(),
             database,
-            waiting: Vec::new(),
+            buffered: Vec::new(),
             bytes: 0,
         })
     }
@@ -57,60 +60,64 @@ impl LogWriter {
     /// Appends an entry.
     pub(crate) fn push(&mut self, index: u64, entry: &[u8]) -> Result<(), TargetError> {
         self.bytes += entry.len() as u64;
-        self.waiting.push((index, entry.to_vec()));
+        self.buffered.push((index, entry.to_vec()));
         if self.bytes >= TRANSACTION_BYTES {
-            self.write_waiting()?;
+            self.flush()?;
         }
         Ok(())
     }
 
-    fn write_waiting(&mut self) -> Result<(), TargetError> {
-        on("write entries to", &self.path, || {
+    fn flush(&mut self) -> Result<(), TargetError> {
+        with_context("write entries to", &self.path, || {
             let write = begin(&self.database)?;
             let mut table = write.open_table(RAFT_LOG)?;
-            for (index, entry) in &self.waiting {
+            for (index, entry) in &self.buffered {
                 table.insert(index, entry.as_slice())?;
             }
             drop(table);
             Ok(write.commit()?)
         })?;
-        self.waiting.clear();
+        self.buffered.clear();
         self.bytes = 0;
         Ok(())
     }
 
     /// Writes what is left and closes the file, whose content is then durable.
     pub(crate) fn finish(mut self) -> Result<(), TargetError> {
-        self.write_waiting()?;
+        self.flush()?;
         finish(&self.path, &self.database)
     }
 }
 
-/// Verifies redb's own checksums, every entry and the metadata. `tick` receives the number of
+/// Verifies redb's own checksums, every entry and the metadata. `on_progress` receives the number of
 /// entries read, and can abort the verification by returning an error.
 pub(crate) fn verify(
     path: &Path,
     file: &File,
     expected: &LogContents,
-    tick: &dyn Fn(u64) -> Result<(), TargetError>,
+    on_progress: &dyn Fn(u64) -> Result<(), TargetError>,
 ) -> Result<(), TargetError> {
     let damaged = |complaint| Err(TargetError::damaged(path, complaint));
-    let database = checked(path, file)?;
-    let read = on("open", path, || Ok(database.begin_read()?))?;
-    let entries = on("open", path, || Ok(read.open_table(RAFT_LOG)?))?;
+    let database = open_checked(path, file)?;
+    let read = with_context("open", path, || Ok(database.begin_read()?))?;
+    let entries = with_context("open", path, || Ok(read.open_table(RAFT_LOG)?))?;
     let mut digester = Digester::default();
-    let mut rows = on("read back", path, || Ok(entries.iter()?))?;
+    let mut rows = with_context("read back", path, || Ok(entries.iter()?))?;
     let mut done = 0;
-    while let Some((index, entry)) = on("read back", path, || Ok(rows.next().transpose()?))? {
-        add(&mut digester, index.value(), entry.value());
+    while let Some((index, entry)) =
+        with_context("read back", path, || Ok(rows.next().transpose()?))?
+    {
+        add_to_digest(&mut digester, index.value(), entry.value());
         done += 1;
-        tick(done)?;
+        on_progress(done)?;
     }
-    let count = on("count", path, || Ok(entries.len()?))?;
+    let count = with_context("count", path, || Ok(entries.len()?))?;
     if count != expected.entries.rows || digester.finish() != expected.entries {
         return damaged("its entries differ from those of the source");
     }
-    let records = on("read the metadata of", path, || all(&read, RAFT_META))?;
+    let records = with_context("read the metadata of", path, || {
+        read_records(&read, RAFT_META)
+    })?;
     if records != expected.records {
         return damaged("its metadata differs from that of the source");
     }
@@ -127,9 +134,9 @@ mod tests {
         let (path, file) = (Path::new("log"), tempfile::tempfile().unwrap());
         let mut writer = LogWriter::create(path, &file, &Records::new()).unwrap();
         let half = vec![0; usize::try_from(TRANSACTION_BYTES / 2).unwrap()];
-        for (index, waiting) in [(1, 1), (2, 0), (3, 1)] {
+        for (index, buffered) in [(1, 1), (2, 0), (3, 1)] {
             writer.push(index, &half).unwrap();
-            assert_eq!(writer.waiting.len(), waiting, "{index}");
+            assert_eq!(writer.buffered.len(), buffered, "{index}");
         }
     }
 }

@@ -33,7 +33,7 @@ pub(crate) fn build(
     stop: &AtomicBool,
 ) -> Result<(), TargetError> {
     let database = fill(path, file, &mut feed, &metadata.records, stop)?;
-    on("write idempotent writes to", path, || {
+    with_context("write idempotent writes to", path, || {
         write_idempotency(&database, &mut feed)
     })?;
     finish(path, &database)
@@ -41,7 +41,7 @@ pub(crate) fn build(
 
 /// Makes an empty state machine in the empty `file`.
 pub(crate) fn create_empty(path: &Path, file: &File) -> Result<(), TargetError> {
-    on("create", path, || {
+    with_context("create", path, || {
         let database = open(file)?;
         create_tables(&database, &Records::new())?;
         Ok(database.begin_write()?.commit()?)
@@ -79,35 +79,31 @@ pub(crate) fn verify(
     sample: Option<&[SampledRow]>,
     control: &CopyControl<'_>,
 ) -> Result<(), TargetError> {
-    let database = checked(path, file)?;
-    let rows = on("count", path, || {
+    let database = open_checked(path, file)?;
+    let rows = with_context("count", path, || {
         Ok(database.begin_read()?.open_table(KV)?.len()?)
     })?;
     expected.compare_count(rows, control)?;
     match sample {
         Some(sample) => {
             compare_sample(sample, |key| {
-                on("read", path, || {
+                with_context("read", path, || {
                     let table = database.begin_read()?.open_table(KV)?;
                     Ok(table.get(key)?.map(|value| value.value().to_owned()))
                 })
             })?;
-            let sampled = Some(sample.len() as u64);
-            control
-                .observer
-                .verified(VerifiedPart::Rows { sampled, of: rows });
         }
         None => {
             let of = expected.read.rows_digest.rows;
             expected.compare_rows(read_back(path, &database, of, control)?)?;
-            control.observer.verified(VerifiedPart::Rows {
-                sampled: None,
-                of: rows,
-            });
         }
     }
-    let found = on("read the metadata of", path, || {
-        all(&database.begin_read()?, META)
+    let sampled = sample.map(|sample| sample.len() as u64);
+    control
+        .observer
+        .verified(VerifiedPart::Rows { sampled, of: rows });
+    let found = with_context("read the metadata of", path, || {
+        read_records(&database.begin_read()?, META)
     })?;
     compare_records(&expected.metadata.records, &found)?;
     verify_idempotency(&database, path, expected)?;
@@ -126,7 +122,7 @@ fn verify_idempotency(
     path: &Path,
     expected: Expected<'_>,
 ) -> Result<(), TargetError> {
-    let (found, indexed) = on("read the idempotent writes of", path, || {
+    let (found, indexed) = with_context("read the idempotent writes of", path, || {
         let (read, mut digester) = (database.begin_read()?, Digester::default());
         let records = match read.open_table(IDEMPOTENCY) {
             Err(redb::TableError::TableDoesNotExist(_)) => return Ok((digester.finish(), true)),

@@ -25,7 +25,7 @@ macro_rules! functions {
             $redb::TableDefinition::new($crate::format::tables::RAFT_META);
 
         /// Runs `work`, and adds `operation` and `path` to its redb error.
-        pub(super) fn on<T>(
+        pub(super) fn with_context<T>(
             operation: &'static str,
             path: &Path,
             work: impl FnOnce() -> Result<T, $redb::Error>,
@@ -57,10 +57,10 @@ macro_rules! functions {
 
         /// Makes all commits so far durable.
         pub(super) fn finish(path: &Path, database: &$redb::Database) -> Result<(), TargetError> {
-            on("finish", path, || Ok(database.begin_write()?.commit()?))
+            with_context("finish", path, || Ok(database.begin_write()?.commit()?))
         }
 
-        pub(super) fn put_all(
+        pub(super) fn write_records(
             write: &$redb::WriteTransaction,
             table: $redb::TableDefinition<'_, &str, &[u8]>,
             records: &Records,
@@ -79,7 +79,7 @@ macro_rules! functions {
             write.open_table(SNAPSHOTS)?;
             write.open_table(RAFT_LOG)?;
             write.open_table(RAFT_META)?;
-            put_all(&write, META, meta)?;
+            write_records(&write, META, meta)?;
             Ok(write.commit()?)
         }
 
@@ -92,9 +92,9 @@ macro_rules! functions {
             meta: &Records,
             stop: &AtomicBool,
         ) -> Result<$redb::Database, TargetError> {
-            let database = on("create", path, || open(file))?;
-            on("create the tables of", path, || create_tables(&database, meta))?;
-            while on("write rows to", path, || write_some(&database, feed))? {
+            let database = with_context("create", path, || open(file))?;
+            with_context("create the tables of", path, || create_tables(&database, meta))?;
+            while with_context("write rows to", path, || write_transaction(&database, feed))? {
                 if stop.load(std::sync::atomic::Ordering::Relaxed) {
                     return Err(TargetError::Stopped);
                 }
@@ -103,7 +103,7 @@ macro_rules! functions {
         }
 
         /// Writes one transaction's worth of rows; false when the feed is exhausted.
-        fn write_some(database: &$redb::Database, feed: &mut Feed) -> Result<bool, $redb::Error> {
+        fn write_transaction(database: &$redb::Database, feed: &mut Feed) -> Result<bool, $redb::Error> {
             let write = begin(database)?;
             let mut table = write.open_table(KV)?;
             let mut bytes = 0;
@@ -127,16 +127,16 @@ macro_rules! functions {
         }
 
         /// Opens a finished file, whose checksums redb verifies.
-        pub(super) fn checked(path: &Path, file: &File) -> Result<$redb::Database, TargetError> {
-            let mut database = on("open", path, || open(file))?;
-            if !on("check", path, || Ok(database.check_integrity()?))? {
+        pub(super) fn open_checked(path: &Path, file: &File) -> Result<$redb::Database, TargetError> {
+            let mut database = with_context("open", path, || open(file))?;
+            if !with_context("check", path, || Ok(database.check_integrity()?))? {
                 return Err(TargetError::damaged(path, "redb had to repair it"));
             }
             Ok(database)
         }
 
         /// All records of a table.
-        pub(super) fn all(
+        pub(super) fn read_records(
             read: &$redb::ReadTransaction,
             table: $redb::TableDefinition<'_, &str, &[u8]>,
         ) -> Result<Records, $redb::Error> {
@@ -155,7 +155,7 @@ macro_rules! functions {
             of: u64,
             control: &CopyControl<'_>,
         ) -> Result<$crate::format::digest::Digest, TargetError> {
-            let found = on("read back", path, || {
+            let found = with_context("read back", path, || {
                 let read = database.begin_read()?;
                 let mut digester = $crate::format::digest::Digester::default();
                 let mut done = 0_u64;

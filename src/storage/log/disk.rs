@@ -14,9 +14,9 @@ pub trait Disk: Debug + Send + Sync {
     /// Returns the backend to read and write in place of `file`, which only this log has open.
     fn attach(&self, part: DiskFile, file: FileBackend) -> Box<dyn StorageBackend>;
 
-    /// Signals that an operation is queued. The disk must call `hand.write()` until that returns
-    /// false, at a moment of its choice, but not from within this call.
-    fn asked(&self, hand: Hand);
+    /// Signals that an operation is queued. The disk must call `writer.write()` until that
+    /// returns false, at a moment of its choice, but not from within this call.
+    fn on_queued(&self, writer: ManualWriter);
 
     /// The size of a WAL segment, in bytes. A flush covers one segment; a start after a kill
     /// flushes up to two. The default is small, so that short tests fill segments too.
@@ -48,7 +48,7 @@ impl Disk for FileSystem {
         Box::new(file)
     }
 
-    fn asked(&self, _: Hand) {}
+    fn on_queued(&self, _: ManualWriter) {}
 
     fn segment(&self) -> u64 {
         4 << 20
@@ -60,11 +60,11 @@ impl Disk for FileSystem {
     }
 }
 
-/// Writes to a log whenever its disk chooses to.
+/// The handle with which a simulated disk writes the queued operations, at a moment of its choice.
 #[derive(Clone)]
-pub struct Hand(pub(super) Weak<Handle>);
+pub struct ManualWriter(pub(super) Weak<Handle>);
 
-impl Hand {
+impl ManualWriter {
     /// Writes as many queued operations as fit into one transaction, and calls their `done`.
     /// Returns whether there was anything to do.
     #[must_use]

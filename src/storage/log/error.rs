@@ -14,10 +14,10 @@ use crate::storage::redb::in_place;
 /// What an operator can do about a damaged log. A single node continues from its state machine,
 /// which has all but the last writes; the memory engine has the writes up to its snapshot. A
 /// cluster would bar a node that rejoins under its id without its log, or with an older copy.
-const WAY_OUT: &str = "if this is the only node, move it and raft-log.journal away (mv, never rm), and \
-                       start again: the last writes may be missing, and with storage_backend = \
-                       \"memory\" all after memory-snapshot.db; in a cluster, remove this node, and add \
-                       one with another id and an empty data directory";
+const RECOVERY_ADVICE: &str = "if this is the only node, move it and raft-log.journal away \
+    (mv, never rm), and start again: the last writes may be missing, and with \
+    storage_backend = \"memory\" all writes after memory-snapshot.db; in a cluster, remove this node, \
+    and add one with another id and an empty data directory";
 
 /// Why the log cannot be opened, read or written. Cheap to clone: every waiting caller gets the
 /// same error.
@@ -28,7 +28,7 @@ pub enum LogError {
     Create(Arc<DurableError>),
     /// redb cannot open the file.
     #[error(
-        "cannot open the Raft log {}. What to do if it is damaged: {WAY_OUT}",
+        "cannot open the Raft log {}. What to do if it is damaged: {RECOVERY_ADVICE}",
         path.display()
     )]
     Open {
@@ -39,8 +39,8 @@ pub enum LogError {
     },
     /// The log is in a file format that redb no longer writes.
     #[error(
-        "the Raft log {} is in the older redb file format v{version}, which a start converts beside a \
-         kept backup; start aspen-node on its data directory",
+        "the Raft log {} is in the older redb file format v{version}; start aspen-node on its data \
+         directory: the node converts the log and keeps a backup",
         path.display()
     )]
     Old {
@@ -51,7 +51,7 @@ pub enum LogError {
     },
     /// redb opens the file, but there is no log in it, or none is left after a repair.
     #[error(
-        "{} is no Raft log: it has no table {table}; {WAY_OUT}",
+        "{} is no Raft log: it has no table {table}; {RECOVERY_ADVICE}",
         path.display()
     )]
     NoTable {
@@ -62,7 +62,7 @@ pub enum LogError {
     },
     /// The log's content is inconsistent.
     #[error(
-        "the Raft log {} is damaged: {what}; {WAY_OUT}",
+        "the Raft log {} is damaged: {what}; {RECOVERY_ADVICE}",
         path.display()
     )]
     Damaged {
@@ -72,7 +72,7 @@ pub enum LogError {
         what: String,
     },
     /// An entry cannot be decoded.
-    #[error("entry {index} of the Raft log {} is damaged; {WAY_OUT}", path.display())]
+    #[error("entry {index} of the Raft log {} is damaged; {RECOVERY_ADVICE}", path.display())]
     Entry {
         /// The log.
         path: PathBuf,
@@ -82,7 +82,7 @@ pub enum LogError {
         source: Arc<RecordError>,
     },
     /// A metadata record cannot be decoded or encoded.
-    #[error("a record of the Raft log {} is damaged; {WAY_OUT}", path.display())]
+    #[error("a record of the Raft log {} is damaged; {RECOVERY_ADVICE}", path.display())]
     Record {
         /// The log.
         path: PathBuf,
@@ -118,7 +118,7 @@ pub enum LogError {
         source: Arc<redb::Error>,
     },
     /// Entries that would leave a gap or replace others: a defect of the caller.
-    #[error("the Raft log {} goes on at index {expected}, not at {found}", path.display())]
+    #[error("the Raft log {} expects entry {expected} next, but got entry {found}", path.display())]
     Order {
         /// The log.
         path: PathBuf,

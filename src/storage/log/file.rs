@@ -46,11 +46,11 @@ pub(super) struct LogFile {
 
 /// Entries that were read.
 #[derive(Default)]
-pub(super) struct Run {
+pub(super) struct ReadEntries {
     pub(super) entries: Vec<Encoded>,
     pub(super) bytes: u64,
     /// Whether the read reached the byte limit.
-    pub(super) full: bool,
+    pub(super) reached_limit: bool,
 }
 
 /// The tables in a transaction that writes.
@@ -135,31 +135,31 @@ impl LogFile {
     }
 
     /// Reads the entries from `from` up to `to`, exclusive, or up to the first missing one. Returns
-    /// as many as fit into `most` bytes, and at least one if `forced`.
+    /// as many as fit into `max_bytes` bytes, and at least one if `at_least_one`.
     pub(super) fn read(
         &self,
         from: u64,
         to: u64,
-        most: u64,
-        forced: bool,
-    ) -> Result<Run, redb::Error> {
+        max_bytes: u64,
+        at_least_one: bool,
+    ) -> Result<ReadEntries, redb::Error> {
         self.with(|database| {
             let entries = database.begin_read()?.open_table(ENTRIES)?;
-            let mut run = Run::default();
+            let mut read = ReadEntries::default();
             for (entry, expected) in entries.range(from..to)?.zip(from..) {
                 let (index, bytes) = entry?;
                 if index.value() != expected {
                     break;
                 }
                 let bytes = bytes.value();
-                run.full = run.bytes + bytes.len() as u64 > most;
-                if run.full && !(forced && run.entries.is_empty()) {
+                read.reached_limit = read.bytes + bytes.len() as u64 > max_bytes;
+                if read.reached_limit && !(at_least_one && read.entries.is_empty()) {
                     break;
                 }
-                run.bytes += bytes.len() as u64;
-                run.entries.push(bytes.into());
+                read.bytes += bytes.len() as u64;
+                read.entries.push(bytes.into());
             }
-            Ok(run)
+            Ok(read)
         })
     }
 

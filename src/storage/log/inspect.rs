@@ -1,7 +1,7 @@
 //! Reads the content of an opened log file, and runs the checks that are cheap.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry as Place;
+use std::collections::btree_map::Entry as MapEntry;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -51,10 +51,10 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
     let failed = |error| cannot_open(path, error);
     let read = contained(|| {
         let read = database.begin_read()?;
-        let there: Vec<_> = read.list_tables()?.map(|t| t.name().to_owned()).collect();
+        let present: Vec<_> = read.list_tables()?.map(|t| t.name().to_owned()).collect();
         let missing = [tables::RAFT_LOG, tables::RAFT_META]
             .into_iter()
-            .find(|table| !there.iter().any(|name| name == table));
+            .find(|table| !present.iter().any(|name| name == table));
         Ok((read, missing))
     });
     let (read, missing) = read.map_err(failed)?;
@@ -82,13 +82,13 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
     let committed = position_of(COMMITTED)?;
 
     let sample = contained(|| sample(path, &read.open_table(ENTRIES)?)).map_err(failed)?;
-    let behind = last_purged.map_or(0, |purged| purged.index.saturating_add(1));
+    let after_purged = last_purged.map_or(0, |purged| purged.index.saturating_add(1));
     let mut found = LogSummary {
         bounds: Bounds {
             last_purged,
             last: last_purged,
         },
-        begin: behind,
+        begin: after_purged,
         bytes: sample.bytes,
         vote: vote.transpose()?,
         committed,
@@ -103,15 +103,15 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
     for id in sample.ids.into_values() {
         let id = id?;
         // The last entry ends the log, unless all entries are left over from a purge.
-        if id.index >= behind {
+        if id.index >= after_purged {
             found.bounds.last = Some(id);
         }
     }
     if let Some((first, last)) = ends {
         let what = match (last - first).saturating_add(1) {
             _ if last == u64::MAX => Some(format!("no log reaches entry {last}")),
-            _ if first > behind => Some(format!(
-                "it begins with entry {first} though it was purged only up to entry {behind}, exclusive"
+            _ if first > after_purged => Some(format!(
+                "it begins with entry {first} although only the entries before {after_purged} were purged"
             )),
             count if count != sample.count => Some(format!(
                 "it holds {} of the {count} entries from {first} to {last}",
@@ -150,17 +150,17 @@ fn sample(
         return Ok(sample);
     };
     let mut bytes = 0;
-    for index in places(first.value(), last.value()) {
+    for index in sample_indexes(first.value(), last.value()) {
         let taken = sample.ids.len() as u64;
         if taken >= MIN_SAMPLE && bytes >= SAMPLE_BYTES {
             break;
         }
-        let Place::Vacant(place) = sample.ids.entry(index) else {
+        let MapEntry::Vacant(slot) = sample.ids.entry(index) else {
             continue;
         };
         let entry = entries.get(index)?;
         bytes += ENTRY_OVERHEAD + entry.as_ref().map_or(0, |entry| entry.value().len() as u64);
-        place.insert(match &entry {
+        slot.insert(match &entry {
             Some(entry) => decode(path, index, entry.value()).map(|entry| entry.log_id),
             None => Err(missing(path, index)),
         });
@@ -170,7 +170,7 @@ fn sample(
 }
 
 /// The indexes to sample: both ends, then indexes between them. Every prefix is spread evenly.
-fn places(first: u64, last: u64) -> impl Iterator<Item = u64> {
+fn sample_indexes(first: u64, last: u64) -> impl Iterator<Item = u64> {
     let between = (1..SAMPLE).map(move |n| {
         // The bits of n in reverse order: 1/2, 1/4, 3/4, 1/8, 5/8, ...
         let part = n.reverse_bits() >> (u64::BITS - SAMPLE.ilog2());

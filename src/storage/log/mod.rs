@@ -53,7 +53,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use self::disk::FileSystem;
-pub use self::disk::{Disk, DiskFile, Hand};
+pub use self::disk::{Disk, DiskFile, ManualWriter};
 pub use self::error::LogError;
 use self::file::LogFile;
 use self::queue::{LogChange, State, WriteQueue};
@@ -91,15 +91,15 @@ pub struct Log(Arc<Handle>);
 
 struct Handle {
     shared: Arc<WriteQueue>,
-    writing: Writing,
+    mode: WriterMode,
 }
 
 /// How the writer is driven.
-enum Writing {
+enum WriterMode {
     /// A thread; `None` once closed.
     Thread(Mutex<Option<JoinHandle<Result<(), LogError>>>>),
-    /// The disk decides when, and writes through a `Hand`.
-    Hand(Arc<dyn Disk>, Box<Mutex<Writer>>),
+    /// The disk decides when, and writes through a `ManualWriter`.
+    Manual(Arc<dyn Disk>, Box<Mutex<Writer>>),
 }
 
 impl Log {
@@ -133,7 +133,7 @@ impl Log {
         })?;
         Ok(Self(Arc::new(Handle {
             shared,
-            writing: Writing::Thread(Mutex::new(Some(thread))),
+            mode: WriterMode::Thread(Mutex::new(Some(thread))),
         })))
     }
 
@@ -153,15 +153,15 @@ impl Log {
         let writer = Box::new(Mutex::new(writer));
         Ok(Self(Arc::new(Handle {
             shared,
-            writing: Writing::Hand(disk, writer),
+            mode: WriterMode::Manual(disk, writer),
         })))
     }
 
-    /// See [`WriteQueue::ask`].
-    fn ask(&self, done: Done, change: impl FnOnce(&mut State) -> Result<LogChange, LogError>) {
-        self.shared().ask(done, change);
-        if let Writing::Hand(disk, _) = &self.0.writing {
-            disk.asked(Hand(Arc::downgrade(&self.0)));
+    /// See [`WriteQueue::enqueue`].
+    fn enqueue(&self, done: Done, change: impl FnOnce(&mut State) -> Result<LogChange, LogError>) {
+        self.shared().enqueue(done, change);
+        if let WriterMode::Manual(disk, _) = &self.0.mode {
+            disk.on_queued(ManualWriter(Arc::downgrade(&self.0)));
         }
     }
 
@@ -185,8 +185,8 @@ impl Log {
 
     /// Saves the vote, and calls `done` when it is durable.
     pub fn save_vote(&self, vote: Vote, done: Done) {
-        let encoded = vote.encode().map_err(|source| self.record(source));
-        self.ask(done, |state| {
+        let encoded = vote.encode().map_err(|source| self.record_error(source));
+        self.enqueue(done, |state| {
             let value = encoded?;
             state.vote = Some(vote);
             let name = VOTE.to_owned();
@@ -205,14 +205,14 @@ impl Log {
     /// gets an `InvalidInput` error, and nothing is appended.
     pub fn append(&self, entries: Vec<Entry>, done: Done) {
         let encoded = self.encode(&entries);
-        self.ask(done, |state| {
+        self.enqueue(done, |state| {
             let encoded = encoded?;
             let Some(first) = entries.first().map(|entry| entry.log_id.index) else {
                 return Ok(LogChange::Nothing);
             };
             let expected = state.recent.next().unwrap_or(first);
-            let mut places = entries.iter().zip(expected..);
-            if let Some((entry, expected)) = places.find(|(e, at)| e.log_id.index != *at) {
+            let mut indexed = entries.iter().zip(expected..);
+            if let Some((entry, expected)) = indexed.find(|(e, at)| e.log_id.index != *at) {
                 let path = self.shared().file.path.clone();
                 let found = entry.log_id.index;
                 return Err(LogError::Order {
@@ -221,7 +221,7 @@ impl Log {
                     found,
                 });
             }
-            let operation = state.operation();
+            let operation = state.next_operation();
             for (entry, bytes) in entries.iter().zip(&encoded) {
                 state
                     .recent
@@ -238,12 +238,12 @@ impl Log {
         let encoded = entries.iter().map(|entry| entry.encode().map(Into::into));
         encoded
             .collect::<Result<_, _>>()
-            .map_err(|source| self.record(source))
+            .map_err(|source| self.record_error(source))
     }
 
     /// Removes the entries after `last`, which must be in the log; `None` removes all.
     pub fn truncate_after(&self, last: Option<LogId>, done: Done) {
-        self.ask(done, |state| {
+        self.enqueue(done, |state| {
             let from = state.recent.truncate(last);
             Ok(from.map_or(LogChange::Nothing, |from| LogChange::Truncate { from }))
         });
@@ -251,7 +251,7 @@ impl Log {
 
     /// Removes the entries up to `upto`, inclusive; they need not exist.
     pub fn purge(&self, upto: LogId, done: Done) {
-        self.ask(done, |state| {
+        self.enqueue(done, |state| {
             Ok(match state.recent.purge(upto) {
                 Purge::Nothing => LogChange::Nothing,
                 Purge::Oldest => LogChange::Purge { upto },
@@ -272,14 +272,14 @@ impl Log {
     }
 
     /// Reads all entries in `range` that the log holds, if they are in memory and have no more than
-    /// `most` bytes. Never waits for the disk.
+    /// `max_bytes` bytes. Never waits for the disk.
     #[must_use]
     pub fn read_recent(
         &self,
         range: &Range<u64>,
-        most: u64,
+        max_bytes: u64,
     ) -> Option<Result<Vec<Entry>, LogError>> {
-        let (from, encoded) = self.shared().state().recent.all(range, most)?;
+        let (from, encoded) = self.shared().state().recent.read_all(range, max_bytes)?;
         Some(self.decode(from, &encoded))
     }
 
@@ -291,40 +291,44 @@ impl Log {
     }
 
     /// The index of the first entry and the entries' bytes.
-    fn read_encoded(&self, range: Range<u64>, most: u64) -> Result<(u64, Vec<Encoded>), LogError> {
+    fn read_encoded(
+        &self,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> Result<(u64, Vec<Encoded>), LogError> {
         let file = &self.shared().file;
         'again: loop {
-            let (mut run, mut taken) = (Vec::<Encoded>::new(), 0);
+            let (mut entries, mut taken) = (Vec::<Encoded>::new(), 0);
             let mut state = self.shared().state();
             let Range { start, end } = state.recent.within(&range);
             let truncations = state.recent.truncations;
             let mut next = start;
-            while next < end && taken < most.max(1) {
-                let (left, forced) = (most.saturating_sub(taken), run.is_empty());
-                let in_file = state.recent.first;
-                if next >= in_file {
-                    run.extend(state.recent.collect(next..end, left, forced));
+            while next < end && taken < max_bytes.max(1) {
+                let (left, at_least_one) = (max_bytes.saturating_sub(taken), entries.is_empty());
+                let first_in_memory = state.recent.first;
+                if next >= first_in_memory {
+                    entries.extend(state.recent.collect(next..end, left, at_least_one));
                     break;
                 }
                 // Release the lock, so that other threads continue during the disk read.
                 drop(state);
-                let read = file.read(next, end.min(in_file), left, forced);
+                let read = file.read(next, end.min(first_in_memory), left, at_least_one);
                 state = self.shared().state();
                 if state.recent.truncations != truncations || state.recent.begin > start {
                     continue 'again;
                 }
                 let read = read.map_err(|error| LogError::of("read", &file.path, error))?;
-                if read.entries.is_empty() && !read.full {
+                if read.entries.is_empty() && !read.reached_limit {
                     return Err(error::missing(&file.path, next));
                 }
                 next += read.entries.len() as u64;
                 taken += read.bytes;
-                run.extend(read.entries);
-                if read.full {
+                entries.extend(read.entries);
+                if read.reached_limit {
                     break;
                 }
             }
-            return Ok((start, run));
+            return Ok((start, entries));
         }
     }
 
@@ -359,18 +363,18 @@ impl Log {
         &self,
         name: &str,
         value: &[u8],
-        gives_up: impl Fn() -> bool,
+        should_give_up: impl Fn() -> bool,
     ) -> Result<bool, LogError> {
         assert_may_wait();
-        let (sender, end) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let done: Done = Box::new(move |result| drop(sender.send(result)));
         self.save_meta(name, value, done);
         self.0.write_all();
         let result = loop {
-            match end.recv_timeout(SPACE_POLL_INTERVAL) {
+            match receiver.recv_timeout(SPACE_POLL_INTERVAL) {
                 Ok(result) => break result,
                 Err(RecvTimeoutError::Disconnected) => break Err(LogError::Closed.into()),
-                Err(RecvTimeoutError::Timeout) if gives_up() => return Ok(false),
+                Err(RecvTimeoutError::Timeout) if should_give_up() => return Ok(false),
                 Err(RecvTimeoutError::Timeout) => {}
             }
         };
@@ -388,7 +392,7 @@ impl Log {
     /// Queues a metadata record for saving, and calls `done` when it is durable.
     pub fn save_meta(&self, name: &str, value: &[u8], done: Done) {
         let (name, value) = (name.to_owned(), value.to_vec());
-        self.ask(done, |_| Ok(LogChange::Meta { name, value }));
+        self.enqueue(done, |_| Ok(LogChange::Meta { name, value }));
     }
 
     /// How many operations were queued, and how many of them are durable.
@@ -434,7 +438,7 @@ impl Log {
         &self.0.shared
     }
 
-    fn record(&self, source: crate::format::record::RecordError) -> LogError {
+    fn record_error(&self, source: crate::format::record::RecordError) -> LogError {
         LogError::Record {
             path: self.shared().file.path.clone(),
             source: Arc::new(source),
@@ -445,8 +449,8 @@ impl Log {
 impl Handle {
     fn close(&self) -> Result<(), LogError> {
         self.shared.begin_closing();
-        match &self.writing {
-            Writing::Thread(thread) => {
+        match &self.mode {
+            WriterMode::Thread(thread) => {
                 let thread = thread.lock().take();
                 match thread {
                     // A `done` may drop the last handle: the writer cannot join itself.
@@ -456,7 +460,7 @@ impl Handle {
                     _ => Ok(()),
                 }
             }
-            Writing::Hand(_, writer) => {
+            WriterMode::Manual(_, writer) => {
                 self.write_all();
                 writer.lock().close()
             }
@@ -470,9 +474,9 @@ impl Handle {
 
     /// Writes one group of queued operations. Returns whether there was anything to do.
     fn write_group(&self) -> bool {
-        match &self.writing {
-            Writing::Thread(_) => false,
-            Writing::Hand(_, writer) => {
+        match &self.mode {
+            WriterMode::Thread(_) => false,
+            WriterMode::Manual(_, writer) => {
                 let mut writer = writer.lock();
                 writer.write_group()
             }

@@ -51,7 +51,8 @@ pub(super) struct Operation {
 pub(super) struct WriteQueue {
     pub(super) file: LogFile,
     state: Mutex<State>,
-    asked: Condvar,
+    /// Notified when there is work for the writer.
+    changed: Condvar,
     /// The number of the last operation that is durable.
     durable: AtomicU64,
 }
@@ -67,7 +68,6 @@ pub(super) struct State {
     queue: VecDeque<Operation>,
     /// How many operations were queued so far.
     count: u64,
-    /// What the writer's flusher does.
     pub(super) flusher_state: FlusherState,
     closing: bool,
     /// Why nothing can be written any more.
@@ -79,14 +79,14 @@ pub(super) enum FlusherState {
     Idle,
     Busy,
     /// The writer has not taken the result yet.
-    Ended(Ended),
+    Finished(JobResult),
 }
 
 /// How the flusher's job ended.
-pub(super) enum Ended {
-    Made(io::Result<Wal>),
+pub(super) enum JobResult {
+    WalCreated(io::Result<Wal>),
     /// The end of a purge, if it is complete.
-    Filed(Result<Option<LogId>, LogError>),
+    Flushed(Result<Option<LogId>, LogError>),
 }
 
 impl WriteQueue {
@@ -114,7 +114,7 @@ impl WriteQueue {
         Self {
             file,
             state: Mutex::new(state),
-            asked: Condvar::new(),
+            changed: Condvar::new(),
             durable: AtomicU64::new(0),
         }
     }
@@ -128,7 +128,7 @@ impl WriteQueue {
     }
 
     /// Records that the first `count` operations are durable.
-    pub(super) fn is_durable(&self, count: u64) {
+    pub(super) fn mark_durable(&self, count: u64) {
         self.durable.store(count, Ordering::Relaxed);
     }
 
@@ -138,7 +138,7 @@ impl WriteQueue {
 
     /// Calls `change` to update the state in memory, and queues the returned change for writing. If
     /// `change` fails, or the log accepts no more operations, `done` gets the error at once.
-    pub(super) fn ask(
+    pub(super) fn enqueue(
         &self,
         done: Done,
         change: impl FnOnce(&mut State) -> Result<LogChange, LogError>,
@@ -154,7 +154,7 @@ impl WriteQueue {
                 state.count += 1;
                 state.queue.push_back(Operation { change, done });
                 drop(state);
-                self.asked.notify_one();
+                self.changed.notify_one();
             }
             Err(error) => {
                 // `done` may queue another operation, which takes the lock again.
@@ -167,7 +167,7 @@ impl WriteQueue {
     /// Signals the writer to finish the queued operations and close the file.
     pub(super) fn begin_closing(&self) {
         self.state().closing = true;
-        self.asked.notify_one();
+        self.changed.notify_one();
         self.file.enospc_retry.end();
     }
 
@@ -186,31 +186,33 @@ impl WriteQueue {
     }
 
     /// Takes the next group to write, if there is work. Does not wait.
-    pub(super) fn group(&self, purging: bool) -> Option<Group> {
+    pub(super) fn try_next_group(&self, purging: bool) -> Option<Group> {
         let mut state = self.state();
         state.has_work(purging).then(|| state.take_group())
     }
 
     /// Waits until an operation is queued, or the flusher has finished its job.
     pub(super) fn wait(&self, state: &mut MutexGuard<'_, State>) {
-        self.asked.wait(state);
+        self.changed.wait(state);
     }
 
     /// Wakes the writer.
     pub(super) fn wake(&self) {
-        self.asked.notify_one();
+        self.changed.notify_one();
     }
 }
 
 impl State {
     /// The number of the operation that is being queued.
-    pub(super) fn operation(&self) -> u64 {
+    pub(super) fn next_operation(&self) -> u64 {
         self.count + 1
     }
 
     fn has_work(&self, purging: bool) -> bool {
         let next_step = purging && matches!(self.flusher_state, FlusherState::Idle);
-        next_step || matches!(self.flusher_state, FlusherState::Ended(_)) || !self.queue.is_empty()
+        next_step
+            || matches!(self.flusher_state, FlusherState::Finished(_))
+            || !self.queue.is_empty()
     }
 
     /// Whether the file lacks the committed position.
@@ -219,12 +221,12 @@ impl State {
     }
 
     /// Records that the file holds the first `count` operations, and `committed`.
-    pub(super) fn flushed(&mut self, count: u64, committed: Option<Option<LogId>>) {
+    pub(super) fn mark_flushed(&mut self, count: u64, committed: Option<Option<LogId>>) {
         if let Some(committed) = committed {
             self.committed_flushed = committed;
             self.committed_at = Some(Instant::now());
         }
-        self.recent.forget(count);
+        self.recent.evict(count);
     }
 
     /// Ends all writing. Returns the `done` of every operation that was still queued.
@@ -266,7 +268,7 @@ impl State {
 impl LogChange {
     /// The new entries in these changes, and the index of the first; `Some(None)` if there are
     /// none, `None` if anything else is changed.
-    pub(super) fn entries(changes: &[Self]) -> Option<Option<(u64, Vec<&Encoded>)>> {
+    pub(super) fn appended_entries(changes: &[Self]) -> Option<Option<(u64, Vec<&Encoded>)>> {
         let mut found: Option<(u64, Vec<&Encoded>)> = None;
         for change in changes {
             match change {

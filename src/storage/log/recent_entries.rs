@@ -40,7 +40,7 @@ pub(super) struct RecentEntries {
     entries: VecDeque<Recent>,
     bytes: u64,
     /// The limit of `bytes`. Entries that are not yet in the file are kept beyond it.
-    most: u64,
+    capacity: u64,
     sizes: EntrySizes,
 }
 
@@ -62,9 +62,9 @@ pub(super) enum Purge {
 }
 
 impl RecentEntries {
-    /// Begins with a file whose entries take about `bytes`. Of later entries, `most` bytes are kept
-    /// here.
-    pub(super) fn new(bounds: Bounds, begin: u64, bytes: u64, most: u64) -> Self {
+    /// Begins with a file whose entries take about `bytes`. Of later entries, `capacity` bytes
+    /// are kept here.
+    pub(super) fn new(bounds: Bounds, begin: u64, bytes: u64, capacity: u64) -> Self {
         let next = bounds.last.map_or(0, |last| last.index.saturating_add(1));
         Self {
             bounds,
@@ -73,7 +73,7 @@ impl RecentEntries {
             truncations: 0,
             entries: VecDeque::new(),
             bytes: 0,
-            most,
+            capacity,
             sizes: EntrySizes::new(begin..next, bytes),
         }
     }
@@ -98,7 +98,7 @@ impl RecentEntries {
             self.first = id.index;
         }
         self.bounds.last = Some(id);
-        let size = weight(&bytes);
+        let size = size_with_overhead(&bytes);
         self.bytes += size;
         self.sizes.push(size);
         self.entries.push_back(Recent { bytes, operation });
@@ -108,7 +108,7 @@ impl RecentEntries {
     /// `None` if there was none.
     pub(super) fn truncate(&mut self, last: Option<LogId>) -> Option<u64> {
         // The log cannot end before the last purged entry.
-        let last = last.max_by_index(self.bounds.last_purged);
+        let last = std::cmp::max_by_key(last, self.bounds.last_purged, |id| id.map(|id| id.index));
         let from = last.map_or(0, |last| last.index.saturating_add(1));
         if self.next().is_none_or(|next| from >= next) {
             return None;
@@ -116,7 +116,7 @@ impl RecentEntries {
         while self.first + self.entries.len() as u64 > from
             && let Some(entry) = self.entries.pop_back()
         {
-            self.bytes -= weight(&entry.bytes);
+            self.bytes -= size_with_overhead(&entry.bytes);
         }
         self.first = self.first.min(from);
         self.bounds.last = last;
@@ -138,7 +138,7 @@ impl RecentEntries {
         while self.first < next
             && let Some(entry) = self.entries.pop_front()
         {
-            self.bytes -= weight(&entry.bytes);
+            self.bytes -= size_with_overhead(&entry.bytes);
             self.first += 1;
         }
         self.first = self.first.max(next);
@@ -156,15 +156,15 @@ impl RecentEntries {
 
     /// Drops the oldest entries beyond the limit, but only those that operations up to `flushed`
     /// have appended.
-    pub(super) fn forget(&mut self, flushed: u64) {
-        while self.bytes > self.most
+    pub(super) fn evict(&mut self, flushed: u64) {
+        while self.bytes > self.capacity
             && self
                 .entries
                 .front()
                 .is_some_and(|entry| entry.operation <= flushed)
             && let Some(entry) = self.entries.pop_front()
         {
-            self.bytes -= weight(&entry.bytes);
+            self.bytes -= size_with_overhead(&entry.bytes);
             self.first += 1;
         }
     }
@@ -175,23 +175,32 @@ impl RecentEntries {
         range.start.max(self.begin)..range.end.min(end)
     }
 
-    /// The entries from `range`, which must begin at `first` or later: as many as fit into `most`
-    /// bytes, and at least one if `forced`.
-    pub(super) fn collect(&self, range: Range<u64>, most: u64, forced: bool) -> Vec<Encoded> {
+    /// The entries from `range`, which must begin at `first` or later: as many as fit into `max_bytes`
+    /// bytes, and at least one if `at_least_one`.
+    pub(super) fn collect(
+        &self,
+        range: Range<u64>,
+        max_bytes: u64,
+        at_least_one: bool,
+    ) -> Vec<Encoded> {
         let skip = usize::try_from(range.start - self.first).unwrap_or(usize::MAX);
         let count = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
         let mut taken = 0;
         let entries = self.entries.iter().skip(skip).take(count);
         let fitting = entries.enumerate().take_while(|(n, entry)| {
             taken += entry.bytes.len() as u64;
-            taken <= most || (forced && *n == 0)
+            taken <= max_bytes || (at_least_one && *n == 0)
         });
         fitting.map(|(_, entry)| Arc::clone(&entry.bytes)).collect()
     }
 
     /// All entries in `range` that the log holds, and the index of the first, if they are here and
-    /// have no more than `most` bytes.
-    pub(super) fn all(&self, range: &Range<u64>, most: u64) -> Option<(u64, Vec<Encoded>)> {
+    /// have no more than `max_bytes` bytes.
+    pub(super) fn read_all(
+        &self,
+        range: &Range<u64>,
+        max_bytes: u64,
+    ) -> Option<(u64, Vec<Encoded>)> {
         let Range { start, end } = self.within(range);
         if start >= end {
             return Some((start, Vec::new()));
@@ -199,7 +208,7 @@ impl RecentEntries {
         if start < self.first {
             return None;
         }
-        let entries = self.collect(start..end, most, false);
+        let entries = self.collect(start..end, max_bytes, false);
         (entries.len() as u64 == end - start).then_some((start, entries))
     }
 
@@ -209,21 +218,6 @@ impl RecentEntries {
     }
 }
 
-fn weight(bytes: &Encoded) -> u64 {
+fn size_with_overhead(bytes: &Encoded) -> u64 {
     bytes.len() as u64 + ENTRY_OVERHEAD
-}
-
-/// The later of two positions.
-trait Later {
-    fn max_by_index(self, other: Self) -> Self;
-}
-
-impl Later for Option<LogId> {
-    fn max_by_index(self, other: Self) -> Self {
-        match (self, other) {
-            (Some(a), Some(b)) if b.index >= a.index => other,
-            (None, _) => other,
-            _ => self,
-        }
-    }
 }

@@ -32,7 +32,8 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.enospc_retry.retry(|| self.file.set_len(len), lacks)
+        self.enospc_retry
+            .retry(|| self.file.set_len(len), exhausted)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -45,13 +46,13 @@ impl StorageBackend for Backend {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.enospc_retry
-            .retry(|| self.file.write(offset, data), lacks)
+            .retry(|| self.file.write(offset, data), exhausted)
     }
 
     forward_close_and_locks!();
 }
 
 /// The exhausted resource, if a write failed for lack of space.
-fn lacks(error: &io::Error) -> Option<Exhausted> {
+fn exhausted(error: &io::Error) -> Option<Exhausted> {
     durable::is_full(error).then(|| Exhausted::of(error).unwrap_or(Exhausted::Disk))
 }

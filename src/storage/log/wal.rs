@@ -119,7 +119,7 @@ pub(super) struct Wal {
     mark: Mark,
     /// The epoch that is being written, and where its next record goes.
     epoch: u64,
-    at: u64,
+    offset: u64,
     /// The buffer in which each record is built.
     record: Vec<u8>,
     syncs: Arc<AtomicU64>,
@@ -128,7 +128,7 @@ pub(super) struct Wal {
 impl Wal {
     /// Makes an empty, durable WAL for the log at `log`, with all of its blocks allocated. It is
     /// used once its mark is in the log's file.
-    pub(super) fn make(log: &Path, disk: &dyn Disk, syncs: Arc<AtomicU64>) -> io::Result<Self> {
+    pub(super) fn create(log: &Path, disk: &dyn Disk, syncs: Arc<AtomicU64>) -> io::Result<Self> {
         let path = names::raft_log_wal(log);
         let segment = disk.segment();
         let dir = durable::parent(&path);
@@ -137,7 +137,7 @@ impl Wal {
             let what = format!("there are only {free} bytes free in {}", dir.display());
             return Err(io::Error::new(io::ErrorKind::StorageFull, what));
         }
-        let made = || -> io::Result<_> {
+        let allocate = || -> io::Result<_> {
             let file = durable::create_spare(&path).map_err(io::Error::other)?;
             let file = FileBackend::new(file).map_err(io::Error::other)?;
             let file = disk.attach(DiskFile::Wal, file);
@@ -152,7 +152,7 @@ impl Wal {
             StorageBackend::sync_data(file.as_ref())?;
             Ok(file)
         };
-        let file = made().inspect_err(|_| drop(durable::remove_spare(&path)))?;
+        let file = allocate().inspect_err(|_| drop(durable::remove_spare(&path)))?;
         let mark = Mark {
             id: rand::random(),
             epoch: 1,
@@ -162,7 +162,7 @@ impl Wal {
             file,
             mark,
             epoch: mark.epoch,
-            at: 0,
+            offset: 0,
             record: Vec::new(),
             syncs,
         })
@@ -184,19 +184,19 @@ impl Wal {
     /// Begins the next epoch in the other segment, which is completely flushed.
     pub(super) fn rotate(&mut self) {
         self.epoch += 1;
-        self.at = 0;
+        self.offset = 0;
     }
 
     /// Whether these entries are small enough for a record.
-    pub(super) fn takes(&self, entries: &[&Encoded]) -> bool {
+    pub(super) fn accepts(&self, entries: &[&Encoded]) -> bool {
         let size = size(entries);
         size <= MAX_RECORD_BYTES && size.next_multiple_of(PAGE) as u64 <= self.mark.segment
     }
 
     /// Whether these entries still fit into this epoch. An empty epoch has room for any entries
-    /// that `takes` accepts.
+    /// that pass `accepts`.
     pub(super) fn has_room(&self, entries: &[&Encoded]) -> bool {
-        self.at + size(entries).next_multiple_of(PAGE) as u64 <= self.mark.segment
+        self.offset + size(entries).next_multiple_of(PAGE) as u64 <= self.mark.segment
     }
 
     /// Writes a record, which must fit into this epoch; it is durable when this returns true. False
@@ -208,7 +208,7 @@ impl Wal {
         committed: Option<LogId>,
     ) -> io::Result<bool> {
         self.encode(first, entries, committed);
-        let at = self.epoch % 2 * self.mark.segment + self.at;
+        let at = self.epoch % 2 * self.mark.segment + self.offset;
         match self.file.write(at, &self.record) {
             Err(error) if durable::is_full(&error) => return Ok(false),
             written => written?,
@@ -218,7 +218,7 @@ impl Wal {
         let synced = StorageBackend::sync_data(self.file.as_ref());
         counters::LOG_SYNCS.observe(began.elapsed());
         synced?;
-        self.at += self.record.len() as u64;
+        self.offset += self.record.len() as u64;
         Ok(true)
     }
 
@@ -302,7 +302,7 @@ pub(super) fn require_flushed(
         read => read.map_err(|error| error::cannot_open(path, error.into()))?,
     };
     let (even, odd) = bytes.split_at(bytes.len() / 2);
-    let mut records = [even, odd].into_iter().filter_map(WalRecord::at);
+    let mut records = [even, odd].into_iter().filter_map(WalRecord::parse);
     let is_newer = |record: WalRecord<'_>| {
         flushed != Some(&record.id.to_le_bytes())
             && last.is_none_or(|last| record.first > last.index)
@@ -311,7 +311,7 @@ pub(super) fn require_flushed(
         true => Err(error::damaged(
             path,
             format!(
-                "it is an older copy, and confirmed entries are in {}: put back the file that was beside that",
+                "it is an older copy, and confirmed entries are in {}: put back the log file that belongs to this journal",
                 wal.display()
             ),
         )),
@@ -330,38 +330,39 @@ pub(super) fn unflushed(
     last: Option<LogId>,
 ) -> Result<Unflushed, LogError> {
     let wal = names::raft_log_wal(path);
-    let lacks = |what: String| error::damaged(path, format!("{what} {}", wal.display()));
-    let mark = Mark::decode(mark).ok_or_else(|| lacks("its record is none of".into()))?;
-    let cannot = |error: io::Error| error::cannot_open(path, error.into());
-    let opened = durable::open_to_write(&wal);
-    let opened = match opened {
+    let damaged = |what: &str| error::damaged(path, format!("{what} ({})", wal.display()));
+    let mark = Mark::decode(mark).ok_or_else(|| damaged("its record of the journal is invalid"))?;
+    let open_error = |error: io::Error| error::cannot_open(path, error.into());
+    let opened = match durable::open_to_write(&wal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(lacks(
-                "confirmed entries are missing with its journal".into(),
+            return Err(damaged(
+                "confirmed entries are missing: its journal does not exist",
             ));
         }
-        opened => opened.map_err(cannot)?,
+        opened => opened.map_err(open_error)?,
     };
-    let opened = FileBackend::new(opened).map_err(|error| cannot(io::Error::other(error)))?;
+    let opened = FileBackend::new(opened).map_err(|error| open_error(io::Error::other(error)))?;
     let opened = disk.attach(DiskFile::Wal, opened);
-    let length = opened.len().map_err(cannot)?;
+    let length = opened.len().map_err(open_error)?;
     if length > MAX_WAL_BYTES || mark.segment.checked_mul(2) != Some(length) {
-        return Err(lacks("confirmed entries are missing with a part of".into()));
+        return Err(damaged(
+            "confirmed entries are missing: its journal has the wrong length",
+        ));
     }
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
-    opened.read(0, &mut bytes).map_err(cannot)?;
+    opened.read(0, &mut bytes).map_err(open_error)?;
     let (even, odd) = bytes.split_at(bytes.len() / 2);
-    let of = |epoch: u64| if epoch.is_multiple_of(2) { even } else { odd };
+    let segment_of = |epoch: u64| if epoch.is_multiple_of(2) { even } else { odd };
 
-    for record in [even, odd].into_iter().filter_map(WalRecord::at) {
+    for record in [even, odd].into_iter().filter_map(WalRecord::parse) {
         if record.id != mark.id {
-            return Err(lacks(
-                "confirmed entries are missing: of another log is".into(),
+            return Err(damaged(
+                "confirmed entries are missing: the journal is that of another log",
             ));
         }
         if record.epoch.saturating_sub(mark.epoch) > 1 {
-            return Err(lacks(
-                "confirmed entries are missing: it is older than its journal".into(),
+            return Err(damaged(
+                "confirmed entries are missing: it is older than its journal",
             ));
         }
     }
@@ -369,14 +370,13 @@ pub(super) fn unflushed(
     let mut next = last.map(|last| last.index.saturating_add(1));
     for epoch in [mark.epoch, mark.epoch.saturating_add(1)] {
         let of_epoch = |record: &WalRecord<'_>| (record.id, record.epoch) == (mark.id, epoch);
-        let whole = |bytes| WalRecord::at(bytes).filter(of_epoch);
-        let mut rest = of(epoch);
-        while let Some(record) = whole(rest) {
+        let complete = |bytes| WalRecord::parse(bytes).filter(of_epoch);
+        let mut rest = segment_of(epoch);
+        while let Some(record) = complete(rest) {
             if next.is_some_and(|next| next != record.first) {
                 let (first, next) = (record.first, next.unwrap_or(0));
-                return Err(lacks(format!(
-                    "entry {next} is missing before entry {first} of"
-                )));
+                let what = format!("entry {next} is missing before entry {first} of its journal");
+                return Err(damaged(&what));
             }
             for (index, entry) in (record.first..).zip(record.entries) {
                 decode(path, index, entry)?;
@@ -384,13 +384,13 @@ pub(super) fn unflushed(
                 next = Some(index.saturating_add(1));
             }
             found.committed = Some(record.committed);
-            rest = &rest[record.pages..];
+            rest = &rest[record.padded_bytes..];
         }
         // A record is written only once the earlier records are durable. So a complete record after
         // a broken one proves damage.
-        let mut places = (0..rest.len()).step_by(PAGE);
-        if places.any(|at| whole(&rest[at..]).is_some()) {
-            return Err(lacks("confirmed entries are damaged in".into()));
+        let mut offsets = (0..rest.len()).step_by(PAGE);
+        if offsets.any(|at| complete(&rest[at..]).is_some()) {
+            return Err(damaged("confirmed entries are damaged in its journal"));
         }
     }
     Ok(found)
@@ -403,13 +403,13 @@ struct WalRecord<'b> {
     first: u64,
     committed: Option<LogId>,
     entries: Vec<&'b [u8]>,
-    /// Bytes up to the record that follows.
-    pages: usize,
+    /// The length of the record in bytes, padded to whole pages.
+    padded_bytes: usize,
 }
 
 impl<'b> WalRecord<'b> {
     /// The record at the beginning of `bytes`; `None` if there is no complete one.
-    fn at(bytes: &'b [u8]) -> Option<Self> {
+    fn parse(bytes: &'b [u8]) -> Option<Self> {
         let head = bytes.first_chunk::<HEADER>()?;
         let number = |place: usize| {
             let number = head[place * 8..].first_chunk::<8>();
@@ -423,11 +423,11 @@ impl<'b> WalRecord<'b> {
         let mut rest = &record[HEADER..];
         let mut entries = Vec::new();
         while !rest.is_empty() {
-            let (length, behind) = rest.split_first_chunk::<8>()?;
+            let (length, after) = rest.split_first_chunk::<8>()?;
             let length = usize::try_from(u64::from_le_bytes(*length)).ok()?;
-            let (entry, behind) = behind.split_at_checked(length)?;
+            let (entry, after) = after.split_at_checked(length)?;
             entries.push(entry);
-            rest = behind;
+            rest = after;
         }
         // No log has an index that overflows.
         number(4).checked_add(entries.len() as u64)?;
@@ -442,7 +442,7 @@ impl<'b> WalRecord<'b> {
             first: number(4),
             committed: (number(5) == 1).then_some(committed),
             entries,
-            pages: record.len().next_multiple_of(PAGE).min(bytes.len()),
+            padded_bytes: record.len().next_multiple_of(PAGE).min(bytes.len()),
         })
     }
 }

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 
 use redb::ReadableTable as _;
@@ -11,7 +11,7 @@ use redb::ReadableTable as _;
 use super::LogError;
 use super::disk::Disk;
 use super::file::{Tables, save_committed, save_position};
-use super::queue::{Ended, FlusherState, LogChange, WriteQueue};
+use super::queue::{FlusherState, JobResult, LogChange, WriteQueue};
 use super::wal::{self, MARK, Mark, Wal};
 use crate::format::entry::{Entry, LAST_PURGED};
 use crate::format::record::LogId;
@@ -23,9 +23,8 @@ const PURGE_STEP: u64 = 4096;
 
 /// A job for the flusher.
 pub(super) enum Job {
-    /// Making a WAL.
-    Make,
-    File(FlushBatch),
+    CreateWal,
+    Flush(FlushBatch),
 }
 
 /// The changes that go into the file in one transaction.
@@ -35,7 +34,7 @@ pub(super) struct FlushBatch {
     pub(super) upto: u64,
     /// The committed position, if it is to be saved.
     pub(super) committed: Option<Option<LogId>>,
-    /// Where a purge under way is to end.
+    /// The last entry that the running purge has to remove.
     pub(super) purge: Option<LogId>,
     /// The mark that the file has afterwards.
     pub(super) mark: Option<Mark>,
@@ -43,7 +42,7 @@ pub(super) struct FlushBatch {
 
 impl FlushBatch {
     /// Writes the batch to the file. Returns the end of the purge, if that is now complete.
-    pub(super) fn file(&self, shared: &WriteQueue) -> Result<Option<LogId>, LogError> {
+    pub(super) fn write(&self, shared: &WriteQueue) -> Result<Option<LogId>, LogError> {
         let written = shared.file.write(|tables| {
             for change in &self.changes {
                 apply(tables, change)?;
@@ -61,12 +60,12 @@ impl FlushBatch {
             }
         });
         let purged = written.map_err(|error| LogError::of("write to", &shared.file.path, error))?;
-        shared.state().flushed(self.upto, self.committed);
+        shared.state().mark_flushed(self.upto, self.committed);
         Ok(purged)
     }
 }
 
-/// Does jobs, one at a time.
+/// Runs jobs, one at a time.
 pub(super) struct WalFlusher {
     shared: Arc<WriteQueue>,
     pub(super) disk: Arc<dyn Disk>,
@@ -85,15 +84,15 @@ impl WalFlusher {
         }
     }
 
-    /// Does jobs in a thread of its own from now on.
-    pub(super) fn begin(&mut self) -> io::Result<()> {
-        let (jobs, taken): (_, Receiver<Job>) = channel();
+    /// Starts the thread that runs all later jobs.
+    pub(super) fn start_thread(&mut self) -> io::Result<()> {
+        let (jobs, receiver) = channel::<Job>();
         let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(&self.disk));
         let work = move || {
             shared.file.enospc_retry.begin();
-            for job in taken {
-                let ended = job.run(&shared, disk.as_ref());
-                shared.state().flusher_state = FlusherState::Ended(ended);
+            for job in receiver {
+                let result = job.run(&shared, disk.as_ref());
+                shared.state().flusher_state = FlusherState::Finished(result);
                 shared.wake();
             }
         };
@@ -101,8 +100,8 @@ impl WalFlusher {
         Ok(())
     }
 
-    /// Begins a job. The previous job must have ended.
-    pub(super) fn start(&mut self, job: Job) {
+    /// Starts a job. The previous job must have ended.
+    pub(super) fn submit(&mut self, job: Job) {
         self.shared.state().flusher_state = FlusherState::Busy;
         self.job = match &self.thread {
             Some((jobs, _)) => jobs.send(job).err().map(|unsent| unsent.0),
@@ -111,17 +110,17 @@ impl WalFlusher {
     }
 
     /// Runs the waiting job on this thread. Returns whether there was one.
-    pub(super) fn help(&mut self) -> bool {
+    pub(super) fn run_pending_job(&mut self) -> bool {
         let Some(job) = self.job.take() else {
             return false;
         };
-        let ended = job.run(&self.shared, self.disk.as_ref());
-        self.shared.state().flusher_state = FlusherState::Ended(ended);
+        let result = job.run(&self.shared, self.disk.as_ref());
+        self.shared.state().flusher_state = FlusherState::Finished(result);
         true
     }
 
     /// Waits for the running job and ends the thread.
-    pub(super) fn end(&mut self) {
+    pub(super) fn stop_thread(&mut self) {
         if let Some((jobs, thread)) = self.thread.take() {
             drop(jobs);
             // The thread's last result is in the state, or there will be none.
@@ -135,16 +134,16 @@ impl WalFlusher {
 
     /// Takes the result of the last job; `None` if there is none yet. With `wait`, a running job is
     /// waited for.
-    pub(super) fn ended(&mut self, wait: bool) -> Option<Ended> {
+    pub(super) fn take_result(&mut self, wait: bool) -> Option<JobResult> {
         if wait {
-            self.help();
+            self.run_pending_job();
         }
         let mut state = self.shared.state();
         while wait && matches!(state.flusher_state, FlusherState::Busy) {
             self.shared.wait(&mut state);
         }
         match std::mem::replace(&mut state.flusher_state, FlusherState::Idle) {
-            FlusherState::Ended(ended) => Some(ended),
+            FlusherState::Finished(result) => Some(result),
             before => {
                 state.flusher_state = before;
                 None
@@ -154,21 +153,21 @@ impl WalFlusher {
 }
 
 impl Job {
-    fn run(self, shared: &WriteQueue, disk: &dyn Disk) -> Ended {
+    fn run(self, shared: &WriteQueue, disk: &dyn Disk) -> JobResult {
         let path = &shared.file.path;
-        panics::contained(|| self.carry_out(shared, disk)).unwrap_or_else(|reason| {
+        panics::contained(|| self.execute(shared, disk)).unwrap_or_else(|reason| {
             let error = redb::Error::Corrupted(format!("a thread panicked: {reason}"));
-            Ended::Filed(Err(LogError::of("write to", path, error)))
+            JobResult::Flushed(Err(LogError::of("write to", path, error)))
         })
     }
 
-    fn carry_out(self, shared: &WriteQueue, disk: &dyn Disk) -> Ended {
+    fn execute(self, shared: &WriteQueue, disk: &dyn Disk) -> JobResult {
         match self {
-            Self::Make => {
+            Self::CreateWal => {
                 let syncs = Arc::clone(&shared.file.syncs);
-                Ended::Made(Wal::make(&shared.file.path, disk, syncs))
+                JobResult::WalCreated(Wal::create(&shared.file.path, disk, syncs))
             }
-            Self::File(batch) => Ended::Filed(batch.file(shared)),
+            Self::Flush(batch) => JobResult::Flushed(batch.write(shared)),
         }
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::disk::Disk;
-use super::queue::{Ended, Group, LogChange, Operation, WriteQueue};
+use super::queue::{Group, JobResult, LogChange, Operation, WriteQueue};
 use super::wal::Wal;
 use super::wal_flusher::{FlushBatch, Job, WalFlusher};
 use super::{Done, LogError};
@@ -27,24 +27,24 @@ use crate::panics;
 use crate::telemetry::{Chain, counters};
 
 /// Pause before the next try, after a WAL could not be made.
-const WITHOUT: Duration = Duration::from_secs(60);
+const WAL_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of the WAL.
-enum Stage {
+enum WalState {
     /// There is no WAL, and the next attempt to create one is not before this time.
-    Without(Option<Instant>),
-    Making,
+    Absent(Option<Instant>),
+    Creating,
     /// Its mark is not yet in the file.
-    Made(Wal),
+    Created(Wal),
     /// Entries are written to it.
-    Used(Wal),
+    Active(Wal),
 }
 
 /// Makes the queued operations durable.
 pub(super) struct Writer {
     shared: Arc<WriteQueue>,
     flusher: WalFlusher,
-    stage: Stage,
+    wal_state: WalState,
     /// Changes that are in the WAL and whose flush has not started yet.
     unflushed: Vec<LogChange>,
     /// The number of the last operation that is in the WAL or in the file.
@@ -55,7 +55,7 @@ pub(super) struct Writer {
     groups: u64,
     /// Where the running purge is to end, and the callbacks that wait for it.
     purging: Option<LogId>,
-    purgers: Vec<Done>,
+    purge_waiters: Vec<Done>,
     closed: bool,
 }
 
@@ -64,13 +64,13 @@ impl Writer {
         Self {
             flusher: WalFlusher::new(Arc::clone(&shared), disk),
             shared,
-            stage: Stage::Without(None),
+            wal_state: WalState::Absent(None),
             unflushed: Vec::new(),
             upto: 0,
             committed: None,
             groups: 0,
             purging: None,
-            purgers: Vec::new(),
+            purge_waiters: Vec::new(),
             closed: false,
         }
     }
@@ -79,7 +79,7 @@ impl Writer {
     /// that wait for this thread would wait forever.
     pub(super) fn run(self) -> Result<(), LogError> {
         let shared = Arc::clone(&self.shared);
-        panics::contained(|| self.write()).unwrap_or_else(|reason| {
+        panics::contained(|| self.write_until_closed()).unwrap_or_else(|reason| {
             let error = redb::Error::Corrupted(format!("a thread panicked: {reason}"));
             let error = LogError::of("write to", &shared.file.path, error);
             let waiting = shared.state().fail(error.clone());
@@ -90,24 +90,24 @@ impl Writer {
         })
     }
 
-    fn write(mut self) -> Result<(), LogError> {
+    fn write_until_closed(mut self) -> Result<(), LogError> {
         self.shared.file.enospc_retry.begin();
-        if let Err(error) = self.flusher.begin() {
+        if let Err(error) = self.flusher.start_thread() {
             let path = &self.shared.file.path;
             let error = LogError::of("start a thread for", path, error.into());
             self.fail(error, Vec::new());
         }
         while let Some(group) = self.shared.next_group(self.purging.is_some()) {
-            self.carry_out(group);
+            self.commit_group(group);
         }
         self.close()
     }
 
     /// Writes one group of queued operations, if there is any.
     pub(super) fn write_group(&mut self) -> bool {
-        match self.shared.group(self.purging.is_some()) {
-            Some(group) => self.carry_out(group),
-            None => return self.flusher.help(),
+        match self.shared.try_next_group(self.purging.is_some()) {
+            Some(group) => self.commit_group(group),
+            None => return self.flusher.run_pending_job(),
         }
         true
     }
@@ -118,8 +118,8 @@ impl Writer {
             return Ok(());
         }
         self.take_flusher_result(true);
-        self.flusher.end();
-        let flushed = self.failed().and_then(|()| self.flush_the_rest());
+        self.flusher.stop_thread();
+        let flushed = self.check_not_failed().and_then(|()| self.flush_the_rest());
         let file = &self.shared.file;
         let closed = file.close();
         let closed = closed.map_err(|error| LogError::of("close", &file.path, error));
@@ -132,29 +132,29 @@ impl Writer {
 
     fn flush_the_rest(&mut self) -> Result<(), LogError> {
         let committed = self.unflushed_committed();
-        let stage = std::mem::replace(&mut self.stage, Stage::Without(None));
-        if committed.is_some() || matches!(stage, Stage::Used(_)) {
+        let wal_state = std::mem::replace(&mut self.wal_state, WalState::Absent(None));
+        if committed.is_some() || matches!(wal_state, WalState::Active(_)) {
             let upto = self.upto;
-            self.file(Vec::new(), upto, committed)?;
+            self.write_to_file(Vec::new(), upto, committed)?;
         }
         Ok(())
     }
 
-    fn carry_out(&mut self, group: Group) {
+    fn commit_group(&mut self, group: Group) {
         self.take_flusher_result(false);
         let (mut changes, mut waiting) = (Vec::new(), Vec::new());
-        let (mut purge, mut purgers) = (None, Vec::new());
+        let (mut purge, mut purge_waiters) = (None, Vec::new());
         for Operation { change, done } in group.operations {
             match change {
                 LogChange::Purge { upto } => {
                     purge = Some(upto);
-                    purgers.push(done);
+                    purge_waiters.push(done);
                     continue;
                 }
                 LogChange::Clear { .. } => {
                     (self.purging, purge) = (None, None);
-                    waiting.append(&mut self.purgers);
-                    waiting.append(&mut purgers);
+                    waiting.append(&mut self.purge_waiters);
+                    waiting.append(&mut purge_waiters);
                 }
                 _ => {}
             }
@@ -162,16 +162,17 @@ impl Writer {
             waiting.push(done);
         }
         let began = Instant::now();
-        let entered = self
-            .failed()
-            .and_then(|()| self.enter(changes, group.committed));
-        // Only now: `enter` may flush older entries alone, and the purge may cover newer ones.
+        let remaining = self
+            .check_not_failed()
+            .and_then(|()| self.write_to_wal(changes, group.committed));
+        // Set the purge only now. The call above may flush only the older entries, and the purge
+        // may cover newer ones.
         self.purging = purge.or(self.purging);
-        self.purgers.append(&mut purgers);
-        let written = entered.and_then(|rest| match rest {
+        self.purge_waiters.append(&mut purge_waiters);
+        let written = remaining.and_then(|rest| match rest {
             Some(changes) => {
                 let committed = group.save_committed.then_some(group.committed);
-                self.file(changes, group.upto, committed)
+                self.write_to_file(changes, group.upto, committed)
             }
             None => Ok(()),
         });
@@ -181,7 +182,7 @@ impl Writer {
         match written {
             Ok(()) => {
                 (self.upto, self.committed) = (group.upto, group.committed);
-                self.shared.is_durable(group.upto);
+                self.shared.mark_durable(group.upto);
                 self.groups += 1;
                 for done in waiting {
                     done(Ok(()));
@@ -193,27 +194,27 @@ impl Writer {
     }
 
     /// Writes new entries to the WAL. Returns the changes that must go directly into the file.
-    fn enter(
+    fn write_to_wal(
         &mut self,
         changes: Vec<LogChange>,
         committed: Option<LogId>,
     ) -> Result<Option<Vec<LogChange>>, LogError> {
-        let Stage::Used(wal) = &mut self.stage else {
+        let WalState::Active(wal) = &mut self.wal_state else {
             return Ok(Some(changes));
         };
-        let Some(entries) = LogChange::entries(&changes) else {
+        let Some(entries) = LogChange::appended_entries(&changes) else {
             return Ok(Some(changes));
         };
         let Some((first, entries)) = entries else {
             return Ok(None);
         };
-        if !wal.takes(&entries) {
+        if !wal.accepts(&entries) {
             return Ok(Some(changes));
         }
         if !wal.has_room(&entries) {
             self.rotate()?;
         }
-        let Stage::Used(wal) = &mut self.stage else {
+        let WalState::Active(wal) = &mut self.wal_state else {
             return Ok(Some(changes));
         };
         match wal.write(first, &entries, committed) {
@@ -231,20 +232,20 @@ impl Writer {
     }
 
     /// Writes all unflushed changes into the file, followed by `changes`.
-    fn file(
+    fn write_to_file(
         &mut self,
         changes: Vec<LogChange>,
         upto: u64,
         committed: Option<Option<LogId>>,
     ) -> Result<(), LogError> {
-        if matches!(self.stage, Stage::Used(_)) {
+        if matches!(self.wal_state, WalState::Active(_)) {
             self.take_flusher_result(true);
-            self.failed()?;
+            self.check_not_failed()?;
         }
-        let mark = match &self.stage {
-            Stage::Made(wal) => Some(wal.mark()),
-            Stage::Used(wal) => Some(wal.next_mark()),
-            Stage::Without(_) | Stage::Making => None,
+        let mark = match &self.wal_state {
+            WalState::Created(wal) => Some(wal.mark()),
+            WalState::Active(wal) => Some(wal.next_mark()),
+            WalState::Absent(_) | WalState::Creating => None,
         };
         let mut all = std::mem::take(&mut self.unflushed);
         all.extend(changes);
@@ -255,24 +256,24 @@ impl Writer {
             purge: self.purging,
             mark,
         };
-        let purged = batch.file(&self.shared)?;
-        self.stage = match std::mem::replace(&mut self.stage, Stage::Making) {
-            Stage::Made(wal) => Stage::Used(wal),
-            Stage::Used(mut wal) => {
+        let purged = batch.write(&self.shared)?;
+        self.wal_state = match std::mem::replace(&mut self.wal_state, WalState::Creating) {
+            WalState::Created(wal) => WalState::Active(wal),
+            WalState::Active(mut wal) => {
                 wal.rotate();
-                Stage::Used(wal)
+                WalState::Active(wal)
             }
-            stage => stage,
+            wal_state => wal_state,
         };
-        self.purged(purged);
+        self.finish_purge(purged);
         Ok(())
     }
 
     /// Starts the flush of the WAL's current segment, and continues in the other segment.
     fn rotate(&mut self) -> Result<(), LogError> {
         self.take_flusher_result(true);
-        self.failed()?;
-        if let Stage::Used(wal) = &mut self.stage {
+        self.check_not_failed()?;
+        if let WalState::Active(wal) = &mut self.wal_state {
             let batch = FlushBatch {
                 changes: std::mem::take(&mut self.unflushed),
                 upto: self.upto,
@@ -282,22 +283,22 @@ impl Writer {
                 mark: Some(wal.next_mark()),
             };
             wal.rotate();
-            self.flusher.start(Job::File(batch));
+            self.flusher.submit(Job::Flush(batch));
         }
         Ok(())
     }
 
     /// Gives the flusher a job, if one is due.
     fn schedule_flusher_job(&mut self) {
-        match &self.stage {
-            Stage::Without(until)
+        match &self.wal_state {
+            WalState::Absent(until)
                 if self.groups >= self.flusher.disk.groups_without_wal()
                     && until.is_none_or(|until| until <= Instant::now()) =>
             {
-                self.stage = Stage::Making;
-                self.flusher.start(Job::Make);
+                self.wal_state = WalState::Creating;
+                self.flusher.submit(Job::CreateWal);
             }
-            Stage::Used(_) if self.purging.is_some() && self.flusher.is_idle() => {
+            WalState::Active(_) if self.purging.is_some() && self.flusher.is_idle() => {
                 if let Err(error) = self.rotate() {
                     self.fail(error, Vec::new());
                 }
@@ -308,27 +309,27 @@ impl Writer {
 
     /// Takes the flusher's result, if there is one. With `wait`, a running job is waited for.
     fn take_flusher_result(&mut self, wait: bool) {
-        match self.flusher.ended(wait) {
+        match self.flusher.take_result(wait) {
             None => {}
-            Some(Ended::Made(Ok(wal))) => self.stage = Stage::Made(wal),
-            Some(Ended::Made(Err(error))) => {
+            Some(JobResult::WalCreated(Ok(wal))) => self.wal_state = WalState::Created(wal),
+            Some(JobResult::WalCreated(Err(error))) => {
                 tracing::debug!(
-                    "The Raft log {} goes on without a journal, which it has to be fast: {}",
+                    "The Raft log {} cannot create its journal, and writes more slowly without it: {}",
                     self.shared.file.path.display(),
                     Chain(&error)
                 );
-                self.stage = Stage::Without(Some(Instant::now() + WITHOUT));
+                self.wal_state = WalState::Absent(Some(Instant::now() + WAL_RETRY_INTERVAL));
             }
-            Some(Ended::Filed(Ok(purged))) => self.purged(purged),
-            Some(Ended::Filed(Err(error))) => self.fail(error, Vec::new()),
+            Some(JobResult::Flushed(Ok(purged))) => self.finish_purge(purged),
+            Some(JobResult::Flushed(Err(error))) => self.fail(error, Vec::new()),
         }
     }
 
-    /// Ends the purge under way if it was to go up to `upto`.
-    fn purged(&mut self, upto: Option<LogId>) {
+    /// Completes the running purge if `upto` is its last entry.
+    fn finish_purge(&mut self, upto: Option<LogId>) {
         if upto.is_some() && upto == self.purging {
             self.purging = None;
-            for done in self.purgers.drain(..) {
+            for done in self.purge_waiters.drain(..) {
                 done(Ok(()));
             }
         }
@@ -340,7 +341,7 @@ impl Writer {
         state.is_committed_unflushed().then_some(state.committed)
     }
 
-    fn failed(&self) -> Result<(), LogError> {
+    fn check_not_failed(&self) -> Result<(), LogError> {
         let failed = self.shared.state().failed.clone();
         failed.map_or(Ok(()), Err)
     }
@@ -348,7 +349,7 @@ impl Writer {
     /// Ends the log. `waiting`, all queued operations and all later ones get the error.
     fn fail(&mut self, error: LogError, mut waiting: Vec<Done>) {
         self.purging = None;
-        waiting.append(&mut self.purgers);
+        waiting.append(&mut self.purge_waiters);
         waiting.extend(self.shared.state().fail(error.clone()));
         for done in waiting {
             done(Err(error.clone().into()));

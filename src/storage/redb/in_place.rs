@@ -86,7 +86,7 @@ pub(in crate::storage) fn open(
     cache_bytes: usize,
 ) -> Result<Opened, redb::Error> {
     let opened = contained(|| {
-        let file = Guarded {
+        let file = CheckedFile {
             file,
             is_checked: AtomicBool::new(false),
         };
@@ -190,14 +190,14 @@ macro_rules! forward_close_and_locks {
 }
 pub(in crate::storage) use forward_close_and_locks;
 
-/// A file as redb sees it.
+/// A file that is checked before redb first reads it, and whose branch pages are checked on each read.
 #[derive(Debug)]
-struct Guarded<F> {
+struct CheckedFile<F> {
     file: F,
     is_checked: AtomicBool,
 }
 
-impl<F: StorageBackend> StorageBackend for Guarded<F> {
+impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }

@@ -28,7 +28,7 @@ use redb::{Database, ReadableDatabase as _, TableDefinition, TableHandle as _};
 use self::in_place::{Opened, commit_empty, contained};
 use self::scan::{Row, each_row, records};
 use self::write::RedbRows;
-use super::apply::{self, Advance};
+use super::apply::{self, MetadataChange};
 use super::digest::Digesting;
 use super::page::{self, Collector};
 use super::{
@@ -49,8 +49,9 @@ use crate::statefile::writer;
 const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(tables::KV);
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::META);
 /// The client's key and the record.
-type Remembered = (&'static str, &'static [u8]);
-const IDEMPOTENCY: TableDefinition<'_, u64, Remembered> = TableDefinition::new(tables::IDEMPOTENCY);
+type IdempotencyRow = (&'static str, &'static [u8]);
+const IDEMPOTENCY: TableDefinition<'_, u64, IdempotencyRow> =
+    TableDefinition::new(tables::IDEMPOTENCY);
 const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
     TableDefinition::new(tables::IDEMPOTENCY_KEYS);
 
@@ -134,7 +135,7 @@ impl Redb {
         drop(state);
         result.map_err(|source| {
             if matches!(source, redb::Error::Io(_) | redb::Error::PreviousIo) {
-                self.has_failed();
+                self.mark_failed();
             }
             self.failed(operation, source)
         })
@@ -148,7 +149,7 @@ impl Redb {
         }
     }
 
-    fn has_failed(&self) {
+    fn mark_failed(&self) {
         let mut state = self.state.write();
         if matches!(*state, State::Open(_)) {
             *state = State::Failed;
@@ -187,14 +188,8 @@ impl Redb {
         *self.applied.write() = applied;
     }
 
-    /// How these entries advance the applied state.
-    fn advance(&self, entries: &[Entry]) -> Option<Advance> {
-        Advance::by(entries, &self.applied.read())
-    }
-
     fn last_applied(&self) -> Option<LogId> {
-        let applied = self.applied.read();
-        applied.last_applied
+        self.applied.read().last_applied
     }
 
     /// Fails when the disk is nearly full, while nothing is broken yet.
@@ -211,11 +206,7 @@ impl Redb {
             return Ok(());
         }
         let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
-        Err(StorageError::Redb {
-            operation: "write",
-            path: self.path.clone(),
-            source: Box::new(redb::Error::Io(full)),
-        })
+        Err(self.failed("write", redb::Error::Io(full)))
     }
 }
 
@@ -302,15 +293,14 @@ impl StateMachine for Redb {
     }
 
     fn applied(&self) -> Result<Applied, StorageError> {
-        let applied = self.applied.read();
-        Ok(applied.clone())
+        Ok(self.applied.read().clone())
     }
 
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
-        let Some(advance) = self.advance(entries) else {
+        let Some(metadata_change) = MetadataChange::of(entries, &self.applied.read()) else {
             return Ok(Vec::new());
         };
-        let records = advance.records()?;
+        let records = metadata_change.records()?;
         self.require_space(entries)?;
         let mut outcomes = Vec::new();
         let written = self.with("write", |database| {
@@ -336,11 +326,16 @@ impl StateMachine for Redb {
             }
             // A commit that failed for lack of space may still be in the file, and must not be
             // applied twice. Reopen the file, if possible, to find out.
-            let there = self.open_again().is_ok() && self.last_applied() == Some(advance.last());
-            return if there { Ok(outcomes) } else { Err(error) };
+            let is_committed =
+                self.open_again().is_ok() && self.last_applied() == Some(metadata_change.last());
+            return if is_committed {
+                Ok(outcomes)
+            } else {
+                Err(error)
+            };
         }
         let mut applied = self.applied.write();
-        advance.note(&mut applied);
+        metadata_change.update(&mut applied);
         Ok(outcomes)
     }
 
@@ -349,7 +344,7 @@ impl StateMachine for Redb {
     }
 
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
-        let _installing = self.snapshots.read();
+        let _blocks_install = self.snapshots.read();
         let read = self.with("read", |database| Ok(database.begin_read()?))?;
         let failed = |source| self.failed("read", source);
         let metadata = Metadata::new(contained(|| records(&read)).map_err(failed)?)?;
@@ -369,11 +364,11 @@ impl StateMachine for Redb {
     fn digest(
         &self,
         stop: &AtomicBool,
-        viewed: &mut dyn FnMut(),
+        on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
-        let _installing = self.snapshots.read();
+        let _blocks_install = self.snapshots.read();
         let read = self.with("read", |database| Ok(database.begin_read()?))?;
-        viewed();
+        on_view_taken();
         let failed = |source| self.failed("read", source);
         let metadata = Metadata::new(contained(|| records(&read)).map_err(failed)?)?;
         let mut digesting = Digesting::new([stop, &self.stop]);
@@ -410,7 +405,7 @@ impl StateMachine for Redb {
                 return Err(StorageError::Closed);
             }
             let mut old = self.file.lock();
-            if !old.give_way(&self.path, &temporary)? {
+            if !old.replace_and_unlink(&self.path, &temporary)? {
                 return Err(StorageError::Replaced(self.path.clone()));
             }
             *old = file;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use redb::{AccessGuard, ReadTransaction, ReadableTable as _};
 
 use super::in_place::contained;
-use super::{IDEMPOTENCY, KV, META, Remembered};
+use super::{IDEMPOTENCY, IdempotencyRow, KV, META};
 
 /// All metadata records.
 pub(super) fn records(read: &ReadTransaction) -> Result<BTreeMap<String, Vec<u8>>, redb::Error> {
@@ -31,7 +31,7 @@ fn require_order<K: Ord + Copy>(before: Option<K>, key: K) -> Result<(), redb::E
 /// The idempotent writes in the order of the log, if there is a table of them.
 fn idempotency(
     read: &ReadTransaction,
-) -> Result<Option<redb::Range<'static, u64, Remembered>>, redb::Error> {
+) -> Result<Option<redb::Range<'static, u64, IdempotencyRow>>, redb::Error> {
     match read.open_table(IDEMPOTENCY) {
         Ok(table) => Ok(Some(table.range::<u64>(..)?)),
         Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),

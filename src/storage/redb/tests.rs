@@ -57,7 +57,7 @@ fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
     let applied = store.apply(&[set(3, "a", "3")]);
     assert!(matches!(applied, Err(StorageError::Closed)));
     // A read that was under way at the close may fail now.
-    store.has_failed();
+    store.mark_failed();
     let value = store.get(&["a".to_owned()]);
     assert!(matches!(value, Err(StorageError::Closed)));
 }

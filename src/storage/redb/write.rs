@@ -2,7 +2,7 @@
 
 use redb::{AccessGuard, ReadableTable as _, Table, WriteTransaction};
 
-use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, KV, Remembered};
+use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, IdempotencyRow, KV};
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::record::RecordError;
 use crate::storage::apply;
@@ -16,7 +16,7 @@ pub(super) struct RedbRows<'a> {
 }
 
 struct IdempotencyTables<'a> {
-    records: Table<'a, u64, Remembered>,
+    records: Table<'a, u64, IdempotencyRow>,
     by_key: Table<'a, &'static str, u64>,
 }
 
@@ -59,8 +59,8 @@ impl apply::Rows for RedbRows<'_> {
     }
 }
 
-impl apply::Remembered for RedbRows<'_> {
-    fn recall(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
+impl apply::IdempotencyRecords for RedbRows<'_> {
+    fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
         let tables = self.idempotent()?;
         let index = tables.by_key.get(key)?.map(|index| index.value());
         let Some(index) = index else {
@@ -73,14 +73,14 @@ impl apply::Remembered for RedbRows<'_> {
     }
 
     fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
-        of_entry(self.idempotent()?.records.first()?)
+        index_and_record(self.idempotent()?.records.first()?)
     }
 
     fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
-        of_entry(self.idempotent()?.records.last()?)
+        index_and_record(self.idempotent()?.records.last()?)
     }
 
-    fn remember(
+    fn insert_record(
         &mut self,
         index: u64,
         key: &str,
@@ -93,7 +93,7 @@ impl apply::Remembered for RedbRows<'_> {
         Ok(())
     }
 
-    fn forget(&mut self, index: u64) -> Result<(), redb::Error> {
+    fn remove_record(&mut self, index: u64) -> Result<(), redb::Error> {
         let tables = self.idempotent()?;
         if let Some(forgotten) = tables.records.remove(index)? {
             tables.by_key.remove(forgotten.value().0)?;
@@ -102,9 +102,9 @@ impl apply::Remembered for RedbRows<'_> {
     }
 }
 
-type StoredWrite<'a> = (AccessGuard<'a, u64>, AccessGuard<'a, Remembered>);
+type StoredWrite<'a> = (AccessGuard<'a, u64>, AccessGuard<'a, IdempotencyRow>);
 
-fn of_entry(
+fn index_and_record(
     found: Option<StoredWrite<'_>>,
 ) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
     let record = |(index, value): StoredWrite<'_>| Ok((index.value(), decode(value.value().1)?));

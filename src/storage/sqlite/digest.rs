@@ -18,10 +18,10 @@ impl Database {
     pub(super) fn digest(
         &self,
         stop: &AtomicBool,
-        viewed: &mut dyn FnMut(),
+        on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
         // While the connection is open, no other thread may exchange the file or drop the locks on it.
-        let _installing = self.snapshots.read();
+        let _blocks_install = self.snapshots.read();
         if self.wal_monitor.stopped() {
             return Err(StorageError::Closed);
         }
@@ -31,8 +31,8 @@ impl Database {
         connection.execute_batch("BEGIN").map_err(failed)?;
         // The first read fixes the view: from here on, all reads see the same commit.
         let applied = read_applied(&connection).map_err(failed)??;
-        viewed();
-        let reader = SqliteReader::within(connection, &self.path);
+        on_view_taken();
+        let reader = SqliteReader::from_transaction(connection, &self.path);
         let digesting = read(&reader, [stop, &self.stop])?;
         match digesting.stopped() {
             true => Err(StorageError::Closed),

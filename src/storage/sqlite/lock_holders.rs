@@ -31,7 +31,7 @@ fn other_holders(path: &Path, holds: impl Fn(u64, u64) -> bool) -> String {
     let [_, index, _] = names::sqlite_companions(path);
     let inode = durable::metadata(&index).map_or(0, |metadata| metadata.ino());
     // A service in a sandbox may not see this file.
-    let locks = kernel_text("/proc/locks").unwrap_or_default();
+    let locks = read_proc_file("/proc/locks").unwrap_or_default();
     let found = holders(&locks, std::process::id(), inode, holds);
     let named: Vec<_> = found.into_iter().map(named).collect();
     match named.is_empty() {
@@ -56,14 +56,14 @@ fn holders(locks: &str, own: u32, inode: u64, holds: impl Fn(u64, u64) -> bool) 
 }
 
 fn named(process: u32) -> String {
-    match kernel_text(&format!("/proc/{process}/comm")) {
+    match read_proc_file(&format!("/proc/{process}/comm")) {
         Ok(program) => format!("process {process} ({})", program.trim_end()),
         Err(_) => format!("process {process}"),
     }
 }
 
 #[allow(clippy::disallowed_methods)] // the kernel makes these files
-fn kernel_text(path: &str) -> std::io::Result<String> {
+fn read_proc_file(path: &str) -> std::io::Result<String> {
     // In few reads: the kernel skips a line if a lock is released between two of them.
     let mut text = String::with_capacity(64 << 10);
     std::fs::File::open(path)?.read_to_string(&mut text)?;

@@ -39,7 +39,7 @@ use self::checkpoint::Checkpointer;
 use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
 use self::write::Writer;
-use super::apply::Advance;
+use super::apply::MetadataChange;
 use super::page::{self, Collector};
 use super::{Applied, Checkpoint, Page, Range, Sizes, StateDigests, StateMachine, StorageError};
 use crate::blocking::{assert_may_wait, in_background};
@@ -158,16 +158,11 @@ impl Database {
         self.applied.read().clone()
     }
 
-    /// How these entries advance the applied state.
-    fn advance(&self, entries: &[Entry]) -> Option<Advance> {
-        Advance::by(entries, &self.applied.read())
-    }
-
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
-        let Some(advance) = self.advance(entries) else {
+        let Some(metadata_change) = MetadataChange::of(entries, &self.applied.read()) else {
             return Ok(Vec::new());
         };
-        let records = advance.records()?;
+        let records = metadata_change.records()?;
         assert_may_wait();
         let writer = self.writer.lock();
         let open = writer.as_ref().ok_or(StorageError::Closed)?;
@@ -182,7 +177,7 @@ impl Database {
                 false => self.failed("write", source),
             })??;
         let mut applied = self.applied.write();
-        advance.note(&mut applied);
+        metadata_change.update(&mut applied);
         Ok(outcomes)
     }
 
@@ -338,13 +333,13 @@ impl StateMachine for Sqlite {
     fn finish_apply(&self) {
         assert_may_wait();
         if let Some(writer) = self.shared.writer.lock().as_ref() {
-            writer.note_readers();
+            writer.prime_read_mark();
         }
     }
 
     fn require_own_content(&self) -> Result<(), StorageError> {
         assert_may_wait();
-        // Whoever has the writer makes this check, too.
+        // If another thread holds the writer, that thread makes this check.
         let writer = self.shared.writer.try_lock_for(WRITER_WAIT);
         let Some(writer) = writer.as_deref().and_then(Option::as_ref) else {
             return Ok(());
@@ -368,9 +363,9 @@ impl StateMachine for Sqlite {
     fn digest(
         &self,
         stop: &AtomicBool,
-        viewed: &mut dyn FnMut(),
+        on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
-        self.shared.digest(stop, viewed)
+        self.shared.digest(stop, on_view_taken)
     }
 
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {

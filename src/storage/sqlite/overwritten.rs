@@ -5,12 +5,12 @@
 //!
 //! - Through SQLite, as `.restore` in its shell does. Then the database records another last applied
 //!   entry than the node remembers.
-//! - Past SQLite, as `cp` does. Connections do not see that: they have pages in their caches and in
+//! - Without SQLite, as `cp` does. Connections do not see that: they have pages in their caches and in
 //!   the write-ahead log. But the [count](commit_count) in the file's header goes back, or jumps to
 //!   a number that this node has not written. Or the file is no longer in WAL mode.
 //!
 //! Invariant: after such a change the node neither commits nor checkpoints. Both would mix pages of
-//! two states. The next start takes what is missing from the Raft log, or refuses.
+//! two states. The next start applies the missing entries from the Raft log, or fails.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub(super) struct Expected {
 impl Expected {
     /// For a database that `connection` has just opened.
     pub(super) fn new(path: &Path, file: &Arc<File>, connection: &Connection) -> Self {
-        // Whoever reads the database next reports why it cannot be read.
+        // An error is ignored here: the next read of the database reports it.
         let lowest = commit_count::in_file(file).ok().flatten().unwrap_or(0);
         let highest = commit_count::seen_by(connection).unwrap_or(lowest);
         Self {
@@ -44,12 +44,12 @@ impl Expected {
         }
     }
 
-    /// The writer is about to commit this count.
+    /// Accepts `count` from now on: the writer is about to commit it.
     pub(super) fn allow(&self, count: u32) {
         self.counts.lock().1 = count;
     }
 
-    /// Fails if the file was overwritten past SQLite.
+    /// Fails if the file was overwritten without SQLite.
     pub(super) fn check_file(&self) -> Result<(), StorageError> {
         let mut counts = self.counts.lock();
         // Twice: a checkpoint may write these bytes while they are read.

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use rusqlite::Connection;
 
 use crate::blocking::assert_may_wait;
@@ -52,10 +52,6 @@ impl Pool {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Does one read with a connection of its own.
     pub(super) fn read<T>(
         &self,
@@ -73,7 +69,7 @@ impl Pool {
     }
 
     fn take(&self) -> Result<Connection, StorageError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
             if state.closed {
                 return Err(StorageError::Closed);
@@ -95,7 +91,7 @@ impl Pool {
     }
 
     fn give_back(&self, connection: Option<Connection>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.used -= 1;
         if !state.closed && !state.paused {
             // An error can leave a transaction open, which would keep the write-ahead log from
@@ -115,7 +111,7 @@ impl Pool {
 
     /// Lets reads finish and closes all connections; new reads wait for [`resume`](Self::resume).
     pub(super) fn pause(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.paused = true;
         while state.used > 0 {
             self.returned.wait(&mut state);
@@ -125,10 +121,10 @@ impl Pool {
 
     /// Resumes reads, on the file that is now at the path.
     pub(super) fn resume(&self) {
-        let size = self.state().size;
+        let size = self.state.lock().size;
         // If one cannot be opened, the read that needs it tries again and reports the error.
         let opened: Vec<_> = (0..size).filter_map(|_| open(&self.path).ok()).collect();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.idle, state.paused) = (opened, false);
         drop(state);
         self.returned.notify_all();
@@ -136,7 +132,7 @@ impl Pool {
 
     /// Lets reads finish and closes all connections; new reads fail.
     pub(super) fn close(&self) {
-        self.state().closed = true;
+        self.state.lock().closed = true;
         self.returned.notify_all();
         self.pause();
     }

@@ -45,7 +45,7 @@ const STEP_BYTES: u64 = 2 << 20;
 impl Database {
     /// Writes a copy into the empty file `to`.
     pub(super) fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
-        let _installing = self.snapshots.read();
+        let _blocks_install = self.snapshots.read();
         if self.wal_monitor.stopped() {
             return Err(StorageError::Closed);
         }
@@ -56,17 +56,17 @@ impl Database {
         // The first read fixes the view: from here on, all reads see the same commit.
         let applied = read_applied(&source).map_err(failed)??;
         let kept = memory::total() / 4;
-        let mut behind = durable::open(to).ok().map(|to| WriteBehind::new(to, kept));
-        let target = snapshot_file::alone(to).and_then(|target| {
+        let mut write_behind = durable::open(to).ok().map(|to| WriteBehind::new(to, kept));
+        let target = snapshot_file::open_exclusive(to).and_then(|target| {
             sqlite::without_journal(&target)?;
             Ok(target)
         });
         let mut target = target.map_err(failed)?;
-        self.copy_pages(&source, &mut target, behind.as_mut())?;
+        self.copy_pages(&source, &mut target, write_behind.as_mut())?;
         // Other nodes would refuse a copy with an index that an operator has created here.
         schema::strip(&target).map_err(failed)?;
         target.close().map_err(|(_, error)| failed(error))?;
-        snapshot_file::without_log(to)?;
+        snapshot_file::disable_wal(to)?;
         Ok(applied)
     }
 
@@ -74,27 +74,25 @@ impl Database {
         &self,
         source: &Connection,
         target: &mut Connection,
-        mut behind: Option<&mut WriteBehind>,
+        mut write_behind: Option<&mut WriteBehind>,
     ) -> Result<(), StorageError> {
         let failed = |source| self.failed("copy", source);
         let page_bytes = self.wal_monitor.page_bytes().max(512);
         let pages = i32::try_from(STEP_BYTES / page_bytes).unwrap_or(1).max(1);
         let backup = Backup::new(source, target).map_err(failed)?;
         loop {
-            match backup.step(pages).map_err(failed)? {
-                StepResult::Done => return Ok(()),
-                // Only the backup's own connections could make it busy, and they do not write.
-                StepResult::More | StepResult::Busy | StepResult::Locked => {}
-                _ => {}
+            // Only the backup's own connections could make a step busy, and they do not write.
+            if matches!(backup.step(pages).map_err(failed)?, StepResult::Done) {
+                return Ok(());
             }
             if self.wal_monitor.stopped() {
                 return Err(StorageError::Closed);
             }
-            if let Some(behind) = &mut behind {
+            if let Some(write_behind) = &mut write_behind {
                 let progress = backup.progress();
                 let copied = u64::try_from(progress.pagecount - progress.remaining).unwrap_or(0);
                 // The last step's pages may still be in SQLite's cache.
-                behind.reach((copied * page_bytes).saturating_sub(STEP_BYTES));
+                write_behind.reach((copied * page_bytes).saturating_sub(STEP_BYTES));
             }
         }
     }
@@ -104,7 +102,7 @@ impl Database {
         let (source, metadata) = snapshot_file::check(from, &self.stop)?;
         drop(source);
         let applied = Applied::from(&metadata);
-        self.adopt(from)?;
+        self.copy_migration_records(from)?;
         let _snapshots = self.snapshots.write();
         let mut checkpointer = self.checkpointer.lock();
         let mut writer = self.writer.lock();
@@ -130,32 +128,32 @@ impl Database {
     }
 
     /// Puts this node's record of the migration into the copy, and makes it durable.
-    fn adopt(&self, from: &Path) -> Result<(), StorageError> {
+    fn copy_migration_records(&self, from: &Path) -> Result<(), StorageError> {
         let failed = |source| StorageError::Sqlite {
             operation: "prepare the snapshot",
             path: from.to_owned(),
             source,
         };
         let records = self.pool.read(migration_records)?;
-        let adopted = (|| {
-            let mut connection = snapshot_file::alone(from)?;
+        let written = (|| {
+            let mut connection = snapshot_file::open_exclusive(from)?;
             // No journal on disk: a file that a crash leaves here is never read.
             connection.pragma_update(None, "journal_mode", "MEMORY")?;
-            let adopting = connection.transaction()?;
-            adopting.execute_batch(sqlite::MIGRATIONS_SCHEMA)?;
-            adopting.execute("DELETE FROM aspen_migrations", [])?;
+            let transaction = connection.transaction()?;
+            transaction.execute_batch(sqlite::MIGRATIONS_SCHEMA)?;
+            transaction.execute("DELETE FROM aspen_migrations", [])?;
             for record in &records {
                 let [id, completed_at, fingerprint, text] = record;
-                adopting.execute(
+                transaction.execute(
                     "INSERT INTO aspen_migrations VALUES (?1, ?2, ?3, ?4)",
                     (id, completed_at, fingerprint, text),
                 )?;
             }
-            adopting.commit()?;
+            transaction.commit()?;
             connection.pragma_update(None, "journal_mode", "WAL")?;
             connection.close().map_err(|(_, error)| error)
         })();
-        adopted.map_err(failed)?;
+        written.map_err(failed)?;
         let file = durable::open(from).map_err(|source| StorageError::File {
             path: from.to_owned(),
             source,
@@ -205,7 +203,7 @@ impl Database {
             durable::remove(&companion)?;
         }
         durable::fsync_parent(&self.path)?;
-        if !old.give_way(&self.path, from)? {
+        if !old.replace_and_unlink(&self.path, from)? {
             return Err(StorageError::Replaced(self.path.clone()));
         }
         Ok(durable::fsync_parent(&self.path)?)

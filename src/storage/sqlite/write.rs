@@ -23,7 +23,7 @@ use crate::format::record::LogId;
 use crate::format::sqlite::{self, Access, OpenError, commit_count};
 use crate::fs::{durable, lock, names};
 use crate::storage::StorageError;
-use crate::storage::apply::{self, Remembered, Rows};
+use crate::storage::apply::{self, IdempotencyRecords, Rows};
 
 /// Page cache of the writer: random keys find the inner pages and many of the
 /// leaves here. The largest part of a node's budget of 256 MiB.
@@ -53,14 +53,14 @@ impl Writer {
             path: path.to_owned(),
             source,
         };
-        distrust_cache(path);
+        discard_cached_wal(path);
         let connection = sqlite::open(path, Access::Write)?;
         let opened = (|| {
             connection.busy_timeout(LOCK_WAIT)?;
             connection.pragma_update(None, "synchronous", "NORMAL")?;
             connection.pragma_update(None, "cache_size", -CACHE_KIB)?;
             connection.pragma_update(None, "journal_size_limit", LOG_KEPT_BYTES)?;
-            connection.set_prepared_statement_cache_capacity(STATEMENTS);
+            connection.set_prepared_statement_cache_capacity(STATEMENT_CACHE_CAPACITY);
             connection.query_row("PRAGMA page_size", [], |row| row.get::<_, u32>(0))
         })();
         let page_bytes = opened.map_err(|source| OpenError::Sqlite {
@@ -81,7 +81,7 @@ impl Writer {
             database,
             begins_log: Cell::new(true),
         };
-        let (wal_monitor, listener) = (Arc::clone(wal_monitor), Arc::clone(wal_monitor));
+        let listener = Arc::clone(wal_monitor);
         wal_monitor.opened(page_bytes.into());
         // Replaces SQLite's automatic checkpoint, which would run in the writer.
         writer
@@ -112,7 +112,8 @@ impl Writer {
                 return Ok(Err(overwritten));
             }
             if self.begins_log.get() {
-                self.expected.allow(commit_count::note(&self.connection)?);
+                self.expected
+                    .allow(commit_count::record_in_transaction(&self.connection)?);
             }
             let outcomes = apply::apply(&mut Statements::prepare(&self.connection)?, entries)?;
             let mut set = self.connection.prepare_cached(
@@ -142,7 +143,7 @@ impl Writer {
     /// Reads once after a commit. The first reader after a commit records that in the shared index
     /// of the write-ahead log. If a quota is used up, there may be no space for that later, and
     /// readers would wait; right after a commit there is space.
-    pub(super) fn note_readers(&self) {
+    pub(super) fn prime_read_mark(&self) {
         let read = self
             .connection
             .prepare_cached("SELECT 1 FROM state_machine_meta LIMIT 1");
@@ -157,7 +158,7 @@ impl Writer {
 /// data was copied.
 ///
 /// To be called before this process opens the database: closing the files drops its locks.
-fn distrust_cache(path: &Path) {
+fn discard_cached_wal(path: &Path) {
     let [log, index, _] = names::sqlite_companions(path);
     match durable::open_to_write(&index) {
         // Another program may be writing at this moment, and it relies on the index.
@@ -182,7 +183,7 @@ fn invalidate_index(index: &File) -> std::io::Result<bool> {
 }
 
 /// The capacity of the writer's statement cache: its own statements and those of idempotent writes.
-const STATEMENTS: usize = 32;
+const STATEMENT_CACHE_CAPACITY: usize = 32;
 
 struct Statements<'a> {
     connection: &'a Connection,
@@ -195,11 +196,11 @@ struct Statements<'a> {
 
 /// Statements on the table of idempotent writes.
 struct IdempotencyStatements<'a> {
-    recall: CachedStatement<'a>,
+    find_record: CachedStatement<'a>,
     oldest: CachedStatement<'a>,
     newest: CachedStatement<'a>,
-    remember: CachedStatement<'a>,
-    forget: CachedStatement<'a>,
+    insert_record: CachedStatement<'a>,
+    remove_record: CachedStatement<'a>,
 }
 
 impl<'a> Statements<'a> {
@@ -233,15 +234,15 @@ impl<'a> IdempotencyStatements<'a> {
             .execute([])?;
         let prepare = |sql| connection.prepare_cached(sql);
         Ok(Self {
-            recall: prepare("SELECT log_index, record FROM aspen_idempotency WHERE key = ?1")?,
+            find_record: prepare("SELECT log_index, record FROM aspen_idempotency WHERE key = ?1")?,
             oldest: prepare(
                 "SELECT log_index, record FROM aspen_idempotency ORDER BY log_index LIMIT 1",
             )?,
             newest: prepare(
                 "SELECT log_index, record FROM aspen_idempotency ORDER BY log_index DESC LIMIT 1",
             )?,
-            remember: prepare("INSERT INTO aspen_idempotency VALUES (?1, ?2, ?3)")?,
-            forget: prepare("DELETE FROM aspen_idempotency WHERE log_index = ?1")?,
+            insert_record: prepare("INSERT INTO aspen_idempotency VALUES (?1, ?2, ?3)")?,
+            remove_record: prepare("DELETE FROM aspen_idempotency WHERE log_index = ?1")?,
         })
     }
 }
@@ -262,23 +263,23 @@ impl Rows for Statements<'_> {
     }
 }
 
-impl Remembered for Statements<'_> {
-    fn recall(&mut self, key: &str) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
-        let select = &mut self.idempotent()?.recall;
-        select.query_row([key], remembered).optional()
+impl IdempotencyRecords for Statements<'_> {
+    fn find_record(&mut self, key: &str) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
+        let select = &mut self.idempotent()?.find_record;
+        select.query_row([key], index_and_record).optional()
     }
 
     fn oldest(&mut self) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
         let select = &mut self.idempotent()?.oldest;
-        select.query_row([], remembered).optional()
+        select.query_row([], index_and_record).optional()
     }
 
     fn newest(&mut self) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
         let select = &mut self.idempotent()?.newest;
-        select.query_row([], remembered).optional()
+        select.query_row([], index_and_record).optional()
     }
 
-    fn remember(
+    fn insert_record(
         &mut self,
         index: u64,
         key: &str,
@@ -287,19 +288,19 @@ impl Remembered for Statements<'_> {
         let record = record
             .encode()
             .map_err(|error| rusqlite::Error::ToSqlConversionFailure(error.into()))?;
-        let insert = &mut self.idempotent()?.remember;
+        let insert = &mut self.idempotent()?.insert_record;
         insert
             .execute((sqlite::log_index(index), key, record))
             .map(|_| ())
     }
 
-    fn forget(&mut self, index: u64) -> rusqlite::Result<()> {
-        let delete = &mut self.idempotent()?.forget;
+    fn remove_record(&mut self, index: u64) -> rusqlite::Result<()> {
+        let delete = &mut self.idempotent()?.remove_record;
         delete.execute([sqlite::log_index(index)]).map(|_| ())
     }
 }
 
-fn remembered(row: &Row<'_>) -> rusqlite::Result<(u64, IdempotencyRecord)> {
+fn index_and_record(row: &Row<'_>) -> rusqlite::Result<(u64, IdempotencyRecord)> {
     let record = IdempotencyRecord::decode(row.get_ref(1)?.as_blob()?);
     let record = record.map_err(|error| {
         rusqlite::Error::FromSqlConversionFailure(1, Type::Blob, Box::new(error))

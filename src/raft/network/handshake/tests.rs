@@ -42,8 +42,8 @@ async fn meet(asks: &Peers, to: u64, answers: &Peers) -> (Result<(), String>, Re
         ask(&mut here, asks.local(), to, Purpose::Requests).await
     };
     let answering = async {
-        let (mut there, shown) = answers.local().accept(Box::new(there)).await?;
-        answer(&mut there, answers, shown.as_ref()).await
+        let (mut there, certificates) = answers.local().accept(Box::new(there)).await?;
+        answer(&mut there, answers, certificates.as_ref()).await
     };
     let (asked, answered) = tokio::join!(asking, answering);
     let asked = asked.map_err(|error| error.explained(asks.local()).to_string());

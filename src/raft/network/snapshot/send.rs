@@ -21,10 +21,10 @@ use crate::raft::snapshot_files::SnapshotFile;
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
 /// Bytes of one message.
-const CHUNK: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// Few messages wait for the connection, since it has a buffer of its own.
-const QUEUED: usize = 2;
+const MAX_QUEUED_CHUNKS: usize = 2;
 
 /// How long the receiver may take to install: it checks and syncs every page.
 const INSTALL_TIME: Duration = Duration::from_secs(600);
@@ -62,30 +62,30 @@ pub(in crate::raft) async fn send(
     };
     tracing::info!("Sending a snapshot of {bytes} bytes to node {id}");
     let began = Instant::now();
-    let (mut reached, mut since) = (0, began);
+    let (mut reached, mut last_progress) = (0, began);
     loop {
         let before = reached;
         let attempt = async {
-            let link = peers.own_link(id, address).await?;
+            let link = peers.dedicated_link(id, address).await?;
             send_from(&link, &head, &file, &mut reached).await
         };
         match attempt.await {
             Ok(vote) => {
                 // Nothing was sent to a node that needed nothing.
                 if reached > 0 {
-                    sent(id, bytes, began.elapsed());
+                    report_sent(id, bytes, began.elapsed());
                 }
                 return Ok(vote);
             }
             Err(error) => {
                 if reached > before {
-                    since = Instant::now();
+                    last_progress = Instant::now();
                 }
                 tracing::debug!(
                     "The snapshot for node {id} stopped at {reached}: {}",
                     Chain(&error)
                 );
-                if since.elapsed() > STALL_TIME {
+                if last_progress.elapsed() > STALL_TIME {
                     tracing::warn!(
                         MESSAGE_ID = events::SNAPSHOT_FAILED,
                         ASPEN_MEMBER = id,
@@ -108,11 +108,11 @@ pub(in crate::raft) async fn send_as(
     head: &SnapshotHead,
     copy: File,
 ) -> Result<Vote, PeerError> {
-    let link = peers.own_link(id, "").await?;
+    let link = peers.dedicated_link(id, "").await?;
     send_from(&link, head, &Arc::new(DropInBackground::new(copy)), &mut 0).await
 }
 
-fn sent(id: u64, bytes: u64, took: Duration) {
+fn report_sent(id: u64, bytes: u64, took: Duration) {
     counters::SNAPSHOTS_SENT.observe(took);
     let milliseconds = milliseconds(took);
     tracing::info!(
@@ -129,16 +129,16 @@ fn unreadable(id: u64, error: &dyn std::fmt::Display) -> PeerError {
     PeerError::Lost { id, source }
 }
 
-/// One attempt; `reached` is how far the bytes got.
+/// One attempt. Raises `reached` to the highest offset that was sent.
 async fn send_from(
     link: &Link,
     head: &SnapshotHead,
     file: &Arc<DropInBackground<File>>,
     reached: &mut u64,
 ) -> Result<Vote, PeerError> {
-    let (sender, mut receiver) = mpsc::channel(QUEUED);
+    let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-    let offer = encode(head).map_err(|error| link.nonsense(&error))?;
+    let offer = encode(head).map_err(|error| link.invalid_answer(&error))?;
     let mut answers = link.stream(grpc::SNAPSHOT, messages, STALL_TIME).await?;
     let broken = |_| link.lost(Status::unavailable("the stream of the snapshot ended"));
     sender.send(Bytes::from(offer)).await.map_err(broken)?;
@@ -161,7 +161,7 @@ async fn send_from(
         let sent = async {
             tokio::select! {
                 sent = sender.send(chunk) => sent.map_err(broken),
-                // The receiver has nothing to say now, unless it refuses the copy.
+                // During the transfer, the receiver answers only to refuse the copy.
                 refused = answers.message() => Err(link.lost(match refused {
                     Err(status) => status,
                     Ok(_) => Status::unavailable("the stream of the snapshot ended"),
@@ -176,7 +176,7 @@ async fn send_from(
     drop(sender);
     match answer(link, &mut answers, INSTALL_TIME).await? {
         SnapshotAnswer::Done(vote) => Ok(vote),
-        other => Err(link.nonsense(&format!("{other:?}"))),
+        other => Err(link.invalid_answer(&format!("{other:?}"))),
     }
 }
 
@@ -189,7 +189,7 @@ async fn answer(
     let answer = answer.map_err(|_| link.timeout())?;
     let answer = answer.map_err(|status| link.lost(status))?;
     let ended = || link.lost(Status::unavailable("the stream of the snapshot ended"));
-    decode(&answer.ok_or_else(ended)?).map_err(|error| link.nonsense(&error))
+    decode(&answer.ok_or_else(ended)?).map_err(|error| link.invalid_answer(&error))
 }
 
 /// Length and digest of a file.
@@ -206,7 +206,7 @@ fn digest(file: &File) -> std::io::Result<(u64, u128)> {
 }
 
 fn read_chunk(file: &File, at: u64) -> std::io::Result<Bytes> {
-    let mut chunk = BytesMut::zeroed(CHUNK);
+    let mut chunk = BytesMut::zeroed(CHUNK_BYTES);
     let mut filled = 0;
     while filled < chunk.len() {
         match file.read_at(&mut chunk[filled..], at + filled as u64)? {

@@ -34,9 +34,9 @@ impl SqliteReader {
         stopped: &dyn Fn() -> bool,
     ) -> Result<Option<String>, SqliteError> {
         if !memory::can_hold(self.bytes()?) {
-            return self.check_in_sequence(stopped);
+            return self.check_sequentially(stopped);
         }
-        let complaint = self.complaint("integrity_check(1)")?;
+        let complaint = self.run_check("integrity_check(1)")?;
         if complaint.is_none() {
             self.scan_table(&mut |_, _, _| StopScan::when(stopped()))?;
         }
@@ -44,32 +44,32 @@ impl SqliteReader {
     }
 
     /// Checks the integrity of a file that is larger than memory, with sequential reads.
-    pub(in crate::statefile::reader) fn check_in_sequence(
+    pub(in crate::statefile::reader) fn check_sequentially(
         &self,
         stopped: &dyn Fn() -> bool,
     ) -> Result<Option<String>, SqliteError> {
-        if let Some(complaint) = in_large_pieces(|| self.complaint("quick_check(1)"))? {
+        if let Some(complaint) = in_large_pieces(|| self.run_check("quick_check(1)"))? {
             return Ok(Some(complaint));
         }
         for table in [META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY] {
             if self.context(sqlite::has_table(&self.connection, table))?
-                && let Some(complaint) = self.complaint(&format!("integrity_check({table})"))?
+                && let Some(complaint) = self.run_check(&format!("integrity_check({table})"))?
             {
                 return Ok(Some(complaint));
             }
         }
-        let agree = in_large_pieces(|| self.index_agrees(stopped))?;
+        let agree = in_large_pieces(|| self.index_matches_table(stopped))?;
         Ok((!agree).then(|| format!("table {KV} and its index disagree")))
     }
 
-    /// The first complaint of one of SQLite's own checks.
-    fn complaint(&self, check: &str) -> Result<Option<String>, SqliteError> {
+    /// Runs one of SQLite's own checks, and returns the first defect that it reports.
+    fn run_check(&self, check: &str) -> Result<Option<String>, SqliteError> {
         let check = format!("PRAGMA {check}");
         let verdict = self.connection.query_row(&check, [], |row| row.get(0));
         Ok(Some(self.context(verdict)?).filter(|verdict: &String| verdict != "ok"))
     }
 
-    fn index_agrees(&self, stopped: &dyn Fn() -> bool) -> Result<bool, SqliteError> {
+    fn index_matches_table(&self, stopped: &dyn Fn() -> bool) -> Result<bool, SqliteError> {
         let hasher = RandomState::new();
         let (mut rows, mut difference) = (0, 0_u64);
         self.scan_table(&mut |row, key, _| {

@@ -12,18 +12,18 @@ use crate::format::redb_leaves::{LONGEST_LEAF_BYTES, OrderHash};
 use crate::fs::durable;
 use crate::fs::sqlite_vfs::in_large_pieces;
 use crate::resources::memory;
-use crate::statefile::reader::merge_sort::{BESIDE_ROW, Sorted, Sorter, require_room};
+use crate::statefile::reader::merge_sort::{ROW_OVERHEAD_BYTES, Sorted, Sorter, require_room};
 use crate::statefile::reader::{RowSink, StopScan, Unsortable};
 
 /// How many rows are sampled to estimate whether a table is in key order.
 const SAMPLED_ROWS: u32 = 200;
 /// Bytes that a solid-state disk reads sequentially in the time of one random page read.
-const JUMP_BYTES: f64 = 65_536.0;
+const SEEK_COST_BYTES: f64 = 65_536.0;
 
 /// Estimates how many rows are not followed in the table by the row with the next key. It samples
 /// `?1` rows that are spread over the table. The golden ratio avoids a regular stride, which could
 /// coincide with the size of a client's batches.
-const JUMPS: &str = "
+const ESTIMATE_SEEKS: &str = "
     WITH RECURSIVE
       ends(low, high) AS (SELECT (SELECT min(rowid) FROM state_machine_kv),
                                  (SELECT max(rowid) FROM state_machine_kv)),
@@ -43,22 +43,22 @@ impl SqliteReader {
             && self.is_scattered().unwrap_or(false)
     }
 
-    /// Whether the jumps cost more than sorting, which writes all rows and reads them again.
+    /// Whether the random reads cost more than sorting, which writes all rows and reads them again.
     pub(in crate::statefile::reader) fn is_scattered(&self) -> Result<bool, SqliteError> {
-        let jumps = self
+        let seeks = self
             .connection
-            .query_row(JUMPS, [SAMPLED_ROWS], |row| row.get::<_, f64>(0));
-        Ok(self.context(jumps)? * JUMP_BYTES > 2.0 * self.bytes()? as f64)
+            .query_row(ESTIMATE_SEEKS, [SAMPLED_ROWS], |row| row.get::<_, f64>(0));
+        Ok(self.context(seeks)? * SEEK_COST_BYTES > 2.0 * self.bytes()? as f64)
     }
 
     /// Upper bound on the bytes of the sorted rows. The page bytes already include all keys and values.
     pub(in crate::statefile::reader) fn sorted_at_most(&self) -> Result<u64, SqliteError> {
-        let beside = self.rows()?.saturating_mul(BESIDE_ROW);
-        Ok(self.bytes()?.saturating_add(beside))
+        let overhead = self.rows()?.saturating_mul(ROW_OVERHEAD_BYTES);
+        Ok(self.bytes()?.saturating_add(overhead))
     }
 
     /// Sorts the rows by means of a file in `dir`, until `stopped`. Each row is a group, and its
-    /// row id is the group's place.
+    /// row id is the group's position.
     pub(in crate::statefile::reader) fn sort(
         &self,
         dir: &Path,
@@ -73,20 +73,20 @@ impl SqliteReader {
         indexed.map_err(io::Error::other)?;
         // The same amount again must stay free: for the copy, or for the writes of a node that serves.
         let bytes = self.bytes().map_err(io::Error::other)?;
-        require_room(dir, 2 * bytes + rows * BESIDE_ROW)?;
-        let (mut sorter, mut taken) = (Sorter::new(durable::create_unnamed(dir)?), Ok(()));
-        let mut take = |row: i64, key: &str, value: &str| {
-            taken = match (key.len() + value.len()) as u64 > LONGEST_LEAF_BYTES {
+        require_room(dir, 2 * bytes + rows * ROW_OVERHEAD_BYTES)?;
+        let (mut sorter, mut added) = (Sorter::new(durable::create_unnamed(dir)?), Ok(()));
+        let mut add_row = |row: i64, key: &str, value: &str| {
+            added = match (key.len() + value.len()) as u64 > LONGEST_LEAF_BYTES {
                 true => Err(Unsortable::LongRow),
                 false => sorter
                     .row(key.as_bytes(), value.as_bytes())
                     .and_then(|()| sorter.end_group(row.cast_unsigned()))
                     .map_err(Unsortable::from),
             };
-            StopScan::when(taken.is_err() || stopped())
+            StopScan::when(added.is_err() || stopped())
         };
-        in_large_pieces(|| self.scan_table(&mut take)).map_err(io::Error::other)?;
-        taken?;
+        in_large_pieces(|| self.scan_table(&mut add_row)).map_err(io::Error::other)?;
+        added?;
         if stopped() {
             return Err(Unsortable::Io(io::ErrorKind::Interrupted.into()));
         }

@@ -6,7 +6,7 @@ use std::fs::File;
 use super::found;
 use crate::format::digest::Digester;
 use crate::fs::durable;
-use crate::statefile::writer::raft_log::{LogContents, LogWriter, add, verify};
+use crate::statefile::writer::raft_log::{LogContents, LogWriter, add_to_digest, verify};
 use crate::statefile::writer::redb::{RAFT_LOG, RAFT_META, open};
 
 type Entries<'a> = redb::Table<'a, u64, &'static [u8]>;
@@ -24,7 +24,7 @@ fn verified(change: Change) -> super::Found {
     for index in 5..15 {
         let entry = format!("entry {index}");
         writer.push(index, entry.as_bytes()).unwrap();
-        add(&mut digester, index, entry.as_bytes());
+        add_to_digest(&mut digester, index, entry.as_bytes());
     }
     writer.finish().unwrap();
     let database = open(&file).unwrap();

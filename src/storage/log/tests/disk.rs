@@ -66,7 +66,7 @@ impl Disk for FaultyDisk {
         Box::new(self.0.wrap(part, file))
     }
 
-    fn asked(&self, _: Hand) {}
+    fn on_queued(&self, _: ManualWriter) {}
 }
 
 pub(super) struct Held<'f>(&'f Faults);

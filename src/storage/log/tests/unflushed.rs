@@ -114,7 +114,7 @@ fn a_log_whose_journal_is_missing_damaged_or_newer_does_not_open() {
     let (_short, copy) = killed(&path);
     let whole = std::fs::read(names::raft_log_wal(&copy)).unwrap();
     std::fs::write(names::raft_log_wal(&copy), &whole[..whole.len() / 2]).unwrap();
-    refused(&copy, "a part of");
+    refused(&copy, "has the wrong length");
 
     // Every record but the last is known to have been confirmed.
     let next = log.bounds().last.unwrap().index + 1;

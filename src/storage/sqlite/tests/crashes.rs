@@ -121,7 +121,7 @@ fn each_log_begins_with_a_note_of_what_was_applied_before_it() {
     let (dir, store) = bed(checkpoint::THRESHOLD_BYTES);
     let log = dir.path().join("state-machine.db-wal");
     // Nobody has locks on this file, which closing it would drop.
-    let noted = || sqlite::commit_count::at_beginning(&File::open(&log).unwrap()).unwrap();
+    let noted = || sqlite::commit_count::at_wal_start(&File::open(&log).unwrap()).unwrap();
     store.apply(&[entry(1, "a", "1")]).unwrap();
     assert_eq!(noted(), None);
     for next in [2, 3] {
