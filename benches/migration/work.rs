@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use aspen::config::settings::{Backend, BackupKind, Verify};
@@ -16,6 +16,7 @@ use aspen::migration::history::{Record, RunInfo, Verified};
 use aspen::migration::progress::{Control, Event, Observer, Phase};
 use aspen::migration::{Options, prepare};
 use aspen::statefile::overlay::Overlay;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::common::{Result, read_through};
@@ -365,14 +366,14 @@ impl Clock {
     }
 
     fn creating(&self) -> Option<Instant> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 
 impl Observer for Clock {
     fn event(&self, event: &Event<'_>) {
         if matches!(event, Event::Creating) {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            *self.0.lock() = Some(Instant::now());
         }
     }
 

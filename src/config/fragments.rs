@@ -16,7 +16,7 @@ use toml_edit::TableLike;
 use super::foreign_variables::{is_ours, is_service_link};
 use super::invisible_characters::is_invisible;
 use super::keys_and_defaults::{self as keys, KEYS, Key, KeyLookup};
-use super::kind::{Kind, Raw};
+use super::value_types::{Kind, Raw};
 use crate::fs::names::with_suffix;
 
 /// The largest configuration file that is read, in bytes: thousands of members

@@ -4,12 +4,12 @@
 //! names in the environment, and the test of the packaged template.
 
 use super::invisible_characters::Invisible;
-pub use super::kind::Kind;
-use super::kind::closest;
 use super::settings::{
     Backend, BackupKind, COMPARE_SECONDS, ELECTION_MS, HEARTBEAT_MS, LOG_KEEP, LogFormat,
     MAX_CONNECTIONS, MAX_POOL_SIZE, MIN_KEEP_BACKUPS, MIN_NODE_ID, Verify,
 };
+pub use super::value_types::Kind;
+use super::value_types::closest;
 
 /// The segment of a [`Key::path`] that stands for any member's id.
 pub const ANY_ID: &str = "ID";
@@ -425,7 +425,7 @@ pub(super) fn unknown_env_message(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used)]
-    use super::super::kind::Raw;
+    use super::super::value_types::Raw;
     use super::*;
 
     #[test]

@@ -20,18 +20,18 @@ mod foreign_variables;
 mod fragments;
 mod invisible_characters;
 pub mod keys_and_defaults;
-mod kind;
 pub mod log_filter;
 mod report;
 pub mod rewrite;
 pub mod settings;
 #[cfg(test)]
 pub(crate) mod tests;
+mod value_types;
 
 pub use fragments::{Origin, Overrides, Problem};
 pub use invisible_characters::{Invisible, visible_path};
-pub use kind::is_address;
 pub use settings::Settings;
+pub use value_types::is_address;
 
 use crate::exit::Exit;
 use crate::fs::durable;

@@ -14,9 +14,9 @@ use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 
 use super::client::{Client, Request, ask_in_parallel};
+use super::discover_members::status_of;
 use super::error::CtlError;
 use super::output_file::{complete, create};
-use super::survey::status_of;
 use super::{output, progress, verify_backup};
 use crate::config::visible_path;
 use crate::format::record::LogId;

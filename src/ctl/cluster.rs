@@ -7,9 +7,9 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::client::{Client, Request, ask_in_parallel};
+use super::discover_members::{Node, Survey, are_of_one_cluster};
 use super::error::CtlError;
 use super::output;
-use super::survey::{Node, Survey, are_of_one_cluster};
 use crate::format::api::answers::{Leader, Member, Members};
 use crate::format::api::requests::{Lead, NewMember, Role};
 use crate::format::limits::LARGE_WAL_BYTES;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::client::{Client, Request, ask_in_parallel, parse_answer};
+use super::discover_members::{Survey, status_of};
 use super::error::CtlError;
 use super::output;
-use super::survey::{Survey, status_of};
 use crate::format::api::answers::{Digest, NODE_ID_HEADER};
 use crate::telemetry;
 

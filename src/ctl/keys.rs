@@ -150,7 +150,7 @@ pub(super) fn list(
     list_format: ListFormat,
     json: bool,
 ) -> Result<bool, CtlError> {
-    let count = for_each_pair(client, prefix, stale, |pair| match (list_format, json) {
+    let print = |pair: KeyValue<'_>| match (list_format, json) {
         (ListFormat::Count, _) => Ok(()),
         (ListFormat::Keys, true) => output::json(&json!({ "key": pair.key })),
         (ListFormat::Keys, false) => output::raw_line(&on_one_line(&pair.key)),
@@ -159,6 +159,10 @@ pub(super) fn list(
             let (key, value) = (on_one_line(&pair.key), on_one_line(&pair.value));
             output::raw_line(&format!("{key}\t{value}"))
         }
+    };
+    let count = for_each_pair(client, prefix, stale, |pair| {
+        print(pair)?;
+        output::require_reader()
     })?;
     match (list_format, json) {
         (ListFormat::Count, true) => output::json(&json!({ "count": count }))?,

@@ -2,7 +2,7 @@
 //!
 //! - `client`: one request to whichever node answers, repeated where that is safe; `tls`: which
 //!   certificates the client trusts; `idle_timeout`: how long it waits in the middle of an answer.
-//! - `survey`: who the members are, as the nodes report it.
+//! - `discover_members`: who the members are, as the nodes report it.
 //! - `keys`, `cluster`, `compare_members`, `backup`, `rolling`: commands for a running cluster.
 //! - `verify_backup`, `restore`: commands for files that no node is using.
 //! - `output`: standard output. `output_file`: files that a command makes.
@@ -14,6 +14,7 @@ mod backup;
 mod client;
 mod cluster;
 mod compare_members;
+mod discover_members;
 mod error;
 mod idle_timeout;
 mod keys;
@@ -22,7 +23,6 @@ mod output_file;
 mod progress;
 mod restore;
 mod rolling;
-mod survey;
 mod tls;
 mod verify_backup;
 
@@ -246,7 +246,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     match run_command(arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
-        // The reader of a pipe may close it early.
+        // See `output::require_reader`.
         Err(CtlError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }

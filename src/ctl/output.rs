@@ -1,11 +1,36 @@
 //! What goes to standard output.
+//!
+//! The reader of a pipe may close it early, as `head` does. That is no error here: the command
+//! finishes its work, and its exit code still tells the result.
 
 use std::io::{self, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Serialize;
 
 use super::error::CtlError;
 use crate::telemetry::visible_lines;
+
+/// Whether the reader of standard output has gone.
+static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+
+fn unless_closed(written: io::Result<()>) -> Result<(), CtlError> {
+    match written {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+            IS_CLOSED.store(true, Ordering::Relaxed);
+            Ok(())
+        }
+        written => written.map_err(CtlError::Output),
+    }
+}
+
+/// Fails once the reader has gone. A command that only prints ends with this error, and succeeds.
+pub(super) fn require_reader() -> Result<(), CtlError> {
+    match IS_CLOSED.load(Ordering::Relaxed) {
+        true => Err(CtlError::Output(io::ErrorKind::BrokenPipe.into())),
+        false => Ok(()),
+    }
+}
 
 /// Writes a line for people. Control characters become visible: text from a node or a file must not
 /// control the terminal.
@@ -15,7 +40,7 @@ pub(super) fn line(text: &str) -> Result<(), CtlError> {
 
 /// Writes a line for programs, as it is.
 pub(super) fn raw_line(text: &str) -> Result<(), CtlError> {
-    writeln!(io::stdout().lock(), "{text}").map_err(CtlError::Output)
+    unless_closed(writeln!(io::stdout().lock(), "{text}"))
 }
 
 /// Writes a line to standard error. The command goes on even if that fails.
@@ -27,9 +52,7 @@ pub(super) fn stderr_line(text: &str) {
 pub(super) fn json(value: &impl Serialize) -> Result<(), CtlError> {
     let mut out = io::stdout().lock();
     let written = serde_json::to_writer(&mut out, value).map_err(io::Error::from);
-    written
-        .and_then(|()| writeln!(out))
-        .map_err(CtlError::Output)
+    unless_closed(written.and_then(|()| writeln!(out)))
 }
 
 /// Writes rows under their headings, each column as wide as its widest cell.

@@ -19,9 +19,9 @@ use serde_json::json;
 use super::client::{Client, Request};
 use super::cluster::is_ready;
 use super::compare_members::compare;
+use super::discover_members::{are_of_one_cluster, status_of};
 use super::error::CtlError;
 use super::output;
-use super::survey::{are_of_one_cluster, status_of};
 use crate::format::api::answers::{Failure, Members, MigrationCheck, Ready, Status};
 use crate::format::api::requests::Lead;
 
@@ -347,10 +347,10 @@ impl<'a> Rolling<'a> {
         what: &str,
         condition: impl Fn() -> Result<(), String>,
     ) -> Result<(), CtlError> {
-        let until = Instant::now() + self.timeout;
+        let began = Instant::now();
         let mut printed = false;
         while let Err(why) = condition() {
-            if Instant::now() > until {
+            if began.elapsed() > self.timeout {
                 let why = format!("gave up waiting until {what}: {why}");
                 return Err(CtlError::Transient(why));
             }

@@ -4,7 +4,7 @@
 //! - `durable`: creates, renames and removes files. It accesses them through `directory`; SQLite accesses
 //!   them through `sqlite_vfs`.
 //! - `lease`: whether another program has a file open for writing.
-//! - `same_file`, `obstacles`: whether a file is still the one that was examined, and what keeps a
+//! - `same_file`, `write_protection`: whether a file is still the one that was examined, and what keeps a
 //!   file from being changed.
 //! - `shell`: paths, quoted for the commands that messages print.
 
@@ -13,7 +13,7 @@ pub mod durable;
 pub mod lease;
 pub mod lock;
 pub mod names;
-pub mod obstacles;
 pub mod same_file;
 pub mod shell;
 pub mod sqlite_vfs;
+pub mod write_protection;

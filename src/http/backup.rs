@@ -149,7 +149,7 @@ async fn send(
             (file, read)
         });
         let Ok((same, read)) = read.await else {
-            return;
+            return transfer.abort("the node stops");
         };
         file = same;
         left -= chunk as u64;

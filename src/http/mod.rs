@@ -8,15 +8,13 @@
 //!   file per resource. Each function carries its own description, from which `openapi` makes
 //!   `/openapi.json`. A route without a description does not compile.
 //! - `server`, `connection`, `tls`: the listener, its connections and their deadlines.
-//! - `request_guard`, `authorization`, `access`: which requests are admitted. `version`: the prefix
-//!   `/v1`. `admission`: the layer before every route.
+//! - `request_guard`, `authorization`, `reload_tls_and_tokens`: which requests are admitted. `version`: the prefix
+//!   `/v1`. `load_shedding`: the layer before every route.
 //! - `app_state`: the state that all routes share, and that the service updates.
 //!
 //! Nothing here depends on the engine. No log message holds a key or a value.
 
-mod access;
 mod admin;
-mod admission;
 mod answer;
 mod app_state;
 mod authorization;
@@ -29,9 +27,11 @@ pub mod input;
 mod key_list;
 mod kv;
 pub mod limits;
+mod load_shedding;
 mod metrics;
 mod openapi;
 mod page;
+mod reload_tls_and_tokens;
 mod request_guard;
 mod server;
 mod status;
@@ -48,11 +48,11 @@ use tokio::net::TcpListener;
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
-pub use self::access::Access;
 pub use self::app_state::{AppState, KeptFile, Phase, Progress, Step};
 pub use self::connection::Timeouts;
 #[doc(hidden)]
 pub use self::error::{ApiError, Code};
+pub use self::reload_tls_and_tokens::Access;
 pub use self::tls::TlsError;
 
 /// The route under which metrics count requests that match none.
@@ -103,13 +103,13 @@ fn router(shared: AppState) -> Router {
         .routes(route(routes!(admin::migration::check), false))
         .split_for_parts();
     shared.set_description(openapi::finish(description));
-    let fallback = admission::wrap(any(no_such_route), &shared, NO_ROUTE, false);
+    let fallback = load_shedding::wrap(any(no_such_route), &shared, NO_ROUTE, false);
     routes
         .fallback_service(fallback.with_state(shared.clone()))
         .with_state(shared)
 }
 
-/// Adds the admission layer to the methods of one path, and our error answer for all other methods.
+/// Adds the load_shedding layer to the methods of one path, and our error answer for all other methods.
 fn with_admission(
     (schemas, paths, methods): UtoipaMethodRouter<AppState>,
     shared: &AppState,
@@ -121,7 +121,7 @@ fn with_admission(
     (
         schemas,
         paths,
-        admission::wrap(methods, shared, &path, overload_exempt),
+        load_shedding::wrap(methods, shared, &path, overload_exempt),
     )
 }
 

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Request, Uri, header};
 
-use super::access::Access;
 use super::error::{ApiError, Code};
+use super::reload_tls_and_tokens::Access;
 use super::version;
 
 /// A part of the server and not a layer of the router, so that no route can be reached without it.

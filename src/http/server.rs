@@ -30,10 +30,10 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
-use super::access::Access;
 use super::connection::{Timeouts, drive};
 use super::error::Code;
 use super::limits;
+use super::reload_tls_and_tokens::Access;
 use super::request_guard::RequestGuard;
 use crate::telemetry::log_limit::RateLimit;
 use crate::telemetry::{counters, events};

@@ -11,7 +11,7 @@ use super::examined_source::Original;
 use super::preflight::{self, Problem};
 use crate::format::Kind;
 use crate::fs::durable::{self, DurableError};
-use crate::fs::{names, obstacles};
+use crate::fs::{names, write_protection};
 use crate::statefile::reader::SourceError;
 
 /// A file that is not published yet.
@@ -133,7 +133,7 @@ fn name_in_use(path: PathBuf) -> MigrationError {
 }
 
 fn lock(file: &File, path: &Path) -> Result<(), MigrationError> {
-    if obstacles::is_on_network_fs(file) {
+    if write_protection::is_on_network_fs(file) {
         // The lock would keep SQLite out. `publish` checks that the file is still ours.
         return Ok(());
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Raft;
-use super::apply_condition::ApplyCondition;
+use super::full_disk_and_locks::ApplyCondition;
 use super::log_storage::LogStore;
 use super::network::Peers;
 use super::options::Options;

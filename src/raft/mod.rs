@@ -6,7 +6,7 @@
 //! - `client`: requests on their way to the leader, this node or another. `reads`: reads in groups.
 //! - `network`: requests to peers, over a `transport`. `server`: requests from peers.
 //!   `snapshot_files`: copies of the state machine for them.
-//! - `apply_condition`: conditions that block applying. `stall`: detects a hung disk and
+//! - `full_disk_and_locks`: conditions that block applying. `stall`: detects a hung disk and
 //!   gives up leadership. `disk_usage`: sizes and free space.
 //! - `digests`: one number for all data at an entry. `periodic_comparison`: whether all members
 //!   hold the same data. `comparison_state`: this node's digests for that, and the last result.
@@ -34,7 +34,6 @@
 //! - An error of the disk ends the node, because its answers could not be
 //!   trusted afterwards. Only a full disk does not.
 
-mod apply_condition;
 mod begin_consensus;
 mod client;
 mod cluster_formation;
@@ -44,6 +43,7 @@ mod digests;
 mod disk_usage;
 mod election_timing;
 mod error;
+mod full_disk_and_locks;
 mod leadership_transfer;
 mod log_compaction;
 mod log_storage;
@@ -77,7 +77,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::apply_condition::ApplyCondition;
+use self::full_disk_and_locks::ApplyCondition;
 use crate::blocking::DropInBackground;
 use crate::format::entry::Outcome;
 use crate::format::record::LogId;
@@ -88,8 +88,8 @@ use crate::storage::disk_reserve::{Free, Space};
 use crate::storage::log::Log;
 use crate::threads::NoThread;
 
-pub use self::apply_condition::LockReport;
 pub use self::error::{CommandError, RequestError};
+pub use self::full_disk_and_locks::LockReport;
 pub use self::member_limits::MAX_VOTERS;
 pub use self::network::tls::check_protection;
 pub use self::new_cluster::{

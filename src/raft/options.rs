@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::apply_condition::LockReport;
+use super::full_disk_and_locks::LockReport;
 use super::transport::Transport;
 use crate::config::settings::Protection;
 use crate::storage::log::Disk;

@@ -12,7 +12,7 @@
 //! - A stalled node does not stand for election: it could not make its own vote durable.
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for
 //!   [`RECOVERY_TIMEOUTS`] stall timeouts: a disk that takes seconds for each sync is one stall. Full
-//!   disks and locks are logged where they are detected (`apply_condition`).
+//!   disks and locks are logged where they are detected (`full_disk_and_locks`).
 //! - Two lesser faults are only reported: syncs that are too slow for an election (`votes`), and reads
 //!   that do not end. A healthy disk may need seconds for many cold keys, so reads stop no write.
 
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Raft;
 use super::WriteGate;
-use super::apply_condition::{SlowDisk, Stall};
+use super::full_disk_and_locks::{SlowDisk, Stall};
 use super::leadership_transfer::{self, is_leader};
 use super::network::Peers;
 use super::vote_lease::VoteLease;

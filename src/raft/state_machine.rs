@@ -11,7 +11,7 @@
 //! the log after a crash, and the next start would refuse it.
 //!
 //! Entries are applied by a thread of their own, which may wait for the disk or for a
-//! lock; see `apply_condition`. Reads go on meanwhile.
+//! lock; see `full_disk_and_locks`. Reads go on meanwhile.
 
 use std::io;
 use std::path::PathBuf;
@@ -26,8 +26,8 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::apply_condition::ApplyCondition;
 use super::digests::Barrier;
+use super::full_disk_and_locks::ApplyCondition;
 use super::log_storage::Durable;
 use super::start::identity_records;
 use super::types::{

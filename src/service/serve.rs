@@ -73,7 +73,7 @@ impl Lifecycle {
                         self.stop_requested(cause);
                         return Ok(());
                     }
-                    Signal::Reload => self.reload_serving(node, &status),
+                    Signal::Reload => self.reload_serving(node, ready),
                 },
                 () = self.shared.stop_requested() => {
                     self.stop_requested("POST /admin/shutdown");
@@ -97,12 +97,16 @@ impl Lifecycle {
         let (configuration, node) = (Arc::clone(&self.configuration), node.clone());
         let (notify, ready) = (self.notify.clone(), ready.to_owned());
         tokio::spawn(async move {
+            let reloaded = node.clone();
             let errors = blocking(move || {
-                let errors = configuration.reload(Some(&node));
+                let errors = configuration.reload(Some(&reloaded));
                 telemetry::flush_unless_stuck();
                 errors
             });
-            let status = match errors.await {
+            let errors = errors.await;
+            // Only now: the node may have been barred or removed during the reload.
+            let ready = status_line(&ready, &node);
+            let status = match errors {
                 Ok(errors) if errors.is_empty() => ready,
                 Ok(errors) => format!("{ready}; not reloaded: {}", errors.join(" ")),
                 Err(_) => format!("{ready}; not reloaded: a bug, see the log messages"),

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::linearizable::{Action, Operation, Outcome, Value, check};
 
@@ -58,9 +59,9 @@ impl History {
         self.values.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn recorded(&self) -> std::sync::MutexGuard<'_, Recorded> {
+    fn recorded(&self) -> MutexGuard<'_, Recorded> {
         // A client that failed fails the run by itself.
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recorded.lock()
     }
 
     /// Records an operation that was not refused. A read without an answer says nothing.

@@ -1,13 +1,14 @@
 //! Clients: each asks for one thing at a time, of any node, and writes down what it hears.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aspen::format::entry::{Change, Idempotent, Outcome as Applied, Plain, Request};
 use aspen::raft::{Consistency, Node, RequestError, Written};
 use aspen::storage::Range;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::sleep;
@@ -72,10 +73,6 @@ fn now() -> u64 {
     u64::try_from(elapsed.as_nanos()).unwrap()
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn key(number: u32) -> String {
     format!("contended/{number}")
 }
@@ -115,7 +112,7 @@ impl Clients {
     }
 
     fn next(self: &Arc<Self>) -> Option<Turn> {
-        let (mut waiting, now) = (lock(&self.waiting), now());
+        let (mut waiting, now) = (self.waiting.lock(), now());
         let at = waiting.iter().position(|client| client.at <= now)?;
         Some(Turn {
             clients: Arc::clone(self),
@@ -126,12 +123,12 @@ impl Clients {
 
     /// Whether every client knows what it ever will.
     pub(crate) fn rest(&self) -> bool {
-        lock(&self.waiting).len() as u64 == CLIENTS
+        self.waiting.lock().len() as u64 == CLIENTS
     }
 
     /// What was never answered is written down.
     pub(crate) fn give_up(&self) {
-        for client in lock(&self.waiting).iter_mut() {
+        for client in self.waiting.lock().iter_mut() {
             if let Some(asked) = client.asked.take() {
                 self.record_unknown(&asked);
             }
@@ -139,7 +136,7 @@ impl Clients {
     }
 
     fn saw(&self, key: u32, value: Option<Value>) {
-        lock(&self.seen).insert(key, value);
+        self.seen.lock().insert(key, value);
     }
 
     fn record_unknown(&self, asked: &Asked) {
@@ -293,7 +290,7 @@ impl Turn {
     fn new_write(&mut self) -> Asked {
         let number_ = self.some_key();
         let value = self.clients.history.value();
-        let seen = lock(&self.clients.seen).get(&number_).copied().flatten();
+        let seen = self.clients.seen.lock().get(&number_).copied().flatten();
         let key = key(number_);
         let (what, change) = match self.dice().random_range(0..10) {
             0..4 => {
@@ -381,7 +378,7 @@ impl Drop for Turn {
         }
         if let Some(mut client) = self.client.take() {
             client.at = client.at.max(self.clients.clock.load(Ordering::Relaxed));
-            lock(&self.clients.waiting).push_back(client);
+            self.clients.waiting.lock().push_back(client);
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use aspen::config::settings::{Backend, BackupKind, Protection, Secret, Verify};
@@ -14,6 +14,7 @@ use aspen::migration::{self, Options};
 use aspen::raft::{self, CommandError, Consistency, Node};
 use aspen::storage::{self, StateDigests, StateMachine};
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
@@ -104,7 +105,7 @@ impl Machine {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The node, while it runs.
@@ -125,7 +126,7 @@ impl Machine {
 
     /// Its disk is replaced by an empty one.
     pub(crate) fn lose_disk(&self) {
-        *self.dir.lock().unwrap() = tempfile::tempdir().unwrap();
+        *self.dir.lock() = tempfile::tempdir().unwrap();
         self.disk.replace();
     }
 
@@ -147,7 +148,7 @@ impl Machine {
 
     /// What a machine does from its start on.
     pub(crate) async fn live(self: Arc<Self>) -> turmoil::Result {
-        let dir = DataDir::new(self.dir.lock().unwrap().path());
+        let dir = DataDir::new(self.dir.lock().path());
         let (_locked, state_machine) = self.open(&dir);
         let node = Node::start(&dir, state_machine, self.options()).await?;
         self.state().node = Some(node.clone());

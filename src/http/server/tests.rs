@@ -263,7 +263,7 @@ async fn what_is_no_request_is_refused_and_the_next_is_served() {
         ..LONG_TIMEOUTS
     };
     let server = start(times, &settings()).await;
-    let before = Code::BadRequest.counted();
+    let before = Code::BadRequest.total();
     for rubbish in [
         "\0\0\0\0\r\n\r\n",
         "GET\r\n\r\n",
@@ -278,7 +278,7 @@ async fn what_is_no_request_is_refused_and_the_next_is_served() {
     }
     // These answers were in no metric: hyper gives them by itself. Others count, too, meanwhile.
     let counted = async {
-        while Code::BadRequest.counted() < before + 7 {
+        while Code::BadRequest.total() < before + 7 {
             sleep(Duration::from_millis(5)).await;
         }
     };

@@ -22,7 +22,7 @@ use parking_lot::RwLock;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use super::peer_identities::{PeerIdentities, ProcessClass};
+use super::peer_identities::{PeerIdentities, ProcessClass, other_data_message};
 use super::refusals::Refusals;
 use super::tls::{PeerCertificates, Secured, Tls};
 use crate::blocking::blocking;
@@ -375,7 +375,7 @@ impl Local {
     }
 
     /// Makes `process` the current process of node `id`. `before` is the session that the caller saw
-    /// earlier. Fails if the current session is now neither `before` nor the session of `process`.
+    /// earlier. Fails if another process came meanwhile, or the node was found to have lost data.
     pub(in crate::raft) async fn accept_process(
         &self,
         id: u64,
@@ -391,6 +391,9 @@ impl Local {
         }
         let is_new = {
             let mut state = self.state.write();
+            if !state.identities.allows(id, process.incarnation) {
+                return Err(other_data_message(id));
+            }
             state.identities.set_current(id, process);
             state.members.contains_key(&id) && !state.identities.is_recorded(id)
         };

@@ -153,7 +153,12 @@ impl PeerIdentities {
         self.0.get(&id).map(|identity| identity.incarnation)
     }
 
-    /// Makes `process` the current one of node `id`.
+    /// Whether the node may have `incarnation`: no other one is recorded for it.
+    pub(in crate::raft) fn allows(&self, id: u64, incarnation: u128) -> bool {
+        !self.is_recorded(id) || self.incarnation(id) == Some(incarnation)
+    }
+
+    /// Makes `process` the current one of node `id`. Its incarnation must be [allowed](Self::allows).
     pub(in crate::raft) fn set_current(&mut self, id: u64, process: Process) {
         let non_members = self.0.iter().filter(|(_, identity)| !identity.recorded);
         let non_members: Vec<_> = non_members.map(|(id, _)| *id).collect();

@@ -12,7 +12,7 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::migration::progress::{Control, Event, Observer, Phase};
 use crate::migration::{self, Options};
-use crate::raft::apply_condition::{ApplyCondition, LockReport};
+use crate::raft::full_disk_and_locks::{ApplyCondition, LockReport};
 use crate::raft::log_storage::LogStore;
 use crate::raft::state_machine::Machine;
 use crate::raft::types::Types;

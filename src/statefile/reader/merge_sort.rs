@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{RowSink, StopScan, Unsortable};
 use crate::format::redb_leaves::OrderHash;
-use crate::fs::{durable, obstacles};
+use crate::fs::{durable, write_protection};
 use crate::threads;
 
 /// Memory for the groups that become a run. While one run is written, the next is buffered.
@@ -51,7 +51,7 @@ const RESERVE_BYTES: u64 = 64 << 20;
 /// more: lengths take as much space as in redb, and a group's header is small compared to its leaf.
 pub(super) fn require_room(dir: &Path, bytes: u64) -> Result<(), Unsortable> {
     let wanted = (bytes + bytes / 100).saturating_add(RESERVE_BYTES);
-    let limits = [durable::free_space(dir)?, obstacles::quota_left(dir)];
+    let limits = [durable::free_space(dir)?, write_protection::quota_left(dir)];
     match limits.into_iter().flatten().min() {
         Some(free) if free < wanted => Err(Unsortable::NoRoom(wanted)),
         _ => Ok(()),

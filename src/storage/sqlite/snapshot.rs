@@ -116,13 +116,15 @@ impl Database {
             self.pool.close();
             return exchanged.map(|()| applied);
         }
+        // After the rename, the file has the new content even if the sync fails.
+        let exchanged = exchanged.and_then(|()| {
+            *self.applied.write() = applied.clone();
+            Ok(durable::fsync_parent(&self.path)?)
+        });
         let reopened = match writer.is_some() {
             true => Ok(()),
             false => self.reopen(&mut checkpointer, &mut writer),
         };
-        if exchanged.is_ok() {
-            *self.applied.write() = applied.clone();
-        }
         self.pool.resume();
         exchanged.and(reopened).map(|()| applied)
     }
@@ -161,7 +163,7 @@ impl Database {
         Ok(durable::fsync(&file, from)?)
     }
 
-    /// Steps 3 and 4.
+    /// Steps 3 and 4, up to the rename.
     fn exchange(
         &self,
         from: &Path,
@@ -206,7 +208,7 @@ impl Database {
         if !old.replace_and_unlink(&self.path, from)? {
             return Err(StorageError::Replaced(self.path.clone()));
         }
-        Ok(durable::fsync_parent(&self.path)?)
+        Ok(())
     }
 
     fn reopen(
