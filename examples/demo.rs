@@ -1,4 +1,4 @@
-//! The main job in one command, with nothing installed and nothing left behind:
+//! Demonstrates a migration in one command. It installs nothing and leaves no files behind:
 //!
 //! ```text
 //! cargo run --example demo
@@ -50,7 +50,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     show("The node starts", "");
     let node = std::thread::spawn(move || run(&arguments));
     while !node.is_finished()
-        && !ask(address, "GET", "/readyz", "")
+        && !request(address, "GET", "/readyz", "")
             .is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"))
     {
         std::thread::sleep(Duration::from_millis(10));
@@ -63,7 +63,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             ("POST", "/api/kv/greeting", r#"{"value":"hello"}"#),
             ("GET", "/api/kv/greeting", ""),
         ] {
-            let answer = ask(address, method, path, body)?;
+            let answer = request(address, method, path, body)?;
             let answer = answer.split("\r\n\r\n").nth(1).unwrap_or_default();
             let title = format!("{method} http://{address}{path} {body}");
             show(title.trim_end(), answer);
@@ -80,7 +80,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// Unpacks a `.tar.zst` without zstd, which a bare Debian lacks; tar it has.
+/// Unpacks a `.tar.zst`. A minimal Debian has tar but no zstd, so this decompresses in Rust.
 fn unpack(archive: &[u8], into: &Path) -> Result<(), Box<dyn Error>> {
     let mut command = Command::new("tar");
     command.arg("-xC").arg(into).stdin(Stdio::piped());
@@ -106,8 +106,8 @@ fn list(dir: &Path) -> std::io::Result<String> {
     Ok(lines.into_iter().map(|(_, line)| line + "\n").collect())
 }
 
-/// One request, the whole answer.
-fn ask(address: SocketAddr, method: &str, path: &str, body: &str) -> std::io::Result<String> {
+/// Sends one HTTP request and returns the raw response.
+fn request(address: SocketAddr, method: &str, path: &str, body: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address)?;
     write!(
         stream,

@@ -1,5 +1,5 @@
-//! Writes the man pages and the shell completions, out of what `--help`, the
-//! configuration and the data directory are made of:
+//! Generates the man pages and the shell completions from the definitions of the command lines, the
+//! configuration keys and the file names:
 //!
 //! ```text
 //! cargo run --example manual -- OUTDIR
@@ -80,7 +80,7 @@ fn pages() -> [Page; 3] {
 impl Page {
     fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut command = self.command.clone();
-        // As `--help` has it; left to itself the page lists every option in brackets.
+        // Use the usage line of `--help`. By default the page would list every option in brackets.
         let usage = command.render_usage().to_string();
         let usage = usage.strip_prefix("Usage: ").unwrap_or(&usage).to_owned();
         let man = Man::new(command.override_usage(usage))
@@ -107,7 +107,8 @@ impl Page {
         rest.to_writer(out)
     }
 
-    /// What `--help` says below the options, line by line: `Title:`, then indented text.
+    /// Renders the text below the options of `--help`: `Title:` lines, each followed by indented
+    /// text.
     fn after_help(&self, page: &mut Roff) {
         let text = self.command.get_after_help().map(ToString::to_string);
         let mut verbatim = false;
@@ -136,7 +137,7 @@ impl Page {
     }
 }
 
-/// What `aspenctl` can be told to do, with the arguments of each command.
+/// The subcommands of `aspenctl`, each with its arguments.
 fn commands() -> Vec<(String, String)> {
     let mut command = aspen::ctl::Arguments::command();
     command.build();
@@ -236,7 +237,7 @@ mod tests {
         String::from_utf8(bytes).unwrap()
     }
 
-    /// As a reader sees it, as far as a search for a word needs that.
+    /// The page with its hyphens unescaped, so that tests can search for options.
     fn plain(page: &Page) -> String {
         written(page).replace("\\-", "-")
     }

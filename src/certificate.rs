@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use rustls::client::VerifierBuilderError;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use x509_cert::Certificate;
 use x509_cert::der::Decode as _;
 use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
@@ -152,17 +153,14 @@ pub(crate) fn read_own(
 ) -> Result<OwnCertificate, TlsError> {
     let chain: Vec<CertificateDer<'static>> =
         read_all(certificate, ("certificate", names.certificate))?;
-    let first = chain.first();
-    let expiry = first.and_then(expiry).map_or(0, |expiry| {
-        let since = expiry.duration_since(SystemTime::UNIX_EPOCH);
-        since.map_or(0, |since| since.as_secs())
-    });
-    let mut warnings: Vec<_> = first
-        .and_then(|own| validity_warning(certificate, own, now))
-        .into_iter()
-        .collect();
-
-    warnings.extend(first.and_then(|own| authority_warning(certificate, own)));
+    let (mut expiry, mut warnings) = (0, Vec::new());
+    // A certificate that this strict parser rejects may still be good: rustls decides.
+    if let Some(Ok(own)) = chain.first().map(|der| Certificate::from_der(der)) {
+        let validity = own.tbs_certificate().validity();
+        expiry = validity.not_after.to_unix_duration().as_secs();
+        warnings.extend(validity_warning(certificate, &own, now));
+        warnings.extend(authority_warning(certificate, &own));
+    }
     let wanted = ("private key", names.key);
     let pem = read_file(key, wanted)?;
     let private = PrivateKeyDer::from_pem_slice(&pem);
@@ -178,18 +176,13 @@ pub(crate) fn read_own(
 
 /// Whether a certificate says that it is for servers and for clients.
 pub(crate) fn allows_server_and_client_auth(der: &CertificateDer<'_>) -> bool {
-    let usages = || {
-        let parsed = x509_cert::Certificate::from_der(der).ok()?;
-        let (_, usages) = parsed
-            .tbs_certificate()
-            .get_extension::<ExtendedKeyUsage>()
-            .ok()??;
-        Some(usages.0)
+    let Ok(parsed) = Certificate::from_der(der) else {
+        return false;
     };
-    usages().is_some_and(|usages| {
-        let wanted = [ID_KP_SERVER_AUTH, ID_KP_CLIENT_AUTH];
-        wanted.iter().all(|usage| usages.contains(usage))
-    })
+    let Ok(Some((_, usages))) = parsed.tbs_certificate().get_extension::<ExtendedKeyUsage>() else {
+        return false;
+    };
+    usages.0.contains(&ID_KP_SERVER_AUTH) && usages.0.contains(&ID_KP_CLIENT_AUTH)
 }
 
 /// Whether two of these lists name the same authority.
@@ -241,13 +234,6 @@ fn pem_error(path: &Path, (what, key): ConfiguredFile, source: pem::Error) -> Tl
     }
 }
 
-/// When a certificate expires; `None` if this strict parser rejects it.
-fn expiry(der: &CertificateDer<'_>) -> Option<SystemTime> {
-    let parsed = x509_cert::Certificate::from_der(der).ok()?;
-    let validity = parsed.tbs_certificate().validity();
-    Some(validity.not_after.to_system_time())
-}
-
 /// A warning if the certificate in use has expired or expires soon. `expiry` is in seconds since 1970.
 pub(crate) fn expiry_warning(path: &Path, expiry: u64, now: SystemTime) -> Option<String> {
     let expiry = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(expiry))?;
@@ -267,12 +253,9 @@ pub(crate) fn expiry_warning(path: &Path, expiry: u64, now: SystemTime) -> Optio
 }
 
 /// A warning if the certificate may sign others, like those that `openssl req -x509` makes.
-fn authority_warning(path: &Path, der: &CertificateDer<'_>) -> Option<String> {
-    let parsed = x509_cert::Certificate::from_der(der).ok()?;
-    let (_, constraints) = parsed
-        .tbs_certificate()
-        .get_extension::<BasicConstraints>()
-        .ok()??;
+fn authority_warning(path: &Path, own: &Certificate) -> Option<String> {
+    let extension = own.tbs_certificate().get_extension::<BasicConstraints>();
+    let (_, constraints) = extension.ok()??;
     constraints.ca.then(|| {
         let path = path.display();
         format!(
@@ -284,15 +267,11 @@ fn authority_warning(path: &Path, der: &CertificateDer<'_>) -> Option<String> {
 
 /// A warning if the certificate has expired, expires soon or is not valid yet. Clients refuse an
 /// invalid certificate, but the node does not stop for it here.
-fn validity_warning(path: &Path, der: &CertificateDer<'_>, now: SystemTime) -> Option<String> {
+fn validity_warning(path: &Path, own: &Certificate, now: SystemTime) -> Option<String> {
     let path = path.display();
-    // A certificate that this strict parser rejects may still be good: rustls decides.
-    let parsed = x509_cert::Certificate::from_der(der).ok()?;
-    let validity = parsed.tbs_certificate().validity();
-    let (from, to) = (
-        validity.not_before.to_system_time(),
-        validity.not_after.to_system_time(),
-    );
+    let validity = own.tbs_certificate().validity();
+    let from = validity.not_before.to_system_time();
+    let to = validity.not_after.to_system_time();
     if now > to {
         Some(format!(
             "The certificate in {path} has expired at {}: clients refuse it; put a newer one there \

@@ -73,14 +73,8 @@ impl Notify {
             Some(address) if !address.is_empty() => {
                 Self::to(&address, sd_notify::watchdog_enabled())
             }
-            _ => Self::none(),
+            _ => Self(None),
         }
-    }
-
-    /// No service manager: every call does nothing.
-    #[must_use]
-    pub fn none() -> Self {
-        Self(None)
     }
 
     fn to(address: &OsStr, watchdog: Option<Duration>) -> Self {
@@ -102,7 +96,7 @@ impl Notify {
             }))),
             Err(error) => {
                 tracing::debug!(target: "aspen::notify", "Cannot use NOTIFY_SOCKET {address:?}: {error}");
-                Self::none()
+                Self(None)
             }
         }
     }

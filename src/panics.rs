@@ -25,14 +25,7 @@ pub fn report_with(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) 
 /// When `work` panicked.
 pub fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     static INSTALL_HOOK: Once = Once::new();
-    INSTALL_HOOK.call_once(|| {
-        let previous_hook = take_hook();
-        set_hook(Box::new(move |info| {
-            if !CONTAINED.get() {
-                previous_hook(info);
-            }
-        }));
-    });
+    INSTALL_HOOK.call_once(|| report_with(take_hook()));
     let outer = CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
     CONTAINED.set(outer);

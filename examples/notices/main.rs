@@ -1,4 +1,5 @@
-//! Writes what the licences of all that is linked into the programs ask for, and a list of it:
+//! Writes the licence notices of all code that is linked into the programs, and a list of that
+//! code:
 //!
 //! ```text
 //! cargo run --example notices -- OUTDIR
@@ -8,8 +9,8 @@
 //! `sbom.json`, a list for scanners (CycloneDX 1.5). `packaging/build` puts them where they belong. The
 //! same tree and compiler give the same files, without the network.
 //!
-//! Of a crate that lets one choose, the Apache License is chosen where it is offered: its text is
-//! Aspen's own, and it asks for no other notice than those in a file of that name.
+//! If a crate offers the Apache License as a choice, that licence is chosen. Aspen ships its text
+//! already, and it requires only the notices in a NOTICE file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -24,10 +25,10 @@ mod standard_library;
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const APACHE: &str = "Apache-2.0";
-/// What is in the text of that licence and nowhere else.
+/// A phrase that occurs only in the text of the Apache License.
 const APACHE_TERMS: &str = "TERMS AND CONDITIONS FOR USE, REPRODUCTION";
 
-/// What names of files with licences and notices begin with.
+/// Prefixes of the names of licence and notice files.
 const LEGAL: [&str; 6] = [
     "license",
     "licence",
@@ -44,7 +45,7 @@ struct Crate {
     /// Its licences as an SPDX expression.
     license: String,
     authors: Vec<String>,
-    /// Its files about licences, those of bundled sources in C too: their names and texts.
+    /// The names and texts of its licence files, including those of bundled C sources.
     legal: BTreeMap<String, String>,
 }
 
@@ -54,7 +55,7 @@ fn main() -> Result<()> {
     std::fs::create_dir_all(dir)?;
     let mut crates = linked()?;
     for part in standard_library::parts()? {
-        // It may be made of the very crates that the programs use.
+        // The standard library may contain a crate that the programs use too.
         let is_same = |one: &Crate| (&one.name, &one.version) == (&part.name, &part.version);
         if !crates.iter().any(is_same) {
             crates.push(part);
@@ -67,10 +68,10 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// All crates in the programs, by name. Not what only builds or tests them, nor macros.
+/// All crates that are linked into the programs: no build dependencies, dev-dependencies or macros.
 fn linked() -> Result<Vec<Crate>> {
     let tree = "tree --locked --edges normal,no-proc-macro --prefix none --no-dedupe --format {p}";
-    let tree = said(&cargo(), tree)?;
+    let tree = stdout_of(&cargo(), tree)?;
     let names: BTreeSet<_> = tree
         .lines()
         .filter_map(|line| {
@@ -78,11 +79,11 @@ fn linked() -> Result<Vec<Crate>> {
             Some((name, rest.split(' ').next()?))
         })
         .collect();
-    let host = said("rustc", "-vV")?;
+    let host = stdout_of("rustc", "-vV")?;
     let host = host.lines().find_map(|line| line.strip_prefix("host: "));
     let host = host.ok_or("rustc does not say what it compiles for")?;
     let metadata = format!("metadata --locked --format-version=1 --filter-platform={host}");
-    let metadata: Value = serde_json::from_str(&said(&cargo(), &metadata)?)?;
+    let metadata: Value = serde_json::from_str(&stdout_of(&cargo(), &metadata)?)?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let packages = metadata["packages"].as_array();
     let mut crates = Vec::new();
@@ -108,7 +109,7 @@ fn linked() -> Result<Vec<Crate>> {
     }
 }
 
-/// A licence, if it was written in an older way.
+/// Converts the old `A/B` notation to an SPDX expression.
 fn spdx(license: &str) -> String {
     license.replace(" / ", " OR ").replace('/', " OR ")
 }
@@ -136,8 +137,8 @@ fn cargo() -> String {
     std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned())
 }
 
-/// What a program prints about this package.
-fn said(program: &str, arguments: &str) -> Result<String> {
+/// Runs a program in this package's directory and returns its standard output.
+fn stdout_of(program: &str, arguments: &str) -> Result<String> {
     let mut command = Command::new(program);
     command
         .args(arguments.split(' '))
@@ -168,7 +169,7 @@ impl Crate {
             )
             .into());
         }
-        // Aspen's own is there already.
+        // The package contains the Apache License already.
         texts.retain(|_, text| !text.contains(APACHE_TERMS));
         Ok(texts
             .into_values()
@@ -176,7 +177,8 @@ impl Crate {
             .collect())
     }
 
-    /// Who has written it, as its files say, or else its manifest. Of the standard library, both are true.
+    /// The copyright holders from the crate's licence files, or else the authors from its manifest.
+    /// The standard library gets both.
     fn holders(&self) -> BTreeSet<String> {
         let texts = self.legal.values().map(String::as_str);
         let texts = texts.collect::<Vec<_>>().join("\n");
@@ -205,7 +207,7 @@ fn copyright(crates: &[Crate]) -> Result<String> {
     let (apache, others): (Vec<_>, Vec<_>) = crates.iter().partition(|one| one.offers_apache());
     paragraph(&mut text, &apache, APACHE)?;
     for one in others {
-        // Texts of the same licence differ in names: each has a name of its own.
+        // Texts of the same licence name different holders, so each text gets its own licence name.
         let names = one
             .license
             .replace(" AND ", "-and-")
@@ -226,7 +228,7 @@ fn paragraph(text: &mut String, crates: &[&Crate], license: &str) -> Result<()> 
     let holders = holders.into_iter().collect::<Vec<_>>().join("\n ");
     let notices = notices.into_iter().collect::<Vec<_>>().join("\n\n");
     writeln!(text, "Copyright: {holders}\nLicense: {license}")?;
-    // The text of this licence stands once, before all of these.
+    // The text of the Apache License appears once, before all these paragraphs.
     if license == APACHE && !notices.is_empty() {
         writeln!(text, "Comment: Notices that come with them:")?;
     }
@@ -236,11 +238,11 @@ fn paragraph(text: &mut String, crates: &[&Crate], license: &str) -> Result<()> 
     Ok(())
 }
 
-/// All licences that hold at once.
+/// The SPDX expression of all licences that apply together.
 fn licenses(crates: &[Crate]) -> String {
     let mut all = BTreeSet::from([APACHE]);
     for one in crates.iter().filter(|one| !one.offers_apache()) {
-        // The last choice: the first is "Unlicense", which some lawyers do not take.
+        // Take the last alternative: the first may be "Unlicense", which some lawyers reject.
         all.extend(
             one.license
                 .split(" AND ")
@@ -274,7 +276,7 @@ fn sbom(crates: &[Crate]) -> Result<Value> {
             })
         })
         .collect();
-    // What is in no registry, scanners know by a name of their own.
+    // The standard library is in no registry, so scanners identify it by its CPE name.
     for one in itself {
         let cpe = format!("cpe:2.3:a:rust-lang:rust:{}:*:*:*:*:*:*:*", one.version);
         components.push(json!({

@@ -1,19 +1,19 @@
-//! What the programs hold of Rust's standard library, of which cargo says nothing: the library itself, and
-//! the crates that it is made of. Their versions are in the compiled library, their licences in pages that
-//! come with the compiler.
+//! The parts of Rust's standard library in the programs, which cargo does not list: the library and
+//! its dependencies. Their versions come from the compiled library, and their licences from HTML
+//! pages that are installed with the compiler.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::{APACHE_TERMS, Crate, Result, said, spdx};
+use super::{APACHE_TERMS, Crate, Result, spdx, stdout_of};
 
 /// The library itself, as the compiler's authors call its package.
 pub(super) const NAME: &str = "rust-std";
-/// Where they have the crates in it.
+/// The path prefix of the sources of the library's dependencies.
 const SOURCES: &str = "/rust/deps/";
-/// Those that only tests and macros are linked with.
+/// Dependencies that are linked only into tests and macros.
 const NOT_LINKED: [&str; 2] = ["getopts", "rustc_literal_escaper"];
-/// What the page has in place of these characters.
+/// The HTML escapes in the pages.
 const ESCAPES: [(&str, &str); 5] = [
     ("&#34;", "\""),
     ("&#39;", "'"),
@@ -22,10 +22,10 @@ const ESCAPES: [(&str, &str); 5] = [
     ("&#38;", "&"),
 ];
 
-/// The library, and the crates in it, by name. What the compiler's pages do not have is left out, and a
-/// message says so.
+/// The library and its dependencies. A crate that the compiler's pages lack is left out with a
+/// warning.
 pub(super) fn parts() -> Result<Vec<Crate>> {
-    let version = said("rustc", "-vV")?;
+    let version = stdout_of("rustc", "-vV")?;
     let version = version
         .lines()
         .find_map(|line| line.strip_prefix("release: "));
@@ -36,7 +36,7 @@ pub(super) fn parts() -> Result<Vec<Crate>> {
         authors: Vec::new(),
         legal: BTreeMap::new(),
     };
-    let pages = said("rustc", "--print sysroot")?;
+    let pages = stdout_of("rustc", "--print sysroot")?;
     let pages = Path::new(pages.trim_end()).join("share/doc/rust");
     let page = |name: &str| std::fs::read_to_string(pages.join(name));
     let all = ["COPYRIGHT.html", "COPYRIGHT-library.html"].map(page);
@@ -55,7 +55,7 @@ pub(super) fn parts() -> Result<Vec<Crate>> {
     let holders: BTreeSet<_> = holders.map(unescaped).collect();
     itself.authors = holders.into_iter().collect();
     itself.legal.insert("Unicode".to_owned(), unicode);
-    // Its mathematics are a copy of this crate, of whatever version.
+    // The library's math functions are a copy of libm, of an unknown version.
     let libm = described(&crates, "libm", "");
     let texts = libm.into_iter().flat_map(|libm| libm.legal);
     let texts = texts.map(|(name, text)| (name, without_apache(&text)));
@@ -71,7 +71,7 @@ pub(super) fn parts() -> Result<Vec<Crate>> {
 /// The crates in the compiled library, with their versions.
 fn versions() -> Result<BTreeMap<String, String>> {
     let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(said("rustc", "--print target-libdir")?.trim_end())? {
+    for entry in std::fs::read_dir(stdout_of("rustc", "--print target-libdir")?.trim_end())? {
         let path = entry?.path();
         let file = path.file_name().unwrap_or_default().to_string_lossy();
         let name = file.strip_suffix(".rmeta").and_then(|name| {
@@ -79,7 +79,7 @@ fn versions() -> Result<BTreeMap<String, String>> {
             (!NOT_LINKED.contains(&name)).then_some(name)
         });
         let Some(name) = name else { continue };
-        // The paths of a crate's sources are in what describes it to the compiler.
+        // A crate's `.rmeta` file contains the paths of its sources.
         let described = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
         let mut sources = described.split(SOURCES).skip(1);
         found.extend(sources.find_map(|source| {
@@ -94,7 +94,7 @@ fn versions() -> Result<BTreeMap<String, String>> {
     Ok(found)
 }
 
-/// A crate as the page describes it, or as it describes another version where it lacks this one.
+/// Reads a crate's entry from the page. Falls back to another version if this one is missing.
 fn described(page: &str, name: &str, version: &str) -> Option<Crate> {
     let any = format!("<h3>📦 {name}-");
     let exactly = page.split_once(&format!("{any}{version}</h3>"));
@@ -133,7 +133,7 @@ fn unescaped(text: &str) -> String {
     ESCAPES.iter().fold(text.to_owned(), plain)
 }
 
-/// A text without the part that is the Apache License: parts are divided by lines.
+/// Removes the Apache License from a text whose parts are separated by lines of dashes.
 fn without_apache(text: &str) -> String {
     let line = "-".repeat(78);
     let parts = text.split(&line);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use super::Conflict;
-use super::settings::{Cluster, Raft, Settings};
+use super::settings::{Cluster, Settings};
 
 /// How many heartbeats fit into the shortest election timeout: two may be lost.
 const HEARTBEATS_PER_ELECTION: u32 = 3;
@@ -113,21 +113,16 @@ fn unprotected_listener(settings: &Settings) -> Option<Conflict> {
     if http.insecure || listen.ip().to_canonical().is_loopback() {
         return None;
     }
-    let protection = ["http.tls_certificate", "http.tls_key", "http.token"];
-    let missing: &[&str] = match (http.tls().is_some(), http.token.is_some()) {
+    let missing = match (http.tls().is_some(), http.token.is_some()) {
         (true, true) => return None,
-        (true, false) => &protection[2..],
-        (false, true) => &protection[..2],
-        (false, false) => &protection,
+        (true, false) => "http.token",
+        (false, true) => "http.tls_certificate and http.tls_key",
+        (false, false) => "http.tls_certificate, http.tls_key and http.token",
     };
-    let [rest @ .., last] = missing else {
-        return None;
-    };
-    let and = if rest.is_empty() { "" } else { " and " };
     // Without TLS, a token would not be enough.
-    let needed = match http.tls() {
-        Some(_) => &protection[2..],
-        None => &protection[..2],
+    let needed: &[&str] = match http.tls() {
+        Some(_) => &["http.token"],
+        None => &["http.tls_certificate", "http.tls_key"],
     };
     let related_keys = needed.iter().chain(&["http.insecure"]);
     Some(Conflict {
@@ -135,20 +130,15 @@ fn unprotected_listener(settings: &Settings) -> Option<Conflict> {
         related_keys: related_keys.map(|key| (*key).to_owned()).collect(),
         message: format!(
             "found \"{listen}\", which other machines can reach, so anyone there could \
-             read and write everything; set {}{and}{last}, or listen on a loopback address such as \
+             read and write everything; set {missing}, or listen on a loopback address such as \
              \"127.0.0.1:{}\", or set http.insecure = true to accept that",
-            rest.join(", "),
             listen.port()
         ),
     })
 }
 
 fn slow_heartbeat(settings: &Settings) -> Option<Conflict> {
-    let Raft {
-        election_timeout,
-        heartbeat,
-        ..
-    } = settings.raft;
+    let (election_timeout, heartbeat) = (settings.raft.election_timeout, settings.raft.heartbeat);
     (heartbeat * HEARTBEATS_PER_ELECTION >= election_timeout).then(|| Conflict {
         key: "raft.heartbeat_ms".into(),
         related_keys: vec!["raft.election_timeout_ms".into()],

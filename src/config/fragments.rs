@@ -32,17 +32,22 @@ const MAX_CREDENTIAL: u64 = 4096;
 const MEMBERS: &str = "cluster.initial_members";
 
 /// The options of the command line, each value as it was typed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(clap::Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overrides {
-    /// `--config`
+    /// Configuration file [default: $ASPEN_CONFIG, else /etc/aspen/config.toml where it exists]
+    #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// `--node-id`
+    /// This node's Raft id
+    #[arg(long, value_name = "ID")]
     pub node_id: Option<OsString>,
-    /// `--data-dir`
+    /// Data directory
+    #[arg(long, value_name = "DIR")]
     pub data_dir: Option<OsString>,
-    /// `--http-addr`
+    /// Address of the HTTP API
+    #[arg(long, value_name = "IP:PORT")]
     pub http_addr: Option<OsString>,
-    /// `--storage-backend`
+    /// State machine: sqlite, redb (deprecated) or memory
+    #[arg(long, value_name = "BACKEND")]
     pub storage_backend: Option<OsString>,
 }
 
@@ -399,20 +404,16 @@ impl Source {
 
     fn refuse_value(&mut self, key: &Key, path: String, raw: Raw<'_>, origin: &Origin) {
         let expected = key.kind.expected();
+        let found = match key.secret {
+            true => "a value that is not shown".into(),
+            false => raw.to_string(),
+        };
         let message = if let Some(invisible) = key.kind.invisible(raw) {
-            let found = if key.secret {
-                "a value that is not shown".into()
-            } else {
-                raw.to_string()
-            };
             format!("found {found}, which {invisible}; remove that, expected {expected}")
-        } else if key.secret {
-            format!("found a value that is not shown, expected {expected}")
+        } else if let Some(meant) = key.kind.suggestion(raw) {
+            format!("found {found}, expected {expected}; did you mean \"{meant}\"?")
         } else {
-            let meant = key.kind.suggestion(raw);
-            let meant =
-                meant.map_or_else(String::new, |meant| format!("; did you mean \"{meant}\"?"));
-            format!("found {raw}, expected {expected}{meant}")
+            format!("found {found}, expected {expected}")
         };
         self.refuse(origin, Some(path), message);
     }

@@ -82,10 +82,7 @@ impl Key {
 pub static KEYS: &[Key] = &[
     Key::new(
         "node.id",
-        Kind::Integer {
-            min: MIN_NODE_ID,
-            max: u64::MAX,
-        },
+        Kind::Integer(MIN_NODE_ID..=u64::MAX),
         "This node's id in the cluster; it never changes.",
     )
     .with_default("1")
@@ -111,10 +108,7 @@ pub static KEYS: &[Key] = &[
     .with_default("false"),
     Key::new(
         "http.max_connections",
-        Kind::Integer {
-            min: 1,
-            max: MAX_CONNECTIONS,
-        },
+        Kind::Integer(1..=MAX_CONNECTIONS),
         "How many connections the API accepts at a time, from 1 to 1000000; more get 503.",
     )
     .with_default("1024"),
@@ -205,10 +199,7 @@ pub static KEYS: &[Key] = &[
     ),
     Key::new(
         "cluster.sqlite.pool_size",
-        Kind::Integer {
-            min: 1,
-            max: MAX_POOL_SIZE,
-        },
+        Kind::Integer(1..=MAX_POOL_SIZE),
         "Number of read connections, from 1 to 1024.",
     )
     .with_default("10"),
@@ -234,37 +225,25 @@ pub static KEYS: &[Key] = &[
     ),
     Key::new(
         "raft.log_keep",
-        Kind::Bytes {
-            min: LOG_KEEP.0,
-            max: LOG_KEEP.1,
-        },
+        Kind::Bytes(LOG_KEEP),
         "How much of the log is kept once it is applied, for slow peers and for a rollback.",
     )
     .with_default("256MiB"),
     Key::new(
         "raft.election_timeout_ms",
-        Kind::Integer {
-            min: ELECTION_MS.0,
-            max: ELECTION_MS.1,
-        },
+        Kind::Integer(ELECTION_MS),
         "How long a leader may be silent before another is elected, from 50 to 60000 ms.",
     )
     .with_default("1000"),
     Key::new(
         "raft.heartbeat_ms",
-        Kind::Integer {
-            min: HEARTBEAT_MS.0,
-            max: HEARTBEAT_MS.1,
-        },
+        Kind::Integer(HEARTBEAT_MS),
         "How often the leader sends a heartbeat, in ms; less than a third of the election timeout.",
     )
     .with_default("150"),
     Key::new(
         "raft.compare_seconds",
-        Kind::Integer {
-            min: COMPARE_SECONDS.0,
-            max: COMPARE_SECONDS.1,
-        },
+        Kind::Integer(COMPARE_SECONDS),
         "How often members compare their data, in seconds; each reads all its data. 0: never.",
     )
     .with_default("86400"),
@@ -276,10 +255,7 @@ pub static KEYS: &[Key] = &[
     .with_default("auto"),
     Key::new(
         "migration.keep_backups",
-        Kind::Integer {
-            min: MIN_KEEP_BACKUPS,
-            max: u32::MAX as u64,
-        },
+        Kind::Integer(MIN_KEEP_BACKUPS..=u32::MAX as u64),
         "How many backups are kept; none younger than 7 days is ever removed.",
     )
     .with_default("3"),

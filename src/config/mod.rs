@@ -140,13 +140,8 @@ pub fn load(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     default_file: &Path,
 ) -> Result<Loaded, ConfigError> {
-    load_with(
-        overrides,
-        environment,
-        default_file,
-        &[],
-        conflicts::conflicts,
-    )
+    let conflicts = conflicts::conflicts;
+    load_with(overrides, environment, default_file, &[], conflicts)
 }
 
 /// Like [`load`], but gives the configuration that the service would see: includes the secrets that
@@ -202,38 +197,40 @@ fn load_with(
     let file = read_file(overrides, &variables, default_file)?;
 
     let from_file = file.as_ref().map(|(path, bytes)| Source::file(path, bytes));
-    let mut from_file = from_file.unwrap_or_default();
+    let from_file = from_file.unwrap_or_default();
     let config_path = file.as_ref().map_or(default_file, |(path, _)| path);
     let stored = stored_credentials(credential_stores, config_path, default_file);
-    let mut credentials = Source::credentials(&variables, &stored);
-    let mut environment = Source::environment(&variables);
-    let mut command_line = Source::command_line(overrides);
+    let credentials = Source::credentials(&variables, &stored);
+    let environment = Source::environment(&variables);
+    let command_line = Source::command_line(overrides);
 
-    let mut figment = merge(&from_file, &credentials, &environment, &command_line);
+    let given = [
+        from_file.fragments,
+        credentials.fragments,
+        environment.fragments,
+        command_line.fragments,
+    ]
+    .concat();
+    let mut figment = merge(&given, environment.members.is_some());
     // The one default that depends on another value.
     let id = figment
         .extract_inner("node.id")
         .unwrap_or(settings::MIN_NODE_ID);
-    let mut fallback = Source::default_data_dir(&variables, id);
+    let fallback = Source::default_data_dir(&variables, id);
     for fragment in &fallback.fragments {
         figment = figment.join(fragment);
     }
 
-    let mut problems = std::mem::take(&mut from_file.problems);
-    problems.append(&mut credentials.problems);
-    problems.append(&mut environment.problems);
-    problems.append(&mut fallback.problems);
-    problems.append(&mut command_line.problems);
-    let settings = settings_of(
-        &figment,
-        problems,
-        credentials.unreadable_secrets,
-        conflicts,
-    )?;
-    let mut given = from_file.fragments;
-    given.append(&mut credentials.fragments);
-    given.append(&mut environment.fragments);
-    given.append(&mut command_line.fragments);
+    let problems = [
+        from_file.problems,
+        credentials.problems,
+        environment.problems,
+        fallback.problems,
+        command_line.problems,
+    ]
+    .concat();
+    let unreadable = credentials.unreadable_secrets;
+    let settings = settings_of(&figment, problems, unreadable, conflicts)?;
     Ok(Loaded {
         settings,
         file: file.map(|(path, _)| path),
@@ -244,25 +241,16 @@ fn load_with(
     })
 }
 
-/// Merges all values by precedence.
-fn merge(
-    from_file: &Source,
-    credentials: &Source,
-    environment: &Source,
-    command_line: &Source,
-) -> Figment {
-    let defaults = Source::defaults();
-    let replaced = |fragment: &&Fragment| {
-        environment.members.is_some() && fragments::is_member(&fragment.path)
+/// Merges the defaults and `given`, which has the lowest precedence first. If the environment
+/// `replaces_members`, the members in the file are left out.
+fn merge(given: &[Fragment], replaces_members: bool) -> Figment {
+    let is_replaced = |fragment: &Fragment| {
+        let in_file = matches!(fragment.origin, Origin::File { .. });
+        replaces_members && in_file && fragments::is_member(&fragment.path)
     };
-    let lowest_precedence_first = defaults
-        .fragments
-        .iter()
-        .chain(from_file.fragments.iter().filter(|f| !replaced(f)))
-        .chain(&credentials.fragments)
-        .chain(&environment.fragments)
-        .chain(&command_line.fragments);
-    lowest_precedence_first.fold(Figment::new(), |figment, fragment| figment.merge(fragment))
+    let defaults = Source::defaults().fragments;
+    let all = defaults.iter().chain(given).filter(|f| !is_replaced(f));
+    all.fold(Figment::new(), |figment, fragment| figment.merge(fragment))
 }
 
 /// The settings, unless something is wrong with a value or between values.
@@ -291,15 +279,9 @@ fn settings_of(
     // A conflict is not reported if it only follows from a source that could not be read whole,
     // from a refused value, or from a secret that only the service can read.
     let has_unparsed_source = problems.iter().any(|problem| problem.key.is_none());
-    let refused: Vec<_> = problems
-        .iter()
-        .filter_map(|problem| problem.key.clone())
-        .chain(
-            unreadable_secrets
-                .into_iter()
-                .filter(|key| figment.find_value(key).is_err()),
-        )
-        .collect();
+    let mut refused = unreadable_secrets;
+    refused.retain(|key| figment.find_value(key).is_err());
+    refused.extend(problems.iter().filter_map(|problem| problem.key.clone()));
     for conflict in conflicts(&settings) {
         let consequence = conflict
             .related_keys
@@ -344,25 +326,18 @@ fn read_file(
             message,
         }]));
     }
-    let read = durable::read_given(path, fragments::MAX_FILE + 1);
-    match (read, named_by) {
-        (Ok(bytes), _) => Ok(Some((path.to_owned(), bytes))),
-        (Err(source), _) if source.kind() == io::ErrorKind::NotFound && durable::exists(path) => {
-            Err(ConfigError::Dangling {
-                path: path.to_owned(),
-            })
+    let path = path.to_owned();
+    match (
+        durable::read_given(&path, fragments::MAX_FILE + 1),
+        named_by,
+    ) {
+        (Ok(bytes), _) => Ok(Some((path, bytes))),
+        (Err(source), _) if source.kind() != io::ErrorKind::NotFound => {
+            Err(ConfigError::Read { path, source })
         }
-        (Err(source), None) if source.kind() == io::ErrorKind::NotFound => Ok(None),
-        (Err(source), Some(named_by)) if source.kind() == io::ErrorKind::NotFound => {
-            Err(ConfigError::Missing {
-                path: path.to_owned(),
-                named_by,
-            })
-        }
-        (Err(source), _) => Err(ConfigError::Read {
-            path: path.to_owned(),
-            source,
-        }),
+        _ if durable::exists(&path) => Err(ConfigError::Dangling { path }),
+        (_, Some(named_by)) => Err(ConfigError::Missing { path, named_by }),
+        (_, None) => Ok(None),
     }
 }
 
@@ -392,16 +367,10 @@ pub struct Contradiction {
 
 impl fmt::Display for Contradiction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            key,
-            given,
-            given_by,
-            value,
-            origin,
-        } = self;
         write!(
             f,
-            "{key} is {value} by {origin}, although {given_by} says {given}"
+            "{} is {} by {}, although {} says {}",
+            self.key, self.value, self.origin, self.given_by, self.given
         )
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -35,14 +36,14 @@ pub const MIN_SECRET: usize = 32;
 /// See [`MIN_SECRET`].
 pub const MIN_DISTINCT_CHARS: usize = 8;
 /// The minimum and maximum of `raft.log_keep`, in bytes.
-pub const LOG_KEEP: (u64, u64) = (1 << 20, 1 << 40);
+pub const LOG_KEEP: RangeInclusive<u64> = 1 << 20..=1 << 40;
 /// The shortest and the longest election timeout in milliseconds: a disk's sync
 /// must fit into the shortest, and nobody would wait for more than the longest.
-pub const ELECTION_MS: (u64, u64) = (50, 60_000);
+pub const ELECTION_MS: RangeInclusive<u64> = 50..=60_000;
 /// The shortest and the longest interval of heartbeats in milliseconds.
-pub const HEARTBEAT_MS: (u64, u64) = (10, 20_000);
+pub const HEARTBEAT_MS: RangeInclusive<u64> = 10..=20_000;
 /// The range of the interval between comparisons of the members, in seconds: 0 (never) to a year.
-pub const COMPARE_SECONDS: (u64, u64) = (0, 365 * 24 * 60 * 60);
+pub const COMPARE_SECONDS: RangeInclusive<u64> = 0..=365 * 24 * 60 * 60;
 
 /// Defines an enum whose variants have names in the configuration.
 macro_rules! choice {
@@ -185,22 +186,16 @@ pub struct Http {
     /// Connections at a time, from 1 to [`MAX_CONNECTIONS`].
     pub max_connections: u64,
     /// The certificate's file. It is set if and only if `tls_key` is set.
-    #[serde(default)]
     pub tls_certificate: Option<PathBuf>,
     /// The private key's file.
-    #[serde(default)]
     pub tls_key: Option<PathBuf>,
     /// The token that requests need.
-    #[serde(default)]
     pub token: Option<Secret>,
     /// The token that requests to `/admin` need.
-    #[serde(default)]
     pub admin_token: Option<Secret>,
     /// Accepted like `token`, during a token rotation.
-    #[serde(default)]
     pub second_token: Option<Secret>,
     /// Accepted like `admin_token`, during a token rotation.
-    #[serde(default)]
     pub second_admin_token: Option<Secret>,
 }
 
@@ -281,22 +276,16 @@ pub struct Cluster {
     /// Whether a node without data waits to be added to a cluster instead of forming one.
     pub join: bool,
     /// The secret that the nodes of the cluster share.
-    #[serde(default)]
     pub secret: Option<Secret>,
     /// Nodes that know this secret are accepted too, during a secret rotation.
-    #[serde(default)]
     pub second_secret: Option<Secret>,
     /// This node's certificate for other nodes; there are all three files or none.
-    #[serde(default)]
     pub tls_certificate: Option<PathBuf>,
     /// Its private key's file.
-    #[serde(default)]
     pub tls_key: Option<PathBuf>,
     /// The authorities that have signed the certificates of all nodes.
-    #[serde(default)]
     pub tls_ca: Option<PathBuf>,
     /// The certificate revocation lists.
-    #[serde(default)]
     pub tls_crl: Option<PathBuf>,
     /// The members by id; empty means this node alone.
     #[serde(default, deserialize_with = "members_by_id")]
@@ -385,7 +374,6 @@ pub struct Log {
     /// The format of the log.
     pub format: LogFormat,
     /// A file that gets the log as text as well.
-    #[serde(default)]
     pub file: Option<PathBuf>,
 }
 

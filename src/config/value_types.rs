@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 
 use figment::value::Value;
 
@@ -20,21 +21,10 @@ const SUBSTRING_SIMILARITY: f64 = 0.8;
 /// What a key may hold.
 #[derive(Clone, Debug)]
 pub enum Kind {
-    /// A whole number within bounds, both included.
-    Integer {
-        /// The smallest.
-        min: u64,
-        /// The largest.
-        max: u64,
-    },
-    /// An amount of memory or disk within bounds, both included: a number of
-    /// bytes, or text with a unit such as `256MiB`.
-    Bytes {
-        /// The smallest.
-        min: u64,
-        /// The largest.
-        max: u64,
-    },
+    /// A whole number in this range.
+    Integer(RangeInclusive<u64>),
+    /// A size in this range: a number of bytes, or text with a unit such as `256MiB`.
+    Bytes(RangeInclusive<u64>),
     /// `true` or `false`.
     Bool,
     /// One of these names.
@@ -120,13 +110,10 @@ impl Kind {
         }
         let text = raw.text();
         match self {
-            Self::Integer { min, max } => {
-                let number = raw.integer()?;
-                (min..=max).contains(&&number).then(|| number.into())
-            }
-            Self::Bytes { min, max } => {
-                let bytes = raw.integer().or_else(|| bytes(text?))?;
-                (min..=max).contains(&&bytes).then(|| bytes.into())
+            Self::Integer(range) => raw.integer().filter(|n| range.contains(n)).map(Value::from),
+            Self::Bytes(range) => {
+                let bytes = raw.integer().or_else(|| bytes(text?));
+                bytes.filter(|n| range.contains(n)).map(Value::from)
             }
             Self::Bool => raw.bool().map(Value::from),
             Self::Choice(names) => text.filter(|t| names.contains(t)).map(Value::from),
@@ -165,10 +152,12 @@ impl Kind {
     /// Describes the valid values, in words that follow "expected".
     pub(super) fn expected(&self) -> String {
         match self {
-            Self::Integer { min, max: u64::MAX } => format!("an integer of at least {min}"),
-            Self::Integer { min, max } => format!("an integer from {min} to {max}"),
-            Self::Bytes { min, max } => {
-                let (min, max) = (in_units(*min), in_units(*max));
+            Self::Integer(range) => match (range.start(), *range.end()) {
+                (min, u64::MAX) => format!("an integer of at least {min}"),
+                (min, max) => format!("an integer from {min} to {max}"),
+            },
+            Self::Bytes(range) => {
+                let (min, max) = (in_units(*range.start()), in_units(*range.end()));
                 format!("bytes from {min} to {max}, such as 1048576 or \"1MiB\"")
             }
             Self::Bool => "true or false".into(),
@@ -296,10 +285,7 @@ mod tests {
 
     #[test]
     fn bytes_are_a_number_or_a_number_with_a_unit() {
-        let kind = Kind::Bytes {
-            min: 1,
-            max: 1 << 40,
-        };
+        let kind = Kind::Bytes(1..=1 << 40);
         let read = |text| kind.accept(Raw::Text(text))?.to_u128();
         assert_eq!(read("1048576"), Some(1 << 20));
         for (text, bytes) in [

@@ -56,11 +56,11 @@ pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<b
         let mut verified = verify_backup::examine(temporary)?;
         // A backup without a cluster id is still valid, but no later backup removes it.
         let status = status_of(client, &endpoint).ok();
-        let (cluster, differs) = status.map_or((None, None), |status| {
+        let (cluster, members_differ) = status.map_or((None, None), |status| {
             (status.cluster_id, status.members_differ)
         });
         verified.contents.cluster_id = cluster;
-        let warning = warning.or(differs.map(|why| format!("its data may be wrong: {why}")));
+        let warning = warning.or(members_differ.map(|why| format!("its data may be wrong: {why}")));
         sqlite::backup::write_contents(temporary, &verified.contents)?;
         Ok((endpoint, warning, verified))
     })?;
@@ -94,8 +94,10 @@ pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<b
         None => Vec::new(),
     };
     if json {
+        // `json!` would panic on a path that is not UTF-8.
+        let removed: Vec<_> = removed.iter().map(|old| old.to_string_lossy()).collect();
         output::json(&serde_json::json!({
-            "path": path, "keys": verified.keys, "checksum": verified.checksum,
+            "path": path.to_string_lossy(), "keys": verified.keys, "checksum": verified.checksum,
             "last_applied": verified.last_applied, "removed": removed,
         }))?;
     } else {
@@ -207,11 +209,7 @@ fn download(
         let body = answer.body_mut().with_config().limit(u64::MAX).reader();
         let received = receive(&mut bar.wrap_read(body), file);
         bar.finish_and_clear();
-        let received = received.map_err(|source| CtlError::File {
-            operation: "write a backup to",
-            path: path.to_owned(),
-            source,
-        })?;
+        let received = received.map_err(CtlError::file("write a backup to", path))?;
         if let Err(error) = received {
             let why = format!("{endpoint} broke off in the middle of a backup: {error}");
             failures.push(CtlError::NoAnswer(vec![why]));
@@ -273,13 +271,8 @@ fn prune<T: Ord>(
     keep: usize,
     last: impl Fn(&Path) -> Option<T>,
 ) -> Result<Vec<PathBuf>, CtlError> {
-    let read = |source| CtlError::File {
-        operation: "list",
-        path: dir.to_owned(),
-        source,
-    };
     let mut found = Vec::new();
-    for name in durable::list(dir).map_err(read)? {
+    for name in durable::list(dir).map_err(CtlError::file("list", dir))? {
         let path = dir.join(&name);
         if path != new
             && name.to_str().is_some_and(is_backup)

@@ -186,10 +186,8 @@ impl Client {
         request: Request<'_>,
     ) -> Result<Response<Body>, CtlError> {
         let sent = self.send_by(&self.slow_agent, endpoint, request, None);
-        require_success(
-            endpoint,
-            sent.map_err(|error| transport_error(endpoint, error))?,
-        )
+        let answer = sent.map_err(|error| transport_error(endpoint, error))?;
+        require_success(endpoint, answer)
     }
 
     fn send_by(
@@ -259,7 +257,7 @@ impl Client {
         request: Request<'_>,
         idempotency_key: Option<&str>,
     ) -> Result<(&str, T), CtlError> {
-        let (until, mut printed) = (Instant::now() + RETRY_TIMEOUT, false);
+        let (began, mut printed) = (Instant::now(), false);
         loop {
             let mut failures = Vec::new();
             for endpoint in &self.endpoints {
@@ -276,10 +274,10 @@ impl Client {
                 CtlError::NoAnswer(_) => idempotency_key.is_some(),
                 _ => false,
             };
-            if !may_be_temporary || Instant::now() + PAUSE > until {
+            if !may_be_temporary || began.elapsed() + PAUSE > RETRY_TIMEOUT {
                 return Err(error);
             }
-            if !printed && Instant::now() + RETRY_TIMEOUT > until + RETRY_NOTICE_DELAY {
+            if !printed && began.elapsed() > RETRY_NOTICE_DELAY {
                 printed = true;
                 let seconds = RETRY_TIMEOUT.as_secs();
                 let why = error.node_message();
@@ -389,11 +387,7 @@ pub(super) fn parse_answer<T: DeserializeOwned>(
 
 #[allow(clippy::disallowed_methods)] // it may be a pipe, and is only read
 fn read_token(path: &Path) -> Result<String, CtlError> {
-    let text = std::fs::read_to_string(path).map_err(|source| CtlError::File {
-        operation: "read the token in",
-        path: path.to_owned(),
-        source,
-    })?;
+    let text = std::fs::read_to_string(path).map_err(CtlError::file("read the token in", path))?;
     // Trailing white space is ignored, as it is when the node reads a systemd credential.
     let token = text.trim_ascii_end();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {

@@ -32,11 +32,8 @@ fn seconds(milliseconds: u64) -> String {
 /// member does not answer.
 pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
     let survey = Survey::of(client)?;
-    let endpoints: Vec<_> = survey
-        .nodes
-        .values()
-        .map(|node| node.endpoint.clone())
-        .collect();
+    let nodes = survey.nodes.values();
+    let endpoints: Vec<_> = nodes.map(|node| node.endpoint.clone()).collect();
     let ready = ask_in_parallel(&endpoints, |endpoint| Ok(is_ready(client, endpoint)));
     let ready = survey.nodes.keys().zip(ready);
     let ready = ready.filter(|(_, ready)| matches!(ready, Ok(true)));
@@ -114,23 +111,23 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
         // If a majority is lost for good, the node with the most up-to-date log is the one to keep.
         let is_barred = nodes.clone().any(|node| node.status.barred.is_some());
         let members = nodes.filter(|node| node.is_member());
-        let longest = members
+        let newest_log = members
             .map(|node| &node.status)
             .max_by_key(|status| status.last_log());
-        let longest = longest.map(|status| {
+        let newest_log = newest_log.map(|status| {
             let last = or_dash(status.last_log_index);
             format!(
                 "; the most up-to-date log here is that of node {}, up to entry {last}",
                 status.node_id
             )
         });
-        let longest = longest.unwrap_or_default();
+        let newest_log = newest_log.unwrap_or_default();
         let exception = match is_barred {
             true => ", unless a barred node says that it holds what the others have forgotten",
             false => "",
         };
         problems.push(format!(
-            "no node leads: nothing can be written{longest}{exception}"
+            "no node leads: nothing can be written{newest_log}{exception}"
         ));
     }
     problems

@@ -128,11 +128,8 @@ pub(super) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
     });
     output::table(["NODE", "KEYS", "CHECKSUM"], &rows.collect::<Vec<_>>())?;
     let at = compared.at;
-    let distinct = |checksum: fn(&Digest) -> &str| {
-        let distinct = compared.nodes.iter().map(|(_, digest)| checksum(digest));
-        distinct.collect::<BTreeSet<_>>().len()
-    };
-    if !same && distinct(|digest| &digest.checksum) == 1 {
+    let checksums = compared.nodes.iter().map(|(_, digest)| &digest.checksum);
+    if !same && checksums.collect::<BTreeSet<_>>().len() == 1 {
         let rows = compared.nodes.iter().map(|(node, digest)| {
             let (count, checksum) = (digest.idempotency_keys, &digest.idempotency_checksum);
             [node.clone(), count.to_string(), checksum.clone()]

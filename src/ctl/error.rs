@@ -1,7 +1,7 @@
 //! Why a command of `aspenctl` failed.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::certificate::TlsError;
 use crate::config::ConfigError;
@@ -136,6 +136,15 @@ fn hint(status: u16, code: &str) -> &'static str {
 }
 
 impl CtlError {
+    /// For `map_err`: the error of an `operation` on the file `path`.
+    pub(super) fn file(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> Self + Copy {
+        move |source| Self::File {
+            operation,
+            path: path.to_owned(),
+            source,
+        }
+    }
+
     /// The error to show if all nodes have failed. Prefers the error of a node that answered, which
     /// is more informative than a missing answer.
     pub(super) fn most_informative(failures: Vec<Self>) -> Self {

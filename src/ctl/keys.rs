@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, BufWriter, IsTerminal as _, Read, Write};
 use std::path::Path;
 
+use clap::Args;
 use serde_json::json;
 
 use super::client::{Client, Request, encoded};
@@ -20,22 +21,21 @@ const PAGE: usize = 1000;
 /// that no other client waits long.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// What a list shows.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ListFormat {
-    Pairs,
-    Keys,
-    Count,
-}
-
-impl ListFormat {
-    pub(super) fn of(keys_only: bool, count: bool) -> Self {
-        match (keys_only, count) {
-            (_, true) => Self::Count,
-            (true, _) => Self::Keys,
-            _ => Self::Pairs,
-        }
-    }
+/// Options of `aspenctl list`.
+#[derive(Args, Debug)]
+pub(super) struct ListOptions {
+    /// What the keys begin with
+    #[arg(default_value = "")]
+    prefix: String,
+    /// Print only the keys
+    #[arg(long)]
+    keys_only: bool,
+    /// Print only the number of keys
+    #[arg(long, conflicts_with = "keys_only")]
+    count: bool,
+    /// Read from one node, without a majority; the data may be out of date
+    #[arg(long)]
+    stale: bool,
 }
 
 fn target(key: &str) -> String {
@@ -77,7 +77,7 @@ pub(super) fn put(client: &Client, key: &str, value: &str, json: bool) -> Result
     let value = match value {
         "-" => {
             let from_input = io::stdin().lock().read_to_string(&mut read);
-            from_input.map_err(|source| read_error(Path::new("standard input"), source))?;
+            from_input.map_err(CtlError::file("read", Path::new("standard input")))?;
             &read
         }
         given => given,
@@ -143,31 +143,25 @@ fn on_one_line(text: &str) -> String {
     telemetry::visible(&text.replace('\\', "\\\\"))
 }
 
-pub(super) fn list(
-    client: &Client,
-    prefix: &str,
-    stale: bool,
-    list_format: ListFormat,
-    json: bool,
-) -> Result<bool, CtlError> {
-    let print = |pair: KeyValue<'_>| match (list_format, json) {
-        (ListFormat::Count, _) => Ok(()),
-        (ListFormat::Keys, true) => output::json(&json!({ "key": pair.key })),
-        (ListFormat::Keys, false) => output::raw_line(&on_one_line(&pair.key)),
-        (ListFormat::Pairs, true) => output::json(&pair),
-        (ListFormat::Pairs, false) => {
+pub(super) fn list(client: &Client, options: &ListOptions, json: bool) -> Result<bool, CtlError> {
+    let print = |pair: KeyValue<'_>| match (options.keys_only, json) {
+        _ if options.count => Ok(()),
+        (true, true) => output::json(&json!({ "key": pair.key })),
+        (true, false) => output::raw_line(&on_one_line(&pair.key)),
+        (false, true) => output::json(&pair),
+        (false, false) => {
             let (key, value) = (on_one_line(&pair.key), on_one_line(&pair.value));
             output::raw_line(&format!("{key}\t{value}"))
         }
     };
-    let count = for_each_pair(client, prefix, stale, |pair| {
+    let count = for_each_pair(client, &options.prefix, options.stale, |pair| {
         print(pair)?;
         output::require_reader()
     })?;
-    match (list_format, json) {
-        (ListFormat::Count, true) => output::json(&json!({ "count": count }))?,
-        (ListFormat::Count, false) => output::line(&count.to_string())?,
-        _ => {}
+    match (options.count, json) {
+        (true, true) => output::json(&json!({ "count": count }))?,
+        (true, false) => output::line(&count.to_string())?,
+        (false, _) => {}
     }
     Ok(true)
 }
@@ -181,11 +175,7 @@ pub(super) fn export(
 ) -> Result<bool, CtlError> {
     let write = |out: &mut dyn Write, path: &Path| {
         let mut out = BufWriter::new(out);
-        let failed = |source| CtlError::File {
-            operation: "write to",
-            path: path.to_owned(),
-            source,
-        };
+        let failed = CtlError::file("write to", path);
         let bar = progress::keys();
         let count = for_each_pair(client, "", stale, |pair| {
             bar.inc(1);
@@ -214,14 +204,6 @@ pub(super) fn export(
     Ok(true)
 }
 
-fn read_error(path: &Path, source: io::Error) -> CtlError {
-    CtlError::File {
-        operation: "read",
-        path: path.to_owned(),
-        source,
-    }
-}
-
 /// Sets every pair of a file of JSON lines, in batches. A batch that has to be sent again is not
 /// applied again. Pairs that cannot be written are reported and skipped; legacy data may have such
 /// pairs.
@@ -230,14 +212,10 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
     let (reader, length): (Box<dyn Read>, _) = match path == Path::new("-") {
         true => (Box::new(io::stdin()), None),
         false => {
-            let file = File::open(path).map_err(|source| read_error(path, source))?;
+            let file = File::open(path).map_err(CtlError::file("read", path))?;
             // A pipe has no length.
-            let length = file
-                .metadata()
-                .ok()
-                .map(|metadata| metadata.len())
-                .filter(|length| *length > 0);
-            (Box::new(file), length)
+            let length = file.metadata().map_or(0, |metadata| metadata.len());
+            (Box::new(file), (length > 0).then_some(length))
         }
     };
     let bar = progress::bytes(length);
@@ -252,7 +230,7 @@ pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, C
         Ok::<_, CtlError>(imported)
     };
     for (number, line) in (1_u64..).zip(BufReader::new(reader).split(b'\n')) {
-        let line = line.map_err(|source| read_error(path, source))?;
+        let line = line.map_err(CtlError::file("read", path))?;
         if line.trim_ascii().is_empty() {
             continue;
         }

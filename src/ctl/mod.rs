@@ -126,20 +126,7 @@ enum Command {
     },
     /// List keys and values in the byte order of the keys, with control characters escaped (\n);
     /// --json prints them exactly
-    List {
-        /// What the keys begin with
-        #[arg(default_value = "")]
-        prefix: String,
-        /// Print only the keys
-        #[arg(long)]
-        keys_only: bool,
-        /// Print only the number of keys
-        #[arg(long, conflicts_with = "keys_only")]
-        count: bool,
-        /// Read from one node, without a majority; the data may be out of date
-        #[arg(long)]
-        stale: bool,
-    },
+    List(keys::ListOptions),
     /// Write all keys as JSON lines, {"key":..,"value":..}
     Export {
         /// The file to make; - is standard output
@@ -279,15 +266,7 @@ fn run_command(arguments: &Arguments) -> Result<bool, CtlError> {
         Command::Get { key, stale } => keys::get(&client()?, key, *stale, json),
         Command::Put { key, value } => keys::put(&client()?, key, value, json),
         Command::Delete { key } => keys::delete(&client()?, key, json),
-        Command::List {
-            prefix,
-            keys_only,
-            count,
-            stale,
-        } => {
-            let list_format = keys::ListFormat::of(*keys_only, *count);
-            keys::list(&client()?, prefix, *stale, list_format, json)
-        }
+        Command::List(options) => keys::list(&client()?, options, json),
         Command::Export { file, stale } => keys::export(&client()?, file, *stale, json),
         Command::Import { file } => keys::import(&client()?, file, json),
         Command::Members { change: None } => cluster::members(&client()?, json),

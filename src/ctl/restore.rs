@@ -101,10 +101,8 @@ pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     let last = applied.map_or("the first entry".to_owned(), |id| {
         format!("entry {}", id.index)
     });
-    let recovery = Recovery {
-        missing: format!("all that was written after {last}, the last one in the backup"),
-        ..recovery("restore", &run_info, from.display().to_string())
-    };
+    let missing = format!("all that was written after {last}, the last one in the backup");
+    let recovery = recovery("restore", &run_info, from.display().to_string(), &missing);
     let published = (|| {
         let founded =
             raft::found_cluster(&log, applied, options.node_id, &options.peer, &recovery)?;
@@ -134,7 +132,7 @@ pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     next_steps(&founded, &options.data_dir, &options.peer, SQLITE_SETTING)
 }
 
-fn recovery(command: &str, run_info: &RunInfo, from: String) -> Recovery {
+fn recovery(command: &str, run_info: &RunInfo, from: String, missing: &str) -> Recovery {
     let host = nix::unistd::gethostname().unwrap_or_default();
     Recovery {
         command: command.to_owned(),
@@ -144,20 +142,18 @@ fn recovery(command: &str, run_info: &RunInfo, from: String) -> Recovery {
         at: rfc3339(run_info.at()),
         from,
         cluster_id: raft::new_cluster_id(),
-        missing: String::new(),
+        missing: missing.to_owned(),
     }
 }
 
 /// Adds a line to the history, before the commit point: so every new cluster has its line. A
 /// command that is killed in between leaves a line without a cluster.
 fn append_to_history(dir: &DataDir, recovery: &Recovery) -> Result<(), CtlError> {
-    let mut line = serde_json::to_vec(recovery).map_err(|source| CtlError::File {
-        operation: "write",
-        path: dir.recoveries(),
-        source: source.into(),
-    })?;
+    let history = dir.recoveries();
+    let line = serde_json::to_vec(recovery).map_err(std::io::Error::from);
+    let mut line = line.map_err(CtlError::file("write", &history))?;
     line.push(b'\n');
-    Ok(durable::append(&dir.recoveries(), &line)?)
+    Ok(durable::append(&history, &line)?)
 }
 
 /// A restore always creates SQLite, whatever the format of the backup.
@@ -198,14 +194,14 @@ struct RestoreMarker(PathBuf);
 
 impl RestoreMarker {
     fn begin(dir: &DataDir) -> Result<Self, CtlError> {
-        let mark = dir.restoring();
+        let marker = dir.restoring();
         // An existing marker is from a restore that was killed.
-        if !durable::exists(&mark) {
-            let file = durable::create_new(&mark)?;
-            durable::fsync(&file, &mark)?;
-            durable::fsync_parent(&mark)?;
+        if !durable::exists(&marker) {
+            let file = durable::create_new(&marker)?;
+            durable::fsync(&file, &marker)?;
+            durable::fsync_parent(&marker)?;
         }
-        Ok(Self(mark))
+        Ok(Self(marker))
     }
 }
 
@@ -252,16 +248,8 @@ fn remove_log(log: &Path) -> Result<(), CtlError> {
 pub(super) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<bool, CtlError> {
     let dir = DataDir::new(&options.data_dir);
     let log = dir.raft_log();
-    let file_error = |operation, path: &Path| {
-        let path = path.to_owned();
-        move |source| CtlError::File {
-            operation,
-            path,
-            source,
-        }
-    };
-    durable::require_dir(&options.data_dir).map_err(file_error("find", &options.data_dir))?;
-    durable::metadata(&log).map_err(file_error("find the Raft log", &log))?;
+    durable::require_dir(&options.data_dir).map_err(CtlError::file("find", &options.data_dir))?;
+    durable::metadata(&log).map_err(CtlError::file("find the Raft log", &log))?;
     let locked = LockedDir::take(dir.clone(), "aspenctl")?;
     let Some((node_id, cluster_id)) = raft::owner(&log)?.node else {
         let log = log.display();
@@ -280,14 +268,8 @@ pub(super) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
         let why = "nothing was changed: the question was not answered with yes (--yes answers it)";
         return Err(CtlError::Transient(why.to_owned()));
     }
-    let recovery = Recovery {
-        missing: missing.to_owned(),
-        ..recovery(
-            "new-cluster",
-            &RunInfo::now(PROGRAM),
-            format!("cluster {cluster_id}"),
-        )
-    };
+    let from = format!("cluster {cluster_id}");
+    let recovery = recovery("new-cluster", &RunInfo::now(PROGRAM), from, missing);
     append_to_history(&dir, &recovery)?;
     let founded = raft::found_cluster(&log, None, node_id, &options.peer, &recovery)?;
     drop(locked);
@@ -307,10 +289,6 @@ fn confirmed(question: &str) -> Result<bool, CtlError> {
     }
     let mut answer = String::new();
     let read = std::io::stdin().lock().read_line(&mut answer);
-    read.map_err(|source| CtlError::File {
-        operation: "read",
-        path: "standard input".into(),
-        source,
-    })?;
+    read.map_err(CtlError::file("read", Path::new("standard input")))?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

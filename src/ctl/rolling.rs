@@ -9,6 +9,7 @@
 //! all nodes hold the same data; after each restart, that the node serves from SQLite and that all
 //! nodes still hold the same data.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -46,7 +47,6 @@ pub(super) struct Options {
 struct Rolling<'a> {
     client: &'a Client,
     options: &'a Options,
-    timeout: Duration,
     /// All nodes.
     endpoints: Vec<String>,
     /// Whether a restart is to migrate the node.
@@ -65,13 +65,10 @@ pub(super) fn restart(client: &Client, options: &Options, json: bool) -> Result<
         ));
     }
     let done = rolling.restart_in_turn(rolling.endpoints.clone())?;
-    rolling.finish(
-        &done,
-        match options.dry_run {
-            true => "All nodes can be restarted; nothing was done",
-            false => "All nodes are restarted",
-        },
-    )
+    match options.dry_run {
+        true => rolling.finish(&done, "All nodes can be restarted; nothing was done"),
+        false => rolling.finish(&done, "All nodes are restarted"),
+    }
 }
 
 pub(super) fn migrate(client: &Client, options: &Options, json: bool) -> Result<bool, CtlError> {
@@ -85,13 +82,10 @@ pub(super) fn migrate(client: &Client, options: &Options, json: bool) -> Result<
         return rolling.finish(&[], "All nodes serve from SQLite already; nothing was done");
     }
     let done = rolling.restart_in_turn(remaining)?;
-    rolling.finish(
-        &done,
-        match options.dry_run {
-            true => "All nodes can be migrated; nothing was done",
-            false => "All nodes serve from SQLite and hold the same data",
-        },
-    )
+    match options.dry_run {
+        true => rolling.finish(&done, "All nodes can be migrated; nothing was done"),
+        false => rolling.finish(&done, "All nodes serve from SQLite and hold the same data"),
+    }
 }
 
 impl<'a> Rolling<'a> {
@@ -99,7 +93,6 @@ impl<'a> Rolling<'a> {
         Self {
             client,
             options,
-            timeout: Duration::from_secs(options.timeout),
             endpoints: [client.endpoints(), client.others()].concat(),
             migrates,
             json,
@@ -140,12 +133,9 @@ impl<'a> Rolling<'a> {
                 &status.disk_full,
                 &status.disk_stalled,
                 &status.storage_locked,
+                &status.failed,
             ];
-            let problem = problems
-                .into_iter()
-                .chain([&status.failed])
-                .flatten()
-                .next();
+            let problem = problems.into_iter().flatten().next();
             if let Some(why) = problem.filter(|_| self.endpoints.len() > 1) {
                 return Err(CtlError::Precondition(format!(
                     "node {id} at {endpoint}: {why}"
@@ -287,11 +277,7 @@ impl<'a> Rolling<'a> {
         let mut shell = Command::new("sh");
         let shell = shell.args(["-c", &command]).stdout(std::io::stderr());
         let exit_status = shell.status();
-        let exit_status = exit_status.map_err(|source| CtlError::File {
-            operation: "run",
-            path: "sh".into(),
-            source,
-        })?;
+        let exit_status = exit_status.map_err(CtlError::file("run", Path::new("sh")))?;
         if !exit_status.success() {
             return Err(CtlError::Transient(format!(
                 "the command for node {id} failed: {exit_status}"
@@ -350,7 +336,7 @@ impl<'a> Rolling<'a> {
         let began = Instant::now();
         let mut printed = false;
         while let Err(why) = condition() {
-            if began.elapsed() > self.timeout {
+            if began.elapsed() > Duration::from_secs(self.options.timeout) {
                 let why = format!("gave up waiting until {what}: {why}");
                 return Err(CtlError::Transient(why));
             }

@@ -9,14 +9,15 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::client::WantsClientCert;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, ConfigBuilder, DigitallySignedStruct,
-    RootCertStore, SignatureScheme, StreamOwned,
+    RootCertStore, SignatureScheme, StreamOwned, WantsVerifier,
 };
 use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport,
@@ -56,11 +57,9 @@ impl Tls {
             // Unreadable certificates are skipped: a connection that needs one fails with an error.
             None => rustls_native_certs::load_native_certs().certs,
         });
-        let verified = config(|_, builder| builder.with_root_certificates(roots));
-        Ok(Self {
-            verified: verified.map_err(|error| CtlError::Transient(error.to_string()))?,
-            local,
-        })
+        let builder = builder().map_err(|error| CtlError::Transient(error.to_string()))?;
+        let verified = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
+        Ok(Self { verified, local })
     }
 
     fn config_for(&self, address: &str) -> Result<Arc<ClientConfig>, ureq::Error> {
@@ -72,40 +71,26 @@ impl Tls {
         let chain: Result<Vec<CertificateDer<'static>>, _> =
             certificate::read_all(&local.certificate, wanted);
         let mut chain = chain.map_err(|error| ureq::Error::Other(error.into()))?;
-        let certificate = chain.swap_remove(0);
-        let config = config(|provider, builder| {
-            let verifier = PinnedCertificate {
-                certificate,
-                provider,
-            };
-            let builder = builder.dangerous();
-            builder.with_custom_certificate_verifier(Arc::new(verifier))
+        let verifier = Arc::new(PinnedCertificate {
+            certificate: chain.swap_remove(0),
+            algorithms: ring::default_provider().signature_verification_algorithms,
         });
-        config.map_err(failed)
+        let builder = builder().map_err(failed)?.dangerous();
+        let builder = builder.with_custom_certificate_verifier(verifier);
+        Ok(Arc::new(builder.with_no_client_auth()))
     }
 }
 
-fn config(
-    verify: impl FnOnce(
-        Arc<CryptoProvider>,
-        ConfigBuilder<ClientConfig, rustls::WantsVerifier>,
-    ) -> ConfigBuilder<ClientConfig, WantsClientCert>,
-) -> Result<Arc<ClientConfig>, rustls::Error> {
+fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
     let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
-    let builder = builder.with_safe_default_protocol_versions()?;
-    Ok(Arc::new(verify(provider, builder).with_no_client_auth()))
+    ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
 }
 
 /// The maximum size of a file of authorities: many times the size of a machine's trust store.
 const MAX_BYTES: u64 = 16 << 20;
 
 fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, CtlError> {
-    let failed = |source| CtlError::File {
-        operation: "read the authorities in",
-        path: path.to_owned(),
-        source,
-    };
+    let failed = CtlError::file("read the authorities in", path);
     let pem = durable::read_configured(path, MAX_BYTES).map_err(failed)?;
     let found: Vec<_> = CertificateDer::pem_slice_iter(&pem).flatten().collect();
     match found.is_empty() {
@@ -122,7 +107,7 @@ fn failed(error: rustls::Error) -> ureq::Error {
 #[derive(Debug)]
 struct PinnedCertificate {
     certificate: CertificateDer<'static>,
-    provider: Arc<CryptoProvider>,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerCertVerifier for PinnedCertificate {
@@ -146,8 +131,7 @@ impl ServerCertVerifier for PinnedCertificate {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signed, algorithms)
+        verify_tls12_signature(message, certificate, signed, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -156,13 +140,11 @@ impl ServerCertVerifier for PinnedCertificate {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, algorithms)
+        verify_tls13_signature(message, certificate, signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        algorithms.supported_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 

@@ -43,11 +43,7 @@ pub(super) struct VerifiedBackup {
 /// Resolves the symbolic links of a path from the command line. A backup must have no companions
 /// beside it: see [`require_no_companions`].
 pub(super) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
-    let path = durable::follow(path).map_err(|source| CtlError::File {
-        operation: "read",
-        path: path.to_owned(),
-        source,
-    })?;
+    let path = durable::follow(path).map_err(CtlError::file("read", path))?;
     let marked = durable::open(&path).and_then(|file| backup::is_marked(&file));
     if marked.unwrap_or(false) {
         require_no_companions(&path)?;

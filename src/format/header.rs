@@ -273,20 +273,24 @@ impl Header {
     }
 
     fn unverified_slot(&self, n: usize) -> Commit {
-        let slot = &self.bytes[SLOT_OFFSETS[n]..SLOT_OFFSETS[n] + SLOT_BYTES];
-        let mut id = [0; 8];
-        id.copy_from_slice(&slot[TRANSACTION_ID_OFFSET..TRANSACTION_ID_OFFSET + 8]);
+        let slot = SLOT_OFFSETS[n];
+        let version = self.bytes[slot];
         let root = |tree: usize| {
-            let mut root = [0; ROOT_BYTES];
-            root.copy_from_slice(&slot[ROOT_OFFSETS[tree]..ROOT_OFFSETS[tree] + ROOT_BYTES]);
-            let freed_pages = tree == 2;
-            (slot[HAS_ROOT_OFFSET + tree] != 0 && !(freed_pages && slot[0] != 2)).then_some(root)
+            // Only format 2 has the third tree, that of freed pages.
+            let exists =
+                self.bytes[slot + HAS_ROOT_OFFSET + tree] != 0 && (tree < 2 || version == 2);
+            exists.then(|| self.field(slot + ROOT_OFFSETS[tree]))
         };
         Commit {
-            version: slot[0],
-            transaction_id: u64::from_le_bytes(id),
+            version,
+            transaction_id: u64::from_le_bytes(self.field(slot + TRANSACTION_ID_OFFSET)),
             roots: [0, 1, 2].map(root),
         }
+    }
+
+    /// The `N` bytes at the offset `at`.
+    fn field<const N: usize>(&self, at: usize) -> [u8; N] {
+        std::array::from_fn(|n| self.bytes[at + n])
     }
 
     /// The commit that a reader of this file must see:
@@ -354,23 +358,17 @@ impl Header {
     #[must_use]
     pub fn layout(&self) -> Layout {
         let [page_bytes, region_header_pages, region_pages, ..] = self.layout_fields();
-        let mut tracker = [0; 8];
-        tracker.copy_from_slice(&self.bytes[TRACKER_OFFSET..TRACKER_OFFSET + 8]);
         Layout {
             page_bytes,
             region_header_pages,
             region_pages,
-            tracker: u64::from_le_bytes(tracker),
+            tracker: u64::from_le_bytes(self.field(TRACKER_OFFSET)),
             file_bytes: self.length,
         }
     }
 
     fn layout_fields(&self) -> [u64; 5] {
-        [0, 1, 2, 3, 4].map(|n| {
-            let mut bytes = [0; 4];
-            bytes.copy_from_slice(&self.bytes[LAYOUT_OFFSET + 4 * n..LAYOUT_OFFSET + 4 * (n + 1)]);
-            u64::from(u32::from_le_bytes(bytes))
-        })
+        [0, 1, 2, 3, 4].map(|n| u64::from(u32::from_le_bytes(self.field(LAYOUT_OFFSET + 4 * n))))
     }
 
     /// The length of all regions and the page before them.

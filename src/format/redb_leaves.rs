@@ -57,7 +57,7 @@ pub struct Leaves {
     /// The leaves in key order.
     order: OrderHash,
     bytes: u64,
-    has_longer: bool,
+    has_oversized: bool,
 }
 
 /// One leaf. Its checksum may still fail.
@@ -100,7 +100,7 @@ impl Leaves {
             sum: 0,
             order: OrderHash::default(),
             bytes: 0,
-            has_longer: false,
+            has_oversized: false,
         }
     }
 
@@ -126,8 +126,8 @@ impl Leaves {
 
     /// Whether a leaf has more than [`LONGEST_LEAF_BYTES`]: then the leaves cannot be read.
     #[must_use]
-    pub fn has_longer(&self) -> bool {
-        self.has_longer
+    pub fn has_oversized(&self) -> bool {
+        self.has_oversized
     }
 
     /// Records the tree's next leaf, which lies within the file.
@@ -135,7 +135,7 @@ impl Leaves {
         self.tree = self.tree.or(Some(leaf.tree));
         self.depth = self.depth.or(Some(leaf.depth));
         if leaf.length > LONGEST_LEAF_BYTES {
-            self.has_longer = true;
+            self.has_oversized = true;
             return;
         }
         let first = leaf.at / PAGE_BYTES;
@@ -159,7 +159,7 @@ impl Leaves {
         read: ReadAt<'_>,
         sink: &mut dyn FnMut(&Leaf<'_>) -> io::Result<()>,
     ) -> io::Result<bool> {
-        let Some(tree) = self.tree.filter(|_| !self.has_longer) else {
+        let Some(tree) = self.tree.filter(|_| !self.has_oversized) else {
             // Without a leaf there is nothing to read.
             return Ok(self.tree.is_none());
         };

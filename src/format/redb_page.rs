@@ -100,7 +100,7 @@ impl PageSet {
 pub(super) fn content(page: &[u8], tree: Tree) -> Option<&[u8]> {
     let last = count(page).checked_sub(1)?;
     let end = match *page.first()? {
-        LEAF => pair_end(page, tree, last)?,
+        LEAF => values_end(page, tree, last + 1)?,
         BRANCH => {
             let keys = BRANCH_HEADER_BYTES + CHILD_BYTES * (last + 2);
             match tree.key {
@@ -113,53 +113,39 @@ pub(super) fn content(page: &[u8], tree: Tree) -> Option<&[u8]> {
     page.get(..end)
 }
 
-/// Where the `n`-th value of a leaf ends.
-fn pair_end(page: &[u8], tree: Tree, n: usize) -> Option<usize> {
-    let pairs = count(page);
-    let offset_bytes = |fixed: Option<usize>| if fixed.is_none() { 4 * pairs } else { 0 };
-    match tree.value {
-        None => offset(page, LEAF_HEADER_BYTES + offset_bytes(tree.key) + 4 * n),
-        Some(width) => width.checked_mul(n + 1)?.checked_add(keys_end(page, tree)?),
-    }
+/// Bytes of a leaf's array of end offsets, for keys or values of this `width`. Only those of variable
+/// width have such an array.
+fn offsets_bytes(page: &[u8], width: Option<usize>) -> usize {
+    if width.is_none() { 4 * count(page) } else { 0 }
 }
 
-/// Where the keys of a leaf end and its values begin.
-fn keys_end(page: &[u8], tree: Tree) -> Option<usize> {
-    let pairs = count(page);
-    match tree.key {
-        None => offset(page, LEAF_HEADER_BYTES + 4 * pairs.checked_sub(1)?),
-        Some(width) => {
-            let offset_bytes = if tree.value.is_none() { 4 * pairs } else { 0 };
-            width
-                .checked_mul(pairs)?
-                .checked_add(LEAF_HEADER_BYTES + offset_bytes)
-        }
+/// Where the first `n` keys of a leaf end. The values begin after the last key.
+fn keys_end(page: &[u8], tree: Tree, n: usize) -> Option<usize> {
+    if tree.key.is_none() && n > 0 {
+        return offset(page, LEAF_HEADER_BYTES + 4 * (n - 1));
     }
+    let first = LEAF_HEADER_BYTES + offsets_bytes(page, tree.key) + offsets_bytes(page, tree.value);
+    tree.key.unwrap_or(0).checked_mul(n)?.checked_add(first)
+}
+
+/// Where the first `n` values of a leaf end.
+fn values_end(page: &[u8], tree: Tree, n: usize) -> Option<usize> {
+    if tree.value.is_none() && n > 0 {
+        let offsets = LEAF_HEADER_BYTES + offsets_bytes(page, tree.key);
+        return offset(page, offsets + 4 * (n - 1));
+    }
+    let first = keys_end(page, tree, count(page))?;
+    tree.value.unwrap_or(0).checked_mul(n)?.checked_add(first)
 }
 
 /// The `n`-th key of a leaf.
 pub(super) fn key(page: &[u8], tree: Tree, n: usize) -> Option<&[u8]> {
-    let pairs = count(page);
-    let offset_bytes = |fixed: Option<usize>| if fixed.is_none() { 4 * pairs } else { 0 };
-    let first = LEAF_HEADER_BYTES + offset_bytes(tree.key) + offset_bytes(tree.value);
-    let end = |n: usize| match tree.key {
-        None => offset(page, LEAF_HEADER_BYTES + 4 * n),
-        Some(width) => width.checked_mul(n + 1)?.checked_add(first),
-    };
-    let start = match n {
-        0 => first,
-        n => end(n - 1)?,
-    };
-    page.get(start..end(n)?)
+    page.get(keys_end(page, tree, n)?..keys_end(page, tree, n + 1)?)
 }
 
 /// The `n`-th value of a leaf.
 pub(super) fn value(page: &[u8], tree: Tree, n: usize) -> Option<&[u8]> {
-    let start = match n {
-        0 => keys_end(page, tree)?,
-        n => pair_end(page, tree, n - 1)?,
-    };
-    page.get(start..pair_end(page, tree, n)?)
+    page.get(values_end(page, tree, n)?..values_end(page, tree, n + 1)?)
 }
 
 /// The number of pairs in a leaf, or of keys in a branch.

@@ -186,14 +186,8 @@ pub fn walk_to_leaves(
     prefetch: &dyn Fn(u64, u64),
 ) -> Result<Leaves, TreeError> {
     let mut leaves = Leaves::new(layout.file_bytes, name);
-    match walk_trees(
-        commit,
-        layout,
-        Scope::Everything,
-        Some(&mut leaves),
-        read,
-        prefetch,
-    )? {
+    let (scope, deferred) = (Scope::Everything, Some(&mut leaves));
+    match walk_trees(commit, layout, scope, deferred, read, prefetch)? {
         None => Ok(leaves),
         Some(page) => Err(TreeError::Checksum(page)),
     }
@@ -384,11 +378,7 @@ impl Walk<'_> {
                     let table = table.ok_or_else(|| malformed("defines an invalid table"))?;
                     let name = key(page, from.tree, n);
                     if self.must_be_own {
-                        self.require_own(
-                            is_user_table,
-                            name,
-                            table.as_ref().map(|(_, tree)| *tree),
-                        )?;
+                        self.require_own(is_user_table, name, table.map(|(_, tree)| tree))?;
                     }
                     let is_deferred = is_user_table && self.is_deferred_table(name);
                     let table = table.filter(|_| follow || self.must_be_own);

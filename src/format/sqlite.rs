@@ -21,7 +21,7 @@ use std::time::Duration;
 use nix::unistd::AccessFlags;
 use rusqlite::config::DbConfig;
 use rusqlite::types::{Type, ValueRef};
-use rusqlite::{Connection, OpenFlags, ffi};
+use rusqlite::{Connection, OpenFlags, OptionalExtension as _, ffi};
 
 use super::record::MetadataSize;
 use crate::exit::Exit;
@@ -357,6 +357,20 @@ pub fn has_table(connection: &Connection, table: &str) -> rusqlite::Result<bool>
         .prepare_cached("SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name = ?1")?
         .query_row([table], |row| row.get::<_, i64>(0))
         .map(|n| n > 0)
+}
+
+/// Counts the pairs, which reads all of their index.
+pub(crate) fn count_pairs(connection: &Connection) -> rusqlite::Result<u64> {
+    const COUNT: &str = "SELECT count(*) FROM state_machine_kv";
+    connection.query_row(COUNT, [], |row| row.get(0).map(i64::unsigned_abs))
+}
+
+/// The value of one key.
+pub(crate) fn value_of(connection: &Connection, key: &str) -> rusqlite::Result<Option<String>> {
+    connection
+        .prepare_cached("SELECT value FROM state_machine_kv WHERE key = ?1")?
+        .query_row([key], |row| row.get(0))
+        .optional()
 }
 
 /// All metadata records, as they are in one commit.

@@ -17,7 +17,7 @@ use crate::config::settings::BackupKind;
 use crate::migration::history::Record;
 use crate::raft::{Node, Status};
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// What the node is doing, as the API reports it.
 #[derive(Clone, Default)]
@@ -195,10 +195,6 @@ impl AppState {
 
     pub(super) fn uptime(&self) -> Duration {
         self.0.started.elapsed()
-    }
-
-    pub(super) fn version(&self) -> &'static str {
-        VERSION
     }
 
     pub(super) fn migration(&self) -> Option<&Record> {

@@ -19,7 +19,7 @@ use axum::http::{HeaderMap, header};
 use parking_lot::RwLock;
 use subtle::{Choice, ConstantTimeEq as _};
 
-use super::error::ApiError;
+use super::error::{ApiError, Code};
 use crate::config::settings::{Http, MAX_TOKEN, Secret};
 
 /// A token, padded with zero bytes to one length. Tokens hold no zero byte, so that different ones
@@ -132,9 +132,10 @@ impl Auth {
         let presented = presented(headers).and_then(PaddedToken::new);
         let decided = tokens.decide(requirement, presented.as_ref());
         decided.map_err(|refused| match refused {
-            AuthFailure::Unknown => ApiError::unauthorized(),
-            AuthFailure::NotAdmin => ApiError::forbidden("this needs the admin token"),
-            AuthFailure::NoAdmin => ApiError::forbidden(
+            AuthFailure::Unknown => ApiError::new(Code::Unauthorized, "this needs a token: Authorization: Bearer TOKEN"),
+            AuthFailure::NotAdmin => ApiError::new(Code::Forbidden, "this needs the admin token"),
+            AuthFailure::NoAdmin => ApiError::new(
+                Code::Forbidden,
                 "this needs an admin token, and none is set; set http.admin_token and reload the node",
             ),
         })

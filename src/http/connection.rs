@@ -127,8 +127,7 @@ pub(super) async fn drive<S>(
             .serve_connection(io, service)
     );
     let mut stop = pin!(stop);
-    let mut timer_deadline = Instant::now() + timeouts.head;
-    let mut timer = pin!(tokio::time::sleep_until(timer_deadline));
+    let mut timer = pin!(tokio::time::sleep(timeouts.head));
     let mut stopping = false;
     poll_fn(|cx| {
         loop {
@@ -151,14 +150,14 @@ pub(super) async fn drive<S>(
                 let Some((deadline, missed)) = activity.lock().deadline(&timeouts, stopping) else {
                     return Poll::Pending;
                 };
-                if deadline < timer_deadline {
-                    (timer_deadline, _) = (deadline, timer.as_mut().reset(deadline));
+                if deadline < timer.deadline() {
+                    timer.as_mut().reset(deadline);
                 }
                 ready!(timer.as_mut().poll(cx));
                 if deadline <= Instant::now() {
                     break missed;
                 }
-                (timer_deadline, _) = (deadline, timer.as_mut().reset(deadline));
+                timer.as_mut().reset(deadline);
             };
             if !activity.lock().expire(missed) {
                 return Poll::Ready(());

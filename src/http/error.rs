@@ -18,7 +18,7 @@ use crate::telemetry::counters::Count;
 
 /// Seconds after which a client is told to try again: about as long as an
 /// election or a short queue takes.
-const RETRY_AFTER: HeaderValue = HeaderValue::from_static("1");
+pub(super) const RETRY_AFTER: HeaderValue = HeaderValue::from_static("1");
 /// The scheme with which clients present a token (RFC 6750).
 const BEARER: HeaderValue = HeaderValue::from_static("Bearer");
 /// The only accepted content encoding: no encoding.
@@ -136,15 +136,6 @@ impl ApiError {
         }
     }
 
-    pub(super) fn no_route() -> Self {
-        Self::new(Code::NoSuchRoute, "there is nothing at this path")
-    }
-
-    pub(super) fn method_not_allowed() -> Self {
-        let message = "this path does not take this method; the Allow header says which";
-        Self::new(Code::MethodNotAllowed, message)
-    }
-
     pub(super) fn no_key() -> Self {
         Self::new(Code::KeyNotFound, "there is no such key")
     }
@@ -153,37 +144,12 @@ impl ApiError {
         Self::new(Code::BadRequest, message)
     }
 
-    pub(super) fn host_not_allowed() -> Self {
-        let message = "the Host header names neither this machine's loopback address nor localhost";
-        Self::new(Code::HostNotAllowed, message)
-    }
-
-    pub(super) fn origin_not_allowed() -> Self {
-        let message = "the Origin header names another site than Host does; a proxy that changes Host \
-                       must send the original value in X-Forwarded-Host";
-        Self::new(Code::HostNotAllowed, message)
-    }
-
-    pub(super) fn unauthorized() -> Self {
-        let message = "this needs a token: Authorization: Bearer TOKEN";
-        Self::new(Code::Unauthorized, message)
-    }
-
-    pub(super) fn forbidden(message: &'static str) -> Self {
-        Self::new(Code::Forbidden, message)
-    }
-
     pub(super) fn unavailable(message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(Code::Unavailable, message)
     }
 
     pub(super) fn overloaded() -> Self {
         Self::new(Code::Overloaded, "the node is busy; try again shortly")
-    }
-
-    pub(super) fn too_many_connections() -> Self {
-        let message = "the node has reached its connection limit; try again";
-        Self::new(Code::TooManyConnections, message)
     }
 
     /// Whether the answer says when to try again. Not 504: whether to write again is the client's

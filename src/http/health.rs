@@ -13,13 +13,13 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::Response;
 use serde::Serialize;
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
-use super::error::ApiError;
+use super::error::{ApiError, RETRY_AFTER};
 use super::openapi::{LivezErrors, PublicErrors, PublicQueryErrors};
 use super::{AppState, KeptFile, Phase, Progress, Step, answer, input};
 use crate::format::api::answers::{Check, Checks, Ready};
@@ -28,13 +28,15 @@ use crate::raft::{Node, RequestError, Status};
 
 /// A node with a longer write-ahead log is unhealthy: opening and reading the database become slow.
 const WAL_UNHEALTHY_BYTES: u64 = 500_000_000;
+const LARGE_WAL_ADVICE: &str = "the write-ahead log grows: end long-running reads of the database, then POST /admin/checkpoint";
 /// How long a majority may take to confirm the leader: less than the usual timeout of probes.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The health of the node, or the result of one check. Ordered from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 enum Standing {
+    #[default]
     Healthy,
     Migrating,
     Degraded,
@@ -43,7 +45,7 @@ enum Standing {
 
 /// The health of the node.
 // The fields are in the order in which the guide shows them.
-#[derive(Serialize, ToSchema)]
+#[derive(Default, Serialize, ToSchema)]
 pub(super) struct Health {
     status: Standing,
     /// The engine, once it is open.
@@ -168,8 +170,8 @@ pub(super) async fn readyz(State(shared): State<AppState>, uri: Uri) -> Result<R
             let restart = restart.map(restart_check);
             // Only a verbose answer needs the status.
             if verbose {
-                let (status, ready) = status_and_readiness(&shared, &node).await?;
-                let (_, mut checks) = checks(&status, Some(&ready));
+                let (status, ready) = tokio::join!(shared.status(), readiness(&node));
+                let (_, mut checks) = checks(&status?, Some(&ready));
                 checks.restart = restart;
                 (ready.is_ok() && restart_ok, Some(checks))
             } else {
@@ -204,21 +206,13 @@ async fn readiness(node: &Node) -> Result<(), RequestError> {
     confirmed.unwrap_or(Err(RequestError::Timeout))
 }
 
-async fn status_and_readiness(
-    shared: &AppState,
-    node: &Node,
-) -> Result<(Status, Result<(), RequestError>), ApiError> {
-    let (status, ready) = tokio::join!(shared.status(), readiness(node));
-    Ok((status?, ready))
-}
-
 fn probe_answer<T: Serialize>(is_ok: bool, value: &T) -> Response {
     if is_ok {
         return answer::json(StatusCode::OK, value);
     }
     let mut response = answer::json(StatusCode::SERVICE_UNAVAILABLE, value);
-    let retry = HeaderValue::from_static("1");
-    response.headers_mut().insert(header::RETRY_AFTER, retry);
+    let headers = response.headers_mut();
+    headers.insert(header::RETRY_AFTER, RETRY_AFTER);
     response
 }
 
@@ -229,10 +223,8 @@ fn serving(status: &Status) -> Health {
         status: standing,
         storage: Some(status.backend),
         last_applied: Some(status.last_applied.map(|id| id.index)),
-        phase: None,
-        percent: None,
-        seconds_left: None,
         checks: (standing != Standing::Healthy).then_some(checks),
+        ..Health::default()
     }
 }
 
@@ -270,18 +262,9 @@ fn checks(status: &Status, ready: Option<&Result<(), RequestError>>) -> (Standin
         storage: storage.check(status.failed.clone()),
         raft,
         restart: None,
-        wal: wal.map(|(wal, bytes)| {
-            let large = wal != Healthy;
-            let message = large.then(|| {
-                "the write-ahead log grows: end long-running reads of the database, \
-                 then POST /admin/checkpoint"
-                    .to_owned()
-            });
-            let bytes = Some(bytes);
-            Check {
-                bytes,
-                ..wal.check(message)
-            }
+        wal: wal.map(|(standing, bytes)| Check {
+            bytes: Some(bytes),
+            ..standing.check((standing != Healthy).then(|| LARGE_WAL_ADVICE.to_owned()))
         }),
         lock: Some(lock.check(status.locked.clone())),
         disk: Some(disk.check(disk_problem)),
@@ -324,15 +307,11 @@ fn not_open(standing: Standing, storage: &'static str) -> Health {
     };
     Health {
         status: standing,
-        storage: None,
-        last_applied: None,
-        phase: None,
-        percent: None,
-        seconds_left: None,
         checks: Some(Checks {
             storage,
             ..Checks::default()
         }),
+        ..Health::default()
     }
 }
 

@@ -18,7 +18,7 @@ use super::error::{ApiError, Code};
 use super::limits::{DEFAULT_PAGE, MAX_LAG_MS, MAX_PAGE, MAX_PAGE_BYTES};
 use crate::config::settings::MIN_NODE_ID;
 use crate::config::{Invisible, is_address};
-use crate::format::api::requests::{self, Object, Role};
+use crate::format::api::requests::{self, NewMember, Object};
 use crate::format::entry::Plain;
 use crate::format::limits::{self, InvalidWrite, MAX_IDEMPOTENCY_KEY_BYTES};
 use crate::raft::Consistency;
@@ -27,15 +27,12 @@ use crate::storage::Range;
 /// The part of a path before the key.
 const PREFIX: &str = "/api/kv/";
 
-/// The member that a request asks for.
-#[derive(Debug)]
-pub struct NewMember {
-    /// Its id.
-    pub id: u64,
-    /// Where its peers reach it.
-    pub peer: String,
-    /// Whether it shall vote.
-    pub voter: bool,
+/// Whether an `Accept` header names `media_type`, which must be in lower case.
+pub(super) fn accepts(headers: &HeaderMap, media_type: &str) -> bool {
+    headers.get_all(header::ACCEPT).iter().any(|value| {
+        let value = value.to_str().unwrap_or_default().to_ascii_lowercase();
+        value.contains(media_type)
+    })
 }
 
 /// Requires the JSON content type. Any web page can make a browser send this node a form, or a body
@@ -123,9 +120,9 @@ pub fn set(key: String, bytes: &[u8]) -> Result<Plain, ApiError> {
 pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
     let requests::CappedBatch { set, delete } = body(bytes)?;
     let to_error = |invalid| invalid_write(invalid, Code::KeyTooLong);
-    let others = set.excess + delete.excess;
-    if others > 0 {
-        let count = set.items.len() + delete.items.len() + others;
+    let excess = set.excess + delete.excess;
+    if excess > 0 {
+        let count = set.items.len() + delete.items.len() + excess;
         return Err(to_error(InvalidWrite::ManyKeys(count)));
     }
     let set = set.items.into_iter();
@@ -188,8 +185,8 @@ pub fn next_leader(bytes: &[u8]) -> Result<Option<u64>, ApiError> {
 ///
 /// # Errors
 /// When the body is not understood, or the id or the address is invalid.
-pub fn member(bytes: &[u8]) -> Result<NewMember, ApiError> {
-    let requests::NewMember { id, peer, role } = body(bytes)?;
+pub(super) fn member(bytes: &[u8]) -> Result<NewMember, ApiError> {
+    let NewMember { id, peer, role } = body(bytes)?;
     if id < MIN_NODE_ID {
         return Err(ApiError::bad_request(format!(
             "an id is at least {MIN_NODE_ID}"
@@ -203,8 +200,7 @@ pub fn member(bytes: &[u8]) -> Result<NewMember, ApiError> {
         let message = "peer is not a host and a port, such as \"10.0.0.4:7000\"";
         return Err(ApiError::bad_request(message));
     }
-    let voter = role == Role::Voter;
-    Ok(NewMember { id, peer, voter })
+    Ok(NewMember { id, peer, role })
 }
 
 /// The answer to a write that may not enter the log; `too_long` is the code for a key that is too long.

@@ -63,9 +63,8 @@ pub(super) async fn batch(
     request: Request,
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;
-    let (parts, body) = request.into_parts();
-    let idempotency = idempotency_key(&parts.headers)?;
-    let ReceivedBody { bytes, share } = json_body(&shared, &parts, body).await?;
+    let idempotency = idempotency_key(request.headers())?;
+    let ReceivedBody { bytes, share } = json_body(&shared, request).await?;
     let parsed = offload(bytes.len(), move || {
         let write = input::batch(&bytes)?;
         drop(bytes);
@@ -83,9 +82,8 @@ pub(super) async fn batch(
         // A batch has no conditions, so it cannot conflict.
         _ => 0,
     };
-    let index = written.index;
     let done = BatchDone {
-        index,
+        index: written.index,
         set,
         deleted,
     };

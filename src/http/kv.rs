@@ -2,9 +2,7 @@
 
 use std::time::Instant;
 
-use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use serde::Serialize;
@@ -78,7 +76,34 @@ pub(super) async fn post(
     State(shared): State<AppState>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    set(&shared, request).await
+    let node = shared.node()?;
+    let uri = request.uri().clone();
+    let key = input::key(uri.path())?;
+    let idempotency = idempotency_key(request.headers())?;
+    let ReceivedBody { bytes, share } = json_body(&shared, request).await?;
+    let parsed = offload(bytes.len(), move || {
+        let write = input::set(key, &bytes)?;
+        drop(bytes);
+        let answer_body = AnswerBody::of(&write);
+        Ok((build_write(write, idempotency)?, answer_body))
+    });
+    let (write, answer_body) = parsed.await?;
+    let written = submit(&shared, &node, write).await?;
+    let result = match written.outcome {
+        Outcome::Conflict { current } => conflict(&shared, current).await,
+        Outcome::LargeConflict => {
+            let key = input::key(uri.path())?;
+            let current = read(&node, &key, Consistency::Linearizable).await?;
+            conflict(&shared, current).await
+        }
+        // The answer is about as long as the body was.
+        _ => Ok(answer::with_share(
+            StatusCode::OK,
+            answer_body.with_index(written.index),
+            share,
+        )),
+    };
+    Ok(mark_if_replayed(result, written.replayed))
 }
 
 /// Sets a key; the same as POST.
@@ -95,11 +120,8 @@ pub(super) async fn post(
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
         WriteKeyErrors,
     ))]
-pub(super) async fn put(
-    State(shared): State<AppState>,
-    request: Request,
-) -> Result<Response, ApiError> {
-    set(&shared, request).await
+pub(super) async fn put(shared: State<AppState>, request: Request) -> Result<Response, ApiError> {
+    post(shared, request).await
 }
 
 /// Removes a key.
@@ -130,51 +152,14 @@ pub(super) async fn delete(
     let idempotency = idempotency_key(&headers)?;
     let write = build_write(Plain::Delete { key: key.clone() }, idempotency)?;
     let written = submit(&shared, &node, write).await?;
-    let index = written.index;
+    let removed = Removed {
+        key,
+        deleted: true,
+        index: written.index,
+    };
     let result = match written.outcome {
         Outcome::Done { deleted: 0 } => Err(ApiError::no_key()),
-        _ => {
-            let deleted = true;
-            Ok(answer::json(
-                StatusCode::OK,
-                &Removed {
-                    key,
-                    deleted,
-                    index,
-                },
-            ))
-        }
-    };
-    Ok(mark_if_replayed(result, written.replayed))
-}
-
-async fn set(shared: &AppState, request: Request) -> Result<Response, ApiError> {
-    let node = shared.node()?;
-    let (parts, body) = request.into_parts();
-    let key = input::key(parts.uri.path())?;
-    let idempotency = idempotency_key(&parts.headers)?;
-    let ReceivedBody { bytes, share } = json_body(shared, &parts, body).await?;
-    let parsed = offload(bytes.len(), move || {
-        let write = input::set(key, &bytes)?;
-        drop(bytes);
-        let answer_body = AnswerBody::of(&write);
-        Ok((build_write(write, idempotency)?, answer_body))
-    });
-    let (write, answer_body) = parsed.await?;
-    let written = submit(shared, &node, write).await?;
-    let result = match written.outcome {
-        Outcome::Conflict { current } => conflict(shared, current).await,
-        Outcome::LargeConflict => {
-            let key = input::key(parts.uri.path())?;
-            let current = read(&node, &key, Consistency::Linearizable).await?;
-            conflict(shared, current).await
-        }
-        // The answer is about as long as the body was.
-        _ => Ok(answer::with_share(
-            StatusCode::OK,
-            answer_body.with_index(written.index),
-            share,
-        )),
+        _ => Ok(answer::json(StatusCode::OK, &removed)),
     };
     Ok(mark_if_replayed(result, written.replayed))
 }
@@ -231,13 +216,12 @@ pub(super) fn mark_if_replayed(result: Result<Response, ApiError>, replayed: boo
 /// The body of a request that must be JSON and has no query.
 pub(super) async fn json_body(
     shared: &AppState,
-    parts: &Parts,
-    body: Body,
+    request: Request,
 ) -> Result<ReceivedBody, ApiError> {
-    input::no_parameters(parts.uri.query())?;
-    input::require_json(&parts.headers)?;
-    input::refuse_content_encoding(&parts.headers)?;
-    shared.limits().body(body).await
+    input::no_parameters(request.uri().query())?;
+    input::require_json(request.headers())?;
+    input::refuse_content_encoding(request.headers())?;
+    shared.limits().body(request.into_body()).await
 }
 
 /// Runs `work`, which processes `bytes` bytes, on a thread where it delays no other request.

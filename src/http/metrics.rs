@@ -22,7 +22,7 @@ mod requests;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 
@@ -64,7 +64,7 @@ pub(super) async fn metrics(
         Phase::Serving(_) => shared.status().await.ok(),
         _ => None,
     };
-    let open = format::wants_open_metrics(headers.get_all(header::ACCEPT));
+    let open = format::wants_open_metrics(&headers);
     let text = PROCESS.run(move || shared.metrics().text(&shared, status.as_ref()));
     let text = text.await.map_err(|_| ApiError::overloaded())?;
     let text = text.map_err(|_| ApiError::overloaded())?;

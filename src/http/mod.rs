@@ -8,8 +8,8 @@
 //!   file per resource. Each function carries its own description, from which `openapi` makes
 //!   `/openapi.json`. A route without a description does not compile.
 //! - `server`, `connection`, `tls`: the listener, its connections and their deadlines.
-//! - `request_guard`, `authorization`, `reload_tls_and_tokens`: which requests are admitted. `version`: the prefix
-//!   `/v1`. `load_shedding`: the layer before every route.
+//! - `request_guard`, `authorization`, `reload_tls_and_tokens`: which requests are admitted.
+//!   `version`: the prefix `/v1`. `load_shedding`: the layer before every route.
 //! - `app_state`: the state that all routes share, and that the service updates.
 //!
 //! Nothing here depends on the engine. No log message holds a key or a value.
@@ -117,17 +117,18 @@ fn with_admission(
 ) -> UtoipaMethodRouter<AppState> {
     let path = paths.paths.keys().next();
     let path = path.map_or(NO_ROUTE.to_owned(), |path| openapi::template(path));
-    let methods = methods.fallback(|| async { ApiError::method_not_allowed() });
-    (
-        schemas,
-        paths,
-        load_shedding::wrap(methods, shared, &path, overload_exempt),
-    )
+    let methods = methods.fallback(|| async {
+        let message = "this path does not take this method; the Allow header says which";
+        ApiError::new(Code::MethodNotAllowed, message)
+    });
+    let methods = load_shedding::wrap(methods, shared, &path, overload_exempt);
+    (schemas, paths, methods)
 }
 
 async fn no_such_route(State(shared): State<AppState>) -> Result<Response, ApiError> {
     shared.node()?;
-    Err(ApiError::no_route())
+    let message = "there is nothing at this path";
+    Err(ApiError::new(Code::NoSuchRoute, message))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use serde_json::Value;
 use utoipa::openapi::header::HeaderBuilder;
-use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn, Paths};
+use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::server::{Server, ServerBuilder, ServerVariableBuilder};
@@ -80,12 +80,8 @@ fn server() -> Server {
 /// Encodes the description. Its paths come from the router, which marks a wildcard with an
 /// asterisk. OpenAPI has no such mark.
 pub(super) fn finish(mut description: openapi::OpenApi) -> Bytes {
-    let paths = std::mem::take(&mut description.paths);
-    let mut plain = Paths::new();
-    for (path, item) in paths.paths {
-        plain.paths.insert(template(&path), item);
-    }
-    description.paths = plain;
+    let paths = std::mem::take(&mut description.paths.paths).into_iter();
+    description.paths.paths = paths.map(|(path, item)| (template(&path), item)).collect();
     Bytes::from(answer::encode(&description))
 }
 

@@ -22,7 +22,7 @@ use utoipa::ToSchema;
 
 use super::error::ApiError;
 use super::openapi::PublicErrors;
-use super::{AppState, Phase, answer};
+use super::{AppState, Phase, answer, input};
 use crate::format::api::answers::Failure;
 
 const PAGE: &str = include_str!("page/page.html");
@@ -104,7 +104,7 @@ pub(super) async fn page(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let serves = matches!(shared.phase(), Phase::Serving(_));
-    let mut response = match wants_html(&headers) {
+    let mut response = match input::accepts(&headers, "text/html") {
         true => html(),
         false => {
             shared.node()?;
@@ -121,20 +121,10 @@ pub(super) async fn page(
 }
 
 fn html() -> Response {
-    let mut response =
-        answer::with_type(StatusCode::OK, HTML, Body::from(RENDERED_PAGE.page.clone()));
+    let RenderedPage { page, policy } = &*RENDERED_PAGE;
+    let mut response = answer::with_type(StatusCode::OK, HTML, Body::from(page.clone()));
+    response.headers_mut().insert(POLICY, policy.clone());
     response
-        .headers_mut()
-        .insert(POLICY, RENDERED_PAGE.policy.clone());
-    response
-}
-
-fn wants_html(headers: &HeaderMap) -> bool {
-    let named = |value: &HeaderValue| {
-        let value = value.to_str().unwrap_or_default().to_ascii_lowercase();
-        value.contains("text/html")
-    };
-    headers.get_all(header::ACCEPT).iter().any(named)
 }
 
 #[cfg(test)]

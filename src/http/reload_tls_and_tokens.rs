@@ -56,15 +56,10 @@ impl Access {
     }
 
     fn set(&self, settings: &Http) {
-        let Inner {
-            auth,
-            max_connections,
-            ..
-        } = &*self.0;
-        auth.set(settings);
+        self.0.auth.set(settings);
         // A limit that does not fit into `usize` is the same as no limit.
         let limit = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
-        max_connections.store(limit, Ordering::Relaxed);
+        self.0.max_connections.store(limit, Ordering::Relaxed);
     }
 
     /// `http` or `https`.

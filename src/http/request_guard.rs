@@ -44,19 +44,21 @@ impl RequestGuard {
     pub(super) fn admit<B>(&self, request: &mut Request<B>) -> Result<(), ApiError> {
         version::strip(request.uri_mut());
         let hosts = hosts(request.uri(), request.headers());
-        if self.local_only
-            && !hosts
-                .iter()
-                .all(|host| host.as_deref().is_some_and(is_loopback))
-        {
-            return Err(ApiError::host_not_allowed());
+        let is_local = |host: &Option<String>| host.as_deref().is_some_and(is_loopback);
+        if self.local_only && !hosts.iter().all(is_local) {
+            let message =
+                "the Host header names neither this machine's loopback address nor localhost";
+            return Err(ApiError::new(Code::HostNotAllowed, message));
         }
         if is_cross_site(&hosts, request.headers()) {
-            return Err(ApiError::origin_not_allowed());
+            let message = "the Origin header names another site than Host does; a proxy that changes Host \
+                           must send the original value in X-Forwarded-Host";
+            return Err(ApiError::new(Code::HostNotAllowed, message));
         }
         let path = request.uri().path();
         if self.over_the_limit && !PROBES.contains(&path) {
-            return Err(ApiError::too_many_connections());
+            let message = "the node has reached its connection limit; try again";
+            return Err(ApiError::new(Code::TooManyConnections, message));
         }
         // An image in a page of another site can send this request, without an `Origin`. The page
         // does not see the answer, but the node may read all its data to answer. Browsers send

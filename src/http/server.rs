@@ -58,11 +58,17 @@ pub(super) async fn serve(
     timeouts: Timeouts,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let guard = Arc::new(RequestGuard::new(listener.local_addr()?, access.clone()));
+    let address = listener.local_addr()?;
+    let handler = ConnectionHandler {
+        guard: Arc::new(RequestGuard::new(address, access.clone())),
+        router,
+        access,
+        timeouts,
+    };
     // Each connection holds a receiver. So the sender counts the connections, signals them to stop,
     // and detects when the last one has closed.
     let (connections, _) = watch::channel(false);
-    let mut over_limit = OverLimit::new(&listener, &router, &access, timeouts)?;
+    let mut over_limit = OverLimit::new(address, handler.clone());
     let mut accept_log_limit = RateLimit::new(LOG_INTERVAL);
     let descriptor_limit = limits::connections_that_fit();
     let mut stop = pin!(stop);
@@ -72,7 +78,7 @@ pub(super) async fn serve(
             () = &mut stop => break,
             accepted = accept(|| listener.accept(), &mut accept_log_limit) => accepted?,
         };
-        let limit = access.max_connections().min(descriptor_limit);
+        let limit = handler.access.max_connections().min(descriptor_limit);
         counters::CONNECTION_LIMIT.set(limit as u64);
         if connections.receiver_count() >= limit {
             over_limit.answer_once(stream, limit);
@@ -80,13 +86,12 @@ pub(super) async fn serve(
             yield_now().await;
             continue;
         }
-        let (router, guard, access) = (router.clone(), Arc::clone(&guard), access.clone());
-        let stopping = connections.subscribe();
+        let (handler, mut stopping) = (handler.clone(), connections.subscribe());
         tokio::spawn(async move {
             let _open = counters::CONNECTIONS.inc_guard();
+            handler.serve(stream, &mut stopping).await;
             // Kept to the end: this receiver counts the connection.
-            let mut counted = stopping;
-            serve_one(stream, router, guard, &access, timeouts, &mut counted).await;
+            drop(stopping);
         });
     }
     drop(listener);
@@ -95,38 +100,43 @@ pub(super) async fn serve(
     Ok(())
 }
 
-async fn serve_one(
-    stream: TcpStream,
+/// All that is needed to serve a connection.
+#[derive(Clone)]
+struct ConnectionHandler {
     router: Router,
     guard: Arc<RequestGuard>,
-    access: &Access,
+    access: Access,
     timeouts: Timeouts,
-    stopping: &mut watch::Receiver<bool>,
-) {
-    set_socket_options(&stream, timeouts);
-    let mut stop = pin!(async {
-        // The sender is gone only when the server is.
-        let _ = stopping.wait_for(|stop| *stop).await;
-    });
-    let Some(tls) = access.tls() else {
-        return drive(stream, router, guard, timeouts, stop).await;
-    };
-    let handshake = tls.acceptor().accept(stream);
-    let stream = tokio::select! {
-        () = &mut stop => return,
-        done = timeout(timeouts.head, handshake) => match done {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => {
-                counters::HANDSHAKES_FAILED.inc();
-                return tracing::debug!("A TLS handshake failed: {error}");
-            }
-            Err(_) => {
-                counters::HANDSHAKES_FAILED.inc();
-                return tracing::debug!("A TLS handshake took too long");
-            }
-        },
-    };
-    drive(stream, router, guard, timeouts, stop).await;
+}
+
+impl ConnectionHandler {
+    async fn serve(self, stream: TcpStream, stopping: &mut watch::Receiver<bool>) {
+        let (router, guard, timeouts) = (self.router, self.guard, self.timeouts);
+        set_socket_options(&stream, timeouts);
+        let mut stop = pin!(async {
+            // The sender is gone only when the server is.
+            let _ = stopping.wait_for(|stop| *stop).await;
+        });
+        let Some(tls) = self.access.tls() else {
+            return drive(stream, router, guard, timeouts, stop).await;
+        };
+        let handshake = tls.acceptor().accept(stream);
+        let stream = tokio::select! {
+            () = &mut stop => return,
+            done = timeout(timeouts.head, handshake) => match done {
+                Ok(Ok(stream)) => stream,
+                Ok(Err(error)) => {
+                    counters::HANDSHAKES_FAILED.inc();
+                    return tracing::debug!("A TLS handshake failed: {error}");
+                }
+                Err(_) => {
+                    counters::HANDSHAKES_FAILED.inc();
+                    return tracing::debug!("A TLS handshake took too long");
+                }
+            },
+        };
+        drive(stream, router, guard, timeouts, stop).await;
+    }
 }
 
 /// Sets options of a socket. If that fails the connection is gone, which its first use shows.
@@ -180,34 +190,22 @@ struct OverLimit {
     count: u64,
     /// The tasks of these connections, the oldest first.
     open: VecDeque<AbortHandle>,
-    guard: Arc<RequestGuard>,
-    router: Router,
-    access: Access,
-    timeouts: Timeouts,
+    handler: ConnectionHandler,
 }
 
 impl OverLimit {
-    fn new(
-        listener: &TcpListener,
-        router: &Router,
-        access: &Access,
-        timeouts: Timeouts,
-    ) -> io::Result<Self> {
-        let guard = RequestGuard::over_the_limit(listener.local_addr()?, access.clone());
-        Ok(Self {
+    fn new(address: std::net::SocketAddr, mut handler: ConnectionHandler) -> Self {
+        let guard = RequestGuard::over_the_limit(address, handler.access.clone());
+        handler.guard = Arc::new(guard);
+        // Short limits: a client that has a request sends it at once.
+        handler.timeouts.head = handler.timeouts.linger;
+        handler.timeouts.stall = handler.timeouts.linger;
+        Self {
             log_limit: RateLimit::new(LOG_INTERVAL),
             count: 0,
             open: VecDeque::new(),
-            guard: Arc::new(guard),
-            router: router.clone(),
-            access: access.clone(),
-            // Short limits: a client that has a request sends it at once.
-            timeouts: Timeouts {
-                head: timeouts.linger,
-                stall: timeouts.linger,
-                ..timeouts
-            },
-        })
+            handler,
+        }
     }
 
     fn answer_once(&mut self, stream: TcpStream, limit: usize) {
@@ -229,12 +227,11 @@ impl OverLimit {
             oldest.abort();
             Code::TooManyConnections.count();
         }
-        let (router, guard) = (self.router.clone(), Arc::clone(&self.guard));
-        let (access, timeouts) = (self.access.clone(), self.timeouts);
+        let handler = self.handler.clone();
         let task = tokio::spawn(async move {
             // A server stop does not wait for this connection.
             let (_serving, mut stopping) = watch::channel(false);
-            serve_one(stream, router, guard, &access, timeouts, &mut stopping).await;
+            handler.serve(stream, &mut stopping).await;
         });
         self.open.push_back(task.abort_handle());
     }

@@ -4,6 +4,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 
+use super::app_state::VERSION;
 use super::error::ApiError;
 use super::openapi::CommonErrors;
 use super::{AppState, answer};
@@ -19,7 +20,7 @@ use crate::telemetry::recent::{RecentEvent, recent};
 pub(super) async fn status(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let status = shared.status().await?;
     let seconds = shared.uptime().as_secs_f64();
-    let mut body = body(status, shared.version(), seconds, shared.migration());
+    let mut body = body(status, VERSION, seconds, shared.migration());
     for member in &mut body.members {
         member.http = shared.address(member.id).map(str::to_owned);
     }

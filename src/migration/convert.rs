@@ -16,18 +16,19 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
+use time::OffsetDateTime;
+
 use super::MigrationError;
 use super::backup::{self, Backup};
 use super::examined_source::Original;
-use super::history::{self, CopyDetails, Record, RunInfo, Seconds, Verified};
+use super::history::{self, Record, RunInfo, Seconds, Verified};
 use super::preflight::{self, FreeSpace, PlannedWrites, Problem, Problems};
 use super::progress::{Control, Event, Phase};
 use super::redb_progress;
 use super::temporary::Temporary;
 use crate::config::settings::BackupKind;
-use crate::format::Kind;
-use crate::format::digest::Digest;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
+use crate::format::{Kind, rfc3339};
 use crate::fs::durable;
 use crate::statefile::copy_rows::{self, ReadSummary, SampledRow};
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
@@ -66,6 +67,43 @@ impl<'a> Conversion<'a> {
             backup: self.backup,
             extra_bytes: self.extra_bytes,
             retires: self.retires,
+        }
+    }
+
+    /// The record of this conversion, which is complete now. It names no backup yet.
+    fn record(
+        &self,
+        source: &Source,
+        read: &ReadSummary,
+        metadata: &Metadata,
+        mut seconds: Seconds,
+    ) -> Record {
+        let (identity, now) = (source.identity(), OffsetDateTime::now_utc());
+        seconds.total = (now - self.run_info.at()).as_seconds_f64();
+        let started_at = rfc3339(self.run_info.at());
+        let short: String = identity.fingerprint.chars().rev().take(8).collect();
+        let host = nix::unistd::gethostname().unwrap_or_default();
+        Record {
+            id: format!("{started_at}-{short}"),
+            program: self.run_info.program.clone(),
+            uid: nix::unistd::geteuid().as_raw(),
+            host: host.to_string_lossy().into_owned(),
+            started_at,
+            completed_at: rfc3339(now),
+            from: history::engine_name(identity.kind).to_owned(),
+            to: history::engine_name(self.target_kind).to_owned(),
+            source: self.source.to_owned(),
+            source_bytes: identity.length,
+            source_fingerprint: identity.fingerprint.clone(),
+            source_closed_cleanly: identity.closed_cleanly,
+            target: self.target.to_owned(),
+            backup: None,
+            keys: read.rows_digest.rows,
+            checksum: read.rows_digest.to_string(),
+            idempotency_keys: Some(read.idempotency_digest.rows).filter(|rows| *rows > 0),
+            verified: self.verify,
+            last_applied: metadata.last_applied,
+            seconds,
         }
     }
 }
@@ -259,18 +297,8 @@ fn run(
         seconds.backup = wait_started.elapsed().as_secs_f64();
         let (temporary, read, metadata) = copied?;
         let backup = backup?;
-        let record = request.run_info.record(&CopyDetails {
-            source: request.source,
-            identity: source.identity(),
-            target: request.target,
-            target_kind: request.target_kind,
-            backup: backup.as_ref().map(|new| new.backup.path.as_path()),
-            digest: read.rows_digest,
-            idempotency: read.idempotency_digest,
-            metadata: &metadata,
-            verified: request.verify,
-            seconds,
-        });
+        let mut record = request.record(&source, &read, &metadata, seconds);
+        record.backup = backup.as_ref().map(|new| new.backup.path.clone());
         if request.target_kind == Kind::Sqlite {
             store_record(temporary.path(), &record)?;
         }
@@ -280,12 +308,11 @@ fn run(
             backup,
             temporary,
         };
-        Ok((record, unpublished))
-    })
-    .map(|(record, unpublished)| Converted {
-        source,
-        record,
-        unpublished,
+        Ok(Converted {
+            source,
+            record,
+            unpublished,
+        })
     })
 }
 
@@ -308,18 +335,11 @@ pub fn survey(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record,
         let metadata = source.metadata()?;
         source.require_unchanged()?;
         control.observer.event(&Event::Metadata(&metadata));
-        Ok(request.run_info.record(&CopyDetails {
-            source: request.source,
-            identity: source.identity(),
-            target: request.target,
-            target_kind: request.target_kind,
-            backup: None,
-            digest: Digest { rows, hash: 0 },
-            idempotency: Digest::default(),
-            metadata: &metadata,
-            verified: Verified::None,
-            seconds: Seconds::default(),
-        }))
+        let mut read = ReadSummary::default();
+        read.rows_digest.rows = rows;
+        let mut record = request.record(&source, &read, &metadata, Seconds::default());
+        record.verified = Verified::None;
+        Ok(record)
     })();
     surveyed.map_err(|error: MigrationError| error.normalize(request.target, 0))
 }
@@ -358,7 +378,7 @@ fn copy_and_verify(
     durable::start_writeback(temporary.file(), 0, 0);
     seconds.copy = copy_started.elapsed().as_secs_f64();
     observer.event(&Event::Finished(Phase::Copy));
-    observer.event(&Event::Copied(read.rows_digest));
+    observer.event(&Event::Copied);
 
     let verify_started = Instant::now();
     observer.work(Phase::Verify, 0, rows);
@@ -371,8 +391,8 @@ fn copy_and_verify(
         Verified::Sample => Some(sample_of(source, &read.sample)?),
         _ => None,
     };
-    verify(request, &temporary, expected, sample.as_deref(), control)?;
     if request.verify != Verified::None {
+        verify(request, &temporary, expected, sample.as_deref(), control)?;
         observer.event(&Event::Finished(Phase::Verify));
         observer.event(&Event::Verified);
     }
@@ -397,8 +417,7 @@ pub(super) fn copy(
             let event = Event::ReadInKeyOrder { source, why };
             control.observer.event(&event);
         }
-        let temporary = Temporary::create(request.target)?;
-        temporary.adopt_owner_of(source.path(), source.file());
+        let temporary = Temporary::for_copy_of(source, request.target)?;
         control.observer.work(Phase::Copy, 0, rows);
         let (path, file, stop) = (temporary.path(), temporary.file(), &control.stop);
         let copy_control = control.copy_control();
@@ -417,7 +436,7 @@ pub(super) fn copy(
     }
 }
 
-/// Compares the copy with the data that was read, as thoroughly as `request` says.
+/// Compares the copy with the data that was read: all rows, or only the `sample`.
 fn verify(
     request: &Conversion<'_>,
     copy: &Temporary,
@@ -427,7 +446,6 @@ fn verify(
 ) -> Result<(), TargetError> {
     let (path, file, control) = (copy.path(), copy.file(), &control.copy_control());
     match (request.target_kind, sample) {
-        _ if request.verify == Verified::None => Ok(()),
         _ if request.for_legacy => writer::legacy::verify(path, file, expected, control),
         (Kind::Sqlite, None) => writer::sqlite::verify(path, expected, control),
         (Kind::Sqlite, Some(sample)) => {

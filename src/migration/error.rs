@@ -120,13 +120,6 @@ pub enum MigrationError {
 }
 
 impl MigrationError {
-    pub(super) fn record(path: &Path, source: rusqlite::Error) -> Self {
-        Self::Record {
-            path: path.to_owned(),
-            source,
-        }
-    }
-
     /// The exit code that fits.
     #[must_use]
     pub fn exit(&self) -> Exit {
@@ -141,13 +134,12 @@ impl MigrationError {
                 InspectError::Stat { source, .. } => Exit::of_io(source),
             },
             Self::Refused(error) => error.exit(),
-            Self::InTheWay(_) => Exit::Data,
+            Self::InTheWay(_) | Self::RaftLog(_) => Exit::Data,
             Self::Preflight(problems) => problems.exit(),
             Self::DiskFull { .. } | Self::History(_) | Self::Record { .. } => Exit::Io,
             Self::Replaced(_) => Exit::Locked,
             Self::Source(error) => error.exit(),
             Self::Target(error) => error.exit(),
-            Self::RaftLog(error) => error.exit(),
             Self::ForLegacy(error) => error.exit(),
             Self::Backup(error) => error.exit(),
             Self::Durable(error) => error.exit(),

@@ -44,7 +44,7 @@ impl Original {
     ) -> Result<Self, SourceError> {
         let handle = file
             .and_then(ExaminedFile::new)
-            .map_err(|error| read_error(path, error))?;
+            .map_err(SourceError::read(path))?;
         Ok(Self {
             path: path.to_owned(),
             handle,
@@ -71,7 +71,7 @@ impl Original {
     /// Whether its path still names this file.
     pub(super) fn is_at_its_path(&self) -> Result<bool, SourceError> {
         let found = self.handle.is_at(&self.path);
-        found.map_err(|error| read_error(&self.path, error))
+        found.map_err(SourceError::read(&self.path))
     }
 
     /// Fails if the content has changed since it was examined. A SQLite file is not checked:
@@ -81,7 +81,7 @@ impl Original {
             return Ok(());
         }
         let unchanged = self.handle.is_unchanged();
-        let unchanged = unchanged.map_err(|error| read_error(&self.path, error))?;
+        let unchanged = unchanged.map_err(SourceError::read(&self.path))?;
         let header = Header::read(self.handle.file());
         match unchanged && header.is_ok_and(|header| header.fingerprint() == self.fingerprint) {
             true => Ok(()),
@@ -173,13 +173,6 @@ impl Original {
             let _ = self.handle.keep_private(name);
         }
         durable::remove(name).map(|_| ())
-    }
-}
-
-fn read_error(path: &Path, source: io::Error) -> SourceError {
-    SourceError::Read {
-        path: path.to_owned(),
-        source,
     }
 }
 

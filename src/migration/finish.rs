@@ -6,20 +6,18 @@ use std::path::{Path, PathBuf};
 
 use time::OffsetDateTime;
 
-use super::MigrationError;
 use super::backup::{self, Backup};
 use super::backup_retention;
 use super::examined_source::Original;
 use super::history::{self, Record};
 use super::progress::{Control, Event};
+use super::{MigrationError, Options};
 use crate::config::rewrite::{Migrated, Outcome, record_migration};
 use crate::config::settings::Backend;
 use crate::format::sqlite::{self, Access};
 use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::statefile::reader::{identify, lock_shared};
-
-use super::Options;
 
 /// Retires a source whose copy an earlier run, or `aspen-migrate`, published,
 /// and returns the record, which then names the backup.
@@ -91,19 +89,22 @@ pub(super) fn record_backup(
 pub(super) fn finish(
     dir: &DataDir,
     database: &Path,
-    record: Record,
+    mut record: Record,
     options: &Options,
     control: &Control<'_>,
 ) -> Record {
     let observer = control.observer;
-    let record = fill_in_backup(dir, database, record, control);
+    // The record could not be completed when the source was retired, for example on a full disk.
+    if record.backup.is_none()
+        && let Some(path) = backup::with_fingerprint(&dir.redb(), &record.source_fingerprint)
+    {
+        record_backup(database, &mut record, path, control);
+    }
     // If the source has yet to become the backup, the history is written only after that.
-    if record.backup.is_some() || !durable::exists(&dir.redb()) {
-        match history::append_once(&dir.history(), &record) {
-            Ok(true) => observer.event(&Event::Recorded(&record)),
-            Ok(false) => {}
-            Err(error) => observer.event(&Event::HistoryFailed(&error)),
-        }
+    if (record.backup.is_some() || !durable::exists(&dir.redb()))
+        && let Err(error) = history::append_once(&dir.history(), &record)
+    {
+        observer.event(&Event::HistoryFailed(&error));
     }
     prune_backups(&dir.redb(), &record.source_fingerprint, options, control);
     if let Some(file) = &options.config_file {
@@ -131,28 +132,13 @@ pub(super) fn prune_backups(
     }
 }
 
-/// Adds the backup to a record that could not be completed when the source was retired, for example
-/// on a full disk.
-fn fill_in_backup(
-    dir: &DataDir,
-    database: &Path,
-    mut record: Record,
-    control: &Control<'_>,
-) -> Record {
-    if record.backup.is_none()
-        && let Some(path) = backup::with_fingerprint(&dir.redb(), &record.source_fingerprint)
-    {
-        record_backup(database, &mut record, path, control);
-    }
-    record
-}
-
 fn update(database: &Path, record: &Record, control: &Control<'_>) {
     let updated = sqlite::open(database, Access::Write)
         .map_err(MigrationError::from)
         .and_then(|connection| {
+            let path = database.to_owned();
             history::update(&connection, record)
-                .map_err(|source| MigrationError::record(database, source))
+                .map_err(|source| MigrationError::Record { path, source })
         });
     if let Err(error) = updated {
         control.observer.event(&Event::RecordFailed(&error));

@@ -44,7 +44,7 @@ impl Log {
         applied: Option<LogId>,
         control: &Control<'_>,
     ) -> Result<Self, MigrationError> {
-        let log = durable::parent(source).join(names::RAFT_LOG);
+        let log = log_of(source);
         if !durable::exists(&log) {
             return match durable::exists(&names::raft_log_wal(&log)) {
                 true => Err(ForLegacyError::Missing(log).into()),
@@ -71,10 +71,7 @@ impl Log {
                 Ok(entry) => writes += u64::from(entry.payload != Payload::Blank),
                 Err(error) => failed = Some(error),
             }
-            match failed {
-                Some(_) => Err(StopScan),
-                None => Ok(()),
-            }
+            StopScan::when(failed.is_some())
         })?;
         match (failed, writes) {
             (Some(error), _) => Err(damaged(error).into()),
@@ -158,8 +155,7 @@ fn write_log(
     records: &BTreeMap<String, Vec<u8>>,
     source: &Source,
 ) -> Result<(), MigrationError> {
-    let mut temporary = Temporary::create(path)?;
-    temporary.adopt_owner_of(source.path(), source.file());
+    let mut temporary = Temporary::for_copy_of(source, path)?;
     legacy::build_log(temporary.path(), temporary.file(), records)?;
     temporary.lock()?;
     durable::fsync(temporary.file(), temporary.path())?;

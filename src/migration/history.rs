@@ -7,11 +7,9 @@ use rusqlite::{Connection, ffi};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
-use crate::format::digest::Digest;
+use crate::format::Kind;
 use crate::format::record::LogId;
-use crate::format::{Kind, rfc3339};
 use crate::fs::durable::{self, DurableError};
-use crate::statefile::reader::{Identity, Metadata};
 
 /// Bytes at the end of the history that are searched for a record before it is appended; far more
 /// than the longest line.
@@ -114,7 +112,7 @@ fn some_as_text<S: serde::Serializer>(
 #[derive(Clone, Debug)]
 pub struct RunInfo {
     at: OffsetDateTime,
-    program: String,
+    pub(super) program: String,
 }
 
 impl RunInfo {
@@ -132,69 +130,10 @@ impl RunInfo {
     pub fn at(&self) -> OffsetDateTime {
         self.at
     }
-
-    /// The record of the copy of `source` to `target`.
-    #[must_use]
-    pub fn record(&self, copy: &CopyDetails<'_>) -> Record {
-        let now = OffsetDateTime::now_utc();
-        let started_at = rfc3339(self.at);
-        let fingerprint = &copy.identity.fingerprint;
-        let short: String = fingerprint.chars().rev().take(8).collect();
-        let host = nix::unistd::gethostname().unwrap_or_default();
-        Record {
-            id: format!("{started_at}-{short}"),
-            program: self.program.clone(),
-            uid: nix::unistd::geteuid().as_raw(),
-            host: host.to_string_lossy().into_owned(),
-            started_at,
-            completed_at: rfc3339(now),
-            from: engine_name(copy.identity.kind).to_owned(),
-            to: engine_name(copy.target_kind).to_owned(),
-            source: copy.source.to_owned(),
-            source_bytes: copy.identity.length,
-            source_fingerprint: fingerprint.clone(),
-            source_closed_cleanly: copy.identity.closed_cleanly,
-            target: copy.target.to_owned(),
-            backup: copy.backup.map(Path::to_owned),
-            keys: copy.digest.rows,
-            checksum: copy.digest.to_string(),
-            idempotency_keys: Some(copy.idempotency.rows).filter(|rows| *rows > 0),
-            verified: copy.verified,
-            last_applied: copy.metadata.last_applied,
-            seconds: Seconds {
-                total: (now - self.at).as_seconds_f64(),
-                ..copy.seconds
-            },
-        }
-    }
-}
-
-/// The part of a [`Record`] that describes the copy itself.
-pub struct CopyDetails<'a> {
-    /// The source's path.
-    pub source: &'a Path,
-    /// The source's identity.
-    pub identity: &'a Identity,
-    /// The target's path.
-    pub target: &'a Path,
-    /// The target's engine.
-    pub target_kind: Kind,
-    /// The source's backup.
-    pub backup: Option<&'a Path>,
-    /// Rows and their checksum.
-    pub digest: Digest,
-    /// Idempotent writes and their checksum.
-    pub idempotency: Digest,
-    /// Raft metadata.
-    pub metadata: &'a Metadata,
-    /// How it was verified.
-    pub verified: Verified,
-    /// How long its parts took.
-    pub seconds: Seconds,
 }
 
 /// The engine's name in a record.
-fn engine_name(kind: Kind) -> &'static str {
+pub(super) fn engine_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Sqlite => "sqlite",
         _ => "redb",
@@ -230,12 +169,8 @@ pub(crate) fn store(connection: &Connection, record: &Record) -> rusqlite::Resul
 /// Replaces the record in a database that is in use already.
 pub(crate) fn update(connection: &Connection, record: &Record) -> rusqlite::Result<()> {
     let text = json(record)?;
-    connection
-        .execute(
-            "UPDATE aspen_migrations SET record = ?2 WHERE id = ?1",
-            (&record.id, text),
-        )
-        .map(|_| ())
+    let update = "UPDATE aspen_migrations SET record = ?2 WHERE id = ?1";
+    connection.execute(update, (&record.id, text)).map(drop)
 }
 
 fn json(record: &Record) -> rusqlite::Result<String> {

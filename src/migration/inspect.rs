@@ -32,6 +32,13 @@ pub struct Inventory {
     pub restoring: bool,
 }
 
+impl Inventory {
+    /// The record of the migration that made the SQLite state machine.
+    pub(super) fn record(&self) -> Option<&Record> {
+        self.sqlite.as_ref()?.record.as_ref()
+    }
+}
+
 /// A legacy state machine.
 #[derive(Clone, Debug)]
 pub struct RedbFile {
@@ -74,6 +81,12 @@ pub enum InspectError {
         /// The reason.
         source: std::io::Error,
     },
+}
+
+/// Adds the file to an I/O error.
+fn stat_error(path: &Path, source: std::io::Error) -> InspectError {
+    let path = path.to_owned();
+    InspectError::Stat { path, source }
 }
 
 /// Inspects the files that are relevant to `backend`.
@@ -131,17 +144,15 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
             inventory.leftovers.extend(empty.into_iter().rev());
             return Ok(inventory);
         }
-        inventory.sqlite = Some(SqliteFile {
-            // Companion files beside a backup do not belong to it, and must not be read with it.
-            record: match backup {
-                true => None,
-                false => match newest_record(&dir.sqlite(), backend) {
-                    Err(_) if tolerated => None,
-                    found => found?,
-                },
+        // Companion files beside a backup do not belong to it, and must not be read with it.
+        let record = match backup {
+            true => None,
+            false => match newest_record(&dir.sqlite(), backend) {
+                Err(_) if tolerated => None,
+                found => found?,
             },
-            backup,
-        });
+        };
+        inventory.sqlite = Some(SqliteFile { record, backup });
     } else {
         inventory.orphans = existing(names::sqlite_companions(&dir.sqlite()))?;
     }
@@ -182,10 +193,7 @@ fn newest_record(path: &Path, backend: Backend) -> Result<Option<Record>, Inspec
     if durable::metadata(path).is_ok_and(|metadata| metadata.len() == 0) {
         return Err(OpenError::Empty(path.to_owned()).into());
     }
-    let journal = hot_journal(path).map_err(|source| InspectError::Stat {
-        path: path.to_owned(),
-        source,
-    })?;
+    let journal = hot_journal(path).map_err(|source| stat_error(path, source))?;
     if journal.is_some() {
         if backend != Backend::Sqlite {
             return Ok(None);
@@ -208,20 +216,14 @@ fn is_unused(path: &Path) -> Result<bool, InspectError> {
 
 fn is_backup(path: &Path) -> Result<bool, InspectError> {
     let marked = durable::open(path).and_then(|file| sqlite::backup::is_marked(&file));
-    marked.map_err(|source| InspectError::Stat {
-        path: path.to_owned(),
-        source,
-    })
+    marked.map_err(|source| stat_error(path, source))
 }
 
 fn metadata_if_exists(path: &Path) -> Result<Option<std::fs::Metadata>, InspectError> {
     match durable::metadata(path) {
         Ok(metadata) => Ok(Some(metadata)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(InspectError::Stat {
-            path: path.to_owned(),
-            source,
-        }),
+        Err(source) => Err(stat_error(path, source)),
     }
 }
 

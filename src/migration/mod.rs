@@ -164,9 +164,9 @@ pub fn prepare(
     }
     let legacy_log = inventory.log.as_ref().filter(|log| log.is_legacy());
     let log = legacy_log.map(|identity| {
-        let (path, bytes) = (&dir.raft_log(), identity.length);
-        control.observer.event(&Event::LogFound { path, bytes });
-        take_over_raft_log::examine(path, options.backup, control)
+        let bytes = identity.length;
+        control.observer.event(&Event::LogFound { bytes });
+        take_over_raft_log::examine(&dir.raft_log(), options.backup, control)
     });
     let log = log.transpose()?;
     if matches!(decision, Decision::OpenSqlite | Decision::FinishRetiring) {
@@ -191,7 +191,11 @@ fn execute(
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
     let (redb, sqlite) = (dir.redb(), dir.sqlite());
-    let run_info = RunInfo::now(&options.program);
+    let run = Run {
+        info: RunInfo::now(&options.program),
+        options,
+        control,
+    };
     let (log, standalone_log) = match decision {
         Decision::Migrate | Decision::UpgradeRedb => (log, None),
         _ => (None, log),
@@ -205,10 +209,7 @@ fn execute(
     if decision != Decision::FinishRetiring {
         require_space()?;
     }
-    let earlier_record = inventory
-        .sqlite
-        .as_ref()
-        .and_then(|file| file.record.clone());
+    let earlier_record = inventory.record().cloned();
     let mut prepared = Prepared {
         storage: match options.backend {
             Backend::Sqlite => Storage::Sqlite(sqlite.clone()),
@@ -219,19 +220,14 @@ fn execute(
         migrated_now: false,
     };
     match decision {
-        Decision::Memory
-        | Decision::Refuse(_)
-        | Decision::OpenRedb {
-            unlink_first: false,
-        } => {}
+        Decision::Memory | Decision::Refuse(_) | Decision::OpenRedb { hard_linked: false } => {}
         Decision::FreshRedb => create_empty(&redb, Kind::Redb)?,
-        Decision::OpenRedb { unlink_first: true } => break_hard_link(&redb, control)?,
-        Decision::UpgradeRedb => upgrade(&redb, log, &run_info, options, control)?,
+        Decision::OpenRedb { hard_linked: true } => break_hard_link(&redb, control)?,
+        Decision::UpgradeRedb => run.upgrade(&redb, log)?,
         Decision::FreshSqlite => create_empty(&sqlite, Kind::Sqlite)?,
         Decision::OpenSqlite => prepared.record = earlier_record,
         Decision::Migrate => {
-            let record = migrate(&redb, &sqlite, log, &run_info, options, control)?;
-            prepared.record = Some(record);
+            prepared.record = Some(run.migrate(&redb, &sqlite, log)?);
             prepared.migrated_now = true;
         }
         Decision::FinishRetiring => {
@@ -241,101 +237,94 @@ fn execute(
         }
     }
     if let Some(log) = standalone_log {
-        take_over(log, &run_info, options, control)?;
+        run.take_over(log)?;
     }
     Ok(prepared)
 }
 
-/// Copies `redb` into `sqlite` and retires it.
-fn migrate(
-    redb: &Path,
-    sqlite: &Path,
-    log: Option<LegacyLog>,
-    run_info: &RunInfo,
-    options: &Options,
-    control: &Control<'_>,
-) -> Result<Record, MigrationError> {
-    let target = (sqlite, Kind::Sqlite);
-    let (converted, control) = convert_with_log(redb, target, log, run_info, options, control)?;
-    let original = Arc::clone(converted.original());
-    // `_source` keeps the lock until the source is retired.
-    let (_source, mut record, backup) = converted.publish(sqlite, false, &control)?;
-    let backup_name = || backup::free_name(redb, run_info.at());
-    match original.retire(
-        backup.as_ref().and_then(Backup::path_if_present),
-        backup_name,
-    ) {
-        Ok(kept) => finish::record_backup(sqlite, &mut record, kept, &control),
-        // There are two state machines now, and a person has to decide.
-        Err(error @ MigrationError::Replaced(_)) => return Err(error),
-        // The copy is the data: the node serves it, and the next start tries again.
-        Err(error) => {
-            let (source, error) = (redb, &error);
-            control.observer.event(&Event::NotRetired { source, error });
+/// What all conversions of one start share.
+struct Run<'a> {
+    info: RunInfo,
+    options: &'a Options,
+    control: &'a Control<'a>,
+}
+
+impl<'a> Run<'a> {
+    /// Copies `redb` into `sqlite` and retires it.
+    fn migrate(
+        &self,
+        redb: &Path,
+        sqlite: &Path,
+        log: Option<LegacyLog>,
+    ) -> Result<Record, MigrationError> {
+        let (converted, control) = self.convert_with_log(redb, sqlite, Kind::Sqlite, log)?;
+        let original = Arc::clone(converted.original());
+        // `_source` keeps the lock until the source is retired.
+        let (_source, mut record, backup) = converted.publish(sqlite, false, &control)?;
+        let backup_path = backup.as_ref().and_then(Backup::path_if_present);
+        match original.retire(backup_path, || backup::free_name(redb, self.info.at())) {
+            Ok(kept) => finish::record_backup(sqlite, &mut record, kept, &control),
+            // There are two state machines now, and a person has to decide.
+            Err(error @ MigrationError::Replaced(_)) => return Err(error),
+            // The copy is the data: the node serves it, and the next start tries again.
+            Err(error) => {
+                let (source, error) = (redb, &error);
+                control.observer.event(&Event::NotRetired { source, error });
+            }
         }
+        Ok(record)
     }
-    Ok(record)
-}
 
-/// Replaces a redb file of format v2 by one of v3 with the same rows.
-fn upgrade(
-    redb: &Path,
-    log: Option<LegacyLog>,
-    run_info: &RunInfo,
-    options: &Options,
-    control: &Control<'_>,
-) -> Result<(), MigrationError> {
-    let target = (redb, Kind::Redb);
-    let (converted, control) = convert_with_log(redb, target, log, run_info, options, control)?;
-    converted.publish(redb, true, &control)?;
-    Ok(())
-}
-
-/// Converts the state machine `redb` into `target`, then takes `log` over. The caller only has to
-/// publish. If the log has changed, the returned control ignores stop requests.
-fn convert_with_log<'a>(
-    redb: &Path,
-    (target, target_kind): (&Path, Kind),
-    log: Option<LegacyLog>,
-    run_info: &RunInfo,
-    options: &Options,
-    control: &Control<'a>,
-) -> Result<(Converted, Control<'a>), MigrationError> {
-    let replaced = [Some(redb), log.as_ref().map(LegacyLog::path)];
-    let replaced: Vec<_> = replaced.into_iter().flatten().map(Path::to_owned).collect();
-    let request = Conversion {
-        source: redb,
-        target,
-        target_kind,
-        for_legacy: false,
-        backup: Some(options.backup),
-        verify: verification_level(options.verify),
-        extra_bytes: log.as_ref().map_or(0, LegacyLog::needed),
-        retires: &replaced,
-        run_info,
-    };
-    let converted = convert(&request, control)?;
-    let mut control = control.clone();
-    if let Some(log) = log {
-        converted.original().check()?;
-        take_over(log, run_info, options, &control)?;
-        control.stop = Arc::default();
+    /// Replaces a redb file of format v2 by one of v3 with the same rows.
+    fn upgrade(&self, redb: &Path, log: Option<LegacyLog>) -> Result<(), MigrationError> {
+        let (converted, control) = self.convert_with_log(redb, redb, Kind::Redb, log)?;
+        converted.publish(redb, true, &control)?;
+        Ok(())
     }
-    Ok((converted, control))
-}
 
-/// Takes `log` over. Surplus backups of the log are removed now, because a later start cannot tell
-/// which backup the log was made from.
-fn take_over(
-    log: LegacyLog,
-    run_info: &RunInfo,
-    options: &Options,
-    control: &Control<'_>,
-) -> Result<(), MigrationError> {
-    let done = log.take_over(run_info.at(), control)?;
-    control.observer.event(&Event::LogTakenOver(&done));
-    finish::prune_backups(&done.path, &done.fingerprint, options, control);
-    Ok(())
+    /// Converts the state machine `redb` into `target`, then takes `log` over. The caller only has to
+    /// publish. If the log has changed, the returned control ignores stop requests.
+    fn convert_with_log(
+        &self,
+        redb: &Path,
+        target: &Path,
+        target_kind: Kind,
+        log: Option<LegacyLog>,
+    ) -> Result<(Converted, Control<'a>), MigrationError> {
+        let mut retires = vec![redb.to_owned()];
+        retires.extend(log.as_ref().map(|log| log.path().to_owned()));
+        let request = Conversion {
+            source: redb,
+            target,
+            target_kind,
+            for_legacy: false,
+            backup: Some(self.options.backup),
+            verify: match self.options.verify {
+                Verify::Full => Verified::Full,
+                Verify::Sample => Verified::Sample,
+            },
+            extra_bytes: log.as_ref().map_or(0, LegacyLog::needed),
+            retires: &retires,
+            run_info: &self.info,
+        };
+        let converted = convert(&request, self.control)?;
+        let mut control = self.control.clone();
+        if let Some(log) = log {
+            converted.original().check()?;
+            self.take_over(log)?;
+            control.stop = Arc::default();
+        }
+        Ok((converted, control))
+    }
+
+    /// Takes `log` over. Surplus backups of the log are removed now, because a later start cannot tell
+    /// which backup the log was made from.
+    fn take_over(&self, log: LegacyLog) -> Result<(), MigrationError> {
+        let done = log.take_over(self.info.at(), self.control)?;
+        self.control.observer.event(&Event::LogTakenOver(&done));
+        finish::prune_backups(&done.path, &done.fingerprint, self.options, self.control);
+        Ok(())
+    }
 }
 
 /// Checks whether a start can take over the legacy Raft log `path`, and returns how many bytes this
@@ -348,13 +337,6 @@ pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationEr
         return Ok(0);
     }
     Ok(take_over_raft_log::examine(path, BackupKind::Auto, control)?.needed())
-}
-
-fn verification_level(verify: Verify) -> Verified {
-    match verify {
-        Verify::Full => Verified::Full,
-        Verify::Sample => Verified::Sample,
-    }
 }
 
 /// Creates an empty state machine.
@@ -386,11 +368,8 @@ fn break_hard_link_via(
     extra_bytes: u64,
     control: &Control<'_>,
 ) -> Result<(), MigrationError> {
-    let metadata = durable::metadata(path);
-    let Some(metadata) = metadata
-        .ok()
-        .filter(|metadata| metadata.is_file() && metadata.nlink() > 1)
-    else {
+    let metadata = durable::metadata(path).ok();
+    let Some(metadata) = metadata.filter(|found| found.is_file() && found.nlink() > 1) else {
         return Ok(());
     };
     let bytes = backup::allocated_bytes(&metadata);
@@ -431,10 +410,8 @@ fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(
         return Ok(());
     }
     let temporary = names::temporary(database);
-    let ([log, ..], [temporary_log, ..]) = (
-        names::sqlite_companions(database),
-        names::sqlite_companions(&temporary),
-    );
+    let [log, ..] = names::sqlite_companions(database);
+    let [temporary_log, ..] = names::sqlite_companions(&temporary);
     // Both or neither: an older database beside the node's newer log would be unusable.
     let extra_bytes = RESERVE_BYTES + durable::metadata(&log).map_or(0, |metadata| metadata.len());
     let result = break_hard_link_via(database, &temporary, extra_bytes, control)

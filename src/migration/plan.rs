@@ -19,10 +19,10 @@ pub enum Decision {
     Migrate,
     /// The copy is there already: retire redb, then open SQLite.
     FinishRetiring,
-    /// Open the redb state machine; with `unlink_first`, first replace it by a copy.
+    /// Open the redb state machine; if it is `hard_linked`, first replace it by a copy.
     OpenRedb {
         /// The file is a hard link, so writes would also change a backup.
-        unlink_first: bool,
+        hard_linked: bool,
     },
     /// Back redb up, convert it to the current file format, then open it.
     UpgradeRedb,
@@ -69,7 +69,7 @@ pub fn decide(backend: Backend, inventory: &Inventory) -> Decision {
         (Backend::Redb, None, None) => Decision::FreshRedb,
         (Backend::Redb, Some(redb), None) if redb.identity.is_legacy() => Decision::UpgradeRedb,
         (Backend::Redb, Some(redb), None) => Decision::OpenRedb {
-            unlink_first: redb.linked,
+            hard_linked: redb.linked,
         },
         (Backend::Redb, None, Some(_)) => Decision::Refuse(Refusal::MigratedAway),
         (Backend::Redb, Some(_), Some(_)) => Decision::Refuse(Refusal::RollbackUnfinished),

@@ -78,10 +78,9 @@ pub fn check(
 fn written_at_most(source: &Source, planned: PlannedWrites<'_>) -> u64 {
     // The row count is not verified yet. If the count is wrong, the check will report that.
     let rows = source.rows().unwrap_or(0);
-    backup_bytes(source, planned.backup)
-        + planned.extra_bytes
-        + copy_at_most(source.identity().length, rows)
-        + source.sorting_bytes()
+    copy_at_most(source.identity().length, rows)
+        .saturating_add(backup_bytes(source, planned.backup) + planned.extra_bytes)
+        .saturating_add(source.sorting_bytes())
 }
 
 /// Finds the problems that do not depend on the content of the source.
@@ -137,7 +136,7 @@ pub struct Rehearsal {
     pub problems: Vec<Problem>,
 }
 
-/// Finds the problems that would prevent the migration of `redb` to `wanted.target` at the next start
+/// Finds the problems that would prevent the migration of `redb` to `planned.target` at the next start
 /// of the node that uses `redb` now. The file is in use, so its rows come from `scan`. The migration
 /// itself verifies the file's checksums.
 ///
@@ -159,11 +158,8 @@ pub fn rehearse<E: From<DurableError>>(
     let idempotency_bytes =
         metadata.map_or(0, |metadata| 4 * metadata.len().min(idempotency::MAX_BYTES));
     let needed = backup + size.sqlite() + idempotency_bytes + FIXED_BYTES + RESERVE_BYTES;
-    problems.extend(check_space(
-        durable::parent(planned.target),
-        needed,
-        planned.backup,
-    )?);
+    let dir = durable::parent(planned.target);
+    problems.extend(check_space(dir, needed, planned.backup)?);
     Ok(Rehearsal {
         rows: size.rows,
         problems,
@@ -248,7 +244,7 @@ pub(super) fn check_replaceable(
 fn check_directory(dir: &Path) -> Vec<Problem> {
     if let Some(why) = write_protection::of_directory(dir) {
         let path = dir.to_owned();
-        return vec![Problem::Fixed { path, why }];
+        return vec![Problem::Immovable { path, why }];
     }
     match nix::unistd::access(dir, AccessFlags::W_OK | AccessFlags::X_OK) {
         Ok(()) => Vec::new(),
@@ -261,7 +257,7 @@ fn check_directory(dir: &Path) -> Vec<Problem> {
 fn check_movable(path: &Path, backup: Option<BackupKind>) -> Option<Problem> {
     let path = path.to_owned();
     match write_protection::of_file(&path) {
-        Some(why) => Some(Problem::Fixed { path, why }),
+        Some(why) => Some(Problem::Immovable { path, why }),
         None if backup == Some(BackupKind::Link) => check_linkable(path),
         None => None,
     }

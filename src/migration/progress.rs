@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::history::{HistoryError, Record};
+use super::history::HistoryError;
 use super::plan::Decision;
 use crate::config::rewrite::RewriteError;
-use crate::format::digest::Digest;
 use crate::statefile::copy_control::{CopyControl, CopyObserver, VerifiedPart};
 use crate::statefile::reader::{Metadata, Unsortable};
 
@@ -141,7 +140,7 @@ pub enum Event<'a> {
         why: &'a Unsortable,
     },
     /// All rows are in the target, not yet under its name.
-    Copied(Digest),
+    Copied,
     /// Verification begins (`true`) or is skipped (`false`).
     Verifying(bool),
     /// A part of the copy matches the source.
@@ -164,8 +163,6 @@ pub enum Event<'a> {
     },
     /// A Raft log in a legacy format is about to be taken over.
     LogFound {
-        /// The log.
-        path: &'a Path,
         /// Its length in bytes.
         bytes: u64,
     },
@@ -198,8 +195,6 @@ pub enum Event<'a> {
         /// Why.
         error: &'a (dyn Error + 'static),
     },
-    /// The history has a new line.
-    Recorded(&'a Record),
     /// The history could not be written.
     HistoryFailed(&'a HistoryError),
     /// The record in the database could not be completed.

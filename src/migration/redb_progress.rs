@@ -78,28 +78,25 @@ fn with_progress<T: Send>(
     control: &Control<'_>,
     work: impl FnOnce() -> Result<T, SourceError>,
 ) -> Result<T, SourceError> {
-    let ProgressProbe {
-        overlay,
-        interrupter,
-        total,
-    } = probe;
     let finished = AtomicBool::new(false);
     let result = std::thread::scope(|scope| {
         let finish_guard = SetOnDrop(&finished);
         let reporter = threads::start_in(scope, "progress", || {
             while !finished.load(Ordering::Acquire) {
-                if let Some(overlay) = &overlay {
+                if let Some(overlay) = &probe.overlay {
                     let done = overlay.bytes_read();
                     // Reads beyond the estimate still count as progress.
-                    control.observer.work(Phase::Check, done, total.max(done));
+                    let total = probe.total.max(done);
+                    control.observer.work(Phase::Check, done, total);
                 }
-                if let Some(interrupter) = interrupter.as_ref().filter(|_| control.stopped()) {
+                if let Some(interrupter) = probe.interrupter.as_ref().filter(|_| control.stopped())
+                {
                     interrupter.interrupt();
                 }
                 std::thread::park_timeout(REPORT_INTERVAL);
             }
         })?;
-        if let Some(overlay) = &overlay {
+        if let Some(overlay) = &probe.overlay {
             // Read-ahead is optional: without it the work only takes longer.
             let _ = threads::start_in(scope, "read-ahead", || overlay.read_ahead(&finished));
         }

@@ -1,18 +1,16 @@
 //! The message for the operator when a start is refused: the known facts about both sides, and the
 //! commands for every solution.
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use super::backup;
 use super::error::Refused;
 use super::inspect::Inventory;
 use super::plan::Refusal;
+use crate::format::rfc3339;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 use crate::fs::shell;
@@ -43,28 +41,21 @@ pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) ->
             describe(&sqlite),
         ),
         Refusal::MigratedAway => {
-            let mut text = format!(
-                "storage_backend = \"redb\", but there is no {}: the data is in {}{}. \
-                 To go on with SQLite: set storage_backend = \"sqlite\".",
-                redb.display(),
-                sqlite.display(),
-                migrated_on(inventory),
-            );
-            if let Some(backup) = backup_of(&redb, inventory) {
-                // Writing to a string cannot fail.
-                let _ = write!(
-                    text,
+            let back_to_backup = backup_of(&redb, inventory).map_or_else(String::new, |backup| {
+                format!(
                     " To go back to the state before the migration: {set_sqlite_aside} && \
                      {COPY} {} {redb_arg}.",
                     shell::path(&backup)
-                );
-            }
-            let _ = write!(
-                text,
-                " To go back and keep what was written since: aspen-migrate --source {sqlite_arg} \
-                 --target {redb_arg} --full-verify, then {set_sqlite_aside}"
-            );
-            text
+                )
+            });
+            format!(
+                "storage_backend = \"redb\", but there is no {redb_name}: the data is in \
+                 {sqlite_name}{}. \
+                 To go on with SQLite: set storage_backend = \"sqlite\".{back_to_backup} \
+                 To go back and keep what was written since: aspen-migrate --source {sqlite_arg} \
+                 --target {redb_arg} --full-verify, then {set_sqlite_aside}",
+                migrated_on(inventory),
+            )
         }
         Refusal::RollbackUnfinished => format!(
             "storage_backend = \"redb\", and both {redb_name} and {sqlite_name}{} are there. \
@@ -98,8 +89,7 @@ pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) ->
 /// The backup of `redb` that the record of the migration names, else the newest. The newest may be
 /// another one: a backup that was made by hand may have a later name, in local time.
 fn backup_of(redb: &Path, inventory: &Inventory) -> Option<PathBuf> {
-    let record = inventory.sqlite.as_ref()?.record.as_ref();
-    let recorded = record.and_then(|record| record.backup.clone());
+    let recorded = inventory.record().and_then(|record| record.backup.clone());
     recorded.filter(|path| durable::exists(path)).or_else(|| {
         let (_, newest) = backup::list(redb).ok()?.into_iter().next()?;
         Some(newest)
@@ -121,38 +111,29 @@ fn unfinished_restore(dir: &DataDir) -> String {
 /// Formats "... belong to a database" for `orphans`, which must not be empty.
 fn describe_orphans(orphans: &[PathBuf]) -> String {
     let names: Vec<_> = orphans.iter().map(|o| o.display().to_string()).collect();
-    let verb = if orphans.len() == 1 {
-        "belongs"
-    } else {
-        "belong"
+    let verb = match orphans {
+        [_] => "belongs",
+        _ => "belong",
     };
     format!("{} {verb} to a database", names.join(" and "))
 }
 
 fn migrated_on(inventory: &Inventory) -> String {
-    let record = inventory
-        .sqlite
-        .as_ref()
-        .and_then(|sqlite| sqlite.record.as_ref());
-    record.map_or_else(String::new, |record| {
+    inventory.record().map_or_else(String::new, |record| {
         format!(" (migrated on {})", record.completed_at)
     })
 }
 
 /// A state machine's path, last applied entry and time of the last change.
 fn describe(path: &Path) -> String {
-    let changed = durable::metadata(path)
-        .and_then(|metadata| metadata.modified())
-        .map_or_else(
-            |_| "at an unknown time".to_owned(),
-            |at| {
-                let at = OffsetDateTime::from(at);
-                let at = at.replace_nanosecond(0).unwrap_or(at);
-                at.format(&Rfc3339).unwrap_or_default()
-            },
-        );
-    let applied =
-        Source::open(path, Arc::new(AtomicBool::new(false))).and_then(|source| source.metadata());
+    let changed = match durable::metadata(path).and_then(|metadata| metadata.modified()) {
+        Ok(at) => {
+            let at = OffsetDateTime::from(at);
+            rfc3339(at.replace_nanosecond(0).unwrap_or(at))
+        }
+        Err(_) => "at an unknown time".to_owned(),
+    };
+    let applied = Source::open(path, Arc::default()).and_then(|source| source.metadata());
     let applied = match applied {
         Ok(metadata) => metadata.last_applied.map_or_else(
             || "nothing applied".to_owned(),

@@ -107,12 +107,6 @@ impl RaftLogError {
             | Self::Record { path, .. } => path,
         }
     }
-
-    /// The exit code that fits.
-    #[must_use]
-    pub fn exit(&self) -> Exit {
-        Exit::Data
-    }
 }
 
 /// Why a state machine cannot go back to the legacy release as it is.

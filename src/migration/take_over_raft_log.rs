@@ -220,11 +220,8 @@ impl LegacyLog {
 
     /// Fails if there is no room for the backup and the copy, or the log cannot be replaced.
     pub(super) fn require_space(&self) -> Result<(), MigrationError> {
-        fail_on_problems(preflight::check_replaceable(
-            self.path(),
-            self.needed,
-            self.backup,
-        )?)
+        let problems = preflight::check_replaceable(self.path(), self.needed, self.backup)?;
+        fail_on_problems(problems)
     }
 
     /// Does steps 2 and 3, with a backup named after the time `at`.
@@ -279,23 +276,17 @@ impl LegacyLog {
 
     fn copy(&self, control: &Control<'_>) -> Result<Temporary, MigrationError> {
         let total = self.contents.entries.rows;
-        let temporary = Temporary::create(self.source.path())?;
-        temporary.adopt_owner_of(self.source.path(), self.source.file());
+        let temporary = Temporary::for_copy_of(&self.source, self.path())?;
         let mut writer =
             LogWriter::create(temporary.path(), temporary.file(), &self.contents.records)?;
         let mut copied = 0;
-        scan(
-            &self.source,
-            Phase::LogCopy,
-            total,
-            control,
-            |index, entry| {
-                copied += 1;
-                #[cfg(debug_assertions)]
-                crate::statefile::copy_rows::test_delay(copied, total, &control.copy_control());
-                Ok(writer.push(index, entry)?)
-            },
-        )?;
+        let copy_entry = |index: u64, entry: &[u8]| -> Result<(), MigrationError> {
+            copied += 1;
+            #[cfg(debug_assertions)]
+            crate::statefile::copy_rows::test_delay(copied, total, &control.copy_control());
+            Ok(writer.push(index, entry)?)
+        };
+        scan(&self.source, Phase::LogCopy, total, control, copy_entry)?;
         writer.finish()?;
         // redb released the lock when it closed the file.
         temporary.lock()?;
@@ -306,10 +297,8 @@ impl LegacyLog {
     fn verify(&self, temporary: &Temporary, control: &Control<'_>) -> Result<(), MigrationError> {
         let total = self.contents.entries.rows;
         control.observer.work(Phase::LogVerify, 0, total);
-        let tick = |done| match tick(Phase::LogVerify, done, total, control) {
-            Ok(()) => Ok(()),
-            Err(_) => Err(TargetError::Stopped),
-        };
+        let tick =
+            |done| tick(Phase::LogVerify, done, total, control).map_err(|_| TargetError::Stopped);
         raft_log::verify(temporary.path(), temporary.file(), &self.contents, &tick)?;
         temporary.lock()?;
         control.observer.event(&Event::Finished(Phase::LogVerify));

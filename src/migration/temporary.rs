@@ -12,7 +12,7 @@ use super::preflight::{self, Problem};
 use crate::format::Kind;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::{names, write_protection};
-use crate::statefile::reader::SourceError;
+use crate::statefile::reader::{Source, SourceError};
 
 /// A file that is not published yet.
 pub(super) struct Temporary {
@@ -45,6 +45,22 @@ impl Temporary {
         Ok(made)
     }
 
+    /// As [`create`](Self::create), for a copy of `source`.
+    ///
+    /// If root converts a node's data, the copy must belong to the node's user. That user is the owner
+    /// of the directory, who owns the copy already. If root owns the directory, that user is the owner
+    /// of the `source` in it. For other users `fchown` fails, and they own the files anyway.
+    pub(super) fn for_copy_of(source: &Source, target: &Path) -> Result<Self, MigrationError> {
+        let made = Self::create(target)?;
+        if made.file.metadata().is_ok_and(|copy| copy.uid() == 0)
+            && durable::is_same_dir(durable::parent(source.path()), durable::parent(&made.path))
+            && let Ok(owner) = source.file().metadata()
+        {
+            let _ = std::os::unix::fs::fchown(&made.file, Some(owner.uid()), Some(owner.gid()));
+        }
+        Ok(made)
+    }
+
     /// Locks the file, so that other tools do not treat it as a leftover. Call this again after
     /// redb had the file open: redb takes the same lock and releases it.
     pub(super) fn lock(&self) -> Result<(), MigrationError> {
@@ -61,23 +77,6 @@ impl Temporary {
         &self.file
     }
 
-    /// If root converts a node's data, the copy must belong to the node's user. That user is the owner
-    /// of the directory, who owns the copy already. If root owns the directory, that user is the owner
-    /// of the `source` in it. For other users the call fails, and they own the files anyway.
-    pub(super) fn adopt_owner_of(&self, path: &Path, source: &File) {
-        let is_owned_by_root = self
-            .file
-            .metadata()
-            .is_ok_and(|metadata| metadata.uid() == 0);
-        if is_owned_by_root
-            && durable::is_same_dir(durable::parent(path), durable::parent(&self.path))
-            && let Ok(metadata) = source.metadata()
-        {
-            let _ =
-                std::os::unix::fs::fchown(&self.file, Some(metadata.uid()), Some(metadata.gid()));
-        }
-    }
-
     /// Renames the file, whose content must be durable. It replaces `original`, if that is given;
     /// otherwise `target` must not exist. The rename is durable after [`durable::fsync_parent`].
     pub(super) fn publish(
@@ -89,10 +88,7 @@ impl Temporary {
             // Another process removed the file, and may be making a new one.
             return Err(name_in_use(self.path.clone()));
         }
-        let kind = Kind::of(&self.file).map_err(|source| SourceError::Read {
-            path: self.path.clone(),
-            source,
-        })?;
+        let kind = Kind::of(&self.file).map_err(SourceError::read(&self.path))?;
         // Checked last: a companion file may have appeared while this file was made.
         if kind == Kind::Sqlite
             && let Some(path) = preflight::stray_companion(target)

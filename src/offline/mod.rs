@@ -14,7 +14,7 @@ use std::time::Duration;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 pub use self::arguments::Arguments;
-use self::output::{Output, OutputFormat};
+use self::output::Output;
 use crate::exit::Exit;
 use crate::format::Kind;
 use crate::fs::durable;
@@ -89,23 +89,10 @@ pub fn run(arguments: &Arguments, stop: Arc<AtomicBool>) -> Exit {
         eprintln!("Error: {error}");
         return error.exit();
     }
-    let output_format = match (arguments.json, arguments.quiet) {
-        (true, _) => OutputFormat::Json,
-        (_, true) => OutputFormat::Nothing,
-        _ => OutputFormat::Text,
-    };
-    let legacy_log = arguments
-        .for_legacy
-        .then(|| for_legacy::log_of(&arguments.target));
-    let output = Output::new(
-        output_format,
-        &arguments.source,
-        &arguments.target,
-        legacy_log,
-    );
+    let output = Output::new(arguments);
     match convert_files(arguments, &output, stop) {
         Ok(record) => {
-            output.summary(&record, arguments.dry_run);
+            output.summary(&record);
             Exit::Ok
         }
         Err(error) => {
@@ -117,7 +104,7 @@ pub fn run(arguments: &Arguments, stop: Arc<AtomicBool>) -> Exit {
 
 fn convert_files(
     arguments: &Arguments,
-    output: &Output,
+    output: &Output<'_>,
     stop: Arc<AtomicBool>,
 ) -> Result<Record, OfflineError> {
     crate::fs::sqlite_vfs::install();
@@ -161,13 +148,12 @@ fn convert_files(
         backup: None,
         extra_bytes: 0,
         retires: &retired_later(source, target),
-        verify: match (
-            arguments.full_verify || arguments.for_legacy,
-            arguments.verify,
-        ) {
-            (true, _) => Verified::Full,
-            (_, true) => Verified::Sample,
-            _ => Verified::None,
+        verify: if arguments.full_verify || arguments.for_legacy {
+            Verified::Full
+        } else if arguments.verify {
+            Verified::Sample
+        } else {
+            Verified::None
         },
         run_info: &run_info,
     };
@@ -231,10 +217,7 @@ fn retired_later(source: &Path, target: &Path) -> Vec<PathBuf> {
     let of_the_same_node = from == to
         && has_name(source, names::STATE_MACHINE_REDB)
         && has_name(target, names::STATE_MACHINE_SQLITE);
-    of_the_same_node
-        .then(|| source.to_owned())
-        .into_iter()
-        .collect()
+    Vec::from_iter(of_the_same_node.then(|| source.to_owned()))
 }
 
 /// Takes the node's lock in every data directory that is touched. A directory that this

@@ -2,17 +2,17 @@
 //! on standard error when that is a terminal, or one JSON object.
 
 use std::io::{IsTerminal as _, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::OfflineError;
+use super::{Arguments, OfflineError};
 use crate::format::Kind;
-use crate::migration::MigrationError;
 use crate::migration::history::{Record, Verified};
 use crate::migration::progress::{Event, Observer, Phase, Unit};
+use crate::migration::{MigrationError, for_legacy};
 use crate::statefile::copy_control::VerifiedPart;
 use crate::statefile::writer::TargetError;
 use crate::telemetry::{Chain, visible_lines};
@@ -20,24 +20,16 @@ use crate::telemetry::{Chain, visible_lines};
 /// Fields of a record that describe a completed migration, so a dry run omits them.
 const NOT_IN_A_DRY_RUN: [&str; 4] = ["id", "completed_at", "checksum", "seconds"];
 
-/// In which form results are shown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OutputFormat {
-    Text,
-    Json,
-    Nothing,
-}
-
 /// Standard output and standard error of one run.
-pub(super) struct Output {
-    output_format: OutputFormat,
-    source: PathBuf,
-    target: PathBuf,
+pub(super) struct Output<'a> {
+    arguments: &'a Arguments,
     /// The Raft log that is made in addition, if the target is for the legacy release.
     legacy_log: Option<PathBuf>,
+    /// The engines of the source and of the target.
     engines: Mutex<(Kind, Kind)>,
     bar: Mutex<Option<(Phase, ProgressBar)>>,
-    bars: bool,
+    /// Whether standard error is a terminal.
+    has_terminal: bool,
 }
 
 /// The name of an engine, spelled as in the guide.
@@ -48,33 +40,26 @@ fn engine_name(kind: Kind) -> &'static str {
     }
 }
 
-impl Output {
-    pub(super) fn new(
-        output_format: OutputFormat,
-        source: &Path,
-        target: &Path,
-        legacy_log: Option<PathBuf>,
-    ) -> Self {
+impl<'a> Output<'a> {
+    pub(super) fn new(arguments: &'a Arguments) -> Self {
+        let legacy_log = || for_legacy::log_of(&arguments.target);
         Self {
-            output_format,
-            source: source.to_owned(),
-            target: target.to_owned(),
-            legacy_log,
+            arguments,
+            legacy_log: arguments.for_legacy.then(legacy_log),
             engines: Mutex::new((Kind::Redb, Kind::Sqlite)),
             bar: Mutex::new(None),
-            bars: output_format == OutputFormat::Text && std::io::stderr().is_terminal(),
+            has_terminal: std::io::stderr().is_terminal(),
         }
     }
 
-    /// The engines of the source and of the target.
-    fn engines(&self) -> (Kind, Kind) {
-        *self.engines.lock()
+    fn is_text(&self) -> bool {
+        !self.arguments.json && !self.arguments.quiet
     }
 
     /// Prints a line if the format is text. A closed standard output is not an error.
     fn line(&self, text: &str) {
         self.finish_bar();
-        if self.output_format == OutputFormat::Text {
+        if self.is_text() {
             let mut out = std::io::stdout().lock();
             let _ = writeln!(out, "{text}").and_then(|()| out.flush());
         }
@@ -93,57 +78,53 @@ impl Output {
         self.line("===================================");
         // The guide aligns neither label; both are kept as they are printed there.
         let gap = if to == Kind::Sqlite { "  " } else { " " };
-        self.line(&format!(
-            "Source ({from_label}):{gap}{}",
-            self.source.display()
-        ));
-        self.line(&format!("Target ({to_label}): {}", self.target.display()));
+        let Arguments { source, target, .. } = self.arguments;
+        self.line(&format!("Source ({from_label}):{gap}{}", source.display()));
+        self.line(&format!("Target ({to_label}): {}", target.display()));
         self.line("");
     }
 
-    pub(super) fn summary(&self, record: &Record, dry_run: bool) {
+    pub(super) fn summary(&self, record: &Record) {
         self.finish_bar();
-        match self.output_format {
-            OutputFormat::Nothing => {}
-            OutputFormat::Json => {
-                let mut object = json!(record);
-                object["verified"] = (record.verified != Verified::None).into();
-                if dry_run {
-                    object["status"] = "checked".into();
-                    for never_done in NOT_IN_A_DRY_RUN {
-                        object.as_object_mut().map(|all| all.remove(never_done));
-                    }
-                } else {
-                    object["status"] = "migrated".into();
-                    object["verification"] = json!(record.verified);
-                }
-                if let Some(log) = &self.legacy_log {
-                    object["raft_log"] = log.display().to_string().into();
-                }
-                print_json(&object);
-            }
-            OutputFormat::Text if dry_run => {
-                self.line("");
-                self.line(
-                    "Dry run: nothing was written, and nothing is in the way of the migration.",
-                );
-            }
-            OutputFormat::Text => self.text_summary(record),
+        if self.arguments.json {
+            self.json_summary(record);
+        } else if self.arguments.dry_run {
+            self.line("");
+            self.line("Dry run: nothing was written, and nothing is in the way of the migration.");
+        } else {
+            self.text_summary(record);
         }
     }
 
+    fn json_summary(&self, record: &Record) {
+        let mut object = json!(record);
+        object["verified"] = (record.verified != Verified::None).into();
+        if self.arguments.dry_run {
+            object["status"] = "checked".into();
+            for field in NOT_IN_A_DRY_RUN {
+                object.as_object_mut().map(|all| all.remove(field));
+            }
+        } else {
+            object["status"] = "migrated".into();
+            object["verification"] = json!(record.verified);
+        }
+        if let Some(log) = &self.legacy_log {
+            object["raft_log"] = log.display().to_string().into();
+        }
+        print_json(&object);
+    }
+
     fn text_summary(&self, record: &Record) {
-        let (_, to) = self.engines();
+        let (_, to) = *self.engines.lock();
+        let Arguments { source, target, .. } = self.arguments;
+        let is_verified = record.verified != Verified::None;
         self.line("");
         self.line("Migration Summary");
         self.line("=================");
         self.line(&format!("  Keys migrated:  {}", record.keys));
-        self.line(&format!("  Source:         {}", self.source.display()));
-        self.line(&format!("  Target:         {}", self.target.display()));
-        self.line(&format!(
-            "  Verified:       {}",
-            record.verified != Verified::None
-        ));
+        self.line(&format!("  Source:         {}", source.display()));
+        self.line(&format!("  Target:         {}", target.display()));
+        self.line(&format!("  Verified:       {is_verified}"));
         if let Some(log) = &self.legacy_log {
             self.line(&format!("  Raft log:       {}", log.display()));
             if let Some(keys) = record.idempotency_keys {
@@ -173,13 +154,13 @@ impl Output {
 
     pub(super) fn failure(&self, error: &OfflineError) {
         self.finish_bar();
-        if self.output_format == OutputFormat::Json {
+        if self.arguments.json {
             print_json(&json!({
                 "status": "failed",
                 "exit_code": error.exit().code(),
                 "error": Chain(error).to_string(),
-                "source": self.source.display().to_string(),
-                "target": self.target.display().to_string(),
+                "source": self.arguments.source.display().to_string(),
+                "target": self.arguments.target.display().to_string(),
             }));
         }
         // The error may quote untrusted text from the source.
@@ -198,9 +179,9 @@ fn print_json(object: &serde_json::Value) {
     let _ = writeln!(out, "{object:#}").and_then(|()| out.flush());
 }
 
-impl Observer for Output {
+impl Observer for Output<'_> {
     fn event(&self, event: &Event<'_>) {
-        let (from, to) = self.engines();
+        let (from, to) = *self.engines.lock();
         let (from, to) = (engine_name(from), engine_name(to));
         match event {
             Event::Opening => self.line(&format!("[1/6] Opening source {from} database...")),
@@ -217,7 +198,7 @@ impl Observer for Output {
             }
             Event::Creating => self.line(&format!("[4/6] Creating target {to} database...")),
             Event::Copying => self.line(&format!("[5/6] Migrating data to {to}...")),
-            Event::Copied(_) => self.line("      Migration complete!"),
+            Event::Copied => self.line("      Migration complete!"),
             Event::Verifying(true) => self.line("[6/6] Verifying migration integrity..."),
             Event::Verifying(false) => {
                 self.line("[6/6] Skipping verification (use --verify to enable)");
@@ -253,7 +234,7 @@ impl Observer for Output {
     }
 
     fn work(&self, phase: Phase, done: u64, total: u64) {
-        if !self.bars {
+        if !self.is_text() || !self.has_terminal {
             return;
         }
         let mut current = self.bar.lock();

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::{Config, ServerState, SnapshotPolicy};
+use openraft::{Config, LogIdOptionExt as _, ServerState, SnapshotPolicy};
 
 use super::Raft;
 use super::WriteGate;
@@ -58,7 +58,7 @@ pub(super) fn open_log(
     machine: &dyn StateMachine,
     options: &Options,
 ) -> Result<OpenedLog, StartError> {
-    let (id, applied) = (options.id, machine.applied()?);
+    let (id, applied) = (options.id, machine.applied());
     let restore = || start::restore_command(path, machine.backend(), options);
     let mut orphan_reason = None;
     let log_exists = options.disk.is_some() || durable::exists(path);
@@ -196,7 +196,7 @@ fn config(options: &Options, alone: bool) -> Result<Config, StartError> {
         ..Config::default()
     }
     .validate()
-    .map_err(|error| StartError::Raft(error.to_string()))
+    .map_err(StartError::raft)
 }
 
 /// Sets up the connections to other nodes: TLS, and the identity of this node.
@@ -208,34 +208,22 @@ pub(super) async fn peers(
     let (options, log) = (options.clone(), opened.log.clone());
     let recorded = opened.recorded.clone();
     // This reads certificates from files.
-    blocking(move || peers_from_files(&options, recorded.as_ref(), &log, path))
-        .await
-        .map_err(raft_error)?
-}
-
-fn peers_from_files(
-    options: &Options,
-    recorded: Option<&Identity>,
-    log: &Log,
-    path: PathBuf,
-) -> Result<Peers, StartError> {
-    let mut local = Local::new(options.id);
-    local.set_transport(Arc::clone(&options.transport));
-    if let Some(protection) = &options.protection {
-        network::log_certificate_warnings(protection, &local.configure_tls(protection)?);
-    }
-    local.load_and_record_in(log, path)?;
-    if let Some(identity) = recorded {
-        local.join(&identity.cluster_id, identity.provisional);
-    }
-    if let Some(why) = identity_records::orphaned(log)? {
-        local.bar(&why);
-    }
-    Ok(Peers::new(Arc::new(local), options.members.clone()))
-}
-
-fn raft_error(error: impl std::fmt::Display) -> StartError {
-    StartError::Raft(error.to_string())
+    let peers = blocking(move || {
+        let mut local = Local::new(options.id);
+        local.set_transport(options.transport);
+        if let Some(protection) = &options.protection {
+            network::log_certificate_warnings(protection, &local.configure_tls(protection)?);
+        }
+        local.load_and_record_in(&log, path)?;
+        if let Some(identity) = recorded {
+            local.join(&identity.cluster_id, identity.provisional);
+        }
+        if let Some(why) = identity_records::orphaned(&log)? {
+            local.bar(&why);
+        }
+        Ok::<_, StartError>(Peers::new(Arc::new(local), options.members))
+    });
+    peers.await.map_err(StartError::raft)?
 }
 
 /// The inputs for starting consensus.
@@ -254,7 +242,7 @@ impl Startup {
         // In a task of its own, because replaying entries blocks the task.
         let mut starting = tokio::spawn(self.run());
         tokio::select! {
-            started = &mut starting => started.map_err(raft_error)?,
+            started = &mut starting => started.map_err(StartError::raft)?,
             // No client is served yet, so the node has no reason to wait for space.
             why = out_of_space(gate) => {
                 gate.condition.stop();
@@ -265,9 +253,7 @@ impl Startup {
     }
 
     async fn run(self) -> Result<Raft, StartError> {
-        let Self {
-            opened, options, ..
-        } = self;
+        let (opened, options) = (self.opened, self.options);
         let config = Arc::new(config(&options, opened.alone)?);
         let peers = self.network.peers.clone();
         let is_new = has_no_history(&opened.log) && opened.recorded.is_none();
@@ -276,12 +262,12 @@ impl Startup {
             false => None,
         };
         let mut machine = self.machine;
-        machine.replay().await.map_err(raft_error)?;
+        machine.replay().await.map_err(StartError::raft)?;
         let condition = Arc::clone(&machine.condition);
         let is_durable = machine.state_machine.backend() != "memory";
         let raft = Raft::new(options.id, config, self.network, self.store, machine)
             .await
-            .map_err(raft_error)?;
+            .map_err(StartError::raft)?;
         condition.started.store(true, Ordering::Relaxed);
         let forming = Formation {
             raft: raft.clone(),
@@ -338,10 +324,8 @@ async fn establish_identity(
                 None => warn_of_missing_members(&options.members, own, path),
             }
         } else if local.is_provisional() && log.bounds().last.is_some_and(|last| last.index == 0) {
-            // The cluster has not been formed yet. Its members compare these addresses with theirs.
-            let members = addresses(membership(raft).await?);
-            local.set_members(Some(0), members.clone());
-            forming.clone().contact_founders_and_elect(members);
+            // The cluster has not been formed yet.
+            forming.contact_founders_and_elect(addresses(membership(raft).await?));
         }
         return Ok(has_entries);
     }
@@ -377,11 +361,9 @@ async fn establish_identity(
     let (log, path) = (log.clone(), path.to_owned());
     blocking(move || identity_records::record(&log, &identity, &path))
         .await
-        .map_err(raft_error)??;
+        .map_err(StartError::raft)??;
     if is_formed && members.len() > 1 {
-        // Its peers compare these members with the addresses that they know.
-        local.set_members(Some(0), members.clone());
-        forming.clone().contact_founders_and_elect(members);
+        forming.contact_founders_and_elect(members);
     }
     Ok(true)
 }
@@ -390,7 +372,7 @@ async fn establish_identity(
 async fn membership(raft: &Raft) -> Result<Membership, StartError> {
     let stored = raft
         .with_raft_state(|state| to_membership(state.membership_state.effective().membership()));
-    stored.await.map_err(raft_error)
+    stored.await.map_err(StartError::raft)
 }
 
 fn addresses(membership: Membership) -> BTreeMap<u64, String> {
@@ -404,31 +386,32 @@ async fn lead_if_alone(raft: &Raft, id: u64) -> Result<bool, StartError> {
     let mut changes = raft.metrics();
     let voters = loop {
         let metrics = changes.borrow_watched().clone();
-        let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
+        let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
         // The membership of a new cluster shows a moment later.
         if !voters.is_empty() {
             break voters;
         }
-        changes.changed().await.map_err(raft_error)?;
+        changes.changed().await.map_err(StartError::raft)?;
     };
     if voters != [id] {
         return Ok(false);
     }
     if raft.metrics().borrow_watched().current_leader != Some(id) {
-        raft.trigger().elect(false).await.map_err(raft_error)?;
+        let elected = raft.trigger().elect(false).await;
+        elected.map_err(StartError::raft)?;
     }
     loop {
         {
             let now = changes.borrow_watched();
             if let Err(fatal) = &now.running_state {
-                return Err(raft_error(fatal));
+                return Err(StartError::raft(fatal));
             }
-            let applied = now.last_applied.as_ref().map(|id| id.index());
+            let applied = now.last_applied.index();
             if now.state == ServerState::Leader && applied >= now.last_log_index {
                 return Ok(true);
             }
         }
-        changes.changed().await.map_err(raft_error)?;
+        changes.changed().await.map_err(StartError::raft)?;
     }
 }
 

@@ -28,28 +28,28 @@ pub(super) async fn form(
         members.insert(options.id, options.peer_listen.to_string());
     }
     start::check_initial(&members, options.id)?;
-    let nodes = members.clone().into_iter();
-    let membership = Membership {
-        configs: vec![members.keys().copied().collect()],
-        nodes: nodes.map(|(id, addr)| (id, NodeAddress { addr })).collect(),
-    };
     let first = Entry {
         log_id: LogId {
             term: 0,
             node_id: options.id,
             index: 0,
         },
-        payload: Payload::Membership(membership),
+        payload: Payload::Membership(initial_membership(&members)),
     };
-    store
-        .begin(first)
-        .await
-        .map_err(|error| StartError::Raft(error.to_string()))?;
+    store.begin(first).await.map_err(StartError::raft)?;
     Ok(members)
 }
 
+/// A membership in which each of these nodes is a voter.
+pub(super) fn initial_membership(members: &BTreeMap<u64, String>) -> Membership {
+    let nodes = members.clone().into_iter();
+    Membership {
+        configs: vec![members.keys().copied().collect()],
+        nodes: nodes.map(|(id, addr)| (id, NodeAddress { addr })).collect(),
+    }
+}
+
 /// The handles that are needed to form a cluster.
-#[derive(Clone)]
 pub(super) struct Formation {
     pub(super) raft: Raft,
     pub(super) peers: Peers,
@@ -59,22 +59,22 @@ pub(super) struct Formation {
 impl Formation {
     /// Contacts the founding nodes and starts the first election. If one of them belongs to another
     /// cluster, bars this node instead.
-    pub(super) fn contact_founders_and_elect(self, members: BTreeMap<u64, String>) {
-        self.condition
-            .forming_cluster
-            .store(true, Ordering::Relaxed);
+    pub(super) fn contact_founders_and_elect(&self, members: BTreeMap<u64, String>) {
+        let (raft, peers) = (self.raft.clone(), self.peers.clone());
+        let condition = Arc::clone(&self.condition);
+        // The founders compare these addresses with the addresses that they know.
+        peers.local().set_members(Some(0), members.clone());
+        condition.forming_cluster.store(true, Ordering::Relaxed);
         tokio::spawn(async move {
-            let barred = self.peers.handshake_with_initial_members(&members).await;
+            let barred = peers.handshake_with_initial_members(&members).await;
             if let Some(why) = &barred {
-                self.peers.local().bar(why);
+                peers.local().bar(why);
             }
-            self.condition
-                .forming_cluster
-                .store(false, Ordering::Relaxed);
+            condition.forming_cluster.store(false, Ordering::Relaxed);
             if barred.is_none() {
                 // With a pre-vote, which fails if the others have a leader. A node that is stopping
                 // needs no election.
-                let _ = self.raft.trigger().elect(true).await;
+                let _ = raft.trigger().elect(true).await;
             }
         });
     }

@@ -11,7 +11,6 @@
 //! A leader proposes an id only after it has applied an entry of its own term: then it knows all
 //! earlier proposals. If there are two nevertheless, the first one counts everywhere.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
@@ -20,8 +19,8 @@ use tokio::time::sleep;
 use super::Raft;
 use super::client::LeaderClient;
 use super::leadership_transfer::is_established_leader;
-use super::network::{Local, Peers};
-use super::start::{self, StartError};
+use super::network::Local;
+use super::start::{StartError, new_cluster_id};
 use crate::format::entry::Request;
 use crate::storage::StateMachine;
 
@@ -31,34 +30,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Writes the id of a new cluster into its log. This node is the only member, and leads.
 pub(super) async fn write(raft: &Raft, local: &Local) -> Result<(), StartError> {
     let name = Request::Name {
-        cluster: local.cluster().unwrap_or_else(start::random_id),
+        cluster: local.cluster().unwrap_or_else(new_cluster_id),
         anew: false,
     };
     let written = raft.client_write(name).await;
-    let written = written.map_err(|error| StartError::Raft(error.to_string()));
-    written.map(drop)
+    written.map(drop).map_err(StartError::raft)
 }
 
 /// Waits for the cluster's id and records it. Proposes an id if this node leads and there is none.
 /// Does nothing while the cluster has only one member.
-pub(super) async fn agree(
-    raft: Raft,
-    peers: Peers,
-    leader: LeaderClient,
-    machine: Arc<dyn StateMachine>,
-) {
-    let local = peers.local();
+pub(super) async fn agree(leader: &LeaderClient, machine: &dyn StateMachine) {
+    let (raft, local) = (&leader.raft, leader.peers.local());
     let mut changes = raft.server_metrics();
     loop {
         let members = changes.borrow_watched().membership_config.clone();
-        if members.membership().nodes().count() < 2 {
+        if members.nodes().count() < 2 {
             if changes.changed().await.is_err() {
                 return;
             }
             continue;
         }
-        let applied = machine.applied().ok();
-        if let Some(cluster) = applied.and_then(|applied| applied.cluster) {
+        if let Some(cluster) = machine.applied().cluster {
             // A cluster that was founded on old data has the old id until it has applied its own.
             if local.is_provisional()
                 && let Err(why) = local.record_cluster(&cluster, true).await
@@ -70,7 +62,7 @@ pub(super) async fn agree(
         }
         if is_established_leader(&raft.metrics().borrow_watched()) {
             let name = Request::Name {
-                cluster: local.agreed_cluster().unwrap_or_else(start::random_id),
+                cluster: local.agreed_cluster().unwrap_or_else(new_cluster_id),
                 anew: false,
             };
             leader.propose_as_leader(name).await;

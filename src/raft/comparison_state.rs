@@ -92,7 +92,7 @@ impl ComparisonState {
         let (digests, slot) = (self.0.digests.clone(), Arc::clone(&data));
         let task = tokio::spawn(async move {
             let result = match digests.at(at).await {
-                Ok(Ok(Some((contents, digest_duration)))) => {
+                Ok(Some((contents, digest_duration))) => {
                     let both = [contents.pairs, contents.idempotency];
                     let data = HeldData::Digests(both.map(|digest| (digest.rows, digest.hash)));
                     counters::COMPARISONS.observe(digest_duration);
@@ -119,7 +119,7 @@ impl ComparisonState {
     }
 
     /// Stores the result of a comparison. Logs when a difference appears, changes or ends.
-    pub(super) fn note(&self, comparison: Comparison) {
+    pub(super) fn record_result(&self, comparison: Comparison) {
         self.restart_interval();
         let before = std::mem::replace(&mut *self.0.last_result.lock(), comparison.clone());
         match (before.groups.len() > 1, comparison.groups.len() > 1) {

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::JoinError;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::blocking::OPERATORS;
@@ -27,13 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The log indexes after which applying pauses.
+#[derive(Default)]
 pub(super) struct Barrier(watch::Sender<Vec<u64>>);
-
-impl Default for Barrier {
-    fn default() -> Self {
-        Self(watch::channel(Vec::new()).0)
-    }
-}
 
 /// Removes a barrier when it is dropped.
 struct BarrierGuard {
@@ -70,10 +64,8 @@ impl Barrier {
             return;
         }
         let mut raised = self.0.subscribe();
-        if timeout(MAX_PAUSE, raised.wait_for(may_apply))
-            .await
-            .is_err()
-        {
+        let lowered = raised.wait_for(may_apply);
+        if timeout(MAX_PAUSE, lowered).await.is_err() {
             // Later entries must not wait for this view as well. `Digests::at` detects that the
             // view came too late.
             self.0
@@ -104,14 +96,12 @@ impl Digests {
 
     /// The last entry that this node has applied.
     pub(super) fn last_applied(&self) -> Option<LogId> {
-        let applied = self.machine.applied();
-        applied.ok().and_then(|applied| applied.last_applied)
+        self.machine.applied().last_applied
     }
 
     /// The digests of the current data. Reading stops when the future is dropped.
-    pub(super) async fn now(&self) -> Result<Result<StateDigests, StorageError>, JoinError> {
-        let computed = self.compute(None).await?;
-        Ok(computed.map(|(digests, _)| digests))
+    pub(super) async fn now(&self) -> Result<StateDigests, StorageError> {
+        Ok(self.compute(None).await?.0)
     }
 
     /// The digests of the data at the entry `index`, and how long reading took; `None` if this node
@@ -119,15 +109,12 @@ impl Digests {
     pub(super) async fn at(
         &self,
         index: u64,
-    ) -> Result<Result<Option<(StateDigests, Duration)>, StorageError>, JoinError> {
+    ) -> Result<Option<(StateDigests, Duration)>, StorageError> {
         let raised = self.barrier.raise(index);
         let began = Instant::now();
         let (mut before, mut last_progress) = (None, began);
         loop {
-            let applied = match self.machine.applied() {
-                Ok(applied) => applied.last_applied.map_or(0, |id| id.index),
-                Err(error) => return Ok(Err(error)),
-            };
+            let applied = self.last_applied().map_or(0, |id| id.index);
             if applied == index {
                 break;
             }
@@ -136,31 +123,28 @@ impl Digests {
             }
             let is_late = began.elapsed() > CATCH_UP_TIME || last_progress.elapsed() > IDLE_TIME;
             if applied > index || is_late {
-                return Ok(Ok(None));
+                return Ok(None);
             }
             sleep(POLL_INTERVAL).await;
         }
-        let computed = self.compute(Some(raised)).await?;
-        Ok(computed.map(|(digests, took)| {
-            let at = digests.last_applied.map_or(0, |id| id.index);
-            (at == index).then_some((digests, took))
-        }))
+        let (digests, took) = self.compute(Some(raised)).await?;
+        let at = digests.last_applied.map_or(0, |id| id.index);
+        Ok((at == index).then_some((digests, took)))
     }
 
     async fn compute(
         &self,
         mut raised: Option<BarrierGuard>,
-    ) -> Result<Result<(StateDigests, Duration), StorageError>, JoinError> {
+    ) -> Result<(StateDigests, Duration), StorageError> {
         let cancelled = Arc::new(AtomicBool::new(false));
         let (stop, machine) = (Arc::clone(&cancelled), Arc::clone(&self.machine));
         let _cancel = CancelOnDrop(cancelled);
-        OPERATORS
-            .run(move || {
-                let began = Instant::now();
-                let digests = machine.digest(&stop, &mut || drop(raised.take()))?;
-                Ok((digests, began.elapsed()))
-            })
-            .await
+        let computing = OPERATORS.run(move || {
+            let began = Instant::now();
+            let digests = machine.digest(&stop, &mut || drop(raised.take()))?;
+            Ok((digests, began.elapsed()))
+        });
+        computing.await.unwrap_or(Err(StorageError::Closed))
     }
 }
 

@@ -14,7 +14,7 @@ use crate::storage::{Sizes, StateMachine};
 
 /// How long to wait for the disk. It normally answers in microseconds, and health checks time out
 /// after one second.
-pub(super) const ANSWER_TIME: Duration = Duration::from_millis(100);
+const ANSWER_TIME: Duration = Duration::from_millis(100);
 
 /// The sizes of the node's files, and the free space.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct DiskUsage {
     pub(super) free: Option<Free>,
 }
 
-/// Asks for the sizes of a node's files.
+/// Reads the disk usage, and keeps the last result.
 pub(super) struct DiskUsageReader {
     state_machine: Arc<dyn StateMachine>,
     gate: Arc<WriteGate>,
@@ -51,7 +51,7 @@ impl DiskUsageReader {
     }
 
     /// Asks the disk, and waits for [`ANSWER_TIME`] at most.
-    pub(super) async fn ask(&self) {
+    pub(super) async fn refresh(&self) {
         let (machine, gate) = (Arc::clone(&self.state_machine), Arc::clone(&self.gate));
         let last = Arc::clone(&self.last);
         let asked = SIZES.run(move || {

@@ -34,12 +34,8 @@ pub(super) struct Lock {
 
 impl fmt::Display for Lock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} ({} s so far)",
-            self.description,
-            self.since.elapsed().as_secs()
-        )
+        let seconds = self.since.elapsed().as_secs();
+        write!(f, "{} ({seconds} s so far)", self.description)
     }
 }
 
@@ -110,7 +106,7 @@ impl ApplyCondition {
         Self {
             space: EnospcRetry::of_applying(),
             lock: lock.0,
-            disk_progress: watch::channel(DiskProgress::default()).0,
+            disk_progress: watch::Sender::default(),
             applying: WorkCounter::default(),
             reading: WorkCounter::default(),
             started: AtomicBool::default(),
@@ -140,13 +136,10 @@ impl ApplyCondition {
     }
 
     /// Returns once work that needs the disk has stalled, whatever the reason.
-    pub(super) async fn hangs(&self) {
-        // `self` has the sender, so that this does not fail.
-        let _ = self
-            .disk_progress
-            .subscribe()
-            .wait_for(|disk_progress| disk_progress.hangs)
-            .await;
+    pub(super) async fn until_hung(&self) {
+        let mut changes = self.disk_progress.subscribe();
+        // This cannot fail, because `self` holds the sender.
+        let _ = changes.wait_for(|progress| progress.hangs).await;
     }
 
     /// The current stall, if it has lasted long enough that requests no longer wait for the disk.
@@ -163,7 +156,7 @@ impl ApplyCondition {
             if let Some(stall) = stall.filter(Stall::is_long) {
                 return stall;
             }
-            // `self` has the sender, so that this does not fail.
+            // This cannot fail, because `self` holds the sender.
             let _ = changes.changed().await;
         }
     }
@@ -222,7 +215,7 @@ impl ApplyCondition {
     pub(super) async fn long_locked(&self) -> Lock {
         let mut changes = self.lock.subscribe();
         loop {
-            // `self` has the sender, so that this does not fail.
+            // This cannot fail, because `self` holds the sender.
             let _ = changes.wait_for(Option::is_some).await;
             if let Err(lock) = self.unlocked().await {
                 return lock;
@@ -322,10 +315,10 @@ impl fmt::Display for SlowDisk {
                 "the disk is too slow for an election: a vote takes {} ms to sync. Repair the disk, \
                  or set raft.election_timeout_ms = {} on all nodes and restart them",
                 milliseconds(took),
-                // That leaves a third of the time for a vote to spare.
+                // With this timeout, a vote needs two thirds of the time that a candidate waits.
                 (5 * milliseconds(took))
                     .next_multiple_of(1000)
-                    .min(ELECTION_MS.1)
+                    .min(*ELECTION_MS.end())
             ),
             Self::Reads(waited) => write!(
                 f,

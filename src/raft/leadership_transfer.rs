@@ -7,7 +7,7 @@
 //! If the successor fails at that moment, the others elect a leader after the usual time, as if the
 //! old one had failed. The cluster recovers by itself from every state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Leadership;
 use super::Raft;
 use super::network::{Local, Peers};
-use super::types::{Types, to_log_id};
+use super::types::{Id, Types, addresses, to_log_id};
 use crate::format::peer::{Answer, Call, Refusal};
 
 /// How many entries a voter may lack and still count as caught up. Under load some are always in
@@ -49,6 +49,28 @@ pub(super) fn is_leader(raft: &Raft) -> bool {
     raft.server_metrics().borrow_watched().state == ServerState::Leader
 }
 
+/// The current metrics, if this node is the leader.
+pub(super) fn leader_metrics(raft: &Raft) -> Result<RaftMetrics<Types>, Refusal> {
+    let metrics = raft.metrics().borrow_watched().clone();
+    match metrics.state {
+        ServerState::Leader => Ok(metrics),
+        _ => Err(Refusal::NotLeader),
+    }
+}
+
+/// Refuses a command about a node that is no member.
+pub(super) fn require_member(metrics: &RaftMetrics<Types>, id: u64) -> Result<(), Refusal> {
+    match metrics.membership_config.get_node(&id) {
+        Some(_) => Ok(()),
+        None => Err(Refusal::NoMember(format!("there is no member {id}"))),
+    }
+}
+
+/// The last entry that member `id` is known to have; only the leader knows it.
+pub(super) fn matched(metrics: &RaftMetrics<Types>, id: u64) -> Option<Id> {
+    *metrics.replication.as_ref()?.get(&id)?
+}
+
 /// Whether this node leads, and has applied an entry of its own term.
 pub(super) fn is_established_leader(metrics: &RaftMetrics<Types>) -> bool {
     let applied = metrics.last_applied.as_ref().map(to_log_id);
@@ -62,7 +84,7 @@ pub(super) fn time_without_majority(
     metrics: &RaftMetrics<Types>,
     election: Duration,
 ) -> Option<Duration> {
-    let mut voters = metrics.membership_config.membership().voter_ids();
+    let mut voters = metrics.membership_config.voter_ids();
     if metrics.state != ServerState::Leader || voters.all(|id| id == metrics.id) {
         return None;
     }
@@ -119,12 +141,9 @@ pub(super) fn why_unavailable(
         }
         None => return Some(format!("node {id} has not been heard of")),
     }
-    let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
-    let next = matched.map_or(0, |id| id.index() + 1);
-    let lag = metrics
-        .last_log_index
-        .map_or(0, |last| last + 1)
-        .saturating_sub(next);
+    let next = matched(metrics, id).map_or(0, |id| id.index() + 1);
+    let end = metrics.last_log_index.map_or(0, |last| last + 1);
+    let lag = end.saturating_sub(next);
     (lag > MAX_LAG).then(|| format!("node {id} lacks {lag} entries"))
 }
 
@@ -142,12 +161,9 @@ fn choose_successor(
         )),
         false => why_unavailable(metrics, id, election),
     };
-    let membership = metrics.membership_config.membership();
-    let voters: Vec<u64> = membership.voter_ids().collect();
+    let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
     if let Some(id) = to {
-        if membership.get_node(&id).is_none() {
-            return Err(Refusal::NoMember(format!("there is no member {id}")));
-        }
+        require_member(metrics, id)?;
         if !voters.contains(&id) {
             let why =
                 format!("node {id} is a learner, and only a voter can lead; make it a voter first");
@@ -159,22 +175,18 @@ fn choose_successor(
     if others.is_empty() {
         return Err(Refusal::Refused("there is no other voter".into()));
     }
-    let matched = |id: &u64| metrics.replication.as_ref().and_then(|all| *all.get(id)?);
-    let checked: Vec<_> = others
-        .iter()
-        .map(|id| (*id, why_unavailable(*id)))
-        .collect();
-    let available = checked.iter().filter(|(_, why)| why.is_none());
-    available
-        .map(|(id, _)| *id)
-        .max_by_key(matched)
-        .ok_or_else(|| {
-            let reasons: Vec<_> = checked.into_iter().filter_map(|(_, why)| why).collect();
-            Refusal::NotYet(format!(
-                "no other voter can lead now: {}",
-                reasons.join("; ")
-            ))
-        })
+    let (mut available, mut reasons) = (Vec::new(), Vec::new());
+    for id in others {
+        match why_unavailable(id) {
+            None => available.push(id),
+            Some(why) => reasons.push(why),
+        }
+    }
+    let successor = available.into_iter().max_by_key(|id| matched(metrics, *id));
+    successor.ok_or_else(|| {
+        let reasons = reasons.join("; ");
+        Refusal::NotYet(format!("no other voter can lead now: {reasons}"))
+    })
 }
 
 /// Waits until there is a successor: a new leader has not heard from any voter yet.
@@ -186,10 +198,7 @@ async fn wait_for_successor(
 ) -> Result<(u64, RaftMetrics<Types>), Refusal> {
     let (began, mut silent) = (Instant::now(), BTreeSet::new());
     loop {
-        let metrics = raft.metrics().borrow_watched().clone();
-        if metrics.state != ServerState::Leader {
-            return Err(Refusal::NotLeader);
-        }
+        let metrics = leader_metrics(raft)?;
         if to == Some(metrics.id) {
             return Ok((metrics.id, metrics));
         }
@@ -215,9 +224,8 @@ async fn accepts_writes(
     id: u64,
     election: Duration,
 ) -> bool {
-    let membership = metrics.membership_config.membership();
-    let address = membership.get_node(&id).map(|node| node.addr.clone());
-    let asked = vec![(id, address.unwrap_or_default())];
+    let mut asked = addresses(&metrics.membership_config);
+    asked.retain(|member, _| *member == id);
     !writable_nodes(peers, asked, election / 2).await.is_empty()
 }
 
@@ -225,34 +233,28 @@ async fn accepts_writes(
 /// could lead.
 async fn writable_nodes(
     peers: &Peers,
-    nodes: Vec<(u64, String)>,
+    nodes: BTreeMap<u64, String>,
     time_limit: Duration,
 ) -> Vec<(u64, bool)> {
-    let asked = nodes.iter().map(|(id, address)| async move {
-        let link = peers.link(*id, address, time_limit).await?;
-        link.call(&Call::Disk, time_limit).await
+    let asked = nodes.into_iter().map(|(id, address)| async move {
+        match peers.call(id, &address, &Call::Disk, time_limit).await {
+            Ok(Answer::Disk { writes, leads }) if writes => Some((id, leads)),
+            _ => None,
+        }
     });
-    let answers = join_all(asked).await.into_iter();
-    let writable = nodes.iter().zip(answers);
-    let writable = writable.filter_map(|((id, _), answer)| match answer {
-        Ok(Answer::Disk { writes, leads }) if writes => Some((*id, leads)),
-        _ => None,
-    });
-    writable.collect()
+    join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Asks another voter to lead, if the other voters whose disks accept writes are a majority.
 /// Returns whether it asked one, without waiting: if the transfer fails, the others elect a leader.
 pub(super) async fn try_transfer(raft: &Raft, peers: &Peers, election: Duration) -> bool {
     let metrics = raft.metrics().borrow_watched().clone();
-    let membership = metrics.membership_config.membership();
-    let available = membership.nodes().filter(|(id, _)| {
-        let is_voter = membership.voter_ids().any(|voter| voter == **id);
-        **id != metrics.id && is_voter && why_unavailable(&metrics, **id, election).is_none()
+    let membership = &metrics.membership_config;
+    let mut available = addresses(membership);
+    available.retain(|id, _| {
+        let is_voter = membership.voter_ids().any(|voter| voter == *id);
+        *id != metrics.id && is_voter && why_unavailable(&metrics, *id, election).is_none()
     });
-    let available: Vec<_> = available
-        .map(|(id, node)| (*id, node.addr.clone()))
-        .collect();
     let writable = writable_nodes(peers, available, election / 2).await;
     let is_majority = |voters: &BTreeSet<u64>| {
         let writable = writable.iter().filter(|(id, _)| voters.contains(id));
@@ -261,12 +263,9 @@ pub(super) async fn try_transfer(raft: &Raft, peers: &Peers, election: Duration)
     if !membership.get_joint_config().iter().all(is_majority) {
         return false;
     }
-    let matched = |id: &u64| metrics.replication.as_ref().and_then(|all| *all.get(id)?);
-    let candidates = writable
-        .iter()
-        .filter(|(_, leads)| *leads)
-        .map(|(id, _)| *id);
-    let Some(successor) = candidates.max_by_key(matched) else {
+    let candidates = writable.iter().filter(|(_, leads)| *leads);
+    let candidates = candidates.map(|(id, _)| *id);
+    let Some(successor) = candidates.max_by_key(|id| matched(&metrics, *id)) else {
         return false;
     };
     tracing::info!("Handing leadership over to node {successor}, whose disk accepts writes");
@@ -291,24 +290,18 @@ pub(super) async fn transfer(
     let triggered = raft.trigger().transfer_leader(successor).await;
     triggered.map_err(|_| Refusal::NotLeader)?;
     let elected = timeout(transfer_time(election), next_leader(raft, term));
-    let Ok(Some(leadership)) = elected.await else {
+    let Ok(Some(Leadership { leader, term })) = elected.await else {
         return Err(Refusal::NotYet(format!(
             "node {successor} was asked to lead, but is not the leader yet; check again which \
              node leads"
         )));
     };
-    tracing::info!(
-        "Node {} leads now, in term {}",
-        leadership.leader,
-        leadership.term
-    );
-    if leadership.leader == me || to.is_some_and(|to| leadership.leader != to) {
-        return Err(Refusal::NotYet(format!(
-            "node {} was elected instead of node {successor}; ask again",
-            leadership.leader
-        )));
+    tracing::info!("Node {leader} leads now, in term {term}");
+    if leader == me || to.is_some_and(|to| leader != to) {
+        let why = format!("node {leader} was elected instead of node {successor}; ask again");
+        return Err(Refusal::NotYet(why));
     }
-    Ok(leadership)
+    Ok(Leadership { leader, term })
 }
 
 /// Waits for a leader in a later term than `term`; `None` when the node stops.

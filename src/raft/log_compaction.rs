@@ -9,12 +9,10 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, RaftMetrics};
 use tokio::task::AbortHandle;
 
-use super::Raft;
-use super::RequestError;
-use super::WriteGate;
 use super::snapshot_files::SnapshotFiles;
 use super::start::StartError;
 use super::types::Types;
+use super::{Raft, RequestError, WriteGate};
 use crate::storage::log::Log;
 
 /// How often the log's size is checked.
@@ -36,14 +34,12 @@ const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
 /// start, so its log is never purged.
 pub(super) fn start(
     raft: &Raft,
-    log: &Log,
     backend: &'static str,
     keep: u64,
     snapshots: &Arc<SnapshotFiles>,
     gate: &Arc<WriteGate>,
 ) -> AbortHandle {
-    let (raft, log) = (raft.clone(), log.clone());
-    let (snapshots, gate) = (Arc::clone(snapshots), Arc::clone(gate));
+    let (raft, snapshots, gate) = (raft.clone(), Arc::clone(snapshots), Arc::clone(gate));
     let task = tokio::spawn(async move {
         if backend == "memory" {
             return;
@@ -56,7 +52,7 @@ pub(super) fn start(
                 true => keep.saturating_mul(KEEP_FACTOR_WHILE_SENDING),
                 false => keep,
             };
-            purge_if_large(&raft, &log, keep).await;
+            purge_if_large(&raft, &gate.log, keep).await;
         }
     });
     task.abort_handle()
@@ -110,12 +106,11 @@ pub(super) async fn purge_old_cluster_entries(
     if applied < Some(founded) || purged >= Some(founded) {
         return Ok(());
     }
-    let raft_error = |error: &dyn std::fmt::Display| StartError::Raft(error.to_string());
     let covered = snapshot_up_to(raft, Some(founded)).await;
-    covered.map_err(|error| raft_error(&error))?;
+    covered.map_err(StartError::raft)?;
     let asked = raft.trigger().purge_log(founded).await;
-    asked.map_err(|error| raft_error(&error))?;
+    asked.map_err(StartError::raft)?;
     let is_purged = |metrics: &RaftMetrics<Types>| metrics.purged.index() >= Some(founded);
     let purged = raft.wait(None).metrics(is_purged, "a purge").await;
-    purged.map(drop).map_err(|error| raft_error(&error))
+    purged.map(drop).map_err(StartError::raft)
 }

@@ -16,7 +16,7 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Raft;
-use super::leadership_transfer::{self, why_unavailable};
+use super::leadership_transfer::{self, leader_metrics, matched, require_member, why_unavailable};
 use super::member_limits::{MAX_MEMBERS, MAX_VOTERS};
 use super::network::Peers;
 use super::types::Types;
@@ -36,29 +36,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Metrics = RaftMetrics<Types>;
 
-/// The current metrics, if this node is the leader.
-fn leader_metrics(raft: &Raft) -> Result<Metrics, Refusal> {
-    let metrics = raft.metrics().borrow_watched().clone();
-    match metrics.state {
-        ServerState::Leader => Ok(metrics),
-        _ => Err(Refusal::NotLeader),
-    }
-}
-
 fn voters(metrics: &Metrics) -> BTreeSet<u64> {
-    metrics.membership_config.membership().voter_ids().collect()
+    metrics.membership_config.voter_ids().collect()
 }
 
 pub(super) fn is_member(raft: &Raft, id: u64) -> bool {
     let metrics = raft.metrics().borrow_watched().clone();
-    let membership = metrics.membership_config.membership();
-    membership.get_node(&id).is_some()
+    metrics.membership_config.get_node(&id).is_some()
 }
 
 /// Whether `peer` would be a new address of this node, which is not the only voter.
 pub(super) fn changes_own_address(raft: &Raft, id: u64, peer: &str) -> bool {
     let metrics = raft.metrics().borrow_watched().clone();
-    let known = metrics.membership_config.membership().get_node(&id);
+    let known = metrics.membership_config.get_node(&id);
     id == metrics.id && voters(&metrics).len() > 1 && known.is_some_and(|node| node.addr != peer)
 }
 
@@ -74,12 +64,12 @@ pub(super) fn members(raft: &Raft, election: Duration) -> Result<(u64, Vec<Membe
 /// The members, as this node knows them: `lag` and `last_heard_ms` only on the leader.
 pub(super) fn known(metrics: &Metrics) -> Vec<MemberState> {
     let voters = voters(metrics);
-    let members = metrics.membership_config.membership().nodes();
+    let members = metrics.membership_config.nodes();
     let members = members.map(|(id, node)| {
         let zero_for_self =
             (*id == metrics.id && metrics.state == ServerState::Leader).then_some(0);
         let lag = || {
-            let matched = metrics.replication.as_ref()?.get(id)?.as_ref()?;
+            let matched = matched(metrics, *id)?;
             Some(metrics.last_log_index?.saturating_sub(matched.index()))
         };
         let silence = leadership_transfer::silence(metrics, *id);
@@ -94,7 +84,7 @@ pub(super) fn known(metrics: &Metrics) -> Vec<MemberState> {
     members.collect()
 }
 
-/// Adds whether each is reachable, which is known only if `members` come from the leader.
+/// Adds to each member whether it is reachable. Only the leader knows that.
 pub(super) fn with_reachable(
     members: Vec<MemberState>,
     from_leader: bool,
@@ -115,12 +105,16 @@ pub(super) fn with_reachable(
     members.collect()
 }
 
+/// Why each of these followers is unreachable or behind, for those that are.
+fn unavailable(metrics: &Metrics, nodes: &BTreeSet<u64>, election: Duration) -> Vec<String> {
+    let followers = nodes.iter().filter(|id| **id != metrics.id);
+    let reasons = followers.filter_map(|id| why_unavailable(metrics, *id, election));
+    reasons.collect()
+}
+
 /// Why these voters could not form a quorum now; `None` if they could.
 fn why_no_quorum(metrics: &Metrics, voters: &BTreeSet<u64>, election: Duration) -> Option<String> {
-    let others = voters.iter().filter(|id| **id != metrics.id);
-    let reasons: Vec<_> = others
-        .filter_map(|id| why_unavailable(metrics, *id, election))
-        .collect();
+    let reasons = unavailable(metrics, voters, election);
     let available = voters.len() - reasons.len();
     let majority = voters.len() / 2 + 1;
     (available < majority).then(|| {
@@ -157,11 +151,8 @@ pub(super) fn may_restart(
     election: Duration,
 ) -> Result<Option<String>, Refusal> {
     let metrics = leader_metrics(raft)?;
-    let membership = metrics.membership_config.membership();
-    if membership.get_node(&id).is_none() {
-        return Err(Refusal::NoMember(format!("there is no member {id}")));
-    }
-    if membership.get_joint_config().len() > 1 {
+    require_member(&metrics, id)?;
+    if metrics.membership_config.get_joint_config().len() > 1 {
         return Ok(Some("a change of members is under way".into()));
     }
     let mut others = voters(&metrics);
@@ -173,10 +164,7 @@ pub(super) fn may_restart(
             others.len()
         )));
     }
-    let followers = others.iter().filter(|other| **other != metrics.id);
-    let reasons: Vec<_> = followers
-        .filter_map(|id| why_unavailable(&metrics, *id, election))
-        .collect();
+    let reasons = unavailable(&metrics, &others, election);
     Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
 }
 
@@ -191,9 +179,8 @@ pub(super) async fn set_member(
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
     check_member(&metrics, id, peer, voter)?;
-    let membership = metrics.membership_config.membership();
     let node = BTreeMap::from([(id, BasicNode::new(peer))]);
-    match membership.get_node(&id) {
+    match metrics.membership_config.get_node(&id) {
         None => {
             tracing::info!("Adding node {id} at {peer} as a learner");
             change(raft, ChangeMembers::AddNodes(node)).await?;
@@ -220,10 +207,8 @@ fn check_member(metrics: &Metrics, id: u64, peer: &str, voter: bool) -> Result<(
     let refused = |why: String| Err(Refusal::Refused(why));
     let membership = metrics.membership_config.membership();
     let voters = voters(metrics);
-    if let Some((other, _)) = membership
-        .nodes()
-        .find(|(other, node)| **other != id && node.addr == peer)
-    {
+    let mut others = membership.nodes().filter(|(other, _)| **other != id);
+    if let Some((other, _)) = others.find(|(_, node)| node.addr == peer) {
         return refused(format!("{peer} is the address of node {other}"));
     }
     if voters.contains(&id) && !voter {
@@ -271,14 +256,7 @@ pub(super) async fn remove_member(
 ) -> Result<(), Refusal> {
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
-    if metrics
-        .membership_config
-        .membership()
-        .get_node(&id)
-        .is_none()
-    {
-        return Err(Refusal::NoMember(format!("there is no member {id}")));
-    }
+    require_member(&metrics, id)?;
     let mut new_voters = voters(&metrics);
     if !new_voters.remove(&id) {
         tracing::info!("Removing node {id}, a learner");
@@ -299,12 +277,7 @@ pub(super) async fn remove_member(
 /// Completes a change that a leader left halfway: until then every decision needs two majorities.
 pub(super) async fn complete_change(raft: &Raft) -> Result<(), Refusal> {
     let metrics = leader_metrics(raft)?;
-    match metrics
-        .membership_config
-        .membership()
-        .get_joint_config()
-        .len()
-    {
+    match metrics.membership_config.get_joint_config().len() {
         0 | 1 => Ok(()),
         _ => change(raft, ChangeMembers::AddVoterIds(BTreeSet::new())).await,
     }

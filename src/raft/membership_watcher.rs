@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use super::Raft;
 use super::client::LeaderClient;
 use super::network::Peers;
+use super::types::addresses;
 use super::{cluster_id, raise_feature_level};
 use crate::storage::StateMachine;
 use crate::telemetry::events;
@@ -24,42 +24,31 @@ const COMPLETE_RETRY: Duration = Duration::from_secs(1);
 
 /// Starts [`watch_membership`] in a task. The task also makes the cluster agree on its id and
 /// feature level.
-pub(super) fn start(
-    raft: &Raft,
-    peers: &Peers,
-    leader: &LeaderClient,
-    machine: &Arc<dyn StateMachine>,
-) -> AbortHandle {
-    let watching = watch_membership(raft.clone(), peers.clone(), leader.clone());
-    let agreeing = cluster_id::agree(
-        raft.clone(),
-        peers.clone(),
-        leader.clone(),
-        Arc::clone(machine),
-    );
-    let raising = raise_feature_level::raise(
-        raft.clone(),
-        peers.clone(),
-        leader.clone(),
-        Arc::clone(machine),
-    );
-    tokio::spawn(async { tokio::join!(watching, agreeing, raising) }).abort_handle()
+pub(super) fn start(leader: &LeaderClient, machine: &Arc<dyn StateMachine>) -> AbortHandle {
+    let (leader, machine) = (leader.clone(), Arc::clone(machine));
+    let task = tokio::spawn(async move {
+        tokio::join!(
+            watch_membership(&leader),
+            cluster_id::agree(&leader, machine.as_ref()),
+            raise_feature_level::raise(&leader, machine.as_ref()),
+        )
+    });
+    task.abort_handle()
 }
 
 /// Passes each new membership to the network layer, warns when this node is removed, and completes
 /// a change that a leader left halfway.
-async fn watch_membership(raft: Raft, peers: Peers, leader: LeaderClient) {
+async fn watch_membership(leader: &LeaderClient) {
+    let (raft, peers) = (&leader.raft, &leader.peers);
     let mut changes = raft.server_metrics();
     let mut was_member = false;
-    let mut handshakes = Handshakes::default();
+    let mut previous_members = BTreeMap::new();
+    // Dropping the set aborts its task.
+    let mut handshakes = JoinSet::new();
     loop {
         let metrics = changes.borrow_watched().clone();
         let stored = &metrics.membership_config;
-        let members: BTreeMap<_, _> = stored
-            .membership()
-            .nodes()
-            .map(|(id, node)| (*id, node.addr.clone()))
-            .collect();
+        let members = addresses(stored);
         let is_member = members.contains_key(&metrics.id);
         if was_member && !is_member {
             tracing::warn!(
@@ -70,7 +59,12 @@ async fn watch_membership(raft: Raft, peers: Peers, leader: LeaderClient) {
         }
         was_member = is_member;
         let at = stored.log_id().as_ref().map(|id| id.index());
-        handshakes.update(&peers, &members);
+        if members != previous_members {
+            previous_members.clone_from(&members);
+            handshakes.abort_all();
+            handshakes.detach_all();
+            handshakes.spawn(handshake_with_all(peers.clone(), members.clone()));
+        }
         // Before the first entry, this node keeps the members from its configuration.
         if at.is_some() {
             peers.local().set_members(at, members);
@@ -78,7 +72,7 @@ async fn watch_membership(raft: Raft, peers: Peers, leader: LeaderClient) {
         if metrics.state == ServerState::Leader {
             // This node is the leader: a majority has elected it.
             peers.local().record_leader_contact();
-            let is_joint = stored.membership().get_joint_config().len() > 1;
+            let is_joint = stored.get_joint_config().len() > 1;
             if is_joint && metrics.committed_membership_config == metrics.membership_config {
                 leader.complete_change().await;
                 // A new leader cannot complete the change before a majority has answered, and that
@@ -98,37 +92,6 @@ async fn watch_membership(raft: Raft, peers: Peers, leader: LeaderClient) {
 /// Does a handshake with every member, once in each process. Otherwise a member could lose its disk,
 /// come back as an older copy, or belong to another cluster with the same members, and a node without
 /// an earlier handshake would not notice. Followers have no other reason to connect to each other.
-#[derive(Default)]
-struct Handshakes {
-    members: BTreeMap<u64, String>,
-    task: Option<JoinHandle<()>>,
-}
-
-impl Handshakes {
-    fn update(&mut self, peers: &Peers, members: &BTreeMap<u64, String>) {
-        if self.members != *members {
-            self.members.clone_from(members);
-            self.end();
-            self.task = Some(tokio::spawn(handshake_with_all(
-                peers.clone(),
-                members.clone(),
-            )));
-        }
-    }
-
-    fn end(&mut self) {
-        if let Some(before) = self.task.take() {
-            before.abort();
-        }
-    }
-}
-
-impl Drop for Handshakes {
-    fn drop(&mut self) {
-        self.end();
-    }
-}
-
 async fn handshake_with_all(peers: Peers, mut members: BTreeMap<u64, String>) {
     let local = peers.local();
     loop {

@@ -73,7 +73,6 @@ mod votes;
 
 use std::fmt;
 use std::fs::File;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,19 +85,16 @@ use crate::resources::mapped_files;
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::{Free, Space};
 use crate::storage::log::Log;
-use crate::threads::NoThread;
 
 pub use self::error::{CommandError, RequestError};
 pub use self::full_disk_and_locks::LockReport;
 pub use self::member_limits::MAX_VOTERS;
 pub use self::network::tls::check_protection;
-pub use self::new_cluster::{
-    NewCluster, NewClusterError, Owner, Recovery, found_cluster, new_cluster_id, owner,
-};
+pub use self::new_cluster::{NewCluster, NewClusterError, Owner, Recovery, found_cluster, owner};
 pub use self::node::Node;
 pub use self::options::Options;
 pub use self::server::announce_migration;
-pub use self::start::StartError;
+pub use self::start::{StartError, new_cluster_id};
 pub use self::transport::{Connection, Listener, Tcp, Transport};
 pub use crate::format::peer::{MemberCondition, MigrationProgress};
 
@@ -177,15 +173,6 @@ struct WriteGate {
 }
 
 impl WriteGate {
-    fn new(options: Options, log: Log, dir: &Path) -> Result<Self, NoThread> {
-        Ok(Self {
-            id: options.id,
-            log,
-            condition: Arc::new(ApplyCondition::new(options.lock_report)),
-            space: Space::watch(dir)?,
-        })
-    }
-
     /// Adds this node's id to a message, because other nodes pass the message on to their clients.
     fn with_node_id(&self, what: impl fmt::Display) -> String {
         format!("on node {}, {what}", self.id)

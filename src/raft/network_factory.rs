@@ -1,27 +1,26 @@
 //! How consensus reaches the other nodes: openraft's view of [`network`](super::network).
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{self, BoxStream};
-use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use openraft::OptionalSend;
 use openraft::alias::VoteOf;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
 use openraft::impls::BasicNode;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{OptionalSend, Snapshot};
 use tokio::time::{Instant, sleep};
 
 use super::network::message_checks::adoptable_vote;
-use super::network::{self, Link, PeerError, Peers, rpc_error};
+use super::network::{Link, PeerError, Peers, append, rpc_error, snapshot};
 use super::snapshot_files::SnapshotFiles;
-use super::state_machine::SnapshotData;
-use super::types::{RaftLeaderId, Types, from_log_id, from_vote, to_log_id, to_vote};
+use super::state_machine::{RaftSnapshot, SnapshotData};
+use super::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::format::peer::{Answer, Call, Candidacy, Transferred};
 
 /// The minimum timeout for connecting to a peer: a heartbeat's own timeout may be shorter.
@@ -61,12 +60,6 @@ impl Peer {
         link.map_err(rpc_error)
     }
 
-    async fn call(&self, call: Call, option: &RPCOption) -> Result<Answer, RPCError<Types>> {
-        let link = self.link(option).await?;
-        let answer = link.call(&call, option.soft_ttl()).await;
-        answer.map_err(rpc_error)
-    }
-
     async fn request_vote(
         &self,
         request: VoteRequest<Types>,
@@ -78,7 +71,9 @@ impl Peer {
             last_log_id: request.last_log_id.as_ref().map(to_log_id),
             transfer: request.leadership_transfer,
         };
-        match self.call(kind(candidacy), option).await? {
+        let link = self.link(option).await?;
+        let answer = link.call(&kind(candidacy), option.soft_ttl()).await;
+        match answer.map_err(rpc_error)? {
             Answer::Voted {
                 vote,
                 granted,
@@ -125,31 +120,22 @@ impl RaftNetworkV2<Types> for Peer {
 
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
+        mut input: S,
         option: RPCOption,
-    ) -> futures_util::future::BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
-    >
+    ) -> BoxFuture<'s, Result<append::Results<'s>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         async move {
             // Read the input before connecting, because openraft's backoff after a failure happens in
             // this call. Otherwise a peer that refuses connections would be retried without a pause.
-            let mut input = input;
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
             let link = self.link(&option).await?;
             let input = stream::iter([first]).chain(input);
             let time_limit = option.soft_ttl().max(MIN_CONNECT_TIME);
-            Ok(network::stream_append(
-                self.peers.clone(),
-                link,
-                input,
-                time_limit,
-            ))
+            Ok(append::stream(self.peers.clone(), link, input, time_limit))
         }
         .boxed()
     }
@@ -174,7 +160,7 @@ impl RaftNetworkV2<Types> for Peer {
     async fn full_snapshot(
         &mut self,
         vote: VoteOf<Types>,
-        _snapshot: Snapshot<RaftLeaderId, u64, BasicNode, SnapshotData>,
+        _snapshot: RaftSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
@@ -187,18 +173,16 @@ impl RaftNetworkV2<Types> for Peer {
                 let error = super::reads::failed(error);
                 StreamingError::Unreachable(openraft::errors::Unreachable::new(&error))
             })?;
-            let to = (self.id, self.address.as_str());
             let vote = to_vote(&vote);
-            let sent = network::send_snapshot(&self.peers, to, vote, copy).await;
+            let sent = snapshot::send(&self.peers, self.id, &self.address, vote, copy).await;
             let answered = sent.map_err(|error| StreamingError::from(rpc_error(error)))?;
             // The member now catches up with the entries that were written meanwhile.
             tokio::spawn(async move {
                 sleep(began.elapsed()).await;
                 drop(sending);
             });
-            Ok(SnapshotResponse::new(from_vote(adoptable_vote(
-                answered, vote,
-            ))))
+            let vote = from_vote(adoptable_vote(answered, vote));
+            Ok(SnapshotResponse::new(vote))
         };
         tokio::select! {
             sent = sending => sent,

@@ -4,19 +4,20 @@
 //! directory gets another identity, so that nodes of the old cluster are refused from then on.
 //! Members are added as to any cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc;
 
 use serde::{Deserialize, Serialize};
 
+use super::cluster_formation::initial_membership;
+use super::start::StartError;
 use super::start::identity_records::{self, Identity};
-use super::start::{self, StartError};
 use crate::exit::Exit;
 use crate::format::entry::{Entry, Payload, Request, Vote};
-use crate::format::record::{LogId, Membership, NodeAddress};
+use crate::format::record::LogId;
 use crate::fs::durable;
-use crate::storage::log::{Log, LogError};
+use crate::storage::log::{Done, Log, LogError};
 
 /// The number of entries that found a cluster.
 const FOUNDING_ENTRIES: u64 = 2;
@@ -46,12 +47,6 @@ pub struct Recovery {
     pub cluster_id: String,
     /// Which data may be missing, as text for people.
     pub missing: String,
-}
-
-/// A random id for a new cluster.
-#[must_use]
-pub fn new_cluster_id() -> String {
-    start::random_id()
 }
 
 /// How the cluster of this log began, if it has the data of another one. A record that does not
@@ -172,13 +167,7 @@ pub fn found_cluster(
     identity_records::record(&opened, &identity, log)?;
     identity_records::forget_others(&opened, log)?;
     opened.set_meta(RECOVERY, &serde_json::to_vec(recovery)?)?;
-    let member = NodeAddress {
-        addr: address.to_owned(),
-    };
-    let membership = Membership {
-        configs: vec![BTreeSet::from([node_id])],
-        nodes: BTreeMap::from([(node_id, member)]),
-    };
+    let membership = initial_membership(&BTreeMap::from([(node_id, address.to_owned())]));
     let vote = Vote {
         term,
         node_id,
@@ -204,9 +193,7 @@ pub fn found_cluster(
 }
 
 /// Waits until an operation of the log is durable.
-fn wait_until_durable(
-    operation: impl FnOnce(crate::storage::log::Done),
-) -> Result<(), NewClusterError> {
+fn wait_until_durable(operation: impl FnOnce(Done)) -> Result<(), NewClusterError> {
     let (sender, receiver) = mpsc::channel();
     operation(Box::new(move |done| {
         // The receiver lives until it has the result.

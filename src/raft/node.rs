@@ -17,6 +17,7 @@ use super::begin_consensus::{self, OpenedLog, Startup, open_log};
 use super::client::{Confirmation, LeaderClient};
 use super::comparison_state::ComparisonState;
 use super::disk_usage::DiskUsageReader;
+use super::full_disk_and_locks::ApplyCondition;
 use super::log_storage::LogStore;
 use super::network::{self, Peers, Receiver};
 use super::network_factory::Network;
@@ -40,6 +41,8 @@ use crate::config::settings::Protection;
 use crate::format::entry::Request;
 use crate::format::record::LogId;
 use crate::fs::names::DataDir;
+use crate::storage::disk_reserve::Space;
+use crate::storage::log::Log;
 use crate::storage::{Checkpoint, Page, Range, StateDigests, StateMachine, StorageError};
 use crate::telemetry::{counters, milliseconds};
 
@@ -59,16 +62,13 @@ struct Inner {
     peers: Peers,
     reads: Reads,
     snapshot_files: Arc<SnapshotFiles>,
-    comparison: ComparisonState,
     recovery: Option<Recovery>,
-    comparison_task: AbortHandle,
-    compaction_task: AbortHandle,
-    membership_watcher: AbortHandle,
+    /// The tasks that a stop ends first, while peers are still served.
+    maintenance_tasks: [AbortHandle; 3],
     service: Arc<Service>,
     peer_server: AbortHandle,
     change_reporter: AbortHandle,
     stall_monitor: StallMonitor,
-    disk_usage: Arc<DiskUsageReader>,
 }
 
 impl Node {
@@ -89,11 +89,10 @@ impl Node {
     ) -> Result<Self, StartError> {
         let mut opened = open(dir, &state_machine, &options).await?;
         let recovery = opened.recovery.take();
-        let log = opened.log.clone();
-        let election = options.election_timeout;
+        let (log, election) = (opened.log.clone(), options.election_timeout);
         let vote_lease = VoteLease::of(&log, opened.alone, election);
-        let gate = write_gate(dir, &opened, options.clone()).await?;
-        let store = LogStore::new(log.clone(), options.id);
+        let gate = write_gate(dir, &log, &options).await?;
+        let store = LogStore::new(log, options.id);
         let votes = store.votes();
         let comparison = ComparisonState::new(&state_machine);
         let machine = machine(dir, &state_machine, &store, &gate, &comparison)?;
@@ -119,7 +118,7 @@ impl Node {
         let leader = LeaderClient::new(raft.clone(), peers.clone(), Arc::clone(&gate), election);
         let receiver = Receiver::new(raft.clone(), Arc::clone(peers.local()), dir.received());
         let service = Arc::new(Service {
-            disk_usage: Arc::new(DiskUsageReader::of(&state_machine, &gate)),
+            disk_usage: DiskUsageReader::of(&state_machine, &gate),
             comparison: comparison.clone(),
             raft: raft.clone(),
             peers: peers.clone(),
@@ -127,20 +126,17 @@ impl Node {
             receiver: Arc::new(receiver),
             vote_lease,
             votes: votes.clone(),
-            leaving: watch::channel(false).0,
+            leaving: watch::Sender::new(false),
         });
         let stall_monitor = stall::watch(&raft, &peers, &gate, vote_lease, votes, election);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
-        let membership_watcher = membership_watcher::start(&raft, &peers, &leader, &state_machine);
+        let membership_watcher = membership_watcher::start(&leader, &state_machine);
         let (backend, keep) = (state_machine.backend(), options.log_keep);
-        let compaction_task =
-            log_compaction::start(&raft, &log, backend, keep, &snapshot_files, &gate);
+        let compaction = log_compaction::start(&raft, backend, keep, &snapshot_files, &gate);
         let change_reporter = report_cluster_changes::start(&raft, peers.local(), election);
-        let comparison_task =
-            periodic_comparison::start(&raft, &peers, &comparison, options.compare);
+        let comparing = periodic_comparison::start(&raft, &peers, &comparison, options.compare);
         let reads = Reads::start(&leader, &state_machine, &gate.condition, options.readers);
         Ok(Self(Arc::new(Inner {
-            disk_usage: Arc::clone(&service.disk_usage),
             options,
             raft,
             state_machine,
@@ -149,11 +145,8 @@ impl Node {
             peers,
             reads,
             snapshot_files,
-            comparison,
             recovery,
-            comparison_task,
-            compaction_task,
-            membership_watcher,
+            maintenance_tasks: [compaction, comparing, membership_watcher],
             service,
             peer_server: tokio::spawn(serving).abort_handle(),
             change_reporter,
@@ -233,12 +226,8 @@ impl Node {
         if let Some(why) = self.0.leader.why_not_member() {
             return Err(RequestError::NoMember(why));
         }
-        let copy = self
-            .0
-            .snapshot_files
-            .make_backup()
-            .await
-            .map_err(request_error)?;
+        let copy = self.0.snapshot_files.make_backup().await;
+        let copy = copy.map_err(request_error)?;
         Ok(BackupFile {
             file: copy.file,
             length: copy.length,
@@ -251,10 +240,8 @@ impl Node {
     /// # Errors
     /// When the state machine fails.
     pub async fn digest(&self) -> Result<StateDigests, RequestError> {
-        let computed = self.0.comparison.digests().now().await;
-        computed
-            .map_err(|_| RequestError::Stopping)?
-            .map_err(request_error)
+        let computed = self.0.service.comparison.digests().now().await;
+        computed.map_err(request_error)
     }
 
     /// Computes the digests at the entry `index`, so that nodes can be compared under write load;
@@ -263,10 +250,8 @@ impl Node {
     /// # Errors
     /// When the state machine fails.
     pub async fn digest_at(&self, index: u64) -> Result<Option<StateDigests>, RequestError> {
-        let computed = self.0.comparison.digests().at(index).await;
-        let computed = computed.map_err(|_| RequestError::Stopping)?;
-        let held = computed.map_err(request_error)?;
-        Ok(held.map(|(contents, _)| contents))
+        let computed = self.0.service.comparison.digests().at(index).await;
+        Ok(computed.map_err(request_error)?.map(|(digests, _)| digests))
     }
 
     /// Whether linearizable requests are served now.
@@ -284,15 +269,14 @@ impl Node {
     /// The last applied entry.
     #[must_use]
     pub fn last_applied(&self) -> Option<LogId> {
-        let applied = self.0.state_machine.applied();
-        applied.ok().and_then(|applied| applied.last_applied)
+        self.0.state_machine.applied().last_applied
     }
 
     /// The state of this node. The disk figures come from the last [`Self::refresh_disk_usage`].
     #[must_use]
     pub fn status(&self) -> Status {
         let node = &self.0;
-        let disk_usage = node.disk_usage.last();
+        let disk_usage = node.service.disk_usage.last();
         let metrics = node.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
@@ -301,11 +285,11 @@ impl Node {
         let lost_majority =
             leadership_transfer::time_without_majority(&metrics, election).is_some();
         let local = node.peers.local();
-        let is_member = membership.get_node(&node.options.id).is_some();
-        let standing = match metrics.membership_config.log_id() {
+        let is_member = |id: u64| membership.get_node(&id).is_some();
+        let own_membership = match metrics.membership_config.log_id() {
             _ if local.barred().is_some() => "barred",
             None => "joining",
-            Some(_) if !is_member || local.is_removed() => "removed",
+            Some(_) if !is_member(node.options.id) || local.is_removed() => "removed",
             Some(_) if voters.contains(&node.options.id) => "voter",
             Some(_) => "learner",
         };
@@ -314,7 +298,7 @@ impl Node {
             cluster_id: local.agreed_cluster().unwrap_or_default(),
             feature_level: local.feature_level(),
             feature_level_waits_for: raise_feature_level::waits_for(local, membership),
-            membership: standing,
+            membership: own_membership,
             barred: local.barred(),
             role: match lost_majority {
                 true => role(ServerState::Candidate),
@@ -354,9 +338,7 @@ impl Node {
             locked: node.gate.locked(),
             stalled: node.gate.stalled(),
             peer_errors: node.peers.failures(),
-            difference: node
-                .comparison
-                .difference(|id| membership.get_node(&id).is_some()),
+            difference: node.service.comparison.difference(is_member),
             recovery: node.recovery.clone(),
             failed: metrics.running_state.err().map(|fatal| fatal.to_string()),
         }
@@ -404,10 +386,8 @@ impl Node {
     /// # Errors
     /// When a file cannot be used; the current secret or certificates stay in use.
     pub fn renew(&self, protection: &Protection) -> Result<(), TlsError> {
-        network::log_certificate_warnings(
-            protection,
-            &self.0.peers.local().reload_tls(protection)?,
-        );
+        let warnings = self.0.peers.local().reload_tls(protection)?;
+        network::log_certificate_warnings(protection, &warnings);
         Ok(())
     }
 
@@ -424,16 +404,28 @@ impl Node {
     }
 }
 
+/// Runs a step of a start or a stop on a thread that may block.
+async fn blocking_step<T: Send + 'static>(
+    step: impl FnOnce() -> Result<T, StartError> + Send + 'static,
+) -> Result<T, StartError> {
+    let done = blocking(step).await;
+    done.map_err(|_| StartError::raft("a thread ended unexpectedly"))?
+}
+
 /// Creates the write gate, which queries the free disk space.
 async fn write_gate(
     dir: &DataDir,
-    opened: &OpenedLog,
-    options: Options,
+    log: &Log,
+    options: &Options,
 ) -> Result<Arc<WriteGate>, StartError> {
-    let (log, dir) = (opened.log.clone(), dir.path().to_owned());
-    let gate = blocking(move || WriteGate::new(options, log, &dir)).await;
-    let gate = gate.map_err(|_| StartError::Raft("a thread ended unexpectedly".into()))?;
-    Ok(Arc::new(gate?))
+    let dir = dir.path().to_owned();
+    let space = blocking_step(move || Ok(Space::watch(&dir)?)).await?;
+    Ok(Arc::new(WriteGate {
+        id: options.id,
+        log: log.clone(),
+        condition: Arc::new(ApplyCondition::new(options.lock_report.clone())),
+        space,
+    }))
 }
 
 /// The state machine as consensus sees it, with the thread that applies entries.
@@ -463,16 +455,14 @@ async fn open(
 ) -> Result<OpenedLog, StartError> {
     let options = options.clone();
     let (path, machine) = (dir.raft_log(), Arc::clone(state_machine));
-    let opened = blocking(move || {
+    blocking_step(move || {
         let opened = open_log(&path, machine.as_ref(), &options)?;
         if let Some(at) = identity_records::last_backup(&opened.log)? {
             counters::LAST_BACKUP.set(at);
         }
-        Ok::<_, StartError>(opened)
-    });
-    opened
-        .await
-        .map_err(|_| StartError::Raft("a thread ended unexpectedly".into()))?
+        Ok(opened)
+    })
+    .await
 }
 
 fn request_error(error: StorageError) -> RequestError {

@@ -19,6 +19,7 @@ use super::Raft;
 use super::comparison_state::ComparisonState;
 use super::leadership_transfer::is_leader;
 use super::network::Peers;
+use super::types::addresses;
 use crate::format::peer::{Answer, Call, Comparison, HeldData};
 
 /// The pause until the next comparison is at least this many times the time spent reading the data.
@@ -83,19 +84,17 @@ impl ComparisonTask {
                 self.broadcast(found).await;
             }
             self.comparison.restart_interval();
-            pause = self
-                .interval
-                .max(PAUSE_FACTOR * self.comparison.digest_duration());
+            let shortest_pause = PAUSE_FACTOR * self.comparison.digest_duration();
+            pause = self.interval.max(shortest_pause);
         }
     }
 
     /// The other members and their addresses.
     fn others(&self) -> Vec<(u64, String)> {
         let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        let members = metrics.membership_config.membership();
-        let others = members.nodes().filter(|(id, _)| **id != metrics.id);
-        others.map(|(id, node)| (*id, node.addr.clone())).collect()
+        let mut members = addresses(&metrics.borrow_watched().membership_config);
+        members.remove(&self.peers.local().id());
+        members.into_iter().collect()
     }
 
     /// Which members hold the same data; `None` if that is not known. They all agree only if all
@@ -130,7 +129,7 @@ impl ComparisonTask {
     /// The digests of each member at entry `at`, this node included. With `require_all`, returns
     /// `None` if a member is not at that entry.
     async fn collect_digests(&self, at: u64, require_all: bool) -> Option<Vec<(u64, HeldData)>> {
-        let own = self.raft.server_metrics().borrow_watched().id;
+        let own = self.peers.local().id();
         let mut pending = self.others();
         pending.push((own, String::new()));
         let mut held = Vec::new();
@@ -168,8 +167,7 @@ impl ComparisonTask {
     }
 
     async fn ask(&self, id: u64, address: &str, call: &Call) -> Option<Answer> {
-        let link = self.peers.link(id, address, CALL_TIME).await.ok()?;
-        link.call(call, CALL_TIME).await.ok()
+        self.peers.call(id, address, call, CALL_TIME).await.ok()
     }
 
     /// Sends the result to all members, this node included.
@@ -181,7 +179,7 @@ impl ComparisonTask {
             .map(|(id, address)| self.ask(*id, address, call));
         // A member that misses this hears of the next comparison.
         drop(join_all(reply).await);
-        self.comparison.note(found);
+        self.comparison.record_result(found);
     }
 }
 

@@ -7,16 +7,14 @@
 //! A member that is permanently gone blocks the raise until an operator removes it. So the leader
 //! logs the members that the cluster waits for.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{Instant, sleep};
 
-use super::Raft;
 use super::client::LeaderClient;
 use super::leadership_transfer::is_established_leader;
-use super::network::{Local, Peers};
+use super::network::Local;
 use super::types::RaftMembers;
 use crate::format::entry::Request;
 use crate::format::versions;
@@ -42,17 +40,12 @@ pub(super) fn waits_for(local: &Local, members: &RaftMembers) -> Vec<u64> {
 }
 
 /// Returns once the cluster is at the level of this release, the highest that this node allows.
-pub(super) async fn raise(
-    raft: Raft,
-    peers: Peers,
-    leader: LeaderClient,
-    machine: Arc<dyn StateMachine>,
-) {
-    let local = peers.local();
+pub(super) async fn raise(leader: &LeaderClient, machine: &dyn StateMachine) {
+    let (raft, local) = (&leader.raft, leader.peers.local());
     let mut before = None;
     let mut waiting = LaggingMembers::default();
     loop {
-        let level = machine.applied().map_or(0, |applied| applied.feature_level);
+        let level = machine.applied().feature_level;
         if before.is_some_and(|before| level > before) {
             tracing::info!(
                 MESSAGE_ID = events::FEATURE_LEVEL_RAISED,

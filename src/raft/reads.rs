@@ -91,12 +91,8 @@ async fn serve(
     store: Store,
     confirmation: Option<Confirmation>,
 ) {
-    let mut round = Vec::new();
-    loop {
-        let Some(first) = queue.recv().await else {
-            return;
-        };
-        round.push(first);
+    while let Some(first) = queue.recv().await {
+        let mut round = vec![first];
         let Ok(permit) = Arc::clone(&rounds).acquire_owned().await else {
             return;
         };
@@ -107,18 +103,17 @@ async fn serve(
         {
             round.push(next);
         }
-        let waiting = std::mem::take(&mut round);
         let (leader, store) = (leader.clone(), store.clone());
         tokio::spawn(async move {
             if let Some(confirmation) = confirmation
                 && let Err(error) = leader.confirm(confirmation, LEADER_TIME).await
             {
-                for read in waiting {
+                for read in round {
                     let _ = read.answer.send(Err(error.clone()));
                 }
                 return;
             }
-            answer(&store, waiting).await;
+            answer(&store, round).await;
             drop(permit);
         });
     }

@@ -35,12 +35,8 @@ async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
         sleep(election).await;
         let (without_majority, leads, term) = {
             let now = metrics.borrow_watched();
-            let leads = now.state == ServerState::Leader;
-            (
-                leadership_transfer::time_without_majority(&now, election),
-                leads,
-                now.current_term,
-            )
+            let silence = leadership_transfer::time_without_majority(&now, election);
+            (silence, now.state == ServerState::Leader, now.current_term)
         };
         match without_majority {
             Some(silence) if !had_no_majority => tracing::warn!(
@@ -132,8 +128,7 @@ pub(super) fn start(raft: &Raft, local: &Arc<Local>, election: Duration) -> Abor
 }
 
 /// The members; `None` during a membership change (joint consensus).
-fn members(stored: &RaftStoredMembers) -> Option<BTreeMap<u64, Role>> {
-    let membership = stored.membership();
+fn members(membership: &RaftStoredMembers) -> Option<BTreeMap<u64, Role>> {
     if membership.get_joint_config().len() > 1 {
         return None;
     }

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 use super::Raft;
 use super::WriteGate;
 use super::full_disk_and_locks::{SlowDisk, Stall};
-use super::leadership_transfer::{self, is_leader};
+use super::leadership_transfer::{is_leader, transfer_time, try_transfer};
 use super::network::Peers;
 use super::vote_lease::VoteLease;
 use super::votes::Votes;
@@ -161,13 +161,11 @@ impl Monitor {
                 && is_leader(&self.raft)
                 && (!is_over || self.gate.full().is_some())
             {
-                let pause =
-                    match leadership_transfer::try_transfer(&self.raft, &self.peers, self.election)
-                        .await
-                    {
-                        true => leadership_transfer::transfer_time(self.election),
-                        false => self.election,
-                    };
+                let (raft, peers) = (&self.raft, &self.peers);
+                let pause = match try_transfer(raft, peers, self.election).await {
+                    true => transfer_time(self.election),
+                    false => self.election,
+                };
                 next_transfer = now + pause;
             }
         }

@@ -178,6 +178,10 @@ pub enum StartError {
 }
 
 impl StartError {
+    pub(super) fn raft(error: impl std::fmt::Display) -> Self {
+        Self::Raft(error.to_string())
+    }
+
     /// The exit code that fits.
     #[must_use]
     pub fn exit(&self) -> Exit {
@@ -299,11 +303,8 @@ pub(super) fn restore_command(log: &Path, backend: &str, options: &Options) -> S
     };
     // The address at which peers reach this node, if known. The listen address may be a wildcard.
     let listen = options.peer_listen.to_string();
-    let mut known = options
-        .members
-        .get(&options.id)
-        .into_iter()
-        .chain([&listen]);
+    let configured = options.members.get(&options.id);
+    let mut known = configured.into_iter().chain([&listen]);
     let peer = known.find(|address| config::is_address(address));
     let peer = peer.map_or_else(String::new, |peer| format!(" --peer {}", shell::word(peer)));
     let from = shell::path(&dir.join(file));
@@ -315,8 +316,9 @@ pub(super) fn restore_command(log: &Path, backend: &str, options: &Options) -> S
     )
 }
 
-/// An id that no other cluster has.
-pub(super) fn random_id() -> String {
+/// A random id for a new cluster.
+#[must_use]
+pub fn new_cluster_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
@@ -324,7 +326,7 @@ pub(super) fn random_id() -> String {
 /// they have agreed on an id. A single node gets a random id.
 pub(super) fn cluster_id(members: &BTreeMap<u64, String>) -> String {
     if members.len() == 1 {
-        return random_id();
+        return new_cluster_id();
     }
     let mut hash = xxhash_rust::xxh3::Xxh3::new();
     for (id, address) in members {

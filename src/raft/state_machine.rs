@@ -30,9 +30,7 @@ use super::digests::Barrier;
 use super::full_disk_and_locks::ApplyCondition;
 use super::log_storage::Durable;
 use super::start::identity_records;
-use super::types::{
-    Id, Meta, RaftLeaderId, RaftStoredMembers, Types, from_log_id, from_stored, to_entry, to_log_id,
-};
+use super::types::{Meta, RaftLeaderId, Types, from_log_id, from_stored, to_entry, to_log_id};
 use crate::blocking::{Worker, blocking};
 use crate::format::entry::{Entry, Outcome};
 use crate::storage::log::Log;
@@ -56,6 +54,8 @@ pub(crate) enum SnapshotData {
     /// A complete copy, received from a peer.
     Received(PathBuf),
 }
+
+pub(super) type RaftSnapshot = Snapshot<RaftLeaderId, u64, openraft::BasicNode, SnapshotData>;
 
 /// The state machine as openraft sees it.
 pub(super) struct Machine {
@@ -105,12 +105,9 @@ impl Machine {
     /// Applies the committed entries that the state machine lost in a crash. openraft would do it,
     /// too, but it reads 64 entries at once, and each may have 8 MiB.
     pub(super) async fn replay(&mut self) -> io::Result<()> {
-        let end = self
-            .log
-            .committed()
-            .map_or(0, |committed| committed.index + 1);
+        let end = self.log.committed().map_or(0, |last| last.index + 1);
         loop {
-            let applied = self.state_machine.applied().map_err(io::Error::other)?;
+            let applied = self.state_machine.applied();
             let next = applied.last_applied.map_or(0, |last| last.index + 1);
             if next >= end {
                 return Ok(());
@@ -121,10 +118,7 @@ impl Machine {
             let entries = entries
                 .map_err(io::Error::other)?
                 .map_err(io::Error::other)?;
-            if entries
-                .first()
-                .is_none_or(|first| first.log_id.index != next)
-            {
+            if entries.first().map(|first| first.log_id.index) != Some(next) {
                 // openraft will report the missing entries.
                 return Ok(());
             }
@@ -161,21 +155,18 @@ impl Machine {
         let applied_to = Arc::clone(&machine);
         // From here on, only the disk, a lock or the worker thread can delay the entries.
         let _under_way = condition.applying.begin();
-        let applied = self
-            .worker
-            .run(
-                move || condition.retry_while_blocked(|| machine.apply(&entries)),
-                move || applied_to.finish_apply(),
-            )
-            .await;
-        applied.map_err(io::Error::other)?
+        let applying = self.worker.run(
+            move || condition.retry_while_blocked(|| machine.apply(&entries)),
+            move || applied_to.finish_apply(),
+        );
+        applying.await.map_err(io::Error::other)?
     }
 }
 
 /// Persists `machine`, and returns its snapshot metadata for openraft; `None` while it is empty.
 fn persist(machine: &dyn StateMachine, condition: &ApplyCondition) -> io::Result<Option<Meta>> {
     // Read this first: everything that is applied now is durable after `persist`.
-    let applied = machine.applied().map_err(io::Error::other)?;
+    let applied = machine.applied();
     condition.retry_while_blocked(|| machine.persist())?;
     meta_if_applied(&applied)
 }
@@ -188,21 +179,17 @@ fn meta_if_applied(applied: &Applied) -> io::Result<Option<Meta>> {
     }
 }
 
-fn meta(applied: &Applied) -> io::Result<Meta> {
+pub(super) fn meta(applied: &Applied) -> io::Result<Meta> {
     Ok(Meta {
         last_log_id: applied.last_applied.map(from_log_id),
         last_membership: from_stored(&applied.membership)?,
     })
 }
 
-fn snapshot(
-    meta: Meta,
-    data: SnapshotData,
-) -> Snapshot<RaftLeaderId, u64, openraft::BasicNode, SnapshotData> {
-    Snapshot {
-        meta,
-        snapshot: data,
-    }
+/// A snapshot whose data is copied from `machine` only when it is needed.
+fn live_snapshot(meta: Meta, machine: &Arc<dyn StateMachine>) -> RaftSnapshot {
+    let snapshot = SnapshotData::Live(Arc::clone(machine));
+    Snapshot { meta, snapshot }
 }
 
 impl RaftStateMachine<Types> for Machine {
@@ -212,10 +199,9 @@ impl RaftStateMachine<Types> for Machine {
     async fn applied_state(
         &mut self,
     ) -> io::Result<(Option<LogIdOf<Types>>, StoredMembershipOf<Types>)> {
-        let applied = self.state_machine.applied().map_err(io::Error::other)?;
-        let last: Option<Id> = applied.last_applied.map(from_log_id);
-        let membership: RaftStoredMembers = from_stored(&applied.membership)?;
-        Ok((last, membership))
+        let applied = self.state_machine.applied();
+        let meta = meta(&applied)?;
+        Ok((meta.last_log_id, meta.last_membership))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
@@ -274,18 +260,15 @@ impl RaftStateMachine<Types> for Machine {
         .await
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> io::Result<Option<Snapshot<RaftLeaderId, u64, openraft::BasicNode, SnapshotData>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
         // openraft calls this at startup, before and after the replay, and may purge the log up to the
         // result. So the applied entries are made durable first. Later calls come between two batches
         // of entries, for a member that lacks entries. Then a slow disk must not delay writes.
         let meta = match self.condition.started.load(Ordering::Relaxed) {
             false => self.blocking(persist).await?,
-            true => meta_if_applied(&self.state_machine.applied().map_err(io::Error::other)?)?,
+            true => meta_if_applied(&self.state_machine.applied())?,
         };
-        let live = SnapshotData::Live(Arc::clone(&self.state_machine));
-        Ok(meta.map(|meta| snapshot(meta, live)))
+        Ok(meta.map(|meta| live_snapshot(meta, &self.state_machine)))
     }
 }
 
@@ -298,16 +281,13 @@ pub(super) struct Builder {
 impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = SnapshotData;
 
-    async fn build_snapshot(
-        &mut self,
-    ) -> io::Result<Snapshot<RaftLeaderId, u64, openraft::BasicNode, SnapshotData>> {
+    async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
         let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
         let began = Instant::now();
         let meta = blocking(move || persist(machine.as_ref(), &condition))
             .await
             .map_err(io::Error::other)??;
         counters::SNAPSHOTS_MADE.observe(began.elapsed());
-        let live = SnapshotData::Live(Arc::clone(&self.state_machine));
-        Ok(snapshot(meta.unwrap_or_default(), live))
+        Ok(live_snapshot(meta.unwrap_or_default(), &self.state_machine))
     }
 }

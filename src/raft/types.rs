@@ -94,7 +94,13 @@ pub(super) fn to_membership(members: &RaftMembers) -> Membership {
     }
 }
 
-pub(super) fn from_membership(members: &Membership) -> io::Result<RaftMembers> {
+/// The address of each member.
+pub(super) fn addresses(members: &RaftStoredMembers) -> BTreeMap<u64, String> {
+    let nodes = members.nodes();
+    nodes.map(|(id, node)| (*id, node.addr.clone())).collect()
+}
+
+fn from_membership(members: &Membership) -> io::Result<RaftMembers> {
     let nodes: BTreeMap<u64, BasicNode> = members
         .nodes
         .iter()
@@ -108,11 +114,9 @@ pub(super) fn from_membership(members: &Membership) -> io::Result<RaftMembers> {
 }
 
 pub(super) fn from_stored(stored: &StoredMembership) -> io::Result<RaftStoredMembers> {
+    let log_id = stored.log_id.map(from_log_id);
     let members = from_membership(&stored.membership)?;
-    Ok(RaftStoredMembers::new(
-        stored.log_id.map(from_log_id),
-        members,
-    ))
+    Ok(RaftStoredMembers::new(log_id, members))
 }
 
 #[cfg(test)]

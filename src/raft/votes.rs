@@ -53,7 +53,7 @@ impl Votes {
     /// to other nodes wait for this.
     pub(super) async fn durable(&self) {
         if self.0.borrow().pending > 0 {
-            // `self` has the sender, so that this does not fail.
+            // This cannot fail, because `self` holds the sender.
             let _ = self.0.subscribe().wait_for(|it| it.pending == 0).await;
         }
     }

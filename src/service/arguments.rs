@@ -1,7 +1,6 @@
 //! The command line of `aspen-node`.
 
-use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::Parser;
 
@@ -18,21 +17,8 @@ use crate::config::{self, ConfigError, Loaded, Overrides};
 #[derive(Clone, Debug, Parser)]
 #[command(name = "aspen-node", version, after_help = EXAMPLES)]
 pub struct Arguments {
-    /// Configuration file [default: $ASPEN_CONFIG, else /etc/aspen/config.toml where it exists]
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// This node's Raft id
-    #[arg(long, value_name = "ID")]
-    pub node_id: Option<OsString>,
-    /// Data directory
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<OsString>,
-    /// Address of the HTTP API
-    #[arg(long, value_name = "IP:PORT")]
-    pub http_addr: Option<OsString>,
-    /// State machine: sqlite, redb (deprecated) or memory
-    #[arg(long, value_name = "BACKEND")]
-    pub storage_backend: Option<OsString>,
+    #[command(flatten)]
+    overrides: Overrides,
     /// Print the effective configuration and where each value comes from, and exit
     #[arg(long)]
     pub check_config: bool,
@@ -57,21 +43,11 @@ Exit status:
   configuration";
 
 impl Arguments {
-    fn overrides(&self) -> Overrides {
-        Overrides {
-            config: self.config.clone(),
-            node_id: self.node_id.clone(),
-            data_dir: self.data_dir.clone(),
-            http_addr: self.http_addr.clone(),
-            storage_backend: self.storage_backend.clone(),
-        }
-    }
-
     pub(super) fn load(&self) -> Result<Loaded, ConfigError> {
-        let (overrides, file) = (self.overrides(), Path::new(config::DEFAULT_FILE));
+        let file = Path::new(config::DEFAULT_FILE);
         match self.check_config {
-            true => config::load_as_service(&overrides, std::env::vars_os(), file),
-            false => config::load(&overrides, std::env::vars_os(), file),
+            true => config::load_as_service(&self.overrides, std::env::vars_os(), file),
+            false => config::load(&self.overrides, std::env::vars_os(), file),
         }
     }
 }

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Lifecycle;
-use super::start_watchdog::StartWatchdog;
-use crate::http::{AppState, Phase};
-use crate::notify::Notify;
+use crate::http::Phase;
 use crate::raft::{LockReport, Options};
 use crate::storage::StateMachine;
 
@@ -16,28 +14,24 @@ use crate::storage::StateMachine;
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks whether entries of the log are being applied.
-pub(super) struct ReplayProgress {
-    notify: Notify,
-    watchdog: StartWatchdog,
-    shared: AppState,
+pub(super) struct ReplayProgress<'a> {
+    service: &'a Lifecycle,
     state_machine: Arc<dyn StateMachine>,
     lock: LockReport,
     was_locked: bool,
     seen: Option<u64>,
 }
 
-impl ReplayProgress {
+impl<'a> ReplayProgress<'a> {
     /// For a node that starts with `options`.
     pub(super) fn new(
-        service: &Lifecycle,
+        service: &'a Lifecycle,
         state_machine: Arc<dyn StateMachine>,
         options: &Options,
     ) -> Self {
         service.watchdog.step("replay");
         Self {
-            notify: service.notify.clone(),
-            watchdog: service.watchdog.clone(),
-            shared: service.shared.clone(),
+            service,
             seen: applied(state_machine.as_ref()),
             state_machine,
             lock: options.lock_report.clone(),
@@ -47,30 +41,31 @@ impl ReplayProgress {
 
     /// Called every [`INTERVAL`].
     pub(super) fn report_progress(&mut self) {
+        let service = self.service;
         if let Some(lock) = self.lock.current() {
             if !std::mem::replace(&mut self.was_locked, true) {
-                self.watchdog.step("wait for another process's lock");
+                service.watchdog.step("wait for another process's lock");
             }
-            self.notify.status(&format!("Waiting: {lock}"));
-            self.shared.set(Phase::Locked(lock));
+            service.notify.status(&format!("Waiting: {lock}"));
+            service.shared.set(Phase::Locked(lock));
             return;
         }
         if std::mem::take(&mut self.was_locked) {
-            self.watchdog.step("replay");
-            self.shared.set(Phase::Starting);
+            service.watchdog.step("replay");
+            service.shared.set(Phase::Starting);
         }
         let now = applied(self.state_machine.as_ref());
         if let Some(index) = now
             && std::mem::replace(&mut self.seen, now) != now
         {
-            self.notify
+            service
+                .notify
                 .status(&format!("Applying the Raft log: at entry {index}"));
-            self.watchdog.progress("replay");
+            service.watchdog.progress("replay");
         }
     }
 }
 
 fn applied(state_machine: &dyn StateMachine) -> Option<u64> {
-    let applied = state_machine.applied().ok()?;
-    applied.last_applied.map(|id| id.index)
+    state_machine.applied().last_applied.map(|id| id.index)
 }

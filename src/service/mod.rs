@@ -56,7 +56,7 @@ use crate::notify::Notify;
 use crate::raft::{self, Node};
 use crate::resources;
 use crate::storage::{self, StateMachine, StorageError};
-use crate::telemetry::{self, Chain, LogOptions, TelemetryError, events};
+use crate::telemetry::{self, Chain, TelemetryError, events};
 use crate::threads;
 
 /// Threads that a node runs at the same time in addition to those of the event loop: for signals, the
@@ -93,16 +93,12 @@ fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
     let (access, warnings) =
         Access::new(&loaded.settings.http).map_err(early_failure(TlsError::exit))?;
     if arguments.check_config {
-        let (id, protection) = (
-            loaded.settings.node.id,
-            loaded.settings.cluster.protection(),
-        );
-        let peer_warnings =
-            protection.map(|protection| crate::raft::check_protection(id, &protection));
-        let peer_warnings = peer_warnings
-            .transpose()
-            .map_err(early_failure(TlsError::exit))?;
-        let warnings = warnings.iter().chain(peer_warnings.iter().flatten());
+        let peer_warnings = match loaded.settings.cluster.protection() {
+            Some(protection) => raft::check_protection(loaded.settings.node.id, &protection)
+                .map_err(early_failure(TlsError::exit))?,
+            None => Vec::new(),
+        };
+        let warnings = warnings.iter().chain(&peer_warnings);
         let warnings = warnings.map(|warning| format!("# Warning: {warning}\n"));
         let report = loaded.report() + &warnings.collect::<String>();
         // It is not an error if the reader has closed the pipe.
@@ -111,13 +107,7 @@ fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
     }
     manual_start::require_data_of_service(&loaded).map_err(early_failure(NodeError::exit))?;
     watchdog.step("log");
-    let log = &loaded.settings.log;
-    let options = LogOptions {
-        filter: &log.filter,
-        format: log.format,
-        file: log.file.as_deref(),
-    };
-    let log = telemetry::init(&options).map_err(early_failure(TelemetryError::exit))?;
+    let log = telemetry::init(&loaded.settings.log).map_err(early_failure(TelemetryError::exit))?;
     let dir = DataDir::new(loaded.settings.node.data_dir.clone());
     reload::warn_of_certificate(&loaded.settings.http, &warnings);
     let configuration = Configuration {
@@ -295,7 +285,7 @@ impl Lifecycle {
         self.watchdog.step("open");
         let opened = blocking(move || {
             let state_machine = storage::open(&prepared, pool_size)?;
-            let last_applied = state_machine.applied()?.last_applied;
+            let last_applied = state_machine.applied().last_applied;
             Ok::<_, StorageError>((state_machine, last_applied))
         });
         let (state_machine, last_applied) = opened.await.map_err(|_| NodeError::Bug)??;
@@ -342,7 +332,7 @@ impl Lifecycle {
     /// Starts consensus, which replays the entries that the state machine lost in a crash. Returns
     /// `None` after a signal to stop.
     async fn start_consensus(
-        &mut self,
+        &self,
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
         signals: &mut Signals,

@@ -100,15 +100,10 @@ impl Configuration {
     /// Reopens the log file by its name, after a rotation.
     pub(super) fn reopen_log(&self) {
         if let Err(error) = self.log.reopen_file() {
+            let file = self.loaded.settings.log.file.as_ref();
             tracing::warn!(
                 MESSAGE_ID = events::LOG_FILE_UNAVAILABLE,
-                ASPEN_LOG_FILE = self
-                    .loaded
-                    .settings
-                    .log
-                    .file
-                    .as_ref()
-                    .map(|file| file.display().to_string()),
+                ASPEN_LOG_FILE = file.map(|file| file.display().to_string()),
                 "{}",
                 Chain(&error)
             );
@@ -141,10 +136,8 @@ impl Configuration {
     /// Applies new peer certificates or a new secret. Switching between certificates and a secret
     /// needs a restart. Returns the error message, if any.
     fn reload_peer_credentials(&self, node: &Node, newer: &Cluster) -> Option<String> {
-        let (own, newer) = (
-            self.loaded.settings.cluster.protection()?,
-            newer.protection()?,
-        );
+        let own = self.loaded.settings.cluster.protection()?;
+        let newer = newer.protection()?;
         if std::mem::discriminant(&own) != std::mem::discriminant(&newer) {
             return None;
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::migration_log::log;
 use super::start_watchdog::StartWatchdog;
@@ -54,14 +54,14 @@ impl State {
         }
     }
 
-    /// Records that a phase has begun, unless that is already recorded.
-    fn begin_phase(&mut self, phase: Phase, total: u64) {
+    /// Records that a phase has begun, unless that is already recorded. Returns its progress.
+    fn begin_phase(&mut self, phase: Phase, total: u64) -> &mut PhaseProgress {
         self.work.entry(phase).or_insert(PhaseProgress {
             done: 0,
             total,
             since: Instant::now(),
             ended: None,
-        });
+        })
     }
 
     /// Notes a file that is kept as a backup.
@@ -159,18 +159,14 @@ impl Reporter {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// The phase that a migration is in.
     pub(super) fn phase(&self) -> &'static str {
-        self.state().phase()
+        self.state.lock().phase()
     }
 
     /// Logs that the migration was stopped on request.
     pub(super) fn interrupted(&self) {
-        let source = match self.state().redb_bytes {
+        let source = match self.state.lock().redb_bytes {
             0 => &self.log,
             _ => &self.redb,
         };
@@ -212,7 +208,7 @@ impl Reporter {
 
     fn began_migrating(&self) {
         let bytes = durable::metadata(&self.redb).map_or(0, |metadata| metadata.len());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.redb_bytes = bytes;
         state.add_file(&self.redb, bytes);
         drop(state);
@@ -229,7 +225,7 @@ impl Reporter {
     }
 
     fn found_log(&self, bytes: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.log_bytes = bytes;
         state.add_file(&self.log, bytes);
         drop(state);
@@ -238,14 +234,14 @@ impl Reporter {
             "Taking over the Raft log {} ({bytes} bytes)",
             self.log.display()
         );
-        if self.state().redb_bytes == 0 {
+        if self.state.lock().redb_bytes == 0 {
             self.report_inspecting();
         }
     }
 
     fn report_inspecting(&self) {
         self.shared.set(http::Phase::Migrating(http::Progress {
-            files: self.state().files.clone(),
+            files: self.state.lock().files.clone(),
             ..http::Progress::default()
         }));
         self.notify.status("Migrating: inspecting the data");
@@ -327,71 +323,56 @@ fn fraction(work: &PhaseProgress) -> f64 {
 
 /// `copy, 1234567 of 4000000 keys, 1900000 keys/s`.
 fn describe(phase: Phase, work: &PhaseProgress) -> String {
+    let (unit, size): (_, u64) = match phase.unit() {
+        Unit::Keys => ("keys", 1),
+        Unit::Entries => ("entries", 1),
+        Unit::Bytes => ("MiB", 1 << 20),
+    };
     let seconds = work.since.elapsed().as_secs_f64().max(0.001);
     #[allow(clippy::cast_precision_loss)] // a rate needs no more
-    let rate = work.done as f64 / seconds;
-    let counted = match phase.unit() {
-        Unit::Keys => "keys",
-        Unit::Entries => "entries",
-        Unit::Bytes => {
-            let mib = |bytes: u64| bytes >> 20;
-            let rate = rate / f64::from(1 << 20);
-            return format!(
-                "{}, {} of {} MiB, {rate:.0} MiB/s",
-                phase.name(),
-                mib(work.done),
-                mib(work.total)
-            );
-        }
-    };
-    format!(
-        "{}, {} of {} {counted}, {rate:.0} {counted}/s",
-        phase.name(),
-        work.done,
-        work.total
-    )
+    let rate = work.done as f64 / seconds / size as f64;
+    let (name, done, total) = (phase.name(), work.done / size, work.total / size);
+    format!("{name}, {done} of {total} {unit}, {rate:.0} {unit}/s")
 }
 
 impl Observer for Reporter {
     fn event(&self, event: &Event<'_>) {
         match event {
             Event::Decided(Decision::Migrate | Decision::UpgradeRedb) => self.began_migrating(),
-            Event::LogFound { bytes, .. } => self.found_log(*bytes),
+            Event::LogFound { bytes } => self.found_log(*bytes),
             Event::Finished(phase) => {
-                let mut state = self.state();
-                state.begin_phase(*phase, 0);
-                if let Some(work) = state.work.get_mut(phase) {
-                    work.ended = Some(Instant::now());
-                    self.finished(*phase, work);
-                    // The Raft log is usually small, so its phases end too quickly to report each one.
-                    let just_reported =
-                        state.reported.is_some_and(|last| last.elapsed() < INTERVAL);
-                    if !(phase.is_log_phase() && just_reported) {
-                        self.report_progress(&state);
-                    }
+                let mut state = self.state.lock();
+                let work = state.begin_phase(*phase, 0);
+                work.ended = Some(Instant::now());
+                self.finished(*phase, work);
+                // The Raft log is usually small, so its phases end too quickly to report each one.
+                let just_reported = state.reported.is_some_and(|last| last.elapsed() < INTERVAL);
+                if !(phase.is_log_phase() && just_reported) {
+                    self.report_progress(&state);
                 }
             }
             // Record the phase now: it may never report any progress.
-            Event::Copying => self.state().begin_phase(Phase::Copy, 0),
+            Event::Copying => {
+                self.state.lock().begin_phase(Phase::Copy, 0);
+            }
             Event::ReadInKeyOrder { .. } => {
                 // The copy restarts. Reset the phase, so that the repeated work counts as progress.
-                self.state().work.remove(&Phase::Copy);
+                self.state.lock().work.remove(&Phase::Copy);
                 log(event, &self.dir);
             }
-            Event::Verifying(true) => self.state().begin_phase(Phase::Verify, 0),
-            Event::BackupMade { source, backup } => self.state().set_backup(source, backup),
+            Event::Verifying(true) => {
+                self.state.lock().begin_phase(Phase::Verify, 0);
+            }
+            Event::BackupMade { source, backup } => self.state.lock().set_backup(source, backup),
             event => log(event, &self.dir),
         }
         self.watchdog.step(self.phase());
     }
 
     fn work(&self, phase: Phase, done: u64, total: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let now = Instant::now();
-        state.begin_phase(phase, total);
-        let Some(work) = state.work.get_mut(&phase) else {
-            return;
-        };
+        let work = state.begin_phase(phase, total);
         // Only an increase counts as progress: a hang must not look alive.
         let advanced = done > work.done;
         (work.done, work.total) = (work.done.max(done), total);

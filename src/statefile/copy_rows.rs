@@ -202,7 +202,7 @@ impl RowSender<'_> {
     /// The next row in key order.
     pub(crate) fn row(&mut self, key: &str, value: &str) -> Result<(), StopScan> {
         let (sampled, wanted) = (self.sample.len() as u64, SAMPLE_KEYS.min(self.rows));
-        if sampled < wanted && self.done * wanted >= sampled * self.rows {
+        if sampled < wanted && self.done * wanted >= sampled.saturating_mul(self.rows) {
             self.sample.push((self.done + 1, key.to_owned()));
         }
         self.batch.push(key.as_bytes(), value.as_bytes());

@@ -5,8 +5,8 @@ use crate::format::entry::{Change, Entry, Idempotent, Outcome, Payload};
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::format::record::{self, LogId, RecordError, StoredMembership};
 
-/// The pairs of an engine inside its open transaction. Reads see earlier writes of the same
-/// transaction.
+/// The pairs and the records of idempotent writes of an engine, inside its open transaction. Reads
+/// see earlier writes of the same transaction.
 pub(super) trait Rows {
     /// The engine's error type.
     type Error;
@@ -14,10 +14,7 @@ pub(super) trait Rows {
     fn set(&mut self, key: &str, value: &str) -> Result<(), Self::Error>;
     /// Whether the key was there.
     fn delete(&mut self, key: &str) -> Result<bool, Self::Error>;
-}
 
-/// The records of idempotent writes, inside the same transaction.
-pub(super) trait IdempotencyRecords: Rows {
     /// The index of the entry that applied a client's key, and the record of its outcome.
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
     /// The first record in the order of the log.
@@ -34,10 +31,7 @@ pub(super) trait IdempotencyRecords: Rows {
 }
 
 /// Applies entries in their order.
-pub(super) fn apply<R: IdempotencyRecords>(
-    rows: &mut R,
-    entries: &[Entry],
-) -> Result<Vec<Outcome>, R::Error> {
+pub(super) fn apply<R: Rows>(rows: &mut R, entries: &[Entry]) -> Result<Vec<Outcome>, R::Error> {
     let outcomes = entries.iter().map(|entry| match &entry.payload {
         Payload::Blank | Payload::Membership(_) => Ok(Outcome::Done { deleted: 0 }),
         Payload::Normal(request) => apply_change(rows, request, |rows, request| {
@@ -48,7 +42,7 @@ pub(super) fn apply<R: IdempotencyRecords>(
 }
 
 /// Applies a request, unless its key is remembered: a repeated request changes nothing.
-fn apply_once<R: IdempotencyRecords>(
+fn apply_once<R: Rows>(
     rows: &mut R,
     index: u64,
     request: &Idempotent,

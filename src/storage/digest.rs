@@ -6,6 +6,7 @@ use super::StateDigests;
 use crate::format::digest::{Batch, Digester};
 use crate::format::idempotency;
 use crate::format::record::LogId;
+use crate::statefile::reader::StopScan;
 
 /// Rows between two checks whether to stop: a millisecond, if they are small.
 const ROWS_PER_STOP_CHECK: u64 = 1000;
@@ -20,9 +21,6 @@ pub(super) struct Digesting<'a> {
     idempotency: Digester,
 }
 
-/// A stop was requested.
-pub(super) struct Stopped;
-
 impl<'a> Digesting<'a> {
     pub(super) fn new(stops: [&'a AtomicBool; 2]) -> Self {
         Self {
@@ -35,7 +33,7 @@ impl<'a> Digesting<'a> {
     }
 
     /// The next pair.
-    pub(super) fn pair(&mut self, key: &str, value: &str) -> Result<(), Stopped> {
+    pub(super) fn pair(&mut self, key: &str, value: &str) -> Result<(), StopScan> {
         self.batch.push(key.as_bytes(), value.as_bytes());
         self.pairs.drain(&mut self.batch);
         self.check_stop()
@@ -47,15 +45,15 @@ impl<'a> Digesting<'a> {
         index: u64,
         key: &str,
         record: &[u8],
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), StopScan> {
         idempotency::digest(&mut self.idempotency, index, key, record);
         self.check_stop()
     }
 
-    fn check_stop(&mut self) -> Result<(), Stopped> {
+    fn check_stop(&mut self) -> Result<(), StopScan> {
         self.rows += 1;
         match self.rows.is_multiple_of(ROWS_PER_STOP_CHECK) && self.stopped() {
-            true => Err(Stopped),
+            true => Err(StopScan),
             false => Ok(()),
         }
     }

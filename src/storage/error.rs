@@ -135,21 +135,43 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// The resource that was used up, for an error that [`is_full`](Self::is_full).
-    #[must_use]
-    pub fn exhausted(&self) -> Exhausted {
-        let io = match self {
+    pub(super) fn file(path: &Path, source: io::Error) -> Self {
+        let path = path.to_owned();
+        Self::File { path, source }
+    }
+
+    pub(super) fn sqlite(operation: &'static str, path: &Path, source: rusqlite::Error) -> Self {
+        Self::Sqlite {
+            operation,
+            path: path.to_owned(),
+            source,
+        }
+    }
+
+    pub(super) fn redb(operation: &'static str, path: &Path, source: ::redb::Error) -> Self {
+        Self::Redb {
+            operation,
+            path: path.to_owned(),
+            source: Box::new(source),
+        }
+    }
+
+    /// The operating system's error behind this one. SQLite's errors have none.
+    fn io(&self) -> Option<&io::Error> {
+        match self {
             Self::OpenRedb { source, .. }
             | Self::Redb { source, .. }
-            | Self::Copy(TargetError::Redb { source, .. }) => match &**source {
-                ::redb::Error::Io(error) => Some(error),
-                _ => None,
-            },
+            | Self::Copy(TargetError::Redb { source, .. }) => in_place::io_error(source),
             Self::Open(OpenError::File { source, .. }) | Self::File { source, .. } => Some(source),
             Self::Durable(error) | Self::Copy(TargetError::Durable(error)) => Some(error.io()),
             _ => None,
-        };
-        let of_io = io.and_then(Exhausted::of);
+        }
+    }
+
+    /// The resource that was used up, for an error that [`is_full`](Self::is_full).
+    #[must_use]
+    pub fn exhausted(&self) -> Exhausted {
+        let of_io = self.io().and_then(Exhausted::of);
         of_io.unwrap_or_else(Exhausted::last_sqlite_shortage)
     }
 
@@ -160,16 +182,7 @@ impl StorageError {
             Self::Open(OpenError::Sqlite { source, .. })
             | Self::Sqlite { source, .. }
             | Self::Copy(TargetError::Sqlite { source, .. }) => sqlite::is_full(source),
-            Self::OpenRedb { source, .. }
-            | Self::Redb { source, .. }
-            | Self::Copy(TargetError::Redb { source, .. }) => is_full_redb(source),
-            Self::Open(OpenError::File { source, .. }) | Self::File { source, .. } => {
-                durable::is_full(source)
-            }
-            Self::Durable(error) | Self::Copy(TargetError::Durable(error)) => {
-                durable::is_full(error.io())
-            }
-            _ => false,
+            _ => self.io().is_some_and(durable::is_full),
         }
     }
 
@@ -202,9 +215,4 @@ impl StorageError {
             Self::Closed => Exit::Software,
         }
     }
-}
-
-/// Whether redb failed for lack of space.
-pub(super) fn is_full_redb(error: &::redb::Error) -> bool {
-    matches!(error, ::redb::Error::Io(error) if durable::is_full(error))
 }

@@ -17,13 +17,10 @@ use std::sync::atomic::AtomicBool;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::apply::{IdempotencyRecords, MetadataChange, Rows, apply};
+use super::apply::{MetadataChange, Rows, apply};
 use super::digest::Digesting;
 use super::page::{self, Collector};
-use super::{
-    Applied, Checkpoint, Page, Range, Sizes, StateDigests, StateMachine, StorageError,
-    snapshot_file,
-};
+use super::{Applied, Page, Range, Sizes, StateDigests, StateMachine, StorageError, snapshot_file};
 use crate::format::entry::{Entry, Outcome};
 use crate::format::idempotency::IdempotencyRecord;
 use crate::format::record::{self, LogId};
@@ -98,9 +95,7 @@ impl Rows for Data {
     fn delete(&mut self, key: &str) -> Result<bool, Self::Error> {
         Ok(self.pairs.remove(key).is_some())
     }
-}
 
-impl IdempotencyRecords for Data {
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
         let index = self.by_key.get(key);
         let found = index.and_then(|index| self.idempotency.get_key_value(index));
@@ -144,10 +139,7 @@ fn index_and_record(
 /// Opens the file at `path`, so that it can be recognized later.
 fn open_examined(path: &Path) -> Result<ExaminedFile, StorageError> {
     let file = durable::open(path).and_then(ExaminedFile::new);
-    file.map_err(|source| StorageError::File {
-        path: path.to_owned(),
-        source,
-    })
+    file.map_err(|source| StorageError::file(path, source))
 }
 
 /// Loads the whole snapshot at `from`.
@@ -194,8 +186,8 @@ impl StateMachine for Memory {
         Ok(page.finish())
     }
 
-    fn applied(&self) -> Result<Applied, StorageError> {
-        Ok(self.applied.read().clone())
+    fn applied(&self) -> Applied {
+        self.applied.read().clone()
     }
 
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
@@ -296,10 +288,6 @@ impl StateMachine for Memory {
         // Dropped outside the lock: the old state may hold millions of pairs.
         drop(old);
         Ok(applied)
-    }
-
-    fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
-        Ok(None)
     }
 
     fn sizes(&self) -> Sizes {

@@ -36,6 +36,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use self::error::StorageError;
+pub use self::snapshot_file::inspect_snapshot;
 use crate::format::digest::Digest;
 use crate::format::entry::{Entry, Outcome};
 use crate::format::record::{LogId, StoredMembership};
@@ -144,11 +145,8 @@ pub trait StateMachine: Send + Sync {
     /// When the file cannot be read.
     fn scan(&self, range: &Range) -> Result<Page, StorageError>;
 
-    /// How far the state machine has applied the log.
-    ///
-    /// # Errors
-    /// When the file cannot be read or a record is damaged.
-    fn applied(&self) -> Result<Applied, StorageError>;
+    /// How far the state machine has applied the log. Does not access the disk.
+    fn applied(&self) -> Applied;
 
     /// Applies entries in their order, in one transaction, with the last one's
     /// position inside it. Reads that begin afterwards see them.
@@ -217,7 +215,9 @@ pub trait StateMachine: Send + Sync {
     ///
     /// # Errors
     /// When the disk fails, or readers hold on to the log for too long.
-    fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError>;
+    fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
+        Ok(None)
+    }
 
     /// The current sizes of its files.
     fn sizes(&self) -> Sizes;
@@ -244,15 +244,6 @@ pub fn open(prepared: &Prepared, pool_size: u32) -> Result<Arc<dyn StateMachine>
         Storage::Redb(path) => Arc::new(redb::Redb::open(path)?),
         Storage::Memory(snapshot) => Arc::new(memory::Memory::open(snapshot)?),
     })
-}
-
-/// The applied state that the snapshot at `from` records in its metadata. Its rows are checked only
-/// when it is installed.
-///
-/// # Errors
-/// When it is no state machine, or cannot be read.
-pub fn inspect_snapshot(from: &Path) -> Result<Applied, StorageError> {
-    snapshot_file::inspect(from)
 }
 
 /// Removes a snapshot that is not needed, and the files that SQLite may have left beside it: SQLite

@@ -50,13 +50,17 @@ fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, StorageError> {
     })
 }
 
-/// The applied state that a snapshot records in its metadata.
-pub(super) fn inspect(from: &Path) -> Result<Applied, StorageError> {
+/// The applied state that the snapshot at `from` records in its metadata. Its rows are checked only
+/// when it is installed.
+///
+/// # Errors
+/// When it is no state machine, or cannot be read.
+pub fn inspect_snapshot(from: &Path) -> Result<Applied, StorageError> {
     let source = open(from, &Arc::default())?;
     Ok(Applied::from(&source.metadata()?))
 }
 
-/// Makes a snapshot in the empty file `to`; `scan` hands over all rows in key
+/// Makes a snapshot in the empty file `to`; `scan` sends all rows in key
 /// order, then all idempotent writes.
 pub(super) fn write(
     to: &Path,
@@ -73,18 +77,12 @@ pub(super) fn write(
 /// Switches a closed database to a rollback journal, so that it can be read where nothing may be
 /// written beside it.
 pub(super) fn disable_wal(path: &Path) -> Result<(), StorageError> {
-    set_journal_mode(path, "DELETE").map_err(|source| StorageError::Sqlite {
-        operation: "finish the snapshot",
-        path: path.to_owned(),
-        source,
-    })
-}
-
-/// Sets the journal mode without locks, shared memory or syncs: the file has no other user.
-fn set_journal_mode(path: &Path, mode: &str) -> rusqlite::Result<()> {
-    let connection = open_exclusive(path)?;
-    connection.pragma_update(None, "journal_mode", mode)?;
-    connection.close().map_err(|(_, error)| error)
+    let failed = |source| StorageError::sqlite("finish the snapshot", path, source);
+    // Without locks, shared memory or syncs: the file has no other user.
+    let connection = open_exclusive(path).map_err(failed)?;
+    let switched = connection.pragma_update(None, "journal_mode", "DELETE");
+    switched.map_err(failed)?;
+    connection.close().map_err(|(_, error)| failed(error))
 }
 
 /// Opens a file that has no other user, and that may be lost in a crash.

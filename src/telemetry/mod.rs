@@ -19,7 +19,7 @@ pub mod recent;
 mod text;
 
 use crate::config::log_filter::{self, FilterError};
-use crate::config::settings::LogFormat;
+use crate::config::settings::{Log, LogFormat};
 use crate::exit::Exit;
 use crate::panics;
 use crate::threads::{self, NoThread};
@@ -48,17 +48,6 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The queues of this process's log outputs.
 static OUTPUTS: OnceLock<Vec<Queue>> = OnceLock::new();
-
-/// What is logged, and where to.
-#[derive(Clone, Copy, Debug)]
-pub struct LogOptions<'a> {
-    /// A level, or levels by target: see [`log_filter::parse`].
-    pub filter: &'a str,
-    /// The main output.
-    pub format: LogFormat,
-    /// A file that gets every line as well, always as text.
-    pub file: Option<&'a Path>,
-}
 
 /// Why the log cannot be set up or changed.
 #[derive(Debug, thiserror::Error)]
@@ -118,7 +107,7 @@ impl fmt::Display for Chain<'_> {
 }
 
 /// What can be changed about the log while the node runs. Clones change the same log.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Handle {
     filter: reload::Handle<Targets, Registry>,
     file: Option<(Arc<TextLogFile>, Queue)>,
@@ -230,12 +219,12 @@ pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
 /// # Errors
 ///
 /// When the filter is invalid, the process has a log already, or the system cannot start a thread.
-pub fn init(options: &LogOptions<'_>) -> Result<Handle, TelemetryError> {
-    let filter = log_filter::parse(options.filter)?;
+pub fn init(settings: &Log) -> Result<Handle, TelemetryError> {
+    let filter = log_filter::parse(&settings.filter)?;
     let (main, unreachable) =
-        main_output(options.format, journal::is_stderr, journal::check_socket);
+        main_output(settings.format, journal::is_stderr, journal::check_socket);
     let (main, main_queue) = start(main)?;
-    let (subscriber, handle) = assemble(filter, main, options.file)?;
+    let (subscriber, handle) = assemble(filter, main, settings.file.as_deref())?;
     let opened = handle.reopen_file();
     subscriber.try_init().map_err(TelemetryError::Init)?;
     let file_queue = handle.file.as_ref().map(|(_, queue)| queue.clone());
@@ -251,7 +240,7 @@ pub fn init(options: &LogOptions<'_>) -> Result<Handle, TelemetryError> {
             "Cannot reach the journal: {error}; logging to standard error instead",
         );
     }
-    if let (Err(error), Some(path)) = (opened, options.file) {
+    if let (Err(error), Some(path)) = (opened, &settings.file) {
         tracing::warn!(
             target: "aspen::telemetry",
             MESSAGE_ID = events::LOG_FILE_UNAVAILABLE,

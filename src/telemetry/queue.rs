@@ -22,10 +22,9 @@ use crate::threads::{self, NoThread};
 const MAX_BYTES: usize = 4 << 20;
 
 /// The queue of one output; clones share the queue. Its thread lives as long as the process.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Queue(Arc<Inner>);
 
-#[derive(Debug)]
 struct Inner {
     /// The name of the output in messages.
     output: &'static str,
@@ -36,7 +35,7 @@ struct Inner {
     idle: Condvar,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct State {
     waiting: VecDeque<Item>,
     /// The total size of all queued lines.
@@ -61,14 +60,6 @@ enum Work {
     Write(Vec<u8>),
     WriteWith(Box<dyn FnOnce() -> bool + Send>),
     Run(Box<dyn FnOnce() + Send>),
-}
-
-impl std::fmt::Debug for Item {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Item")
-            .field("bytes", &self.bytes)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Queue {

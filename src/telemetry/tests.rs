@@ -189,10 +189,10 @@ fn a_process_that_logs() {
     let Some(file) = std::env::var_os("ASPEN_TEST_LOG_FILE").map(PathBuf::from) else {
         return;
     };
-    let options = LogOptions {
-        filter: "info",
+    let options = Log {
+        filter: "info".into(),
         format: LogFormat::Auto,
-        file: Some(&file),
+        file: Some(file),
     };
     init(&options).unwrap();
     events::storage_initialized("sqlite");

@@ -1,5 +1,4 @@
-//! `aspenctl` as an operator uses it: on a cluster that serves, and on what is
-//! left of one that is lost.
+//! `aspenctl` as an operator uses it: on a running cluster, and to recover a lost cluster.
 
 mod again;
 mod backups;
@@ -12,7 +11,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use self::again::{assert_handed_over, restarted, until_printed};
+use self::again::{assert_handed_over, run_rolling, until_printed};
 use crate::common::client::{ask, put, until, value};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
@@ -23,23 +22,23 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_aspenctl");
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// `aspenctl` for these nodes, with standard input.
+/// Runs `aspenctl` against the nodes `ids`, with `input` on its standard input.
 fn ctl(cluster: &Cluster, ids: &[u64], arguments: &[&str], input: &str) -> Output {
     let mut command = Command::new(PROGRAM);
     for id in ids {
         command.arg(format!("--endpoint=http://{}", cluster.address(*id)));
     }
-    fed(command.args(arguments), input)
+    run_with_input(command.args(arguments), input)
 }
 
-fn fed(command: &mut Command, input: &str) -> Output {
+fn run_with_input(command: &mut Command, input: &str) -> Output {
     use std::io::Write as _;
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = piped.stderr(Stdio::piped()).spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     let input = input.to_owned();
     let feeder = std::thread::spawn(move || {
-        // Whoever does not read it has no use for it.
+        // The write fails if the command does not read its input. That is no error.
         let _ = stdin.write_all(input.as_bytes());
     });
     let output = child.wait_with_output().unwrap();
@@ -48,7 +47,7 @@ fn fed(command: &mut Command, input: &str) -> Output {
 }
 
 fn offline(arguments: &[&str]) -> Output {
-    fed(Command::new(PROGRAM).args(arguments), "")
+    run_with_input(Command::new(PROGRAM).args(arguments), "")
 }
 
 #[track_caller]
@@ -58,7 +57,7 @@ fn printed(output: &Output, code: i32) -> String {
 }
 
 #[test]
-fn keys_are_written_read_listed_and_deleted_and_exit_codes_tell_what_is_not_there() {
+fn keys_are_written_read_listed_and_deleted_and_exit_codes_report_missing_keys() {
     let cluster = Cluster::all(&["sqlite"]);
     let ctl = |arguments: &[&str], input: &str| ctl(&cluster, &[1], arguments, input);
     printed(&ctl(&["put", "a/b c", "-5"], ""), 0);
@@ -88,17 +87,17 @@ fn keys_are_written_read_listed_and_deleted_and_exit_codes_tell_what_is_not_ther
 }
 
 #[test]
-fn the_status_is_good_with_all_members_and_names_the_one_that_is_away() {
+fn the_status_is_good_with_all_members_and_names_a_member_that_is_down() {
     let mut cluster = ready_cluster();
     let all = until_printed(|| ctl(&cluster, &[1, 2, 3], &["status"], ""), 0, "");
     assert_eq!(all.lines().count(), 4, "{all}");
     assert!(all.lines().all(|line| line.len() <= 80), "{all}");
     until_printed(|| ctl(&cluster, &[1, 2, 3], &["digest"], ""), 0, "");
-    let away = cluster.others(cluster.leader())[0];
-    let left: Vec<_> = (1..=3).filter(|id| *id != away).collect();
-    cluster.kill(away);
-    let named = format!("! node {away} has not answered the leader for");
-    until_printed(|| ctl(&cluster, &left, &["status"], ""), 1, &named);
+    let down = cluster.others(cluster.leader())[0];
+    let survivors: Vec<_> = (1..=3).filter(|id| *id != down).collect();
+    cluster.kill(down);
+    let named = format!("! node {down} has not answered the leader for");
+    until_printed(|| ctl(&cluster, &survivors, &["status"], ""), 1, &named);
 }
 
 #[test]
@@ -107,7 +106,7 @@ fn an_import_survives_its_leader_and_an_export_gives_it_back() {
     let line = |n: u32| format!("{{\"key\":\"{n:06}\",\"value\":\"value {n}\"}}\n");
     let lines: String = (0..100_000).map(line).collect();
     let leader = cluster.leader();
-    // The leader first: it is the one that dies.
+    // The leader is the first endpoint, because it is the node that is killed.
     let mut ids = cluster.others(leader);
     ids.insert(0, leader);
     let mut command = Command::new(PROGRAM);
@@ -118,7 +117,7 @@ fn an_import_survives_its_leader_and_an_export_gives_it_back() {
     let first = cluster.address(leader);
     let importing = std::thread::spawn({
         let lines = lines.clone();
-        move || fed(&mut command, &lines)
+        move || run_with_input(&mut command, &lines)
     });
     until(
         || ask(first, "GET", "/api/kv/000000?consistency=stale", None),
@@ -129,7 +128,7 @@ fn an_import_survives_its_leader_and_an_export_gives_it_back() {
     assert_eq!(printed(&imported, 0), "100000 keys imported\n");
     let exported = ctl(&cluster, &ids[1..], &["export", "-"], "");
     assert_eq!(printed(&exported, 0), lines);
-    // Each batch was written under one name, however often it was sent.
+    // Each batch was written under one idempotency key, however often it was sent.
     until(
         || ask(cluster.address(ids[1]), "GET", "/admin/digest", None),
         |answer| answer.json()["idempotency_keys"] == 100,
@@ -155,7 +154,7 @@ fn a_backup_is_verified_and_begins_a_new_cluster_that_others_join() {
     }
     assert!(printed(&offline(&["verify", backup]), 0).contains("the file is intact"));
 
-    // Under the name of the state machine it is no backup, but a lie to the Raft log beside it.
+    // A node refuses a backup in place of its state machine: it does not match the Raft log.
     let data = cluster.data(2);
     std::fs::copy(backup, data.join("state-machine.db")).unwrap();
     let refused = cluster.launch(2, &cluster.members()).start().end().with(65);
@@ -169,7 +168,7 @@ fn a_backup_is_verified_and_begins_a_new_cluster_that_others_join() {
         let (dir, from) = (new.to_str().unwrap(), format!("--from={from}"));
         offline(&["restore", &from, "--data-dir", dir, "--node-id", "7"])
     };
-    // Half a file is found out before anything has its name.
+    // A truncated backup is refused before any file gets its final name.
     let half = dir.join("half.db");
     let bytes = std::fs::read(backup).unwrap();
     std::fs::write(&half, &bytes[..bytes.len() / 2]).unwrap();
@@ -188,7 +187,7 @@ fn a_backup_is_verified_and_begins_a_new_cluster_that_others_join() {
 }
 
 #[test]
-fn a_survivor_goes_on_alone_with_all_that_it_has_once_that_is_confirmed() {
+fn a_survivor_forms_a_new_cluster_with_all_its_data_after_confirmation() {
     let mut cluster = ready_cluster();
     let address = cluster.address(2);
     put(address, "key", "kept");
@@ -230,7 +229,7 @@ fn a_survivor_goes_on_alone_with_all_that_it_has_once_that_is_confirmed() {
     );
     let history = std::fs::read_to_string(data.join("recoveries.jsonl")).unwrap();
     assert!(history.contains(status["cluster_id"].as_str().unwrap()));
-    // What is left of the old cluster has no say in the new one.
+    // The other nodes of the old cluster cannot affect the new one.
     cluster.start(1);
     cluster.start(2);
     std::thread::sleep(Duration::from_secs(3));
@@ -243,26 +242,30 @@ fn a_survivor_goes_on_alone_with_all_that_it_has_once_that_is_confirmed() {
 fn a_lost_node_is_replaced_by_removing_it_and_adding_another_one() {
     let mut cluster = ready_cluster();
     put(cluster.address(1), "key", "kept");
-    // The worst one to lose.
+    // Losing the leader is the hardest case.
     let lost = cluster.leader();
     cluster.kill(lost);
-    let left = cluster.ids();
+    let survivors = cluster.ids();
     let removed = ["members", "remove", &lost.to_string()];
-    printed(&ctl(&cluster, &left, &removed, ""), 0);
+    printed(&ctl(&cluster, &survivors, &removed, ""), 0);
     let (dir, peer) = (scratch(), cluster.peer_address(4));
     let new = node_on(&dir.join("new")).arguments(["--node-id", "4"]);
     let new = new.env("ASPEN_CLUSTER__JOIN", "true");
     let mut new = new.env("ASPEN_CLUSTER__PEER_LISTEN", &peer).start();
     let address = new.ready();
     let endpoint = format!("--endpoint=http://{address}");
-    // It knows no cluster's id yet, which is not that of another one.
-    let waits = text(&ctl(&cluster, &left, &["status", &endpoint], ""));
+    // The new node has no cluster id yet. That must not count as a different cluster.
+    let waits = text(&ctl(&cluster, &survivors, &["status", &endpoint], ""));
     assert!(!waits.contains("different clusters"), "{waits}");
     printed(
-        &ctl(&cluster, &left, &["members", "add", "4", &peer], ""),
+        &ctl(&cluster, &survivors, &["members", "add", "4", &peer], ""),
         0,
     );
-    let all = until_printed(|| ctl(&cluster, &left, &["status", &endpoint], ""), 0, "");
+    let all = until_printed(
+        || ctl(&cluster, &survivors, &["status", &endpoint], ""),
+        0,
+        "",
+    );
     let nodes = all
         .lines()
         .filter(|line| line.starts_with(char::is_numeric));
@@ -271,18 +274,23 @@ fn a_lost_node_is_replaced_by_removing_it_and_adding_another_one() {
     new.stop().with(0);
 }
 
-/// The program for all nodes of `cluster`; to restart one it writes its URL into
-/// `asked` and waits until that is gone.
-fn rolling(cluster: &Cluster, what: &str, asked: &Path, more: &[&str]) -> Command {
+/// A rolling `aspenctl` command for all nodes of `cluster`. To have a node restarted, it writes the
+/// node's URL into `request_file` and waits until that file is removed.
+fn rolling_command(
+    cluster: &Cluster,
+    subcommand: &str,
+    request_file: &Path,
+    more: &[&str],
+) -> Command {
     let mut command = Command::new(PROGRAM);
     let restart = format!(
-        "echo {{url}} > {asked}.new && mv {asked}.new {asked} && while test -e {asked}; do sleep 0.05; done",
-        asked = asked.display()
+        "echo {{url}} > {request_file}.new && mv {request_file}.new {request_file} && while test -e {request_file}; do sleep 0.05; done",
+        request_file = request_file.display()
     );
     for id in cluster.ids() {
         command.arg(format!("--endpoint=http://{}", cluster.address(id)));
     }
-    command.args([what, "--restart", &restart]).args(more);
+    command.args([subcommand, "--restart", &restart]).args(more);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
@@ -292,34 +300,34 @@ fn text(output: &Output) -> String {
     String::from_utf8(both).unwrap()
 }
 
-/// Restarts the nodes that the program asks for until it ends, with another backend if one is
-/// given; in which order.
-fn serve(
+/// Restarts each node that `program` asks for, with `backend` if one is given, until `program`
+/// ends. Returns the order of the restarts and the program's output.
+fn serve_restarts(
     cluster: &mut Cluster,
-    asked: &Path,
+    request_file: &Path,
     backend: Option<&'static str>,
     mut program: Child,
 ) -> (Vec<u64>, Output) {
     let (mut order, since) = (Vec::new(), Instant::now());
     while program.try_wait().unwrap().is_none() {
         assert!(since.elapsed() < 5 * MINUTE, "it never ends: {order:?}");
-        if let Ok(url) = std::fs::read_to_string(asked) {
-            let is_it = |id: &u64| url.trim() == format!("http://{}", cluster.address(*id));
-            let id = cluster.ids().into_iter().find(is_it).unwrap();
+        if let Ok(url) = std::fs::read_to_string(request_file) {
+            let has_url = |id: &u64| url.trim() == format!("http://{}", cluster.address(*id));
+            let id = cluster.ids().into_iter().find(has_url).unwrap();
             cluster.stop(id);
             if let Some(backend) = backend {
                 cluster.set_backend(id, backend);
             }
             cluster.start(id);
             order.push(id);
-            std::fs::remove_file(asked).unwrap();
+            std::fs::remove_file(request_file).unwrap();
         }
         std::thread::sleep(Duration::from_millis(20));
     }
     (order, program.wait_with_output().unwrap())
 }
 
-/// A cluster of which every node may restart.
+/// A running cluster in which every node is safe to restart.
 fn ready_cluster() -> Cluster {
     start_ready(Cluster::new(&["sqlite"; 3]))
 }
@@ -345,30 +353,34 @@ fn wait_until_each_may_restart(cluster: &Cluster) {
 #[test]
 fn followers_are_restarted_first_and_the_leader_last_and_no_write_is_lost() {
     let dir = scratch();
-    let asked = dir.join("asked");
+    let request_file = dir.join("asked");
     let mut cluster = ready_cluster();
     let leader = cluster.leader();
     let restart = |cluster: &Cluster, more: &[&str]| {
-        let mut command = rolling(cluster, "rolling-restart", &asked, more);
+        let mut command = rolling_command(cluster, "rolling-restart", &request_file, more);
         command.spawn().unwrap()
     };
     let dry = &["--dry-run", "--json"];
-    let (_, dry) = restarted(&mut cluster, &asked, None, |cluster| restart(cluster, dry));
+    let (_, dry) = run_rolling(&mut cluster, &request_file, None, |cluster| {
+        restart(cluster, dry)
+    });
     let object: serde_json::Value = serde_json::from_str(&printed(&dry, 0)).unwrap();
     assert_eq!(object["nodes"].as_array().unwrap().len(), 3, "{object}");
     assert_handed_over(&text(&dry), "would hand leadership over");
-    assert!(!asked.exists());
-    // On the leader, which is the last to go; its writer ends with it.
+    assert!(!request_file.exists());
+    // Write to the leader, which is restarted last. The writer ends when the leader stops.
     let address = cluster.address(leader);
     let mut writers = writers(1, 100);
     let (order, output) = under_load(&mut writers, address, || {
-        restarted(&mut cluster, &asked, None, |cluster| restart(cluster, &[]))
+        run_rolling(&mut cluster, &request_file, None, |cluster| {
+            restart(cluster, &[])
+        })
     });
-    let told = text(&output);
-    assert!(output.status.success(), "{told}");
-    assert_eq!(order.len(), 3, "{told}");
-    assert!(told.contains("All nodes are restarted"), "{told}");
-    assert_handed_over(&told, "leadership handed over");
+    let report = text(&output);
+    assert!(output.status.success(), "{report}");
+    assert_eq!(order.len(), 3, "{report}");
+    assert!(report.contains("All nodes are restarted"), "{report}");
+    assert_handed_over(&report, "leadership handed over");
     for writer in &mut writers {
         assert!(writer.acknowledged > 0);
         writer.check(cluster.address(1));
@@ -378,13 +390,13 @@ fn followers_are_restarted_first_and_the_leader_last_and_no_write_is_lost() {
 #[test]
 fn nothing_is_restarted_while_a_node_is_missing() {
     let dir = scratch();
-    let asked = dir.join("asked");
+    let request_file = dir.join("asked");
     let mut cluster = ready_cluster();
     let leader = cluster.leader();
-    let away = cluster.others(leader)[0];
-    cluster.kill(away);
+    let down = cluster.others(leader)[0];
+    cluster.kill(down);
     let address = cluster.address(leader);
-    let named = format!("node {away}");
+    let named = format!("node {down}");
     let answer = until(
         || ask(address, "GET", "/readyz?restart&verbose", None),
         |answer| {
@@ -393,49 +405,54 @@ fn nothing_is_restarted_while_a_node_is_missing() {
         },
     );
     assert_eq!(answer.status, 503, "{answer:?}");
-    let run = || rolling(&cluster, "rolling-restart", &asked, &[]).output();
+    let run = || rolling_command(&cluster, "rolling-restart", &request_file, &[]).output();
     until_printed(|| run().unwrap(), 69, &format!("{named} was last heard of"));
-    assert!(!asked.exists());
+    assert!(!request_file.exists());
 }
 
-/// The nodes of a legacy cluster, which are on redb until they are restarted with another
-/// configuration.
+/// The nodes of a legacy cluster stay on redb until they restart with another configuration.
 #[test]
 fn a_cluster_is_migrated_one_by_one_after_dry_runs_and_compared_after_each_while_it_is_written_to()
 {
     let dir = scratch();
-    let asked = dir.join("asked");
+    let request_file = dir.join("asked");
     let mut cluster = start_ready(Cluster::legacy("redb"));
     let migrate = |cluster: &Cluster, more: &[&str]| {
-        let mut command = rolling(cluster, "rolling-migrate", &asked, more);
+        let mut command = rolling_command(cluster, "rolling-migrate", &request_file, more);
         command.spawn().unwrap()
     };
     let dry = &["--dry-run"];
-    let (_, dry) = restarted(&mut cluster, &asked, None, |cluster| migrate(cluster, dry));
-    let told = printed(&dry, 0);
-    assert_eq!(told.matches("dry run over").count(), 3, "{told}");
-    assert!(told.contains("All nodes can be migrated"), "{told}");
-    assert!(!asked.exists());
+    let (_, dry) = run_rolling(&mut cluster, &request_file, None, |cluster| {
+        migrate(cluster, dry)
+    });
+    let report = printed(&dry, 0);
+    assert_eq!(report.matches("dry run over").count(), 3, "{report}");
+    assert!(report.contains("All nodes can be migrated"), "{report}");
+    assert!(!request_file.exists());
 
-    // A restart that changes no configuration migrates nothing: that is a doubt.
+    // A restart without a new configuration migrates nothing, so the command stops.
     let run = |cluster: &Cluster| migrate(cluster, &[]);
-    let (order, output) = restarted(&mut cluster, &asked, None, run);
-    let told = text(&output);
-    assert_eq!((order.len(), output.status.code()), (1, Some(75)), "{told}");
-    assert!(told.contains("still serves from redb"), "{told}");
+    let (order, output) = run_rolling(&mut cluster, &request_file, None, run);
+    let report = text(&output);
+    assert_eq!(
+        (order.len(), output.status.code()),
+        (1, Some(75)),
+        "{report}"
+    );
+    assert!(report.contains("still serves from redb"), "{report}");
 
-    // On the leader, which is the last to go; its writer ends with it.
+    // Write to the leader, which is restarted last. The writer ends when the leader stops.
     let address = cluster.address(cluster.leader());
     let mut writers = writers(2, 100);
     let (order, output) = under_load(&mut writers, address, || {
-        restarted(&mut cluster, &asked, Some("sqlite"), run)
+        run_rolling(&mut cluster, &request_file, Some("sqlite"), run)
     });
-    let told = printed(&output, 0);
-    assert_eq!(order.len(), 3, "{told}");
+    let report = printed(&output, 0);
+    assert_eq!(order.len(), 3, "{report}");
     assert_eq!(
-        told.matches("all nodes hold the same data").count(),
+        report.matches("all nodes hold the same data").count(),
         4,
-        "{told}"
+        "{report}"
     );
     for id in 1..=3 {
         assert_eq!(cluster.status(id)["storage"]["backend"], "sqlite");
@@ -445,30 +462,30 @@ fn a_cluster_is_migrated_one_by_one_after_dry_runs_and_compared_after_each_while
         assert!(writer.acknowledged > 0);
         writer.check(cluster.address(1));
     }
-    let (_, again) = restarted(&mut cluster, &asked, None, run);
+    let (_, again) = run_rolling(&mut cluster, &request_file, None, run);
     assert!(printed(&again, 0).contains("All nodes serve from SQLite already"));
 }
 
 #[test]
 fn a_cluster_is_not_migrated_while_one_node_could_not_be_or_is_missing() {
     let dir = scratch();
-    let asked = dir.join("asked");
+    let request_file = dir.join("asked");
     let mut cluster = start_ready(Cluster::legacy("redb"));
-    // SQLite would play it into the copy.
+    // SQLite would replay this write-ahead log into the copy.
     let stray = cluster.data(2).join("state-machine.db-wal");
     std::fs::write(&stray, "of another database").unwrap();
     let migrate = |cluster: &Cluster| {
-        let mut command = rolling(cluster, "rolling-migrate", &asked, &[]);
+        let mut command = rolling_command(cluster, "rolling-migrate", &request_file, &[]);
         command.output().unwrap()
     };
     let output = migrate(&cluster);
-    let told = text(&output);
-    assert_eq!(output.status.code(), Some(69), "{told}");
-    assert!(told.contains("state-machine.db-wal"), "{told}");
+    let report = text(&output);
+    assert_eq!(output.status.code(), Some(69), "{report}");
+    assert!(report.contains("state-machine.db-wal"), "{report}");
     std::fs::remove_file(&stray).unwrap();
     wait_until_each_may_restart(&cluster);
     cluster.stop(3);
     let output = migrate(&cluster);
     assert_eq!(output.status.code(), Some(69), "{}", text(&output));
-    assert!(!asked.exists());
+    assert!(!request_file.exists());
 }

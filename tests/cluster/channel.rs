@@ -1,6 +1,6 @@
-//! Somebody on the path between the nodes of a cluster that has only a secret: he records all
-//! that passes, and later flips, drops, repeats and injects. He learns nothing and takes nothing
-//! away.
+//! A man in the middle, between the nodes of a cluster that is protected only by a secret. The
+//! attacker records all traffic, and later flips, drops, repeats and injects bytes. No data leaks,
+//! and none is lost.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -14,81 +14,81 @@ use serde_json::json;
 
 const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
 const TOKEN: &str = "the-token-that-clients-have";
-/// Where nodes reach each other: by way of him.
+/// The attacker's port, at which the nodes reach each other.
 const PORT: u16 = 7100;
 
-/// Somebody on the path.
+/// A man in the middle.
 #[derive(Default)]
-struct Path {
+struct Attacker {
     recorded: Mutex<Vec<u8>>,
-    attacks: AtomicBool,
-    attacked: AtomicUsize,
+    is_attacking: AtomicBool,
+    attack_count: AtomicUsize,
 }
 
-impl Path {
-    /// Stands before each node of the cluster.
-    fn between(cluster: &mut Cluster) -> Arc<Self> {
-        let path = Arc::new(Self::default());
-        cluster.reached_at = PORT;
+impl Attacker {
+    /// Puts a proxy in front of each node of the cluster.
+    fn intercept(cluster: &mut Cluster) -> Arc<Self> {
+        let attacker = Arc::new(Self::default());
+        cluster.advertised_port = PORT;
         for public in cluster.members() {
             let real: SocketAddr = public.replace(":7100", ":7000").parse().unwrap();
-            let (listener, path) = (TcpListener::bind(&public).unwrap(), Arc::clone(&path));
+            let (listener, attacker) = (TcpListener::bind(&public).unwrap(), Arc::clone(&attacker));
             std::thread::spawn(move || {
-                for near in listener.incoming() {
-                    let (near, path) = (near.unwrap(), Arc::clone(&path));
-                    // A node that is not there refuses, as it would by itself.
-                    if let Ok(far) = TcpStream::connect(real) {
-                        path.carry(&near, &far);
-                        path.carry(&far, &near);
+                for incoming in listener.incoming() {
+                    let (incoming, attacker) = (incoming.unwrap(), Arc::clone(&attacker));
+                    // If the node is down, close the connection.
+                    if let Ok(outgoing) = TcpStream::connect(real) {
+                        attacker.forward(&incoming, &outgoing);
+                        attacker.forward(&outgoing, &incoming);
                     }
                 }
             });
         }
-        path
+        attacker
     }
 
-    fn carry(self: &Arc<Self>, from: &TcpStream, to: &TcpStream) {
+    fn forward(self: &Arc<Self>, from: &TcpStream, to: &TcpStream) {
         let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
         for stream in [&from, &to] {
             stream.set_nodelay(true).unwrap();
         }
-        let path = Arc::clone(self);
+        let attacker = Arc::clone(self);
         std::thread::spawn(move || {
-            let mut piece = vec![0; 16 << 10];
-            while let Ok(length @ 1..) = from.read(&mut piece) {
-                if to.write_all(&path.treat(&piece[..length])).is_err() {
+            let mut chunk = vec![0; 16 << 10];
+            while let Ok(length @ 1..) = from.read(&mut chunk) {
+                if to.write_all(&attacker.tamper(&chunk[..length])).is_err() {
                     break;
                 }
             }
-            // Who still reads or writes there hears that it is over.
+            // Close both sides, so that the other direction ends too.
             let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
         });
     }
 
-    /// What he makes of what passes.
-    fn treat(&self, piece: &[u8]) -> Vec<u8> {
+    /// Records `chunk`, or sometimes corrupts it during an attack. Returns the bytes to forward.
+    fn tamper(&self, chunk: &[u8]) -> Vec<u8> {
         let mut recorded = self.recorded.lock().unwrap();
-        let mut dice = rand::rng();
-        if !self.attacks.load(Ordering::Relaxed) {
-            recorded.extend(piece);
-            return piece.to_vec();
+        let mut rng = rand::rng();
+        if !self.is_attacking.load(Ordering::Relaxed) {
+            recorded.extend(chunk);
+            return chunk.to_vec();
         }
-        if dice.random_range(0..40) != 0 {
-            return piece.to_vec();
+        if rng.random_range(0..40) != 0 {
+            return chunk.to_vec();
         }
-        self.attacked.fetch_add(1, Ordering::Relaxed);
-        let mut treated = piece.to_vec();
-        match dice.random_range(0..5) {
-            0 => treated[dice.random_range(0..piece.len())] ^= 1 << dice.random_range(0..8),
-            1 => treated.clear(),
-            2 => treated.extend(piece),
-            3 => treated.extend(dice.random::<[u8; 32]>()),
+        self.attack_count.fetch_add(1, Ordering::Relaxed);
+        let mut tampered = chunk.to_vec();
+        match rng.random_range(0..5) {
+            0 => tampered[rng.random_range(0..chunk.len())] ^= 1 << rng.random_range(0..8),
+            1 => tampered.clear(),
+            2 => tampered.extend(chunk),
+            3 => tampered.extend(rng.random::<[u8; 32]>()),
             _ => {
-                let from = dice.random_range(0..recorded.len());
-                treated.extend(&recorded[from..recorded.len().min(from + 1000)]);
+                let from = rng.random_range(0..recorded.len());
+                tampered.extend(&recorded[from..recorded.len().min(from + 1000)]);
             }
         }
-        treated
+        tampered
     }
 
     fn has(&self, text: &str) -> bool {
@@ -101,8 +101,8 @@ fn memmem(within: &[u8], what: &[u8]) -> bool {
     within.windows(what.len()).any(|window| window == what)
 }
 
-/// Writes and reads on each node; the cluster's id.
-fn use_all(cluster: &Cluster) -> String {
+/// Writes and reads on each node. Returns the cluster id.
+fn write_and_read_on_all(cluster: &Cluster) -> String {
     let headers = format!("Authorization: Bearer {TOKEN}\r\n");
     for id in cluster.ids() {
         let mut client = Client::new(cluster.address(id));
@@ -126,46 +126,47 @@ fn use_all(cluster: &Cluster) -> String {
     status.json()["cluster_id"].as_str().unwrap().to_owned()
 }
 
-fn three(secret: &str) -> (Cluster, Arc<Path>) {
+fn intercepted_cluster(secret: &str) -> (Cluster, Arc<Attacker>) {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     cluster.settings = [secret.to_owned(), format!("token = \"{TOKEN}\"\n")];
-    let path = Path::between(&mut cluster);
+    let attacker = Attacker::intercept(&mut cluster);
     for id in 1..=3 {
         cluster.start(id);
     }
-    (cluster, path)
+    (cluster, attacker)
 }
 
 #[test]
-fn what_nodes_say_to_each_other_is_readable_only_where_nothing_protects_it() {
+fn peer_traffic_is_readable_only_without_a_secret() {
     for protected in [true, false] {
         let secret = format!("secret = \"{SECRET}\"\n");
-        let (cluster, path) = three(if protected { &secret } else { "" });
-        let id = use_all(&cluster);
+        let (cluster, attacker) = intercepted_cluster(if protected { &secret } else { "" });
+        let id = write_and_read_on_all(&cluster);
         for text in ["the-key-of", "the-value-that", "\"from\"", &id] {
-            let readable = path.has(text);
-            // He reads what the nodes say, or this would show nothing.
+            let readable = attacker.has(text);
+            // Without a secret the text must be readable, or the test would prove nothing.
             assert_eq!(readable, !protected, "{text}");
         }
         for never in [SECRET, TOKEN] {
-            assert!(!path.has(never), "{never}");
+            assert!(!attacker.has(never), "{never}");
         }
-        assert!(!protected || !path.has("node-"), "who speaks to whom");
+        assert!(!protected || !attacker.has("node-"), "who speaks to whom");
     }
 }
 
-/// After the handshake nothing was protected: a forged last message barred all nodes for good.
+/// Regression: nothing was protected after the handshake. A forged last message barred all nodes
+/// permanently.
 #[test]
-fn whoever_changes_what_nodes_say_to_each_other_only_breaks_connections() {
+fn tampering_with_peer_traffic_only_breaks_connections() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     cluster.settings[0] = format!("secret = \"{SECRET}\"\n");
-    let path = Path::between(&mut cluster);
+    let attacker = Attacker::intercept(&mut cluster);
     for id in 1..=3 {
         cluster.start(id);
     }
     let term = cluster.status(cluster.leader())["term"].as_u64().unwrap();
     put(cluster.address(1), "before", "kept");
-    path.attacks.store(true, Ordering::Relaxed);
+    attacker.is_attacking.store(true, Ordering::Relaxed);
     let mut written = Vec::new();
     let mut clients = [1, 2, 3].map(|id| Client::new(cluster.address(id)));
     for n in 0.. {
@@ -175,11 +176,11 @@ fn whoever_changes_what_nodes_say_to_each_other_only_breaks_connections() {
         if answer.is_ok_and(|answer| answer.status == 200) {
             written.push((key, n.to_string()));
         }
-        if path.attacked.load(Ordering::Relaxed) >= 60 {
+        if attacker.attack_count.load(Ordering::Relaxed) >= 60 {
             break;
         }
     }
-    path.attacks.store(false, Ordering::Relaxed);
+    attacker.is_attacking.store(false, Ordering::Relaxed);
     for id in 1..=3 {
         let address = cluster.address(id);
         until(

@@ -1,5 +1,5 @@
-//! What earlier releases wrote opens in this one: data directories however they were left, a
-//! cluster that was stopped for the upgrade, backups. A node that was not upgraded is refused.
+//! This release opens the files of earlier releases: data directories after a stop or a kill, a
+//! cluster that was stopped for the upgrade, and backups. A node that was not upgraded is refused.
 //!
 //! `fixtures/release-0.1.0/README.md` says what the files are and how they were made.
 
@@ -17,7 +17,7 @@ use serde_json::Value;
 
 const RELEASE: &str = "release-0.1.0";
 
-/// Runs `aspenctl`, which must succeed; what it printed.
+/// Runs `aspenctl`, which must succeed. Returns its standard output.
 fn ctl(arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
     let output = command.args(arguments).output().unwrap();
@@ -25,20 +25,20 @@ fn ctl(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Whether `found` has all fields that `promised` has, with the same values.
-fn has_all(found: &Value, promised: &Value) -> bool {
-    match promised.as_object() {
+/// Whether `found` has all fields of `expected`, with the same values.
+fn has_all(found: &Value, expected: &Value) -> bool {
+    match expected.as_object() {
         Some(fields) => {
             let mut fields = fields.iter();
             fields.all(|(name, value)| has_all(&found[name], value))
         }
-        None => found == promised,
+        None => found == expected,
     }
 }
 
-/// The node at `address` has the rows that `fixture` promises and no other, and remembers every
-/// write that was answered under a name: none happens again.
-fn assert_goes_on(address: SocketAddr, fixture: &Fixture) {
+/// Asserts that the node has exactly the rows of `fixture`, and that it remembers every write with
+/// an idempotency key: a retry is not applied again.
+fn assert_has_fixture_data(address: SocketAddr, fixture: &Fixture) {
     let endpoint = format!("--endpoint=http://{address}");
     let exported = ctl(&[&endpoint, "export", "-"]);
     let rows = exported.lines().map(|line| {
@@ -86,7 +86,7 @@ fn a_node_goes_on_with_what_it_wrote_under_an_earlier_release_and_migrates_it() 
                 true => launch.config(&config).start(),
                 false => launch.start(),
             };
-            assert_goes_on(node.ready(), fixture);
+            assert_has_fixture_data(node.ready(), fixture);
             node.stop().with(0);
         }
     });
@@ -100,18 +100,18 @@ fn a_cluster_that_was_stopped_for_the_upgrade_goes_on_and_brings_up_a_member_tha
         "three-2-redb-killed",
         "three-3-sqlite-clean",
     ];
-    let mut cluster = Cluster::left(&backends, RELEASE, &names);
+    let mut cluster = Cluster::from_fixtures(&backends, RELEASE, &names);
     for id in 1..=3 {
         cluster.start(id);
     }
     let fixture = fixture::one(RELEASE, names[0]);
     for id in 1..=3 {
-        assert_goes_on(cluster.address(id), &fixture);
+        assert_has_fixture_data(cluster.address(id), &fixture);
     }
     put(cluster.address(2), "after", "the upgrade");
 }
 
-/// Nothing else tells which node was forgotten: it only finds no leader.
+/// Only this log line shows that a node was not upgraded. The old node itself just finds no leader.
 #[test]
 fn a_node_of_0_1_0_that_is_left_over_is_refused_and_the_others_name_its_release() {
     let message = include_str!("../fixtures/messages/protocol-1.txt").trim();
@@ -125,11 +125,11 @@ fn a_node_of_0_1_0_that_is_left_over_is_refused_and_the_others_name_its_release(
 
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     cluster.settings[0] = "secret = \"b6c5a1f0e7d24938a1b2c3d4e5f60718\"\n".to_owned();
-    // Nobody else speaks to it: of many strangers there is one line a minute.
+    // Start only one node: it logs one line a minute for all refused peers together.
     cluster.start(1);
     eventually("word of the old node", || {
         let mut stream = TcpStream::connect(cluster.peer_address(1)).unwrap();
-        // It may be sent away before it has said everything.
+        // The node may close the connection before everything is sent.
         let _ = stream.write_all(&framed);
         let _ = stream.shutdown(Shutdown::Write);
         let _ = stream.read_to_end(&mut Vec::new());
@@ -149,6 +149,6 @@ fn a_backup_that_an_earlier_release_made_is_whole_and_begins_a_cluster() {
     let mut node = node_on(Path::new(&new))
         .arguments(["--node-id", "4"])
         .start();
-    assert_goes_on(node.ready(), &fixture);
+    assert_has_fixture_data(node.ready(), &fixture);
     node.stop().with(0);
 }

@@ -1,9 +1,8 @@
-//! How long nobody can write once the disk of a leader hangs, or another program has locked its
-//! database, where a majority can write: two election timeouts at most. Simulated clusters
-//! (`tests/simulation`) measure it in their own time, these in that of real processes and disks,
-//! without the time in which the machine stood still.
+//! Writes resume within two election timeouts after the leader's disk hangs or another program
+//! locks its database, if a majority can still write. `tests/simulation` measures this in simulated
+//! time. These tests measure it with real processes and disks, and subtract pauses of the machine.
 //!
-//! Most of it needs root, for file systems that can be frozen, and to slow single threads down.
+//! Most tests need root, to freeze file systems and to slow down single threads.
 
 use std::time::Duration;
 
@@ -17,18 +16,17 @@ use crate::common::has;
 use crate::common::machine::Stopwatch;
 use crate::common::node::get;
 
-/// Unless a node is told something else.
+/// The default.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// After this long without an answer a node hangs.
+/// A node that does not answer within this time counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Room for a node.
+/// The size of a node's disk.
 const DISK: u64 = 128 << 20;
 
-/// How long it takes after the beginning of `trouble` with the leader until a write through
-/// another node is confirmed.
-fn interruption<T>(cluster: &Cluster, trouble: impl Fn(u64) -> T) -> Duration {
+/// The time from the start of `fault` on the leader until another node confirms a write.
+fn interruption<T>(cluster: &Cluster, fault: impl Fn(u64) -> T) -> Duration {
     for id in cluster.ids() {
-        // The trouble before must be over.
+        // Wait until the cluster has recovered from the previous fault.
         for path in ["/readyz", "/health"] {
             until(
                 || get(cluster.address(id), path),
@@ -39,9 +37,9 @@ fn interruption<T>(cluster: &Cluster, trouble: impl Fn(u64) -> T) -> Duration {
     let leader = cluster.leader();
     let other = cluster.address(cluster.others(leader)[0]);
     put(other, "before", "v");
-    let _trouble = trouble(leader);
+    let _fault = fault(leader);
     let watch = Stopwatch::start();
-    // With a key of its own it may be sent again at once.
+    // With an idempotency key, the write is safe to retry at once.
     let key = format!("Idempotency-Key: \"{}\"\r\n", rand::random::<u64>());
     let body = json!({ "value": "v" });
     let write = || {
@@ -55,13 +53,13 @@ fn interruption<T>(cluster: &Cluster, trouble: impl Fn(u64) -> T) -> Duration {
     took.saturating_sub(stalls)
 }
 
-/// Most of five times it must be in time: an election can fail, and is held again.
-fn assert_short<T>(cluster: &Cluster, trouble: impl Fn(u64) -> T) {
+/// Three of at most five tries must be in time, because an election can fail and be repeated.
+fn assert_short<T>(cluster: &Cluster, fault: impl Fn(u64) -> T) {
     let mut times: Vec<Duration> = Vec::new();
     let is_short = |time: &&Duration| **time <= 2 * ELECTION_TIMEOUT;
     while times.iter().filter(is_short).count() < 3 {
         assert!(times.len() < 5, "nobody could write for {times:?}");
-        times.push(interruption(cluster, &trouble));
+        times.push(interruption(cluster, &fault));
     }
 }
 

@@ -1,5 +1,5 @@
-//! Legacy nodes have no cluster id. They find each other by one that each makes of the
-//! membership that it had stored, and then agree on another.
+//! Legacy nodes have no cluster id. Each derives a provisional id from its stored membership, and
+//! they find each other by that id. Then they agree on a permanent one.
 
 use crate::common::client::{ask, put, until, value};
 use crate::common::cluster::Cluster;
@@ -23,13 +23,13 @@ fn legacy_nodes_find_each_other_however_far_behind_and_agree_on_an_id_for_good()
     cluster.leader();
     put(cluster.address(1), "key", "value");
     assert_eq!(value(cluster.address(3), "key").as_deref(), Some("value"));
-    let made = cluster_id(&cluster, 1);
+    let agreed = cluster_id(&cluster, 1);
     for id in 1..=3 {
-        assert_eq!(cluster_id(&cluster, id), made);
+        assert_eq!(cluster_id(&cluster, id), agreed);
         cluster.stop(id);
     }
     for id in 1..=3 {
         cluster.start(id);
-        assert_eq!(cluster_id(&cluster, id), made);
+        assert_eq!(cluster_id(&cluster, id), agreed);
     }
 }

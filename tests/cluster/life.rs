@@ -1,5 +1,5 @@
-//! Three processes that are one cluster: whoever is killed, what was
-//! acknowledged on any node is there on every other.
+//! A cluster of three processes. Every acknowledged write is on every node, whichever nodes are
+//! killed.
 //!
 //! `ASPEN_TEST_EXHAUSTIVE=1` kills many times instead of a few.
 
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use crate::common::client::{ask, put, until, value};
 use crate::common::cluster::{Cluster, ELECTION};
-use crate::common::load::{times, under_load, wait_up_to, writers};
+use crate::common::load::{sleep_up_to, times, under_load, writers};
 use serde_json::json;
 
-/// After this long what shall happen never does.
+/// How long to wait before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
@@ -24,13 +24,13 @@ fn the_leader_is_killed_under_load_again_and_again_and_nothing_acknowledged_is_l
         let (half, rest) = writers.split_at_mut(4);
         under_load(half, one, || {
             under_load(rest, other, || {
-                wait_up_to(300);
+                sleep_up_to(300);
                 cluster.kill(leader);
                 let next = cluster.leader();
                 assert_ne!(next, leader);
-                // Writes that come after it leads.
+                // Also write under the new leader.
                 put(one, "round", &next.to_string());
-                wait_up_to(200);
+                sleep_up_to(200);
             });
         });
         let restarted = cluster.start(leader);
@@ -56,7 +56,7 @@ fn a_cluster_that_is_killed_whole_comes_back_with_all_that_was_acknowledged() {
         under_load(first, a, || {
             under_load(second, b, || {
                 under_load(third, c, || {
-                    wait_up_to(500);
+                    sleep_up_to(500);
                     for id in [2, 1, 3] {
                         cluster.kill(id);
                     }
@@ -73,7 +73,7 @@ fn a_cluster_that_is_killed_whole_comes_back_with_all_that_was_acknowledged() {
 }
 
 #[test]
-fn a_leader_tells_who_is_gone_and_that_it_leads_nobody_without_a_majority() {
+fn a_leader_reports_unreachable_members_and_the_loss_of_its_majority() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();
     let address = cluster.address(leader);
@@ -116,7 +116,7 @@ fn a_leader_tells_who_is_gone_and_that_it_leads_nobody_without_a_majority() {
     assert_eq!(cluster.logged(leader, "leads nobody"), 1);
 }
 
-/// It named the dead leader for ever, so that no alert told that nobody could write.
+/// Regression: the follower kept naming the dead leader, so no alert said that writes had stopped.
 #[test]
 fn a_follower_that_is_left_alone_knows_no_leader_and_says_so() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
@@ -195,29 +195,29 @@ fn a_node_of_another_cluster_is_refused_and_both_logs_say_so_once() {
     let term = cluster.status(1)["term"].clone();
     let mut members = cluster.members();
     members[2] = members[2].replace(":7000", ":7001");
-    // It wants to lead more often than the others.
-    let stranger = cluster.launch(3, &members).env(ELECTION, "1000");
-    let mut stranger = stranger.start();
-    stranger.ready();
-    let said = |id: u64, what: &str| cluster.logged(id, what);
+    // A shorter election timeout makes it campaign more often than the others.
+    let foreign_node = cluster.launch(3, &members).env(ELECTION, "1000");
+    let mut foreign_node = foreign_node.start();
+    foreign_node.ready();
+    let count_logged = |id: u64, what: &str| cluster.logged(id, what);
     let (refused, refuses) = (
         "takes no part in the cluster: node ",
         "was refused: this is cluster",
     );
     wait_for_line(&cluster, 3, refused);
     wait_for_line(&cluster, 1, refuses);
-    // Several elections of its, that all end the same way.
+    // Let the foreign node lose several elections.
     std::thread::sleep(Duration::from_secs(4));
-    // From either side: node 1 and the stranger try each other.
-    assert_eq!(said(3, refused), 1);
-    assert_eq!(said(1, refuses), 1);
+    // One line on each side, although both nodes keep trying to connect.
+    assert_eq!(count_logged(3, refused), 1);
+    assert_eq!(count_logged(1, refuses), 1);
     assert_eq!(cluster.status(1)["term"], term);
     put(cluster.address(2), "key", "value");
-    stranger.stop().with(0);
+    foreign_node.stop().with(0);
 }
 
 #[test]
-fn a_listener_that_all_could_reach_or_that_is_taken_stops_the_start() {
+fn a_peer_address_that_is_unprotected_or_in_use_stops_the_start() {
     let cluster = Cluster::new(&["sqlite"; 3]);
     let members = cluster.members();
     let open = cluster.launch(1, &members);
@@ -228,10 +228,10 @@ fn a_listener_that_all_could_reach_or_that_is_taken_stops_the_start() {
         let node = cluster.launch(2, &members);
         node.env("ASPEN_CLUSTER__PEER_LISTEN", address).start()
     };
-    let anothers = listening_at(cluster.peer_address(1)).end().with(78);
+    let conflict = listening_at(cluster.peer_address(1)).end().with(78);
     assert!(
-        anothers.log.contains("the address of node 1"),
-        "{anothers:?}"
+        conflict.log.contains("the address of node 1"),
+        "{conflict:?}"
     );
     let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let ended = listening_at(other.local_addr().unwrap().to_string())
@@ -257,19 +257,19 @@ fn a_leader_that_is_stopped_under_load_hands_over_and_no_request_elsewhere_fails
         let (half, rest) = writers.split_at_mut(3);
         under_load(half, one, || {
             under_load(rest, other, || {
-                wait_up_to(200);
+                sleep_up_to(200);
                 let ended = cluster.stop(leader);
-                // Another one may have been elected just before.
+                // Another leader may have been elected just before.
                 handed_over += u32::from(ended.log.contains("Handing leadership over"));
                 assert_ne!(cluster.leader(), leader);
-                wait_up_to(200);
+                sleep_up_to(200);
             });
         });
         cluster.start(leader);
     }
     assert!(handed_over > 0);
     for writer in &mut writers {
-        // Nobody was left in doubt, or refused for want of a leader.
+        // No write had an unknown outcome, and none was refused for lack of a leader.
         assert_eq!(writer.unknown, 0, "{:?}", writer.codes);
         let codes: Vec<_> = writer.codes.iter().map(String::as_str).collect();
         assert!(codes.iter().all(|code| *code == "bad_request"), "{codes:?}");
@@ -281,27 +281,27 @@ fn a_leader_that_is_stopped_under_load_hands_over_and_no_request_elsewhere_fails
 fn leadership_is_handed_over_on_request_to_any_node() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();
-    let [heir, asked] = cluster.others(leader)[..] else {
+    let [successor, asked] = cluster.others(leader)[..] else {
         panic!("{:?}", cluster.ids());
     };
     let lead = |cluster: &Cluster, on: u64, body: serde_json::Value| {
         ask(cluster.address(on), "POST", "/admin/leader", Some(&body))
     };
-    // On a busy machine another one may be elected first: 503, ask again.
+    // On a busy machine another node may be elected first. The answer is then 503: retry.
     let answer = until(
-        || lead(&cluster, asked, json!({ "id": heir })),
+        || lead(&cluster, asked, json!({ "id": successor })),
         |answer| answer.status != 503,
     );
     assert_eq!(answer.status, 200, "{answer:?}");
-    assert_eq!(answer.json()["leader"], heir);
-    assert_eq!(cluster.leader(), heir);
-    assert_eq!(answer.json()["term"], cluster.status(heir)["term"]);
+    assert_eq!(answer.json()["leader"], successor);
+    assert_eq!(cluster.leader(), successor);
+    assert_eq!(answer.json()["term"], cluster.status(successor)["term"]);
     let answer = until(
-        || lead(&cluster, heir, json!({})),
+        || lead(&cluster, successor, json!({})),
         |answer| answer.status != 503,
     );
     assert_eq!(answer.status, 200, "{answer:?}");
-    assert_ne!(answer.json()["leader"], heir);
+    assert_ne!(answer.json()["leader"], successor);
     for (body, status, code) in [
         (json!({ "id": 9 }), 404, "no_such_member"),
         (json!({ "id": "2" }), 400, "bad_request"),
@@ -325,7 +325,7 @@ fn leadership_is_handed_over_on_request_to_any_node() {
     assert!([409, 503].contains(&answer.status), "{answer:?}");
 }
 
-/// The block in README, on three hosts: their addresses lead back to this machine.
+/// Runs the README's example for three hosts, with their addresses mapped to loopback.
 #[test]
 fn the_cluster_in_the_readme_works_as_printed() {
     let readme = std::fs::read_to_string("README.md").unwrap();
@@ -341,7 +341,7 @@ fn the_cluster_in_the_readme_works_as_printed() {
         .args(["-ec", &commands])
         .status();
     assert!(made.unwrap().success(), "{commands}");
-    // By this name the service gets it from systemd.
+    // systemd passes the credential to the service under this name.
     std::fs::rename(
         store.join("aspen-node.cluster.secret"),
         store.join("cluster.secret"),

@@ -1,5 +1,5 @@
-//! A member whose data somebody has changed is found by the cluster itself, and
-//! stays known until it is replaced.
+//! The cluster detects a member whose data was changed from outside, and reports it until the
+//! member is replaced.
 
 use std::process::Command;
 
@@ -7,15 +7,15 @@ use crate::common::client::{ask, eventually, put, until};
 use crate::common::cluster::Cluster;
 use crate::common::has;
 
-/// Has every node say of its data what `said` accepts.
-fn wait_for_health(cluster: &Cluster, ids: &[u64], status: u16, said: &str) {
+/// Waits until `/health` on each of `ids` has `status`, and its data check contains `expected`.
+fn wait_for_health(cluster: &Cluster, ids: &[u64], status: u16, expected: &str) {
     for id in ids {
         let address = cluster.address(*id);
         until(
             || ask(address, "GET", "/health", None),
             |answer| {
                 let message = answer.json()["checks"]["data"]["message"].clone();
-                answer.status == status && message.as_str().unwrap_or_default().contains(said)
+                answer.status == status && message.as_str().unwrap_or_default().contains(expected)
             },
         );
     }
@@ -40,10 +40,10 @@ fn a_value_that_was_changed_on_one_node_is_found_by_all_and_gone_with_that_node(
     for n in 0..100 {
         put(cluster.address(leader), &format!("key-{n}"), "value");
     }
-    // Comparisons that find nothing change nothing.
-    let odd = cluster.others(leader)[0];
+    // Comparisons of equal data leave the nodes healthy.
+    let tampered = cluster.others(leader)[0];
     until(
-        || ask(cluster.address(odd), "GET", "/metrics", None),
+        || ask(cluster.address(tampered), "GET", "/metrics", None),
         |answer| {
             let name = "aspen_comparison_duration_seconds_count ";
             let count = answer.body.lines().find_map(|line| line.strip_prefix(name));
@@ -51,33 +51,36 @@ fn a_value_that_was_changed_on_one_node_is_found_by_all_and_gone_with_that_node(
         },
     );
     wait_for_health(&cluster, &[1, 2, 3], 200, "");
-    assert!(metrics(&cluster, odd).contains("\naspen_members_differ 0\n"));
+    assert!(metrics(&cluster, tampered).contains("\naspen_members_differ 0\n"));
 
-    cluster.stop(odd);
-    let database = cluster.data(odd).join("state-machine.db");
+    cluster.stop(tampered);
+    let database = cluster.data(tampered).join("state-machine.db");
     let change = "UPDATE state_machine_kv SET value = 'other' WHERE key = 'key-7'";
     let changed = Command::new("sqlite3").arg(&database).arg(change).status();
     assert!(changed.unwrap().success());
-    cluster.start(odd);
-    let named = format!("node {odd} and nodes ");
+    cluster.start(tampered);
+    let named = format!("node {tampered} and nodes ");
     wait_for_health(&cluster, &[1, 2, 3], 503, &named);
     for id in 1..=3 {
         assert!(metrics(&cluster, id).contains("\naspen_members_differ 1\n"));
-        let said = cluster.status(id)["members_differ"].clone();
-        assert!(said.as_str().unwrap().contains(&named), "{said}");
+        let difference = cluster.status(id)["members_differ"].clone();
+        assert!(
+            difference.as_str().unwrap().contains(&named),
+            "{difference}"
+        );
     }
 
     let mut digest = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
     let nodes = (1..=3).map(|id| format!("--endpoint=http://{}", cluster.address(id)));
     digest.args(nodes).arg("digest");
-    // It ends with 69 where a node needs a moment.
+    // The command exits with 69 while a node is not ready.
     eventually("a digest that tells the difference", || {
         digest.output().unwrap().status.code() == Some(1)
     });
 
-    // The remedy: it goes, and another one comes in its place.
-    let left = cluster.others(odd);
-    let target = format!("/admin/members/{odd}");
+    // The remedy is to remove the member.
+    let left = cluster.others(tampered);
+    let target = format!("/admin/members/{tampered}");
     until(
         || ask(cluster.address(left[0]), "DELETE", &target, None),
         |answer| answer.status == 200,
@@ -85,7 +88,8 @@ fn a_value_that_was_changed_on_one_node_is_found_by_all_and_gone_with_that_node(
     wait_for_health(&cluster, &left, 200, "");
 }
 
-/// Through a load balancer one node was asked twice, another not at all, and all "held the same".
+/// Regression: through a load balancer one node was asked twice and another never, and the digests
+/// matched.
 #[test]
 fn a_node_that_answers_for_two_members_is_not_compared_with_itself() {
     use std::io::{Read as _, Write as _};

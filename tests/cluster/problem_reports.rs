@@ -1,5 +1,5 @@
-//! What a node tells of a trouble, to whomever it may concern: the page, health checks, metrics and
-//! the log say the same.
+//! A node reports each problem consistently on its status page, in health checks, in metrics and in
+//! its log.
 
 use std::net::SocketAddr;
 
@@ -12,72 +12,72 @@ use crate::common::disk::is_root;
 use crate::common::has;
 use crate::common::node::get;
 
-fn in_metrics(address: SocketAddr, line: &str) {
+fn wait_for_metric(address: SocketAddr, line: &str) {
     until(
         || get(address, "/metrics"),
         |answer| answer.body.lines().any(|found| found == line),
     );
 }
 
-/// Waits until a node that runs has said `what` in its log more than `before` times.
-fn in_log(cluster: &Cluster, id: u64, what: &str, before: usize) {
+/// Waits until a running node has logged `what` more than `before` times.
+fn wait_for_log(cluster: &Cluster, id: u64, what: &str, before: usize) {
     until(
         || get(cluster.address(id), "/livez"),
         |_| cluster.logged(id, what) > before,
     );
 }
 
-fn is_ready(address: SocketAddr, ready: bool) {
+fn wait_for_readiness(address: SocketAddr, ready: bool) {
     let status = if ready { 200 } else { 503 };
     until(|| get(address, "/readyz"), |answer| answer.status == status);
 }
 
-/// Where there is a browser.
-fn on_page(address: SocketAddr, words: &[&str]) {
+/// Checks that the status page shows `words`, if a browser is installed.
+fn assert_page_shows(address: SocketAddr, words: &[&str]) {
     if let Some(mut browser) = Browser::open() {
         browser.set_viewport("light", 1280);
-        browser.go(&format!("http://{address}/"));
-        browser.shows(words);
-        browser.assert_content();
+        browser.navigate(&format!("http://{address}/"));
+        browser.wait_for_text(words);
+        browser.assert_no_errors();
     }
 }
 
 #[test]
-fn a_member_that_is_gone_is_told_and_then_that_there_is_no_majority() {
+fn an_unreachable_member_is_reported_and_then_the_loss_of_the_majority() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
     let leader = cluster.leader();
     let address = cluster.address(leader);
-    let [gone, other] = cluster.others(leader)[..] else {
+    let [down, other] = cluster.others(leader)[..] else {
         panic!("{:?}", cluster.ids());
     };
-    is_ready(address, true);
+    wait_for_readiness(address, true);
     let unreached = format!(
-        "node {gone} at {} cannot be reached",
-        cluster.peer_address(gone)
+        "node {down} at {} cannot be reached",
+        cluster.peer_address(down)
     );
     let before = cluster.logged(leader, &unreached);
-    cluster.kill(gone);
-    in_metrics(
+    cluster.kill(down);
+    wait_for_metric(
         address,
-        &format!("aspen_raft_member_reachable{{member=\"{gone}\"}} 0"),
+        &format!("aspen_raft_member_reachable{{member=\"{down}\"}} 0"),
     );
-    in_log(&cluster, leader, &unreached, before);
-    is_ready(address, true);
-    let told = format!("Not reachable: node {gone}. The others serve.");
-    on_page(address, &[&told, "ready"]);
+    wait_for_log(&cluster, leader, &unreached, before);
+    wait_for_readiness(address, true);
+    let expected = format!("Not reachable: node {down}. The others serve.");
+    assert_page_shows(address, &[&expected, "ready"]);
 
     cluster.kill(other);
-    in_metrics(address, "aspen_raft_has_leader 0");
-    in_log(
+    wait_for_metric(address, "aspen_raft_has_leader 0");
+    wait_for_log(
         &cluster,
         leader,
         "leads nobody: it has not heard from a majority for",
         0,
     );
-    is_ready(address, false);
-    let told = "This node was elected, but it reaches no majority.";
+    wait_for_readiness(address, false);
+    let expected = "This node was elected, but it reaches no majority.";
     let none_serves = "Writes and linearizable reads are not served: ";
-    on_page(address, &[told, none_serves, "not ready"]);
+    assert_page_shows(address, &[expected, none_serves, "not ready"]);
 }
 
 #[test]
@@ -85,15 +85,15 @@ fn a_leader_that_has_a_majority_again_says_so() {
     const LOST: &str = "leads nobody: it has not heard from a majority for";
     const AGAIN: &str = "has a majority again and leads in term";
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();
-    let away = cluster.others(cluster.leader())[0];
-    cluster.kill(away);
-    // The one that comes back may be elected, and then it is the other one's turn.
+    let down = cluster.others(cluster.leader())[0];
+    cluster.kill(down);
+    // The restarted node may win the election. Then try again with the roles swapped.
     for _ in 0..10 {
         let leader = cluster.leader();
         let other = cluster.others(leader)[0];
         let before = cluster.logged(leader, LOST);
         cluster.kill(other);
-        in_log(&cluster, leader, LOST, before);
+        wait_for_log(&cluster, leader, LOST, before);
         cluster.start(other);
         until(
             || get(cluster.address(other), "/status"),
@@ -107,7 +107,7 @@ fn a_leader_that_has_a_majority_again_says_so() {
 }
 
 #[test]
-fn a_disk_that_hangs_is_told_and_that_it_answers_again() {
+fn a_hung_disk_is_reported_and_so_is_its_recovery() {
     if !is_root("a disk that hangs") || !has(&["fsfreeze", "setsid"]) {
         return;
     }
@@ -119,24 +119,27 @@ fn a_disk_that_hangs_is_told_and_that_it_answers_again() {
         let body = json!({ "value": "v" });
         ask(address, "PUT", "/api/kv/during", Some(&body))
     });
-    in_metrics(address, "aspen_disk_stalled 1");
-    is_ready(address, false);
-    let told = "on node 1, the disk does not answer: ";
-    let says = |health: &serde_json::Value| {
+    wait_for_metric(address, "aspen_disk_stalled 1");
+    wait_for_readiness(address, false);
+    let expected = "on node 1, the disk does not answer: ";
+    let reports_stall = |health: &serde_json::Value| {
         let message = health["checks"]["disk"]["message"].as_str();
-        message.is_some_and(|message| message.starts_with(told))
+        message.is_some_and(|message| message.starts_with(expected))
     };
-    let health = until(|| get(address, "/health"), |answer| says(&answer.json()));
+    let health = until(
+        || get(address, "/health"),
+        |answer| reports_stall(&answer.json()),
+    );
     assert_eq!(health.status, 503, "{health:?}");
     let waits = "are blocked, and another node leads if one can: the disk does not answer";
-    in_log(&cluster, 1, waits, 0);
-    let notice = format!("Writes on this node wait: {told}");
-    on_page(address, &[&notice, "degraded", "not ready"]);
+    wait_for_log(&cluster, 1, waits, 0);
+    let notice = format!("Writes on this node wait: {expected}");
+    assert_page_shows(address, &[&notice, "degraded", "not ready"]);
     drop(frozen);
     let waited = waiting.join().unwrap().status;
     assert!([200, 503, 504].contains(&waited), "{waited}");
-    in_metrics(address, "aspen_disk_stalled 0");
-    in_log(&cluster, 1, "The disk answers again; ", 0);
-    is_ready(address, true);
-    on_page(address, &["healthy", "ready"]);
+    wait_for_metric(address, "aspen_disk_stalled 0");
+    wait_for_log(&cluster, 1, "The disk answers again; ", 0);
+    wait_for_readiness(address, true);
+    assert_page_shows(address, &["healthy", "ready"]);
 }

@@ -1,5 +1,5 @@
-//! Certificates for other nodes are replaced while nodes run: SIGHUP, and every
-//! connection from then on has the new ones. One that is no good is not let in.
+//! Peer certificates are replaced while the nodes run. After SIGHUP, every new connection uses the
+//! new certificate. An invalid certificate is refused.
 
 use std::path::PathBuf;
 
@@ -10,8 +10,8 @@ use crate::common::node::bare_node;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-/// The certificate that a node shows to others, if it takes the one in `own`.
-fn shown(
+/// The certificate that a node presents to its peers, or `None` if the handshake with `own` fails.
+fn presented(
     cluster: &Cluster,
     id: u64,
     authority: &Authority,
@@ -19,13 +19,13 @@ fn shown(
 ) -> Option<CertificateDer<'static>> {
     let address = cluster.peer_address(id);
     let stream = authority.connect(&address, id, own).ok()?;
-    let shown = stream.conn.peer_certificates().unwrap();
-    Some(shown[0].clone().into_owned())
+    let presented = stream.conn.peer_certificates().unwrap();
+    Some(presented[0].clone().into_owned())
 }
 
-/// The certificate that a node shows, which gives a handshake little time: on a busy machine it takes
-/// more than one.
-fn shown_at_last(
+/// The certificate that a node presents. Retries, because the handshake can time out on a busy
+/// machine.
+fn wait_for_certificate(
     cluster: &Cluster,
     id: u64,
     authority: &Authority,
@@ -33,13 +33,13 @@ fn shown_at_last(
 ) -> CertificateDer<'static> {
     let mut found = None;
     eventually("a node that shows its certificate", || {
-        found = shown(cluster, id, authority, own);
+        found = presented(cluster, id, authority, own);
         found.is_some()
     });
     found.unwrap()
 }
 
-fn ready(cluster: &Cluster, id: u64) {
+fn wait_until_ready(cluster: &Cluster, id: u64) {
     let address = cluster.address(id);
     until(
         || ask(address, "GET", "/readyz", None),
@@ -48,7 +48,7 @@ fn ready(cluster: &Cluster, id: u64) {
 }
 
 #[test]
-fn nodes_take_new_certificates_over_while_they_run_and_refuse_those_that_are_over() {
+fn running_nodes_reload_certificates_and_refuse_expired_ones() {
     let authority = Authority::new();
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     let sign = |id: u64, until| authority.sign(&id.to_string(), &[id], until);
@@ -64,35 +64,40 @@ fn nodes_take_new_certificates_over_while_they_run_and_refuse_those_that_are_ove
         .collect();
     let visitor = authority.sign("visitor", &[9], 4000);
     for (id, first) in (1..).zip(&first) {
-        assert_eq!(&shown_at_last(&cluster, id, &authority, &visitor), first);
+        assert_eq!(
+            &wait_for_certificate(&cluster, id, &authority, &visitor),
+            first
+        );
     }
 
-    // New keys under the old names. Those in use stay until the nodes are told.
+    // Write new keys to the same paths. The nodes keep the old keys until they reload.
     for id in 1..=3 {
         sign(id, 4000);
     }
-    let still = shown_at_last(&cluster, 1, &authority, &visitor);
+    let still = wait_for_certificate(&cluster, 1, &authority, &visitor);
     assert_eq!(still, first[0]);
     for (id, files) in (1..).zip(&files) {
         cluster.reload(id);
         let new = CertificateDer::from_pem_file(&files[0]).unwrap();
         eventually("a node that shows its new certificate", || {
-            shown(&cluster, id, &authority, &visitor).as_ref() == Some(&new)
+            presented(&cluster, id, &authority, &visitor).as_ref() == Some(&new)
         });
     }
-    // Connections that are made now are made with them.
+    // New connections use the new certificates.
     cluster.environment = authority.environment(files[1].clone());
     cluster.kill(2);
     cluster.start(2);
-    ready(&cluster, 2);
+    wait_until_ready(&cluster, 2);
     put(cluster.address(2), "key", "second");
     assert_eq!(value(cluster.address(3), "key").as_deref(), Some("second"));
 
-    // One that is over is not let in, nor gone to, and the others do without it.
+    // The others neither accept nor connect to a node with an expired certificate. They serve
+    // without that node.
     sign(3, 2021);
     cluster.reload(3);
     eventually("a node that has taken over what is over", || {
-        cluster.logged(3, "Reloaded: ") == 2 && shown(&cluster, 3, &authority, &visitor).is_none()
+        cluster.logged(3, "Reloaded: ") == 2
+            && presented(&cluster, 3, &authority, &visitor).is_none()
     });
     for id in [1, 2] {
         cluster.environment =
@@ -101,7 +106,7 @@ fn nodes_take_new_certificates_over_while_they_run_and_refuse_those_that_are_ove
         cluster.start(id);
     }
     for id in [1, 2] {
-        ready(&cluster, id);
+        wait_until_ready(&cluster, id);
         eventually("a word about it", || {
             cluster.logged(id, "certificate expired") > 0
         });
@@ -112,24 +117,24 @@ fn nodes_take_new_certificates_over_while_they_run_and_refuse_those_that_are_ove
     let old = ask(cluster.address(3), "GET", stale, None).json();
     assert_eq!(old["value"], "second");
 
-    // With a good one it is back, without a restart.
+    // With a valid certificate the node rejoins, without a restart.
     sign(3, 4000);
     cluster.reload(3);
-    ready(&cluster, 3);
+    wait_until_ready(&cluster, 3);
     assert_eq!(value(cluster.address(3), "key").as_deref(), Some("third"));
 }
 
-/// A second list was passed over. The list of an older authority with the same name had all nodes
-/// refuse each other. And the check of the configuration looked at neither.
+/// Regression: a second revocation list was ignored. The list of an older authority with the same
+/// name made all nodes refuse each other. `--check-config` detected neither case.
 #[test]
 fn lists_of_revoked_certificates_that_would_not_work_are_refused_before_they_are_used() {
-    let (authority, namesake) = (Authority::new(), Authority::new());
+    let (authority, same_name) = (Authority::new(), Authority::new());
     let [certificate, key] = authority.sign("node-1", &[1], 2100);
-    let list = authority.own().with_file_name("revoked.crl");
+    let list = authority.ca_file().with_file_name("revoked.crl");
     for (lists, code, words) in [
-        (authority.revoked_none(), 0, ""),
-        (authority.revoked_none().repeat(2), 78, "two lists"),
-        (namesake.revoked_none(), 78, "is not signed by it"),
+        (authority.empty_crl(), 0, ""),
+        (authority.empty_crl().repeat(2), 78, "two lists"),
+        (same_name.empty_crl(), 78, "is not signed by it"),
         (String::new(), 78, "holds no certificate revocation list"),
     ] {
         std::fs::write(&list, lists).unwrap();
@@ -137,7 +142,7 @@ fn lists_of_revoked_certificates_that_would_not_work_are_refused_before_they_are
             .arguments(["--check-config"])
             .env("ASPEN_CLUSTER__TLS_CERTIFICATE", &certificate)
             .env("ASPEN_CLUSTER__TLS_KEY", &key)
-            .env("ASPEN_CLUSTER__TLS_CA", authority.own())
+            .env("ASPEN_CLUSTER__TLS_CA", authority.ca_file())
             .env("ASPEN_CLUSTER__TLS_CRL", &list);
         let ended = check.start().end().with(code);
         assert!(ended.log.contains(words), "{}", ended.log);

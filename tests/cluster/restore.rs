@@ -1,5 +1,5 @@
-//! The ways back when nodes are lost, with a backup or with one survivor: whatever
-//! they are given, and wherever they are killed.
+//! Recovery of a lost cluster from a backup or from one surviving node, also with bad input and
+//! with crashes at every step.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::common::node::{Answer, node_on};
 use crate::common::{each, has, listing};
 use serde_json::json;
 
-/// After so long a node says nothing more.
+/// How long to wait before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn ctl(arguments: &[&str]) -> Command {
@@ -36,21 +36,21 @@ fn restore(backup: &Path, dir: &Path) -> Command {
     ])
 }
 
-/// What was written, and how the program ended.
-fn printed(output: &Output) -> (Option<i32>, String) {
+/// The exit code, and standard output followed by standard error.
+fn code_and_text(output: &Output) -> (Option<i32>, String) {
     let both = [&output.stdout[..], &output.stderr[..]].concat();
     (output.status.code(), String::from_utf8(both).unwrap())
 }
 
 /// A compare-and-set that succeeds once only.
-fn once(client: &mut Client) -> Answer {
+fn put_once(client: &mut Client) -> Answer {
     let body = json!({ "value": "first", "expect": null });
     let header = "Idempotency-Key: \"once\"\r\n";
     let answer = client.ask_with("PUT", "/api/kv/once", header, Some(&body));
     answer.unwrap()
 }
 
-/// The backup of a node that has 100 keys, and one that was written once and deleted.
+/// Backs up a node that has 100 keys, and that has set and deleted one more.
 fn backup(dir: &Scratch) -> PathBuf {
     let mut node = node_on(&dir.join("old")).start();
     let address = node.ready();
@@ -58,16 +58,16 @@ fn backup(dir: &Scratch) -> PathBuf {
         put(address, &format!("key-{n}"), "value");
     }
     let mut client = Client::new(address);
-    assert_eq!(once(&mut client).status, 200);
+    assert_eq!(put_once(&mut client).status, 200);
     assert_eq!(ask(address, "DELETE", "/api/kv/once", None).status, 200);
     let path = dir.join("backup.db");
     let endpoint = format!("--endpoint=http://{address}");
     let hook = format!("cp {{path}} {}", dir.join("away.db").display());
     let arguments = [&endpoint, "backup", path.to_str().unwrap(), "--hook", &hook];
     let made = ctl(&arguments).output().unwrap();
-    assert_eq!(printed(&made).0, Some(0), "{made:?}");
-    let away = std::fs::read(dir.join("away.db")).unwrap();
-    assert_eq!(away, std::fs::read(&path).unwrap());
+    assert_eq!(code_and_text(&made).0, Some(0), "{made:?}");
+    let hook_copy = std::fs::read(dir.join("away.db")).unwrap();
+    assert_eq!(hook_copy, std::fs::read(&path).unwrap());
     let metrics = ask(address, "GET", "/metrics", None).body;
     assert!(metrics.contains("\naspen_last_backup_timestamp_seconds "));
     node.stop().with(0);
@@ -80,15 +80,15 @@ fn a_write_that_happened_before_the_backup_does_not_happen_again_after_the_resto
     let backup = backup(&dir);
     let new = dir.join("new");
     let restored = restore(&backup, &new).output().unwrap();
-    assert_eq!(printed(&restored).0, Some(0), "{restored:?}");
+    assert_eq!(code_and_text(&restored).0, Some(0), "{restored:?}");
     let mut node = node_on(&new).arguments(["--node-id", "4"]).start();
     let address = node.ready();
-    let again = once(&mut Client::new(address));
+    let again = put_once(&mut Client::new(address));
     assert_eq!(again.status, 200, "{again:?}");
     assert_eq!(again.header("idempotent-replayed"), Some("true"));
     assert_eq!(value(address, "once"), None);
 
-    // Who did it, when, from what, and what may be missing.
+    // The record says who restored, when, from what, and which writes may be missing.
     let recovery = ask(address, "GET", "/status", None).json()["recovery"].clone();
     assert_eq!(recovery["command"], "restore");
     assert_eq!(recovery["from"], backup.to_str().unwrap());
@@ -104,7 +104,7 @@ fn a_write_that_happened_before_the_backup_does_not_happen_again_after_the_resto
 }
 
 #[test]
-fn what_is_no_whole_backup_is_refused_and_leaves_nothing() {
+fn an_invalid_backup_is_refused_and_leaves_no_files() {
     if !has(&["sqlite3"]) {
         return;
     }
@@ -127,7 +127,7 @@ fn what_is_no_whole_backup_is_refused_and_leaves_nothing() {
         let file = std::fs::File::options().write(true).open(path).unwrap();
         file.set_len(length / 2).unwrap();
     };
-    // In a value, where SQLite itself does not notice.
+    // Change a byte of a value, which SQLite's own checks do not detect.
     let flipped = |to: u8| {
         move |path: &Path| {
             let mut bytes = std::fs::read(path).unwrap();
@@ -139,7 +139,7 @@ fn what_is_no_whole_backup_is_refused_and_leaves_nothing() {
     let later = "CREATE TABLE aspen_of_a_later_release(x)";
     for (path, code) in [
         (changed("half.db", &half), 65),
-        // No text has such a byte, and any may have the other.
+        // 0xff is invalid UTF-8, while `w` is valid.
         (changed("flipped.db", &flipped(0xff)), 65),
         (changed("another.db", &flipped(b'w')), 65),
         (changed("later.db", &sql(later)), 65),
@@ -152,16 +152,16 @@ fn what_is_no_whole_backup_is_refused_and_leaves_nothing() {
         (dir.join("missing.db"), 66),
     ] {
         let new = dir.join("new");
-        let refused = printed(&restore(&path, &new).output().unwrap());
+        let refused = code_and_text(&restore(&path, &new).output().unwrap());
         assert_eq!(refused.0, Some(code), "{}: {}", path.display(), refused.1);
-        let verified = printed(&ctl(&["verify", path.to_str().unwrap()]).output().unwrap());
+        let verified = code_and_text(&ctl(&["verify", path.to_str().unwrap()]).output().unwrap());
         assert_eq!(verified.0, Some(code), "{}: {}", path.display(), verified.1);
         assert_eq!(listing(&new), ["aspen.lock"], "{}", path.display());
     }
 }
 
 #[test]
-fn nothing_is_restored_over_what_any_node_has_left_or_still_uses() {
+fn nothing_is_restored_over_the_files_of_a_stopped_or_running_node() {
     let dir = scratch();
     let backup = backup(&dir);
     let old = dir.join("old");
@@ -173,33 +173,33 @@ fn nothing_is_restored_over_what_any_node_has_left_or_still_uses() {
         "raft-log.journal",
     ] {
         let new = scratch();
-        // Of the others the name is enough.
+        // For the other files only the name matters, not the content.
         std::fs::copy(&log, new.join(name)).unwrap();
-        let (code, told) = printed(&restore(&backup, &new).output().unwrap());
-        assert_eq!(code, Some(73), "{name}: {told}");
+        let (code, message) = code_and_text(&restore(&backup, &new).output().unwrap());
+        assert_eq!(code, Some(73), "{name}: {message}");
         assert_eq!(listing(&new), ["aspen.lock", name]);
-        // It is as good as before.
+        // The refused restore left the file usable.
         std::fs::copy(new.join(name), &log).unwrap();
     }
-    // SQLite would play it into what is restored.
+    // SQLite would replay such a file into the restored database.
     for suffix in ["-wal", "-shm", "-journal"] {
         let (new, name) = (scratch(), format!("state-machine.db{suffix}"));
         std::fs::write(new.join(&name), "of another database").unwrap();
-        let (code, told) = printed(&restore(&backup, &new).output().unwrap());
-        assert_eq!(code, Some(65), "{name}: {told}");
+        let (code, message) = code_and_text(&restore(&backup, &new).output().unwrap());
+        assert_eq!(code, Some(65), "{name}: {message}");
         let why = "belongs to a database that is not there";
-        assert!(told.contains(why), "{told}");
+        assert!(message.contains(why), "{message}");
         assert_eq!(listing(&new), ["aspen.lock", &name]);
     }
     let mut node = node_on(&old).start();
     let address = node.ready();
-    let (code, told) = printed(&restore(&backup, &old).output().unwrap());
-    assert_eq!(code, Some(75), "{told}");
+    let (code, message) = code_and_text(&restore(&backup, &old).output().unwrap());
+    assert_eq!(code, Some(75), "{message}");
     assert_eq!(value(address, "key-99").as_deref(), Some("value"));
     node.stop().with(0);
 }
 
-/// It had removed the log that it began with, and not yet that log's journal.
+/// The killed restore had removed its Raft log, but not yet `raft-log.journal`.
 #[test]
 fn a_restore_that_was_killed_while_it_removed_its_log_can_be_run_again() {
     let dir = scratch();
@@ -208,8 +208,8 @@ fn a_restore_that_was_killed_while_it_removed_its_log_can_be_run_again() {
     for name in ["restore-unfinished", "raft-log.journal"] {
         std::fs::write(new.join(name), "").unwrap();
     }
-    let (code, told) = printed(&restore(&backup, &new).output().unwrap());
-    assert_eq!(code, Some(0), "{told}");
+    let (code, message) = code_and_text(&restore(&backup, &new).output().unwrap());
+    assert_eq!(code, Some(0), "{message}");
     assert!(!new.join("raft-log.journal").exists());
 }
 
@@ -224,7 +224,7 @@ fn what_root_restores_belongs_to_the_owner_of_the_directory() {
     std::fs::create_dir(&new).unwrap();
     std::os::unix::fs::chown(&new, Some(USER), Some(USER)).unwrap();
     let restored = restore(&backup, &new).output().unwrap();
-    assert_eq!(printed(&restored).0, Some(0), "{restored:?}");
+    assert_eq!(code_and_text(&restored).0, Some(0), "{restored:?}");
     for name in listing(&new) {
         assert_eq!(new.join(&name).metadata().unwrap().uid(), USER, "{name}");
     }
@@ -237,10 +237,10 @@ fn a_legacy_state_machine_is_a_backup_as_well() {
     let new = dir.join("new");
     let source = legacy.join("state-machine.redb");
     let restored = restore(&source, &new).output().unwrap();
-    assert_eq!(printed(&restored).0, Some(0), "{restored:?}");
-    // Its record stays with it.
+    assert_eq!(code_and_text(&restored).0, Some(0), "{restored:?}");
+    // The restored database holds the record of its migration.
     let made = new.join("state-machine.db");
-    let verified = printed(&ctl(&["verify", made.to_str().unwrap()]).output().unwrap());
+    let verified = code_and_text(&ctl(&["verify", made.to_str().unwrap()]).output().unwrap());
     assert!(
         verified.1.contains("Migrated by   aspenctl "),
         "{verified:?}"
@@ -261,29 +261,32 @@ fn a_node_restored_beside_a_cluster_that_serves_stays_apart_and_the_healthy_memb
     let backup = backup.to_str().unwrap();
     let endpoint = |cluster: &Cluster, id| format!("--endpoint=http://{}", cluster.address(id));
     let made = ctl(&[&endpoint(&cluster, 1), "backup", backup]).output();
-    assert_eq!(printed(&made.unwrap()).0, Some(0));
+    assert_eq!(code_and_text(&made.unwrap()).0, Some(0));
     cluster.stop(1);
     put(cluster.address(2), "key", "new");
 
     let data = cluster.data(1);
     std::fs::remove_dir_all(&data).unwrap();
     let mut restore = ctl(&["restore", "--from", backup, "--node-id", "1", "--data-dir"]);
-    assert_eq!(printed(&restore.arg(&data).output().unwrap()).0, Some(0));
+    assert_eq!(
+        code_and_text(&restore.arg(&data).output().unwrap()).0,
+        Some(0)
+    );
     cluster.start(1);
     assert_eq!(value(cluster.address(1), "key").as_deref(), Some("old"));
 
     let endpoints = [1, 2, 3].map(|id| endpoint(&cluster, id));
     let since = Instant::now();
-    let (code, told) = loop {
-        let found = printed(&ctl(&[]).args(&endpoints).arg("status").output().unwrap());
-        // Each of them may need a moment.
+    let (code, message) = loop {
+        let found = code_and_text(&ctl(&[]).args(&endpoints).arg("status").output().unwrap());
+        // Each node may need a moment to answer.
         if found.1.contains("nodes of different clusters") || since.elapsed() > TIMEOUT {
             break found;
         }
     };
-    assert_eq!(code, Some(1), "{told}");
-    assert!(told.contains("nodes of different clusters"), "{told}");
-    assert!(!told.contains("was removed"), "{told}");
+    assert_eq!(code, Some(1), "{message}");
+    assert!(message.contains("nodes of different clusters"), "{message}");
+    assert!(!message.contains("was removed"), "{message}");
     while cluster.logged(2, "If its own cluster serves, leave its data alone") == 0 {
         assert!(since.elapsed() < TIMEOUT, "node 2 never says whose it is");
         std::thread::sleep(Duration::from_millis(20));
@@ -292,7 +295,7 @@ fn a_node_restored_beside_a_cluster_that_serves_stays_apart_and_the_healthy_memb
     assert_eq!(value(cluster.address(2), "key").as_deref(), Some("newer"));
 }
 
-/// Right before each durable operation, and once more during the next try.
+/// Kills the restore right before each durable operation, and once more during the next try.
 #[cfg(debug_assertions)] // release builds have no crash points
 #[test]
 fn a_restore_that_is_killed_anywhere_ends_well_when_it_is_run_again() {
@@ -304,7 +307,7 @@ fn a_restore_that_is_killed_anywhere_ends_well_when_it_is_run_again() {
         .env("ASPEN_TEST_CRASH_TRACE", &trace)
         .output()
         .unwrap();
-    assert_eq!(printed(&traced).0, Some(0), "{traced:?}");
+    assert_eq!(code_and_text(&traced).0, Some(0), "{traced:?}");
     let expected = listing(&whole);
     let operations = std::fs::read_to_string(&trace).unwrap();
     let operations: Vec<_> = operations.lines().zip(1..).collect();
@@ -319,17 +322,17 @@ fn a_restore_that_is_killed_anywhere_ends_well_when_it_is_run_again() {
                 let mut killed = restore(&backup, &new);
                 let killed = killed.env("ASPEN_TEST_CRASH_AT", at.to_string());
                 let killed = killed.output().unwrap();
-                // The second one may have nothing left to do.
+                // The second run may have nothing left to do.
                 assert_ne!(killed.status.code(), Some(65), "{operation}: {killed:?}");
             }
             if new.join("restore-unfinished").exists() && !new.join("state-machine.db").exists() {
-                // A machine that starts again starts the node, which must not begin with nothing.
+                // After a reboot the node starts by itself. It must not start with empty data.
                 let node = node_on(&new).arguments(["--node-id", "4"]).start();
                 let refused = node.end().with(65);
                 assert!(refused.log.contains("the same aspenctl restore again"));
             }
-            let (code, told) = printed(&restore(&backup, &new).output().unwrap());
-            assert!(matches!(code, Some(0 | 73)), "{operation}: {told}");
+            let (code, message) = code_and_text(&restore(&backup, &new).output().unwrap());
+            assert!(matches!(code, Some(0 | 73)), "{operation}: {message}");
             let mut node = node_on(&new).arguments(["--node-id", "4"]).start();
             let address = node.ready();
             assert_eq!(value(address, "key-99").as_deref(), Some("value"));
@@ -338,17 +341,17 @@ fn a_restore_that_is_killed_anywhere_ends_well_when_it_is_run_again() {
             assert_eq!(keys, 101, "{operation}");
             node.stop().with(0);
             let mut left = listing(&new);
-            // What a start adds.
+            // Ignore the files that a start adds.
             left.retain(|name| name != "migrations.jsonl" && name != "raft-log.journal");
             assert_eq!(left, expected, "{operation}");
         },
     );
 }
 
-/// Its log is written by redb, which passes no crash point: so it is killed at a later sync each time,
-/// until it ends before that.
+/// redb writes the log and has no crash points. So each round kills the command at a later sync,
+/// until the command finishes first.
 #[test]
-fn a_survivor_whose_new_cluster_was_cut_off_begins_one_when_it_is_told_again() {
+fn an_interrupted_new_cluster_command_succeeds_when_it_is_run_again() {
     if !has(&["strace"]) {
         return;
     }
@@ -362,7 +365,7 @@ fn a_survivor_whose_new_cluster_was_cut_off_begins_one_when_it_is_told_again() {
     for id in 1..=3 {
         cluster.kill(id);
     }
-    let mut cuts = 0;
+    let mut kills = 0;
     loop {
         let dir = scratch();
         for name in listing(&cluster.data(3)) {
@@ -370,20 +373,20 @@ fn a_survivor_whose_new_cluster_was_cut_off_begins_one_when_it_is_told_again() {
         }
         let new = ["new-cluster", "--yes", "--data-dir", dir.to_str().unwrap()];
         let mut killed = Command::new("strace");
-        let kill = format!("inject=fsync,fdatasync:signal=KILL:when={}", cuts + 1);
+        let kill = format!("inject=fsync,fdatasync:signal=KILL:when={}", kills + 1);
         killed.args(["-D", "-f", "-qq", "-o", "/dev/null", "-e", &kill]);
         let killed = killed.arg(env!("CARGO_BIN_EXE_aspenctl")).args(new);
         if killed.output().unwrap().status.success() {
             break;
         }
-        cuts += 1;
-        let (code, told) = printed(&ctl(&new).output().unwrap());
-        assert_eq!(code, Some(0), "cut {cuts}: {told}");
+        kills += 1;
+        let (code, message) = code_and_text(&ctl(&new).output().unwrap());
+        assert_eq!(code, Some(0), "cut {kills}: {message}");
         let mut node = node_on(&dir).arguments(["--node-id", "3"]).start();
         let address = node.ready();
-        assert_eq!(value(address, "key").as_deref(), Some("kept"), "{cuts}");
+        assert_eq!(value(address, "key").as_deref(), Some("kept"), "{kills}");
         put(address, "after", "the loss");
         node.stop().with(0);
     }
-    assert!(cuts > 1, "{cuts}");
+    assert!(kills > 1, "{kills}");
 }

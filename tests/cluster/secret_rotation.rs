@@ -1,6 +1,6 @@
-//! Secrets, tokens, credentials and authorities take each other's place while the cluster serves, by
-//! the steps and commands of `docs/operations.md`. No request fails, and what is replaced counts no
-//! more.
+//! Secrets, tokens, credentials and certificate authorities are rotated on a running cluster, with
+//! the steps and commands of `docs/operations.md`. No request fails, and the old value stops
+//! working.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use crate::common::client::{ask, eventually, put, until, value};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::{Scratch, scratch};
 use crate::common::node::request;
-use crate::common::retrying::{Retrying, at_work, clients};
+use crate::common::retrying::{Retrying, clients, while_counting};
 use crate::common::{has, listing};
 
 const OLD: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
@@ -18,22 +18,22 @@ const NEW: &str = "f0e7d24938a1b2c3d4e5f60718b6c5a1";
 const OLD_TOKEN: &str = "the-token-of-before";
 const NEW_TOKEN: &str = "the-token-from-now-on";
 
-fn three(of_cluster: &str) -> Cluster {
+fn start_cluster(cluster_settings: &str) -> Cluster {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
-    cluster.settings[0] = of_cluster.to_owned();
+    cluster.settings[0] = cluster_settings.to_owned();
     let cluster = cluster.started();
     cluster.leader();
     cluster
 }
 
-/// One step on all nodes, one after another: lines of `[cluster]` by node.
-fn step(cluster: &mut Cluster, of_cluster: impl Fn(u64) -> String) {
-    reload(cluster, 0, of_cluster);
-    // As long as connections that count no more may last.
+/// One step of a rotation: gives each node in turn its new lines of `[cluster]`.
+fn rotation_step(cluster: &mut Cluster, cluster_settings: impl Fn(u64) -> String) {
+    reload(cluster, 0, cluster_settings);
+    // Wait until the connections with outdated credentials are closed.
     std::thread::sleep(Duration::from_secs(3));
 }
 
-/// Gives all nodes, one after another, these lines of `[cluster]`, which is section 0, or of `[http]`.
+/// Reloads each node in turn with new `lines` in `[cluster]` (section 0) or `[http]` (section 1).
 fn reload(cluster: &mut Cluster, section: usize, lines: impl Fn(u64) -> String) {
     for id in 1..=3 {
         let before = cluster.logged(id, "Reloaded: ");
@@ -47,8 +47,8 @@ fn reload(cluster: &mut Cluster, section: usize, lines: impl Fn(u64) -> String) 
     }
 }
 
-/// All that was written is there, and no client had to ask twice.
-fn none_failed(cluster: &Cluster, clients: &[Retrying]) {
+/// Asserts that no write is lost, and that no client had to retry.
+fn assert_no_request_failed(cluster: &Cluster, clients: &[Retrying]) {
     for client in clients {
         assert!(client.count() > 0);
         assert_eq!(client.retried, 0, "a request failed");
@@ -67,18 +67,18 @@ fn none_failed(cluster: &Cluster, clients: &[Retrying]) {
 }
 
 #[test]
-fn a_secret_takes_the_place_of_another_and_the_old_one_lets_nobody_in_afterwards() {
-    let mut cluster = three(&format!("secret = \"{OLD}\"\n"));
+fn a_secret_is_rotated_and_the_old_one_is_refused_afterwards() {
+    let mut cluster = start_cluster(&format!("secret = \"{OLD}\"\n"));
     let mut clients = clients(3, &[1, 2, 3].map(|id| cluster.address(id)));
-    at_work(&mut clients, || {
+    while_counting(&mut clients, || {
         for [own, second] in [[OLD, NEW], [NEW, OLD]] {
-            step(&mut cluster, |_| {
+            rotation_step(&mut cluster, |_| {
                 format!("secret = \"{own}\"\nsecond_secret = \"{second}\"\n")
             });
         }
-        step(&mut cluster, |_| format!("secret = \"{NEW}\"\n"));
+        rotation_step(&mut cluster, |_| format!("secret = \"{NEW}\"\n"));
     });
-    none_failed(&cluster, &clients);
+    assert_no_request_failed(&cluster, &clients);
     cluster.stop(3);
     cluster.settings[0] = format!("secret = \"{OLD}\"\n");
     let address = cluster.start(3);
@@ -96,7 +96,7 @@ fn until_ready(cluster: &Cluster, id: u64) {
     );
 }
 
-/// What a node makes of these tokens.
+/// The HTTP status that a node returns for each of `tokens`.
 fn status_with(cluster: &Cluster, id: u64, target: &str, tokens: [&str; 2]) -> [u16; 2] {
     tokens.map(|token| {
         let bearer = format!("Bearer {token}");
@@ -106,7 +106,7 @@ fn status_with(cluster: &Cluster, id: u64, target: &str, tokens: [&str; 2]) -> [
 }
 
 #[test]
-fn tokens_take_the_place_of_others() {
+fn tokens_are_rotated_by_reloads() {
     let [old, new] = [OLD_TOKEN, NEW_TOKEN];
     let [old_admin, new_admin] = ["the-admins-token-of-before", "the-admins-token-from-now-on"];
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
@@ -126,13 +126,13 @@ fn tokens_take_the_place_of_others() {
         for client in &mut clients {
             client.token = Some(token);
         }
-        at_work(&mut clients, || {
+        while_counting(&mut clients, || {
             reload(&mut cluster, 1, |_| lines.clone());
             for id in 1..=3 {
-                let taken = status_with(&cluster, id, "/status", [old, new]);
-                assert_eq!(taken, expected);
-                let taken = status_with(&cluster, id, admin, [old_admin, new_admin]);
-                assert_eq!(taken, expected);
+                let statuses = status_with(&cluster, id, "/status", [old, new]);
+                assert_eq!(statuses, expected);
+                let statuses = status_with(&cluster, id, admin, [old_admin, new_admin]);
+                assert_eq!(statuses, expected);
             }
         });
     }
@@ -142,11 +142,11 @@ fn tokens_take_the_place_of_others() {
     }
 }
 
-/// A service gets them at its start. Clients that try again on another node notice nothing.
+/// A service reads its credentials at startup. Clients that retry on another node see no failure.
 #[test]
-fn credentials_take_the_place_of_others_by_rolling_restarts() {
+fn credentials_are_rotated_by_rolling_restarts() {
     let store = scratch();
-    let keep = |credentials: &[(&str, &str)]| {
+    let store_credentials = |credentials: &[(&str, &str)]| {
         for name in listing(&store) {
             std::fs::remove_file(store.join(name)).unwrap();
         }
@@ -154,7 +154,7 @@ fn credentials_take_the_place_of_others_by_rolling_restarts() {
             std::fs::write(store.join(name), credential).unwrap();
         }
     };
-    keep(&[("cluster.secret", OLD), ("http.token", OLD_TOKEN)]);
+    store_credentials(&[("cluster.secret", OLD), ("http.token", OLD_TOKEN)]);
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     let directory = store.to_str().unwrap().to_owned();
     let directory = ("CREDENTIALS_DIRECTORY", directory);
@@ -191,8 +191,8 @@ fn credentials_take_the_place_of_others_by_rolling_restarts() {
         for client in &mut clients {
             client.token = Some(token);
         }
-        keep(credentials);
-        at_work(&mut clients, || {
+        store_credentials(credentials);
+        while_counting(&mut clients, || {
             for id in 1..=3 {
                 cluster.stop(id);
                 cluster.start(id);
@@ -203,8 +203,8 @@ fn credentials_take_the_place_of_others_by_rolling_restarts() {
         });
     }
     for id in 1..=3 {
-        let taken = status_with(&cluster, id, "/status", [OLD_TOKEN, NEW_TOKEN]);
-        assert_eq!(taken, [401, 200]);
+        let statuses = status_with(&cluster, id, "/status", [OLD_TOKEN, NEW_TOKEN]);
+        assert_eq!(statuses, [401, 200]);
         for client in &clients {
             assert!(client.count() > 0);
             client.check(cluster.address(id));
@@ -212,7 +212,7 @@ fn credentials_take_the_place_of_others_by_rolling_restarts() {
     }
 }
 
-/// The commands that an operator finds: the block that holds `what`.
+/// The shell block of docs/operations.md that contains `what`.
 fn commands(what: &str) -> &'static str {
     let page = include_str!("../../docs/operations.md");
     let block = page.split("```").find(|block| block.contains(what));
@@ -233,16 +233,16 @@ fn authority() -> Scratch {
     dir
 }
 
-fn files(of: &Path, id: u64, ca: &Path, more: &str) -> String {
-    let of = of.display();
+fn tls_settings(dir: &Path, id: u64, ca: &Path, more: &str) -> String {
+    let dir = dir.display();
     let ca = ca.display();
     format!(
-        "tls_certificate = \"{of}/node-{id}.crt\"\ntls_key = \"{of}/node-{id}.key\"\ntls_ca = \"{ca}\"\n{more}"
+        "tls_certificate = \"{dir}/node-{id}.crt\"\ntls_key = \"{dir}/node-{id}.key\"\ntls_ca = \"{ca}\"\n{more}"
     )
 }
 
 #[test]
-fn an_authority_takes_the_place_of_another_and_a_certificate_can_be_revoked() {
+fn an_authority_is_rotated_and_a_certificate_can_be_revoked() {
     if !has(&["openssl"]) {
         return;
     }
@@ -251,22 +251,22 @@ fn an_authority_takes_the_place_of_another_and_a_certificate_can_be_revoked() {
     run(&old, &format!("cat ca.crt {} >both", only_new.display()));
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     for id in 1..=3 {
-        cluster.settings[0] = files(&old, id, &only_old, "");
+        cluster.settings[0] = tls_settings(&old, id, &only_old, "");
         cluster.start(id);
     }
     cluster.leader();
     let mut clients = clients(3, &[1, 2, 3].map(|id| cluster.address(id)));
-    at_work(&mut clients, || {
-        step(&mut cluster, |id| files(&old, id, &both, ""));
-        step(&mut cluster, |id| files(&new, id, &both, ""));
-        step(&mut cluster, |id| files(&new, id, &only_new, ""));
+    while_counting(&mut clients, || {
+        rotation_step(&mut cluster, |id| tls_settings(&old, id, &both, ""));
+        rotation_step(&mut cluster, |id| tls_settings(&new, id, &both, ""));
+        rotation_step(&mut cluster, |id| tls_settings(&new, id, &only_new, ""));
     });
-    none_failed(&cluster, &clients);
+    assert_no_request_failed(&cluster, &clients);
 
-    // Its connections end, and it gets no others.
+    // Revoke node 3's certificate: its connections are closed, and new ones are refused.
     run(&new, commands("-gencrl"));
     let list = format!("tls_crl = \"{}\"\n", new.join("ca.crl").display());
-    step(&mut cluster, |id| files(&new, id, &only_new, &list));
+    rotation_step(&mut cluster, |id| tls_settings(&new, id, &only_new, &list));
     let revoked = cluster.address(3);
     until(
         || ask(revoked, "GET", "/readyz", None),

@@ -1,10 +1,9 @@
-//! A disk that hangs, takes seconds for a sync or is full keeps one node waiting, and not the
-//! cluster: another one leads, the node says what is the matter with it, and it comes back by
-//! itself.
+//! A hung, slow or full disk blocks one node, but not the cluster. Another node takes over as
+//! leader. The affected node reports the problem and recovers by itself.
 //!
-//! A leader whose disk hung led on: its heartbeats went out, nobody could write, nothing was
-//! logged (hashicorp/raft#503, etcd#13527). One whose disk was full refused the writes of all
-//! (etcd#3068).
+//! Regression: a leader with a hung disk stayed leader. It sent heartbeats, no client could write,
+//! and nothing was logged (hashicorp/raft#503, etcd#13527). A leader with a full disk refused all
+//! writes of the cluster (etcd#3068).
 //!
 //! Needs root, for file systems that can be frozen and filled, and to slow single threads down.
 
@@ -19,15 +18,15 @@ use crate::common::node::{Answer, get, node_on};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-/// Room for a node and for what is written to it.
+/// The size of a node's disk.
 const DISK: u64 = 128 << 20;
 /// Less than the 6.4 MiB that a node keeps free of such a disk.
 const NEARLY_FULL: u64 = 4 << 20;
-/// Two election timeouts, and what a machine that has other work may need besides.
+/// Two election timeouts, plus a margin for a busy machine.
 const BOUND: Duration = Duration::from_secs(40);
 
-/// Writes through `address` until a write is acknowledged; how long that took.
-fn written(address: SocketAddr, key: &str) -> Duration {
+/// Writes through `address` until a write is acknowledged. Returns how long that took.
+fn time_until_write(address: SocketAddr, key: &str) -> Duration {
     let began = Instant::now();
     let body = json!({ "value": "v" });
     let target = format!("/api/kv/{key}");
@@ -39,30 +38,30 @@ fn written(address: SocketAddr, key: &str) -> Duration {
     began.elapsed()
 }
 
-/// Writes through another node than `leader` until another leads; who does.
-fn replaced(cluster: &Cluster, leader: u64, what: &str) -> u64 {
+/// Writes through a follower, and waits until `leader` is replaced. Returns the new leader.
+fn wait_for_new_leader(cluster: &Cluster, leader: u64, what: &str) -> u64 {
     let other = cluster.others(leader)[0];
-    let took = written(cluster.address(other), "meanwhile");
+    let took = time_until_write(cluster.address(other), "meanwhile");
     println!("{what}: writes went on after {took:?}, at an election timeout of 1 s");
     assert!(took < BOUND, "{took:?}");
-    // What was found of a disk holds for a moment: a full one may have taken that write.
-    let leads = |status: &Value| status["leader"].as_u64().filter(|now| *now != leader);
+    // The result of a disk check is cached briefly, so the old leader may have accepted that write.
+    let new_leader = |status: &Value| status["leader"].as_u64().filter(|now| *now != leader);
     let ask = || get(cluster.address(other), "/status");
-    let told = until(ask, |answer| leads(&answer.json()).is_some());
-    leads(&told.json()).unwrap()
+    let reply = until(ask, |answer| new_leader(&answer.json()).is_some());
+    new_leader(&reply.json()).unwrap()
 }
 
-/// A node on a disk that does not answer answers itself, and says so.
-fn says_so(address: SocketAddr, id: u64) {
+/// Asserts that a node with a hung disk still answers, and reports the disk.
+fn assert_reports_stall(address: SocketAddr, id: u64) {
     assert_eq!(get(address, "/livez").status, 200);
     let expected = format!("on node {id}, the disk does not answer");
-    let says = |answer: &Answer| {
+    let reports_stall = |answer: &Answer| {
         let message = answer.json()["checks"]["disk"]["message"].clone();
         message
             .as_str()
-            .is_some_and(|said| said.starts_with(&expected))
+            .is_some_and(|text| text.starts_with(&expected))
     };
-    let health = until(|| get(address, "/health"), says);
+    let health = until(|| get(address, "/health"), reports_stall);
     assert_eq!(health.status, 503, "{health:?}");
     assert_eq!(health.json()["status"], "degraded", "{health:?}");
     assert_eq!(get(address, "/readyz").status, 503);
@@ -73,7 +72,7 @@ fn says_so(address: SocketAddr, id: u64) {
     assert_eq!(read.status, 200, "{read:?}");
 }
 
-fn is_well(address: SocketAddr) {
+fn wait_until_healthy(address: SocketAddr) {
     for path in ["/readyz", "/health"] {
         until(|| get(address, path), |answer| answer.status == 200);
     }
@@ -89,14 +88,14 @@ fn a_leader_whose_disk_hangs_is_replaced_and_comes_back_by_itself() {
     let address = cluster.address(stuck);
     put(address, "before", "v");
     let frozen = cluster.disk(stuck).freeze();
-    let leader = replaced(&cluster, stuck, "a frozen file system");
-    says_so(address, stuck);
-    // It follows, so that its clients write where others do.
+    let leader = wait_for_new_leader(&cluster, stuck, "a frozen file system");
+    assert_reports_stall(address, stuck);
+    // As a follower, the node forwards its clients' writes to the new leader.
     let follows = |status: &Value| status["leader"] == leader && status["role"] == "follower";
     until(|| get(address, "/status"), |answer| follows(&answer.json()));
     put(address, "through", "v");
     drop(frozen);
-    is_well(address);
+    wait_until_healthy(address);
     assert_eq!(value(address, "through").as_deref(), Some("v"));
     for id in cluster.ids() {
         cluster.stop(id);
@@ -116,9 +115,9 @@ fn a_leader_whose_syncs_take_seconds_is_replaced_and_comes_back_by_itself() {
     put(cluster.address(stuck), "before", "v");
     let time = Duration::from_secs(2);
     let slowed = slow(cluster.pid(stuck), &["raft-log"], "fdatasync", time);
-    replaced(&cluster, stuck, "syncs of 2 s");
+    wait_for_new_leader(&cluster, stuck, "syncs of 2 s");
     drop(slowed);
-    is_well(cluster.address(stuck));
+    wait_until_healthy(cluster.address(stuck));
     for id in cluster.ids() {
         cluster.stop(id);
     }
@@ -133,16 +132,16 @@ fn a_leader_whose_state_machine_alone_hangs_is_replaced_and_comes_back_by_itself
     let stuck = cluster.leader();
     put(cluster.address(stuck), "before", "v");
     let slowed = slow(cluster.pid(stuck), &["apply"], "pwrite64", 3 * BOUND);
-    replaced(&cluster, stuck, "a database that hangs");
-    says_so(cluster.address(stuck), stuck);
+    wait_for_new_leader(&cluster, stuck, "a database that hangs");
+    assert_reports_stall(cluster.address(stuck), stuck);
     drop(slowed);
-    is_well(cluster.address(stuck));
+    wait_until_healthy(cluster.address(stuck));
     for id in cluster.ids() {
         cluster.stop(id);
     }
 }
 
-/// The leader synced its database for the snapshot, between two batches of entries.
+/// Regression: the leader synced its database for the snapshot, between two batches of entries.
 #[test]
 fn a_member_that_needs_a_snapshot_keeps_no_write_waiting_while_the_database_hangs() {
     if !is_root("a slow database") || !has(&["strace"]) {
@@ -156,8 +155,8 @@ fn a_member_that_needs_a_snapshot_keeps_no_write_waiting_while_the_database_hang
         cluster.start(id);
     }
     let leader = cluster.leader();
-    let (address, away) = (cluster.address(leader), cluster.others(leader)[0]);
-    cluster.kill(away);
+    let (address, lagging) = (cluster.address(leader), cluster.others(leader)[0]);
+    cluster.kill(lagging);
     let value = "v".repeat(100 << 10);
     for number in 0..40 {
         put(address, &format!("key-{number}"), &value);
@@ -165,13 +164,13 @@ fn a_member_that_needs_a_snapshot_keeps_no_write_waiting_while_the_database_hang
     let purged = |status: &Value| status["last_purged"].as_u64() > Some(20);
     until(|| get(address, "/status"), |answer| purged(&answer.json()));
     let slowed = slow(cluster.pid(leader), &[], "fsync", 3 * BOUND);
-    cluster.start(away);
+    cluster.start(lagging);
     let is_sent = || cluster.logged(leader, "Sending a snapshot") > 0;
     until(|| get(address, "/status"), |_| is_sent());
-    let took = written(address, "meanwhile");
+    let took = time_until_write(address, "meanwhile");
     assert!(took < BOUND, "{took:?}");
     drop(slowed);
-    is_well(cluster.address(away));
+    wait_until_healthy(cluster.address(lagging));
     for id in cluster.ids() {
         cluster.stop(id);
     }
@@ -191,8 +190,8 @@ fn a_node_that_is_alone_says_that_its_disk_hangs_and_goes_on_when_it_answers() {
         let body = json!({ "value": "v" });
         ask(address, "PUT", "/api/kv/during", Some(&body))
     });
-    says_so(address, 1);
-    // After some seconds, nobody is to wait any more.
+    assert_reports_stall(address, 1);
+    // After some seconds, new writes are refused instead of blocked.
     let body = json!({ "value": "v" });
     let write = || ask(address, "PUT", "/api/kv/refused", Some(&body));
     let refused = until(write, |answer| answer.status == 503);
@@ -201,12 +200,12 @@ fn a_node_that_is_alone_says_that_its_disk_hangs_and_goes_on_when_it_answers() {
     drop(frozen);
     let waited = waiting.join().unwrap().status;
     assert!([200, 504].contains(&waited), "{waited}");
-    is_well(address);
+    wait_until_healthy(address);
     assert_eq!(value(address, "during").as_deref(), Some("v"));
     node.stop().with(0);
 }
 
-/// It waited for its files to be closed, until the service manager lost its patience.
+/// Regression: the node waited for its files to close, until the service manager timed out.
 #[test]
 fn a_node_whose_disk_hangs_obeys_a_signal_to_stop_and_loses_nothing() {
     if !is_root("a disk that hangs") || !has(&["fsfreeze", "setsid"]) {
@@ -225,7 +224,8 @@ fn a_node_whose_disk_hangs_obeys_a_signal_to_stop_and_loses_nothing() {
         .unwrap_err();
     until(|| get(address, "/health"), |health| health.status == 503);
     node.signal(Signal::SIGTERM);
-    // All of it but the threads that wait for the disk: the kernel ends them when it answers.
+    // The process exits, except for threads that wait for the disk. Those end when the disk
+    // answers.
     let (status, since) = (format!("/proc/{}/status", node.pid()), Instant::now());
     while !std::fs::read_to_string(&status)
         .unwrap()
@@ -249,20 +249,20 @@ fn a_leader_whose_disk_is_full_hands_over_to_a_member_with_room() {
     let mut cluster = Cluster::on_disks(&["sqlite"; 3], DISK);
     let full = cluster.leader();
     put(cluster.address(full), "before", "v");
-    cluster.disk(full).leave(NEARLY_FULL);
-    replaced(&cluster, full, "a full disk");
+    cluster.disk(full).leave_free(NEARLY_FULL);
+    wait_for_new_leader(&cluster, full, "a full disk");
     put(cluster.address(full), "through", "v");
 
-    // Where none has room, one of them leads on, and says whose disk it is.
+    // If all disks are full, one node stays leader, and its error names that node.
     for id in cluster.ids() {
-        cluster.disk(id).leave(NEARLY_FULL);
+        cluster.disk(id).leave_free(NEARLY_FULL);
     }
     let body = json!({ "value": "v" });
     let asked = cluster.address(full);
     let write = || ask(asked, "PUT", "/api/kv/refused", Some(&body));
     until(write, |answer| answer.status == 507);
-    // A busy machine may change its leader once, and not again and again.
-    let leads_on = (0..10).any(|_| {
+    // On a busy machine the leader may change once, but it must not keep changing.
+    let is_leader_stable = (0..10).any(|_| {
         std::thread::sleep(Duration::from_secs(1));
         let before = cluster.status(full);
         let refused = until(write, |answer| answer.status == 507);
@@ -276,7 +276,7 @@ fn a_leader_whose_disk_is_full_hands_over_to_a_member_with_room() {
                 .iter()
                 .all(|name| after[name] == before[name])
     });
-    assert!(leads_on, "{}", cluster.status(full));
+    assert!(is_leader_stable, "{}", cluster.status(full));
     for id in cluster.ids() {
         cluster.disk(id).free_up();
     }

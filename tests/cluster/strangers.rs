@@ -1,5 +1,5 @@
-//! Who is not of the cluster, or cannot show it, reaches real nodes: it is
-//! refused, each node says so once however often it tries, and nothing changes.
+//! Peers that are not members, or cannot prove it, connect to real nodes. They are refused, each
+//! node logs that once however often they try, and the cluster is unaffected.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -23,12 +23,12 @@ use crate::common::peer::{greet, hello};
 use crate::common::read::log_tables;
 
 const SECRET: &str = "ASPEN_CLUSTER__SECRET";
-/// After this long without a word there is none.
+/// How long to wait before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Several elections of a node that nobody lets in, each of which is a try.
-const TRIES: Duration = Duration::from_secs(4);
+/// Long enough for a refused node to start several elections, and to reconnect for each.
+const SEVERAL_ELECTIONS: Duration = Duration::from_secs(4);
 
-/// Two of three nodes run, and hold something. The third is for a stranger.
+/// Starts two of three nodes and writes a key. The test starts node 3 itself.
 fn two_of_three(mut cluster: Cluster, environment: Vec<(&'static str, String)>) -> Cluster {
     cluster.environment.extend(environment);
     cluster.start(1);
@@ -47,11 +47,16 @@ fn until_logged(cluster: &Cluster, id: u64, what: &str) {
     }
 }
 
-/// Starts node 3 with `environment`, which must keep it out: it says `it` once of
-/// each other node, and these say `they` once of it.
-fn is_kept_out(cluster: &Cluster, environment: &[(&str, String)], it: &str, they: &str) {
+/// Starts node 3 with an `environment` that must get it refused. Node 3 logs `own_line` once for
+/// each other node, and each of those logs `peers_line` once.
+fn assert_kept_out(
+    cluster: &Cluster,
+    environment: &[(&str, String)],
+    own_line: &str,
+    peers_line: &str,
+) {
     let before = cluster.status(1);
-    // It wants to lead more often than the others.
+    // A shorter election timeout makes it campaign more often than the others.
     let launch = cluster.launch(3, &cluster.members());
     let launch = launch.env(ELECTION, "1000");
     let launch = environment
@@ -60,19 +65,19 @@ fn is_kept_out(cluster: &Cluster, environment: &[(&str, String)], it: &str, they
     let mut stranger = launch.start();
     let address = stranger.ready();
     for id in [1, 2] {
-        until_logged(cluster, id, they);
+        until_logged(cluster, id, peers_line);
         until_logged(cluster, 3, &format!("node {id} at"));
     }
-    std::thread::sleep(TRIES);
+    std::thread::sleep(SEVERAL_ELECTIONS);
     let lines = |id, what: &str| {
         let log = std::fs::read_to_string(cluster.log(id)).unwrap();
         let lines = log.lines().filter(|line| line.contains(what));
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
-    let about_others = lines(3, it);
+    let about_others = lines(3, own_line);
     assert_eq!(about_others.len(), 2, "{about_others:#?}");
     for id in [1, 2] {
-        let about_it = lines(id, they);
+        let about_it = lines(id, peers_line);
         assert_eq!(about_it.len(), 1, "{about_it:#?}");
     }
     assert_eq!(ask(address, "GET", "/readyz", None).status, 503);
@@ -87,8 +92,8 @@ fn is_kept_out(cluster: &Cluster, environment: &[(&str, String)], it: &str, they
     stranger.stop().with(0);
 }
 
-/// Node 3, as it should be, is let in.
-fn is_let_in(cluster: &mut Cluster) {
+/// Starts node 3 with the correct configuration, and asserts that it is admitted.
+fn assert_admitted(cluster: &mut Cluster) {
     let address = cluster.start(3);
     until(
         || ask(address, "GET", "/readyz", None),
@@ -103,13 +108,13 @@ fn a_node_without_the_secret_is_kept_out_until_it_has_it() {
     let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     let known = vec![secret("what-all-nodes-of-this-cluster-know")];
     let mut cluster = two_of_three(cluster, known);
-    is_kept_out(
+    assert_kept_out(
         &cluster,
         &[secret("what-somebody-else-only-guesses-it-is")],
         "it does not know this node's cluster.secret",
         "was refused: it does not accept this node: cluster.secret differs",
     );
-    is_let_in(&mut cluster);
+    assert_admitted(&mut cluster);
 }
 
 #[test]
@@ -119,13 +124,13 @@ fn a_node_whose_certificate_has_expired_is_kept_out_until_it_has_a_new_one() {
     let good = authority.environment(authority.sign("good", &[1, 2, 3], 4000));
     let mut cluster = two_of_three(cluster, good);
     let expired = authority.environment(authority.sign("expired", &[3], 2021));
-    is_kept_out(&cluster, &expired, "cannot be reached", "was refused");
+    assert_kept_out(&cluster, &expired, "cannot be reached", "was refused");
     for id in [1, 2] {
-        // Once of who comes, and once of where it goes to, if it went there.
-        let said = cluster.logged(id, "certificate expired");
-        assert!((1..=2).contains(&said), "{said}");
+        // Once for the incoming connection, and once for the outgoing one if there was any.
+        let count = cluster.logged(id, "certificate expired");
+        assert!((1..=2).contains(&count), "{count}");
     }
-    is_let_in(&mut cluster);
+    assert_admitted(&mut cluster);
 }
 
 /// A connection from any address of 127/8.
@@ -138,12 +143,12 @@ fn connect_from([a, b, c, d]: [u8; 4], to: &str) -> TcpStream {
     TcpStream::from(socket)
 }
 
-/// Each kind of nonsense had a line of its own, and so had each address.
+/// Regression: each kind of garbage and each address caused a log line of its own.
 #[test]
-fn whoever_has_not_shown_who_he_is_is_sent_away_and_all_of_them_cause_one_line_a_minute() {
+fn unauthenticated_peers_are_refused_and_cause_one_log_line_a_minute() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     let secret = (SECRET, "what-all-nodes-of-this-cluster-know".to_owned());
-    // Nobody is elected on a busy machine either: that would be told, too.
+    // A long election timeout prevents elections on a busy machine, which would add log lines.
     cluster.environment = vec![secret, (ELECTION, "5000".to_owned())];
     let cluster = cluster.started();
     cluster.leader();
@@ -154,7 +159,7 @@ fn whoever_has_not_shown_who_he_is_is_sent_away_and_all_of_them_cause_one_line_a
     };
     let (mut before, since) = (lines(), Instant::now());
     loop {
-        std::thread::sleep(TRIES);
+        std::thread::sleep(SEVERAL_ELECTIONS);
         match lines() {
             now if now == before => break,
             now => before = now,
@@ -163,7 +168,7 @@ fn whoever_has_not_shown_who_he_is_is_sent_away_and_all_of_them_cause_one_line_a
     }
 
     let (term, began) = (cluster.status(1)["term"].clone(), Instant::now());
-    let nonsense = [
+    let garbage = [
         b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n".to_vec(),
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
         vec![0; 70_000],
@@ -171,10 +176,10 @@ fn whoever_has_not_shown_who_he_is_is_sent_away_and_all_of_them_cause_one_line_a
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".to_vec(),
     ];
     for from in 1..=20 {
-        for bytes in &nonsense {
+        for bytes in &garbage {
             let mut stream = connect_from([127, 77, 0, from], &cluster.peer_address(1));
             stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-            // It may be sent away before it has said everything.
+            // The node may close the connection before everything is sent.
             let _ = stream.write_all(bytes);
             let _ = stream.shutdown(Shutdown::Write);
             let mut answer = Vec::new();
@@ -201,8 +206,8 @@ fn cluster_id(cluster: &Cluster) -> String {
     named.json()["cluster_id"].as_str().unwrap().to_owned()
 }
 
-/// What node 1 answers somebody who speaks as node `from` and shows `certificate`. It gives a handshake
-/// little time: on a busy machine that takes more than one.
+/// Node 1's answer to a peer that claims to be node `from` and presents `certificate`. Retries,
+/// because the handshake can time out on a busy machine.
 fn answer_to(
     (cluster, id): (&Cluster, &str),
     authority: &Authority,
@@ -219,9 +224,9 @@ fn answer_to(
     }
 }
 
-/// Any certificate of the authority made its holder any node: one for a web application, too.
+/// Regression: any certificate of the authority, even a web application's, could act as any node.
 #[test]
-fn whoever_shows_another_certificate_than_that_of_a_node_does_not_speak_for_it() {
+fn a_peer_cannot_act_as_a_node_without_the_certificate_of_that_node() {
     let authority = Authority::new();
     let good = authority.environment(authority.sign("good", &[1, 2, 3], 4000));
     let mut cluster = two_of_three(Cluster::slow_to_elect(&["sqlite"; 3]), good);
@@ -244,12 +249,12 @@ fn whoever_shows_another_certificate_than_that_of_a_node_does_not_speak_for_it()
     assert_eq!(cluster.logged(1, "not that of node 3"), 1);
     assert_eq!(cluster.status(1)["term"], term);
     put(cluster.address(2), "late", "value");
-    is_let_in(&mut cluster);
+    assert_admitted(&mut cluster);
 }
 
-/// Each was recorded for ever, until there was no place for a new member.
+/// Regression: each invented node was recorded permanently, until no new member could be recorded.
 #[test]
-fn whoever_invents_nodes_with_a_good_certificate_leaves_nothing_behind() {
+fn invented_nodes_with_a_valid_certificate_are_not_recorded() {
     let (authority, invented) = (Authority::new(), Vec::from_iter(100..1124));
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     cluster.environment = authority.environment(authority.sign("good", &[1, 2, 3], 4000));
@@ -261,7 +266,7 @@ fn whoever_invents_nodes_with_a_good_certificate_leaves_nothing_behind() {
     let shown = authority.sign("invented", &invented, 4000);
     for from in &invented {
         let answer = answer_to((&cluster, &id), &authority, &shown, *from);
-        // It is heard: only that makes the rest mean anything.
+        // The handshake must succeed, or the rest of the test would prove nothing.
         let accepted = matches!(answer, Verdict::Accepted { .. });
         assert!(accepted, "{from}: {answer:?}");
     }
@@ -279,7 +284,8 @@ fn whoever_invents_nodes_with_a_good_certificate_leaves_nothing_behind() {
     put(again, "key", "again");
 }
 
-/// Its address led to an empty node then, and as soon as another one led, nobody reached it.
+/// Regression: the member's address then pointed to an empty node. After the next change of leader,
+/// the real member was unreachable.
 #[test]
 fn the_id_of_a_leader_is_not_given_to_an_empty_node() {
     let cluster = Cluster::slow_to_elect(&["sqlite"; 3]).started();

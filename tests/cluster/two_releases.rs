@@ -1,5 +1,5 @@
-//! A cluster is upgraded one node at a time, and back. For the next release a process stands that
-//! differs from this one only in what it says of itself: one more protocol, one more feature level.
+//! A cluster is upgraded and downgraded one node at a time. The next release is simulated: the same
+//! program announces one more protocol and one more feature level.
 
 use aspen::format::versions::protocols;
 use serde_json::json;
@@ -8,8 +8,8 @@ use crate::common::client::{ask, eventually, put, until, value};
 use crate::common::cluster::Cluster;
 use crate::common::has_next_release;
 
-/// From its next start on, a node is of the release after this one, or of this one.
-fn next_release(cluster: &mut Cluster, is_next: bool) {
+/// Sets whether nodes that start from now on act as the next release.
+fn set_next_release(cluster: &mut Cluster, is_next: bool) {
     let ahead = u8::from(is_next).to_string();
     cluster.environment = vec![("ASPEN_TEST_RELEASES_AHEAD", ahead)];
 }
@@ -20,9 +20,9 @@ fn restart(cluster: &mut Cluster, id: u64) {
     put(address, &format!("written-by-{id}"), "kept");
 }
 
-/// Whether the leader speaks the highest protocol with each node that both have; all but `old` are of
+/// Whether the leader uses the highest common protocol with each member. All nodes except `old` run
 /// the next release.
-fn speak_the_highest(cluster: &Cluster, old: u64) -> bool {
+fn uses_highest_protocols(cluster: &Cluster, old: u64) -> bool {
     let (leader, [_, ours]) = (cluster.leader(), protocols());
     let status = cluster.status(leader);
     let mut others = status["members"].as_array().unwrap().iter();
@@ -32,14 +32,14 @@ fn speak_the_highest(cluster: &Cluster, old: u64) -> bool {
     })
 }
 
-/// Nothing said why the level did not rise.
+/// Regression: nothing reported why the level did not rise.
 #[test]
 fn a_member_that_does_not_come_back_holds_the_feature_level_until_it_is_removed() {
     if !has_next_release() {
         return;
     }
     let mut cluster = Cluster::all(&["sqlite"; 3]);
-    next_release(&mut cluster, true);
+    set_next_release(&mut cluster, true);
     restart(&mut cluster, 1);
     restart(&mut cluster, 2);
     cluster.stop(3);
@@ -71,20 +71,20 @@ fn a_cluster_is_upgraded_node_by_node_and_there_is_a_way_back_until_the_last_one
     }
     let mut cluster = Cluster::all(&["sqlite", "redb", "sqlite"]);
     put(cluster.address(1), "before", "kept");
-    next_release(&mut cluster, true);
+    set_next_release(&mut cluster, true);
     restart(&mut cluster, 1);
     restart(&mut cluster, 2);
-    next_release(&mut cluster, false);
+    set_next_release(&mut cluster, false);
     restart(&mut cluster, 1);
-    next_release(&mut cluster, true);
+    set_next_release(&mut cluster, true);
     restart(&mut cluster, 1);
-    // Nodes of the next release have looked several times by now.
+    // Give the upgraded nodes time to check the feature level several times.
     std::thread::sleep(std::time::Duration::from_secs(3));
     for id in 1..=3 {
         assert_eq!(cluster.status(id)["feature_level"], 0, "node {id}");
     }
     eventually("nodes that speak the highest protocol of both", || {
-        speak_the_highest(&cluster, 3)
+        uses_highest_protocols(&cluster, 3)
     });
 
     restart(&mut cluster, 3);
@@ -99,7 +99,7 @@ fn a_cluster_is_upgraded_node_by_node_and_there_is_a_way_back_until_the_last_one
         }
     }
 
-    next_release(&mut cluster, false);
+    set_next_release(&mut cluster, false);
     for id in [2, 3] {
         cluster.stop(id);
         let refused = cluster
@@ -107,10 +107,10 @@ fn a_cluster_is_upgraded_node_by_node_and_there_is_a_way_back_until_the_last_one
             .start()
             .end()
             .with(65);
-        let last = refused.said.last().unwrap();
+        let last = refused.notifications.last().unwrap();
         assert!(last.contains("uses feature level 1"), "{last}");
     }
-    next_release(&mut cluster, true);
+    set_next_release(&mut cluster, true);
     for id in [2, 3] {
         let address = cluster.start(id);
         assert_eq!(value(address, "before").as_deref(), Some("kept"));

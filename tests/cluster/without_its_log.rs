@@ -1,6 +1,6 @@
-//! A state machine of a cluster, without its Raft log, under the name that a node's own has: the
-//! node took over with it, and what the others had acknowledged was gone. It is refused, with the
-//! command that begins a new cluster with it, and that command does.
+//! A node starts on the state machine of a cluster, without its Raft log. It used to take over the
+//! cluster with that data, and writes that the others had acknowledged were lost. Now the node
+//! refuses to start, and prints a working command that creates a new cluster from the data.
 
 use std::path::Path;
 use std::process::Command;
@@ -25,7 +25,7 @@ fn a_state_machine_without_its_log_joins_no_cluster_and_begins_one_by_the_printe
     let name = "state-machine.db";
     std::fs::copy(old.data(2).join(name), new.data(1).join(name)).unwrap();
     let ended = new.launch(1, &new.members()).start().end().with(65);
-    let last = ended.said.last().unwrap();
+    let last = ended.notifications.last().unwrap();
     assert!(last.contains("Raft log"), "{last}");
     let (_, command) = ended.log.split_once("with this data: ").unwrap();
 

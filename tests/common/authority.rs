@@ -1,4 +1,4 @@
-//! Who signs certificates for nodes, made on the spot.
+//! A certificate authority for tests. It signs certificates for nodes.
 
 use std::io;
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::fixture::{Scratch, scratch};
 
-/// After this long without a word a node hangs.
+/// A node that sends nothing for this long counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Certificates of one authority, by name, in a directory of their own.
@@ -34,13 +34,14 @@ impl Authority {
         Self { dir, issuer }
     }
 
-    /// A certificate for these nodes that ends with the year; where it and its key are.
+    /// Signs a certificate for these nodes that expires when the year `until` begins. Returns the
+    /// paths of the certificate and its key.
     pub(crate) fn sign(&self, name: &str, nodes: &[u64], until: i32) -> [PathBuf; 2] {
         let names = nodes.iter().map(|id| format!("node-{id}.aspen"));
         self.sign_for(name, names.collect(), &[ServerAuth, ClientAuth], until)
     }
 
-    /// The same for these hosts and uses.
+    /// Like [`Self::sign`], for these hosts and key usages.
     pub(crate) fn sign_for(
         &self,
         name: &str,
@@ -61,7 +62,7 @@ impl Authority {
     }
 
     /// An empty list of revoked certificates, as PEM.
-    pub(crate) fn revoked_none(&self) -> String {
+    pub(crate) fn empty_crl(&self) -> String {
         let list = rcgen::CertificateRevocationListParams {
             this_update: date_time_ymd(2020, 1, 1),
             next_update: date_time_ymd(2100, 1, 1),
@@ -73,12 +74,12 @@ impl Authority {
         list.signed_by(&self.issuer).unwrap().pem().unwrap()
     }
 
-    /// Where its own certificate is.
-    pub(crate) fn own(&self) -> PathBuf {
+    /// The path of the authority's own certificate.
+    pub(crate) fn ca_file(&self) -> PathBuf {
         self.dir.join("ca")
     }
 
-    /// What tells a node of them.
+    /// The environment variables that make a node use this certificate, key and authority.
     pub(crate) fn environment(
         &self,
         [certificate, key]: [PathBuf; 2],
@@ -87,19 +88,19 @@ impl Authority {
         vec![
             ("ASPEN_CLUSTER__TLS_CERTIFICATE", text(&certificate)),
             ("ASPEN_CLUSTER__TLS_KEY", text(&key)),
-            ("ASPEN_CLUSTER__TLS_CA", text(&self.own())),
+            ("ASPEN_CLUSTER__TLS_CA", text(&self.ca_file())),
         ]
     }
 
-    /// A connection to the peer listener of node `id` by who has the certificate and the key `shown`.
+    /// Connects to the peer listener of node `id`, with `identity` as client certificate and key.
     pub(crate) fn connect(
         &self,
         address: &str,
         id: u64,
-        shown: &[PathBuf; 2],
+        identity: &[PathBuf; 2],
     ) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
         let mut roots = RootCertStore::empty();
-        let root = CertificateDer::from_pem_file(self.own()).unwrap();
+        let root = CertificateDer::from_pem_file(self.ca_file()).unwrap();
         roots.add(root).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
@@ -107,8 +108,8 @@ impl Authority {
             .unwrap()
             .with_root_certificates(roots)
             .with_client_auth_cert(
-                vec![CertificateDer::from_pem_file(&shown[0]).unwrap()],
-                PrivateKeyDer::from_pem_file(&shown[1]).unwrap(),
+                vec![CertificateDer::from_pem_file(&identity[0]).unwrap()],
+                PrivateKeyDer::from_pem_file(&identity[1]).unwrap(),
             )
             .unwrap();
         let name = ServerName::try_from(format!("node-{id}.aspen")).unwrap();

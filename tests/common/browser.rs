@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-/// After this long without an answer the browser hangs.
+/// A browser that does not answer for this long counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// What the browser says when the page that is asked gives way to another.
+/// The browser's error when the page is replaced by another during a call.
 const NAVIGATED: &str = "Inspected target navigated or closed";
 
 /// The browser, if there is one; `None` and the reason on standard error where
@@ -31,12 +31,12 @@ pub(crate) struct Browser {
     to: ChildStdin,
     from: Receiver<Value>,
     session: String,
-    asked: u64,
-    /// What the browser calls the last document that it has loaded.
+    last_id: u64,
+    /// The loader id of the last document that has finished loading.
     loaded: Option<Value>,
-    /// What went wrong in the page: exceptions, errors in the console, what the
-    /// policy forbade. That a request was answered 401 or 503 is none of these.
-    complaints: Vec<String>,
+    /// Errors in the page: exceptions, console errors and violations of the security policy. A
+    /// request that was answered with 401 or 503 does not count.
+    errors: Vec<String>,
     _profile: tempfile::TempDir,
 }
 
@@ -89,9 +89,9 @@ impl Browser {
             to,
             from,
             session: String::new(),
-            asked: 0,
+            last_id: 0,
             loaded: None,
-            complaints: Vec::new(),
+            errors: Vec::new(),
             _profile: profile,
         };
         let page = browser.call("Target.createTarget", json!({ "url": "about:blank" }));
@@ -112,8 +112,8 @@ impl Browser {
 
     /// The result, or else the error.
     fn ask(&mut self, method: &str, parameters: Value) -> Result<Value, Value> {
-        self.asked += 1;
-        let id = self.asked;
+        self.last_id += 1;
+        let id = self.last_id;
         let mut message = json!({ "id": id, "method": method, "params": parameters });
         if !self.session.is_empty() {
             message["sessionId"] = self.session.clone().into();
@@ -129,31 +129,31 @@ impl Browser {
                     false => Err(answer["error"].take()),
                 };
             }
-            self.listen(&answer);
+            self.handle_event(&answer);
         }
     }
 
-    fn listen(&mut self, event: &Value) {
-        let about = &event["params"];
-        if event["method"] == "Page.lifecycleEvent" && about["name"] == "load" {
-            self.loaded = Some(about["loaderId"].clone());
+    fn handle_event(&mut self, event: &Value) {
+        let params = &event["params"];
+        if event["method"] == "Page.lifecycleEvent" && params["name"] == "load" {
+            self.loaded = Some(params["loaderId"].clone());
         }
-        let wrong = match event["method"].as_str() {
+        let is_error = match event["method"].as_str() {
             Some("Runtime.exceptionThrown") => true,
             Some("Runtime.consoleAPICalled") => {
-                about["type"] == "error" || about["type"] == "warning"
+                params["type"] == "error" || params["type"] == "warning"
             }
             Some("Log.entryAdded") => {
-                about["entry"]["level"] == "error" && about["entry"]["source"] != "network"
+                params["entry"]["level"] == "error" && params["entry"]["source"] != "network"
             }
             _ => false,
         };
-        if wrong {
-            self.complaints.push(about.to_string());
+        if is_error {
+            self.errors.push(params.to_string());
         }
     }
 
-    /// How the page is looked at: `light` or `dark`, and how wide.
+    /// Sets the colour scheme, `light` or `dark`, and the width of the window.
     pub(crate) fn set_viewport(&mut self, scheme: &str, width: u32) {
         let features = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
         self.call(
@@ -166,35 +166,38 @@ impl Browser {
     }
 
     /// Returns once the page is loaded: the browser answers as soon as its first bytes have come.
-    pub(crate) fn go(&mut self, address: &str) {
-        let gone = self.call("Page.navigate", json!({ "url": address }));
-        assert!(gone["errorText"].is_null(), "{address}: {gone}");
-        while self.loaded.as_ref() != Some(&gone["loaderId"]) {
+    pub(crate) fn navigate(&mut self, address: &str) {
+        let navigation = self.call("Page.navigate", json!({ "url": address }));
+        assert!(navigation["errorText"].is_null(), "{address}: {navigation}");
+        while self.loaded.as_ref() != Some(&navigation["loaderId"]) {
             let event = self.from.recv_timeout(TIMEOUT);
-            self.listen(&event.unwrap_or_else(|error| panic!("{address}: {error}")));
+            self.handle_event(&event.unwrap_or_else(|error| panic!("{address}: {error}")));
         }
     }
 
-    /// What an expression of JavaScript is in the page.
+    /// Evaluates a JavaScript expression in the page.
     pub(crate) fn value(&mut self, expression: &str) -> Value {
         let value = self.evaluate(expression);
         value.unwrap_or_else(|| panic!("{expression}: another page came"))
     }
 
-    /// The same; nothing if another page comes in that moment.
+    /// Like [`Self::value`]; `None` if the page is replaced during the call.
     fn evaluate(&mut self, expression: &str) -> Option<Value> {
-        let asked =
+        let parameters =
             json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
-        let mut told = match self.ask("Runtime.evaluate", asked) {
-            Ok(told) => told,
+        let mut result = match self.ask("Runtime.evaluate", parameters) {
+            Ok(result) => result,
             Err(error) if error["message"] == NAVIGATED => return None,
             Err(error) => panic!("{expression}: {error}"),
         };
-        assert!(told["exceptionDetails"].is_null(), "{expression}: {told}");
-        Some(told["result"]["value"].take())
+        assert!(
+            result["exceptionDetails"].is_null(),
+            "{expression}: {result}"
+        );
+        Some(result["result"]["value"].take())
     }
 
-    /// What a reader sees of the page.
+    /// The visible text of the page.
     pub(crate) fn text(&mut self) -> String {
         let text = self.value("document.body ? document.body.innerText : ''");
         text.as_str().unwrap().to_owned()
@@ -206,15 +209,15 @@ impl Browser {
         while self.evaluate(&is_true).is_none_or(|value| value != true) {
             if since.elapsed() > TIMEOUT {
                 let text = self.text();
-                let complaints = &self.complaints;
-                panic!("never came true: {expression}\n{complaints:?}\n{text}");
+                let errors = &self.errors;
+                panic!("never came true: {expression}\n{errors:?}\n{text}");
             }
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// Waits until a reader sees all of these.
-    pub(crate) fn shows(&mut self, words: &[&str]) {
+    /// Waits until the visible text contains all of `words`.
+    pub(crate) fn wait_for_text(&mut self, words: &[&str]) {
         for word in words {
             let word = serde_json::to_string(word).unwrap();
             self.until(&format!(
@@ -223,7 +226,7 @@ impl Browser {
         }
     }
 
-    /// Types into what has the focus, and presses Enter.
+    /// Types into the focused element, and presses Enter.
     pub(crate) fn enter(&mut self, text: &str) {
         self.call("Input.insertText", json!({ "text": text }));
         for kind in ["rawKeyDown", "char", "keyUp"] {
@@ -232,8 +235,8 @@ impl Browser {
         }
     }
 
-    /// A picture of the whole page, for people, in the directory of cargo's for tests.
-    pub(crate) fn picture(&mut self, name: &str) {
+    /// Saves a screenshot of the whole page in cargo's temporary directory, for people to look at.
+    pub(crate) fn screenshot(&mut self, name: &str) {
         use base64::Engine as _;
         let shot = json!({ "format": "png", "captureBeyondViewport": true });
         let shot = self.call("Page.captureScreenshot", shot);
@@ -247,16 +250,16 @@ impl Browser {
     }
 
     /// Fails if anything went wrong in the page so far.
-    pub(crate) fn assert_content(&mut self) {
-        // What was said before the answer to this is heard.
+    pub(crate) fn assert_no_errors(&mut self) {
+        // One round trip, so that all earlier events have been received.
         self.value("0");
-        assert!(self.complaints.is_empty(), "{:#?}", self.complaints);
+        assert!(self.errors.is_empty(), "{:#?}", self.errors);
     }
 
-    /// What went wrong so far, which is then forgotten.
-    pub(crate) fn complaints(&mut self) -> Vec<String> {
+    /// Returns the errors so far, and clears them.
+    pub(crate) fn take_errors(&mut self) -> Vec<String> {
         self.value("0");
-        std::mem::take(&mut self.complaints)
+        std::mem::take(&mut self.errors)
     }
 }
 

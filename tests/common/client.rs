@@ -1,4 +1,4 @@
-//! A client whose connection stays open: what it does not hear of, it does not know.
+//! An HTTP client that keeps its connection open, and helpers that poll a node.
 
 use std::io::{self, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::node::Answer;
 
-/// After this long without an answer a node hangs: it gives up by itself long before.
+/// A node that does not answer for this long counts as hung: its own timeouts are much shorter.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One connection at a time, made when it is needed.
@@ -32,7 +32,7 @@ impl Client {
         }
     }
 
-    /// Connects unless it is; after an error nothing has been asked for.
+    /// Connects, unless it is connected. After an error, no request has been sent.
     pub(crate) fn connect(&mut self) -> io::Result<()> {
         // The node may have been restarted since.
         let open = self.connection.take();
@@ -42,13 +42,13 @@ impl Client {
             stream.set_read_timeout(Some(self.timeout))?;
             stream.set_write_timeout(Some(self.timeout))?;
             stream.set_nodelay(true)?;
-            notice_death(&stream);
+            enable_keepalive(&stream);
             self.connection = Some(BufReader::new(stream));
         }
         Ok(())
     }
 
-    /// Asks once. After an error it is unknown what became of it.
+    /// Sends one request. After an error it is unknown whether the node carried it out.
     pub(crate) fn ask(
         &mut self,
         method: &str,
@@ -58,7 +58,7 @@ impl Client {
         self.ask_with(method, target, "", body)
     }
 
-    /// The same with more lines in the head, each with its end.
+    /// Like [`Self::ask`], with more header lines. Each must end in CRLF.
     pub(crate) fn ask_with(
         &mut self,
         method: &str,
@@ -104,7 +104,7 @@ fn is_closed(stream: &TcpStream) -> bool {
 }
 
 /// A machine without power closes no connection: ask the kernel to find out.
-fn notice_death(stream: &TcpStream) {
+fn enable_keepalive(stream: &TcpStream) {
     use nix::sys::socket::{setsockopt, sockopt};
     setsockopt(stream, sockopt::KeepAlive, &true).unwrap();
     setsockopt(stream, sockopt::TcpKeepIdle, &1).unwrap();
@@ -137,10 +137,9 @@ pub(crate) fn ask(address: SocketAddr, method: &str, target: &str, body: Option<
     Client::new(address).ask(method, target, body).unwrap()
 }
 
-/// The answer of a node that can give one. Machines that are busy change leaders, and their disks take
-/// seconds for a sync: what is not served or not confirmed then, clients ask for again. For requests
-/// that may be carried out twice.
-pub(crate) fn answered(
+/// Repeats a request while the answer is 503 or 504, as real clients do: on a busy machine leaders
+/// change and a sync can take seconds. Only for requests that may be carried out twice.
+pub(crate) fn ask_with_retry(
     address: SocketAddr,
     method: &str,
     target: &str,
@@ -152,8 +151,8 @@ pub(crate) fn answered(
     )
 }
 
-/// What `/health` says once the node is well. After a sync that took a second it says for some more
-/// that its disk is slow.
+/// Polls `/health` until it answers 200. After a sync that took a second, the node reports a slow
+/// disk for some more seconds.
 pub(crate) fn healthy(address: SocketAddr) -> Answer {
     until(
         || ask(address, "GET", "/health", None),
@@ -164,14 +163,14 @@ pub(crate) fn healthy(address: SocketAddr) -> Answer {
 /// Sets `key`, which must succeed, and returns the entry's index.
 pub(crate) fn put(address: SocketAddr, key: &str, value: &str) -> u64 {
     let body = serde_json::json!({ "value": value });
-    let answer = answered(address, "PUT", &format!("/api/kv/{key}"), Some(&body));
+    let answer = ask_with_retry(address, "PUT", &format!("/api/kv/{key}"), Some(&body));
     assert_eq!(answer.status, 200, "{answer:?}");
     answer.json()["index"].as_u64().unwrap()
 }
 
 /// The value of `key`, if it is there.
 pub(crate) fn value(address: SocketAddr, key: &str) -> Option<String> {
-    let answer = answered(address, "GET", &format!("/api/kv/{key}"), None);
+    let answer = ask_with_retry(address, "GET", &format!("/api/kv/{key}"), None);
     if answer.status == 404 {
         return None;
     }
@@ -179,8 +178,7 @@ pub(crate) fn value(address: SocketAddr, key: &str) -> Option<String> {
     Some(answer.json()["value"].as_str().unwrap().to_owned())
 }
 
-/// Asks for `/health` until the node is well; the last applied entry in the answer, 0 where there is
-/// none.
+/// The last applied entry that `/health` reports once the node is healthy; 0 if there is none.
 pub(crate) fn last_applied(address: SocketAddr) -> u64 {
     healthy(address).json()["last_applied"]
         .as_u64()

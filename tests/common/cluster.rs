@@ -32,17 +32,17 @@ const LEGACY: [&str; 3] = [
 pub(crate) struct Cluster {
     dir: Scratch,
     count: u64,
-    /// Third and second part of all its addresses.
+    /// The second and third byte of all its addresses.
     net: (u8, u8),
     backends: Vec<&'static str>,
-    /// What every node is told in its environment.
+    /// Environment variables for every node.
     pub(crate) environment: Vec<(&'static str, String)>,
     /// Lines of each node's `[cluster]` and of its `[http]`.
     pub(crate) settings: [String; 2],
-    /// The port at which nodes reach each other: another one where something is in between.
-    pub(crate) reached_at: u16,
+    /// The port at which nodes reach each other. A test that puts a proxy between them changes it.
+    pub(crate) advertised_port: u16,
     running: BTreeMap<u64, (Node, SocketAddr)>,
-    /// After the nodes: while one runs, its disk cannot go.
+    /// Declared after the nodes, so dropped after them: a disk in use cannot be unmounted.
     disks: BTreeMap<u64, Disk>,
 }
 
@@ -56,7 +56,7 @@ impl Cluster {
             backends: backends.to_vec(),
             environment: Vec::new(),
             settings: Default::default(),
-            reached_at: 7000,
+            advertised_port: 7000,
             running: BTreeMap::new(),
             disks: BTreeMap::new(),
         }
@@ -95,7 +95,7 @@ impl Cluster {
         self
     }
 
-    /// Has the nodes that run answer all the time from now on: see [`Probe`](super::probe::Probe).
+    /// Checks from now on that the running nodes always answer: see [`Probe`](super::probe::Probe).
     pub(crate) fn probed(mut self) -> Self {
         for (node, address) in self.running.values_mut() {
             node.probe(*address);
@@ -106,11 +106,11 @@ impl Cluster {
     /// Three nodes of one legacy cluster with their logs, the last of them behind and killed; none
     /// is running.
     pub(crate) fn legacy(backend: &'static str) -> Self {
-        Self::left(&[backend; 3], "golden", &LEGACY)
+        Self::from_fixtures(&[backend; 3], "golden", &LEGACY)
     }
 
     /// Nodes on the fixtures `names` of `set`; none is running.
-    pub(crate) fn left(backends: &[&'static str], set: &str, names: &[&str]) -> Self {
+    pub(crate) fn from_fixtures(backends: &[&'static str], set: &str, names: &[&str]) -> Self {
         let cluster = Self::new(backends);
         for (id, name) in (1..).zip(names) {
             let unpacked = fixture::one(set, name).unpack();
@@ -152,7 +152,7 @@ impl Cluster {
         log.matches(what).count()
     }
 
-    /// Writes the configuration of node `id`; `members` is what it is told of the cluster.
+    /// Writes the configuration of node `id`, with `members` as its initial members.
     pub(crate) fn configure(&self, id: u64, members: &[String]) -> PathBuf {
         let config = self.dir.join(format!("{id}.toml"));
         let lines = members.iter().zip(1..).map(|(peer, id)| {
@@ -173,11 +173,11 @@ impl Cluster {
         config
     }
 
-    /// How node `id` is started; `members` is what it is told of the cluster.
+    /// Prepares the start of node `id`, with `members` as its initial members.
     pub(crate) fn launch(&self, id: u64, members: &[String]) -> Launch {
         let config = self.configure(id, members);
         let data = self.data(id);
-        // A place of its own, which it also has after a restart.
+        // A fixed address, which stays the same after a restart.
         let http = self.peer_address(id).replace(":7000", ":8080");
         let launch = bare_node()
             .arguments(["--data-dir".as_ref(), data.as_os_str()])
@@ -188,10 +188,10 @@ impl Cluster {
     }
 
     pub(crate) fn members(&self) -> Vec<String> {
-        let reached_at = format!(":{}", self.reached_at);
+        let advertised_port = format!(":{}", self.advertised_port);
         let members = (1..=self.count).map(|id| self.peer_address(id));
         members
-            .map(|address| address.replace(":7000", &reached_at))
+            .map(|address| address.replace(":7000", &advertised_port))
             .collect()
     }
 
@@ -208,12 +208,12 @@ impl Cluster {
         node.end().killed()
     }
 
-    /// Has node `id` read again what can be read again.
+    /// Sends SIGHUP, which makes node `id` reload.
     pub(crate) fn reload(&self, id: u64) {
         self.running[&id].0.signal(Signal::SIGHUP);
     }
 
-    /// Has node `id` stand still: it is alive and does nothing.
+    /// Pauses node `id` with SIGSTOP.
     pub(crate) fn pause(&self, id: u64) {
         self.running[&id].0.signal(Signal::SIGSTOP);
     }
@@ -227,9 +227,13 @@ impl Cluster {
         node.stop().with(0)
     }
 
-    /// Waits until a node tells the service manager `word`; false if it ends before.
-    pub(crate) fn says(&mut self, id: u64, word: &str) -> bool {
-        self.running.get_mut(&id).unwrap().0.says(word)
+    /// Waits for a notification of node `id` that contains `word`; false if the node exits first.
+    pub(crate) fn wait_for_notification(&mut self, id: u64, word: &str) -> bool {
+        self.running
+            .get_mut(&id)
+            .unwrap()
+            .0
+            .wait_for_notification(word)
     }
 
     pub(crate) fn pid(&self, id: u64) -> Pid {
@@ -248,7 +252,7 @@ impl Cluster {
         ask(self.address(id), "GET", "/status", None).json()
     }
 
-    /// Who leads, once a node says that it does, of those that run.
+    /// Waits until a running node reports that it is the leader, and returns its id.
     pub(crate) fn leader(&self) -> u64 {
         let since = Instant::now();
         loop {
@@ -261,12 +265,12 @@ impl Cluster {
         }
     }
 
-    /// Those that run and do not lead.
+    /// The running nodes except the leader.
     pub(crate) fn followers(&self) -> Vec<u64> {
         self.others(self.leader())
     }
 
-    /// Those that run, without node `id`, whoever leads meanwhile.
+    /// The running nodes except node `id`.
     pub(crate) fn others(&self, id: u64) -> Vec<u64> {
         let mut ids = self.ids();
         ids.retain(|other| *other != id);

@@ -1,4 +1,4 @@
-//! Small file systems for root: what is full there is full for nobody else.
+//! Small file systems that a test can fill or freeze without affecting other tests. Needs root.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use super::fixture::{Scratch, scratch};
 use super::memory::quick_dir;
 
-/// What all file systems here allocate at least.
+/// The smallest allocation of all file systems here.
 const BLOCK: u64 = 4096;
 /// Bytes from the end at which filling goes on block by block.
 const MARGIN: u64 = 256 << 10;
@@ -26,16 +26,16 @@ pub(crate) struct Disk {
     path: PathBuf,
 }
 
-/// Whether this user may mount file systems and make networks; says that `test` is
-/// left out if not. In a container not even root may, as a rule.
+/// Whether this user may mount file systems and create networks; reports `test` as skipped if not.
+/// In a container, even root usually may not.
 pub(crate) fn is_root(test: &str) -> bool {
     /// The bit of `CAP_SYS_ADMIN`.
-    const ADMINISTRATOR: u64 = 1 << 21;
+    const CAP_SYS_ADMIN: u64 = 1 << 21;
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let mut lines = status.lines();
     let rights = lines.find_map(|line| line.strip_prefix("CapEff:")).unwrap();
     let rights = u64::from_str_radix(rights.trim(), 16).unwrap();
-    let may = nix::unistd::geteuid().is_root() && rights & ADMINISTRATOR != 0;
+    let may = nix::unistd::geteuid().is_root() && rights & CAP_SYS_ADMIN != 0;
     if !may {
         super::skip(&format!("root that may mount file systems: {test}"));
     }
@@ -71,7 +71,7 @@ impl Disk {
         run(Command::new("btrfs")
             .args(["quota", "enable"])
             .arg(disk.path()));
-        // Whoever changes the quota needs some room, and has it outside of this part.
+        // Changing the quota needs free space, so the quota covers a subvolume only.
         disk.path.push("limited");
         run(Command::new("btrfs")
             .args(["subvolume", "create"])
@@ -79,28 +79,28 @@ impl Disk {
         disk
     }
 
-    /// One that a program serves. As on NFS, it can rename a file, and not refuse to replace another.
-    pub(crate) fn of_a_program() -> Self {
-        Self::served(&[])
+    /// A FUSE file system. Like NFS, it supports `rename`, but not `RENAME_NOREPLACE`.
+    pub(crate) fn fuse() -> Self {
+        Self::bindfs(&[])
     }
 
-    /// One whose mount says who may read a file, as with CIFS or FAT, and lets nobody change that.
+    /// One on which the mount options fix the modes and `chmod` fails, as on CIFS or FAT.
     pub(crate) fn without_modes() -> Self {
-        Self::served(&["--chmod-deny", "--create-with-perms=a+r"])
+        Self::bindfs(&["--chmod-deny", "--create-with-perms=a+r"])
     }
 
-    /// One that a program serves, and that maps no file into the memory of several processes.
+    /// A FUSE file system that does not support shared `mmap`.
     pub(crate) fn without_shared_memory() -> Self {
-        Self::served(&["-o", "direct_io"])
+        Self::bindfs(&["-o", "direct_io"])
     }
 
-    fn served(options: &[&str]) -> Self {
+    fn bindfs(options: &[&str]) -> Self {
         let dir = scratch();
         run(Command::new("bindfs").args(options).args([&*dir, &*dir]));
         Self::mounted(dir)
     }
 
-    /// The quota of all files, of one that has any.
+    /// The quota of a disk that [`Self::btrfs`] made.
     pub(crate) fn quota(&self) -> Quota {
         Quota(self.mounted.to_path_buf())
     }
@@ -119,32 +119,32 @@ impl Disk {
         &self.path
     }
 
-    /// Has `at`, a file elsewhere, be the file `name` of this disk until the answer is dropped.
-    pub(crate) fn bind(&self, name: &str, at: &Path) -> Bound {
+    /// Bind-mounts this disk's file `name` at `at`, until the result is dropped.
+    pub(crate) fn bind(&self, name: &str, at: &Path) -> BindMount {
         run(Command::new("mount")
             .arg("--bind")
             .arg(self.path().join(name))
             .arg(at));
-        Bound(at.to_owned())
+        BindMount(at.to_owned())
     }
 
-    /// Lets nobody write any more.
+    /// Remounts it read-only.
     pub(crate) fn make_read_only(&self) {
         let mut mount = Command::new("mount");
         run(mount.args(["-o", "remount,ro"]).arg(self.path()));
     }
 
-    /// Has whoever writes to it wait until the answer is dropped. Not one in memory.
+    /// Blocks all writes until the result is dropped. Does not work on tmpfs.
     pub(crate) fn freeze(&self) -> Frozen {
         // It thaws the file system also when this process is killed: its input ends then.
         let script = "fsfreeze -f \"$0\" && echo && cat >/dev/null; fsfreeze -u \"$0\"";
         let mut shell = Command::new("setsid");
         shell.args(["sh", "-c", script]).arg(self.path());
         shell.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut thaws = shell.spawn().unwrap();
-        let frozen = thaws.stdout.take().unwrap().read(&mut [0]).unwrap();
+        let mut thawer = shell.spawn().unwrap();
+        let frozen = thawer.stdout.take().unwrap().read(&mut [0]).unwrap();
         assert_eq!(frozen, 1, "cannot freeze {}", self.path().display());
-        Frozen(thaws)
+        Frozen(thawer)
     }
 
     /// Bytes free for anybody.
@@ -153,9 +153,8 @@ impl Disk {
         stat.blocks_available() * stat.fragment_size()
     }
 
-    /// Takes so much away that `bytes` are left, or a few blocks fewer; gives
-    /// back first what was taken before.
-    pub(crate) fn leave(&self, bytes: u64) {
+    /// Fills the disk until `bytes` are free, or a few blocks fewer. Removes earlier fillers first.
+    pub(crate) fn leave_free(&self, bytes: u64) {
         self.free_up();
         let free = self.free();
         assert!(bytes <= free, "only {free} bytes are free");
@@ -164,8 +163,8 @@ impl Disk {
         assert!(free <= bytes, "{free} bytes are still free");
     }
 
-    /// Takes so many inodes away that `files` can still be made; gives back first what was taken
-    /// before. Not one in memory, which has millions.
+    /// Uses up inodes until only `files` more can be created. Removes earlier fillers first. Not
+    /// for tmpfs, which has millions.
     pub(crate) fn leave_inodes(&self, files: u64) {
         self.free_up();
         let dir = self.path().join("fillers");
@@ -177,7 +176,7 @@ impl Disk {
         assert_eq!(free(), files);
     }
 
-    /// Leaves nothing, as another program may while a test runs.
+    /// Fills the disk completely, as another program might while a test runs.
     pub(crate) fn fill(&self) {
         self.take_all_but(0);
     }
@@ -201,20 +200,20 @@ impl Disk {
         }
     }
 
-    /// Gives back what was taken.
+    /// Removes the fillers.
     pub(crate) fn free_up(&self) {
         let _ = std::fs::remove_file(self.path().join("filler"));
         let _ = std::fs::remove_dir_all(self.path().join("fillers"));
     }
 }
 
-/// How much the files of a disk may take together, whoever writes them.
+/// A limit on the total size of a disk's files, for all users.
 pub(crate) struct Quota(PathBuf);
 
 impl Quota {
-    /// So many bytes, such as `64M`, or `none` for as many as there are.
+    /// Sets the limit: a size such as `64M`, or `none`.
     pub(crate) fn set(&self, most: &str) {
-        // The number of the first part that is made.
+        // The quota group of the first subvolume.
         const LIMITED: &str = "0/256";
         let mut limit = Command::new("btrfs");
         run(limit.args(["qgroup", "limit", most, LIMITED]).arg(&self.0));
@@ -242,17 +241,17 @@ impl Drop for Frozen {
     }
 }
 
-/// Threads whose calls to the disk are not as they should be.
+/// An `strace` that injects faults into system calls until it is dropped.
 pub(crate) struct FaultyDisk(Child);
 
-/// Has the threads `names` of a process, or all where none is named, wait for so long in each of
-/// `calls`, until the answer is dropped.
+/// Delays each of the system `calls` by `time`, until the result is dropped. Affects the threads
+/// `names` of the process, or all threads if `names` is empty.
 pub(crate) fn slow(pid: Pid, names: &[&str], calls: &str, time: Duration) -> FaultyDisk {
     let delay = format!("delay_enter={}", time.as_micros());
     inject_fault(pid, names, calls, &delay, None)
 }
 
-/// The same with any trouble that `strace` can make, on one `file` or on all.
+/// Like [`slow`], with any fault that `strace` can inject, on one `file` or on all.
 pub(crate) fn inject_fault(
     pid: Pid,
     names: &[&str],
@@ -300,16 +299,16 @@ pub(crate) fn inject_fault(
 
 impl Drop for FaultyDisk {
     fn drop(&mut self) {
-        // Only then it lets go of the threads.
+        // SIGINT makes `strace` detach from the threads.
         let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGINT);
         let _ = self.0.wait();
     }
 }
 
 /// A file that lies on another disk.
-pub(crate) struct Bound(PathBuf);
+pub(crate) struct BindMount(PathBuf);
 
-impl Drop for Bound {
+impl Drop for BindMount {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }

@@ -48,7 +48,7 @@ pub(crate) struct FileFacts {
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Answered {
-    /// What the client called it.
+    /// Its `Idempotency-Key`.
     pub(crate) name: String,
     pub(crate) method: String,
     pub(crate) target: String,
@@ -141,7 +141,7 @@ pub(crate) fn scratch() -> Scratch {
     Scratch::new(tempfile::tempdir().unwrap())
 }
 
-/// The same on a disk that never keeps a test waiting, where there is one.
+/// An empty directory in memory, if there is space: its syncs never delay a test.
 pub(crate) fn quick_scratch() -> Scratch {
     Scratch::new(super::memory::quick_dir())
 }
@@ -150,7 +150,7 @@ impl Fixture {
     /// The directory in the archive, unpacked.
     pub(crate) fn unpack(&self) -> Scratch {
         let mut scratch = scratch();
-        // Not by zstd, which a bare Debian lacks; tar it has.
+        // Decompress here: a bare Debian has tar, but no zstd.
         let archive = File::open(&self.archive).unwrap();
         let mut archive = ruzstd::decoding::StreamingDecoder::new(archive).unwrap();
         let mut tar = Command::new("tar")

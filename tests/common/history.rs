@@ -1,4 +1,4 @@
-//! What clients did and what they were told, by keys.
+//! The requests of all clients and their answers, by key, and the checks on them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,9 +8,9 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::linearizable::{Action, Operation, Outcome, Value, check};
 
-/// What became of a write that is never overwritten.
+/// The result of a batch whose keys are never overwritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum BatchResult {
     Acknowledged,
     Refused,
     Unknown,
@@ -26,15 +26,15 @@ pub(crate) struct History {
 #[derive(Default)]
 struct Recorded {
     operations: BTreeMap<u32, Vec<Operation>>,
-    /// Written once each, two keys at a time; by their number.
-    kept: BTreeMap<u32, Fate>,
-    /// When a write was asked for and answered, and its place in the log.
-    placed: Vec<Placed>,
+    /// Batches of two keys that are written once, by their number.
+    batches: BTreeMap<u32, BatchResult>,
+    /// The acknowledged writes, with their times and log indexes.
+    writes: Vec<AcknowledgedWrite>,
     refusals: BTreeMap<String, u64>,
 }
 
 #[derive(Debug)]
-struct Placed {
+struct AcknowledgedWrite {
     invoked: u64,
     completed: u64,
     index: u64,
@@ -54,8 +54,8 @@ impl History {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap()
     }
 
-    /// One that was never given out before.
-    pub(crate) fn value(&self) -> Value {
+    /// A value that was never returned before.
+    pub(crate) fn next_value(&self) -> Value {
         self.values.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -65,27 +65,27 @@ impl History {
     }
 
     /// Records an operation that was not refused. A read without an answer says nothing.
-    pub(crate) fn operation(&self, key: u32, operation: Operation) {
+    pub(crate) fn record_operation(&self, key: u32, operation: Operation) {
         if operation.action != Action::Get || operation.outcome != Outcome::Unknown {
             let mut recorded = self.recorded();
             recorded.operations.entry(key).or_default().push(operation);
         }
     }
 
-    pub(crate) fn kept(&self, number: u32, fate: Fate) {
-        self.recorded().kept.insert(number, fate);
+    pub(crate) fn record_batch(&self, number: u32, result: BatchResult) {
+        self.recorded().batches.insert(number, result);
     }
 
-    pub(crate) fn placed(&self, invoked: u64, completed: u64, index: u64) {
-        let placed = Placed {
+    pub(crate) fn record_index(&self, invoked: u64, completed: u64, index: u64) {
+        let write = AcknowledgedWrite {
             invoked,
             completed,
             index,
         };
-        self.recorded().placed.push(placed);
+        self.recorded().writes.push(write);
     }
 
-    pub(crate) fn refused(&self, code: &str) {
+    pub(crate) fn record_refusal(&self, code: &str) {
         let mut recorded = self.recorded();
         *recorded.refusals.entry(code.to_owned()).or_default() += 1;
     }
@@ -95,7 +95,7 @@ impl History {
     }
 
     pub(crate) fn acknowledged(&self) -> usize {
-        self.recorded().placed.len()
+        self.recorded().writes.len()
     }
 
     /// How much there was, for people.
@@ -108,17 +108,17 @@ impl History {
             recorded.operations.values().map(Vec::len).sum::<usize>(),
             recorded.operations.len(),
             unknown.count(),
-            recorded.kept.len(),
+            recorded.batches.len(),
             recorded.refusals
         )
     }
 
-    /// Every moment of it.
+    /// The whole history as text, with all times.
     pub(crate) fn text(&self) -> String {
         let recorded = self.recorded();
         format!(
             "{:?} {:?} {:?}",
-            recorded.operations, recorded.kept, recorded.placed
+            recorded.operations, recorded.batches, recorded.writes
         )
     }
 
@@ -142,16 +142,16 @@ impl History {
         Ok(())
     }
 
-    /// Fails unless places in the log are unique and in the order of time.
-    pub(crate) fn check_places(&self) {
+    /// Fails unless the log indexes of writes are unique and agree with the order in real time.
+    pub(crate) fn check_log_order(&self) {
         let mut recorded = self.recorded();
-        let placed = &mut recorded.placed;
-        placed.sort_unstable_by_key(|placed| placed.index);
-        let same = placed.windows(2).find(|two| two[0].index == two[1].index);
+        let writes = &mut recorded.writes;
+        writes.sort_unstable_by_key(|write| write.index);
+        let same = writes.windows(2).find(|two| two[0].index == two[1].index);
         assert!(same.is_none(), "two writes have the same place in the log");
-        // From the end: nobody may have been answered before one of a lower place asked.
+        // From the end: no write may complete before one with a lower index is invoked.
         let mut earliest = u64::MAX;
-        for write in placed.iter().rev() {
+        for write in writes.iter().rev() {
             assert!(
                 write.invoked <= earliest,
                 "entry {} was asked for after a later one had been answered",
@@ -161,20 +161,25 @@ impl History {
         }
     }
 
-    /// Fails unless `found`, by number how many of its two keys, is what the answers
-    /// to writes of keys that are never overwritten allow.
-    pub(crate) fn check_kept(&self, found: &BTreeMap<u32, usize>) {
+    /// Fails unless the stored batches agree with the answers that clients got. `found` maps a
+    /// batch's number to how many of its two keys are stored.
+    pub(crate) fn check_batches(&self, found: &BTreeMap<u32, usize>) {
         let recorded = self.recorded();
         for (number, count) in found {
             assert_eq!(*count, 2, "half of batch {number} is there");
-            assert!(recorded.kept.contains_key(number), "nobody wrote {number}");
+            assert!(
+                recorded.batches.contains_key(number),
+                "nobody wrote {number}"
+            );
         }
-        for (number, fate) in &recorded.kept {
+        for (number, result) in &recorded.batches {
             let there = found.contains_key(number);
-            match fate {
-                Fate::Acknowledged => assert!(there, "batch {number} was acknowledged and is lost"),
-                Fate::Refused => assert!(!there, "batch {number} was refused and is there"),
-                Fate::Unknown => {}
+            match result {
+                BatchResult::Acknowledged => {
+                    assert!(there, "batch {number} was acknowledged and is lost")
+                }
+                BatchResult::Refused => assert!(!there, "batch {number} was refused and is there"),
+                BatchResult::Unknown => {}
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What a program leaves that is killed while it writes to a SQLite database.
+//! The files that remain when a program is killed while it writes to a SQLite database.
 
 use std::path::Path;
 

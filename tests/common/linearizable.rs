@@ -1,10 +1,9 @@
-//! Whether what clients saw of one key can have happened one operation after
-//! the other, each at some moment between its request and its answer.
+//! A linearizability checker for one key: it searches for a sequential order of the operations in
+//! which each takes effect between its request and its answer.
 //!
-//! The search is Wing and Gong's with Lowe's memory: operations are put into an
-//! order one by one, and a set of operations that has once led nowhere from the
-//! value that it left is not tried again. An operation without an answer may
-//! have happened at any later moment or never.
+//! The algorithm is Wing and Gong's, with Lowe's memoization: operations are added to the order one
+//! by one, and a state (set of operations, value of the key) that has failed is not tried again. An
+//! operation without an answer may take effect at any later time, or never.
 
 use std::collections::HashSet;
 
@@ -32,7 +31,7 @@ pub(crate) enum Outcome {
     Conflict(Option<Value>),
     /// To a delete: there is no such key.
     Missing,
-    /// Nobody knows.
+    /// No answer: the operation may or may not have happened.
     Unknown,
 }
 
@@ -47,14 +46,14 @@ pub(crate) struct Operation {
     pub(crate) completed: u64,
 }
 
-/// How far the longest order got that could be found.
+/// The longest valid order that the search found, and why it cannot go on.
 #[derive(Debug)]
 pub(crate) struct Contradiction {
     /// Operations in that order.
     pub(crate) order: Vec<Operation>,
     /// What the key then holds.
     pub(crate) holds: Option<Value>,
-    /// Operations one of which would have to be next, and none can.
+    /// The candidates for the next operation. None of them is possible.
     pub(crate) next: Vec<Operation>,
 }
 
@@ -63,16 +62,16 @@ impl Operation {
         self.outcome != Outcome::Unknown
     }
 
-    /// What the key holds after it, if it can happen and be answered like this
-    /// where the key holds `held`.
+    /// The key's value after this operation, if the key held `held` before. `None` if the outcome
+    /// is impossible with that value.
     pub(crate) fn after(&self, held: Option<Value>) -> Option<Option<Value>> {
         use Action::{Compare, Delete, Get, Put};
         use Outcome::{Conflict, Done, Missing, Read, Unknown};
-        let (possible, then) = match (self.action, self.outcome) {
+        let (possible, new_value) = match (self.action, self.outcome) {
             (Get, Read(read)) => (read == held, held),
             (Put(value), Done | Unknown) => (true, Some(value)),
             (Compare(expect, value), Done) => (expect == held, Some(value)),
-            (Compare(expect, _), Conflict(told)) => (told == held && expect != held, held),
+            (Compare(expect, _), Conflict(reported)) => (reported == held && expect != held, held),
             (Compare(expect, value), Unknown) if expect == held => (true, Some(value)),
             (Delete, Done) => (held.is_some(), None),
             (Delete, Missing) => (held.is_none(), None),
@@ -80,12 +79,12 @@ impl Operation {
             (Get | Compare(..), Unknown) => (true, held),
             (action, outcome) => panic!("{outcome:?} is no answer to {action:?}"),
         };
-        possible.then_some(then)
+        possible.then_some(new_value)
     }
 
-    /// Whether it makes a difference to this one that one without an answer came
-    /// right before, and left `held`.
-    fn notices(&self, held: Option<Value>) -> bool {
+    /// Whether this operation can observe an unanswered one that came directly before it and left
+    /// the value `held`.
+    fn observes(&self, held: Option<Value>) -> bool {
         match (self.action, self.is_known()) {
             (Action::Put(_), _) => false,
             (Action::Compare(expect, _), false) => expect == held,
@@ -97,7 +96,7 @@ impl Operation {
 /// Looks for an order of `operations`, all on one key that does not exist at first.
 pub(crate) fn check(operations: &[Operation]) -> Result<(), Box<Contradiction>> {
     let mut operations = operations.to_vec();
-    // What is known is tried first: what has no answer only where nothing else fits.
+    // Try answered operations first, and unanswered ones only if nothing else fits.
     operations.sort_by_key(|operation| (!operation.is_known(), operation.invoked));
     let known = operations.iter().filter(|operation| operation.is_known());
     let search = Search {
@@ -105,31 +104,31 @@ pub(crate) fn check(operations: &[Operation]) -> Result<(), Box<Contradiction>> 
         placed: vec![0; operations.len().div_ceil(64)],
         operations: &operations,
         held: None,
-        unnoticed: false,
+        unobserved: false,
     };
     search.run()
 }
 
-/// An order that grows and shrinks.
+/// The state of the backtracking search.
 struct Search<'a> {
     /// Known ones first, each kind in the order of the requests.
     operations: &'a [Operation],
     /// Which of them are in the order, bit by bit.
     placed: Vec<u64>,
-    /// How many known ones are not.
+    /// How many answered operations are not in the order yet.
     left: usize,
     held: Option<Value>,
-    /// The last one in the order has no answer: what comes next must notice it.
-    /// Else the order would be as good without it, and need not be tried. This
-    /// keeps many of them from multiplying all orders there are.
-    unnoticed: bool,
+    /// The last operation in the order has no answer, so the next one must observe it. Otherwise
+    /// the order is as good without it. This rule keeps many unanswered operations from making the
+    /// search exponential.
+    unobserved: bool,
 }
 
 /// How it was before an operation was placed.
 struct Step {
     operation: usize,
     held: Option<Value>,
-    unnoticed: bool,
+    unobserved: bool,
 }
 
 impl Search<'_> {
@@ -138,14 +137,14 @@ impl Search<'_> {
         let (mut from, mut farthest) = (0, None);
         while self.left > 0 {
             match self.next(from) {
-                Some((operation, then)) => {
-                    let step = self.place(operation, then);
-                    let state = (self.placed.clone(), self.held, self.unnoticed);
+                Some((operation, new_value)) => {
+                    let step = self.place(operation, new_value);
+                    let state = (self.placed.clone(), self.held, self.unobserved);
                     if tried.insert(state) {
                         steps.push(step);
                         from = 0;
                     } else {
-                        self.take_back(&step);
+                        self.undo(&step);
                         from = operation + 1;
                     }
                 }
@@ -156,7 +155,7 @@ impl Search<'_> {
                     let Some(step) = steps.pop() else {
                         return Err(Box::new(farthest.unwrap().1));
                     };
-                    self.take_back(&step);
+                    self.undo(&step);
                     from = step.operation + 1;
                 }
             }
@@ -168,7 +167,7 @@ impl Search<'_> {
         self.placed[operation / 64] >> (operation % 64) & 1 == 1
     }
 
-    /// Those that are not placed, and were asked for before any of them was answered.
+    /// The unplaced operations that were invoked before any unplaced operation completed.
     fn candidates(&self) -> impl Iterator<Item = usize> {
         let open = || (0..self.operations.len()).filter(|at| !self.is_placed(*at));
         let answers = open().map(|at| &self.operations[at]);
@@ -183,30 +182,30 @@ impl Search<'_> {
         let mut candidates = self.candidates().filter(|at| *at >= from);
         candidates.find_map(|at| {
             let operation = &self.operations[at];
-            let then = operation.after(self.held)?;
-            let idle = !operation.is_known() && then == self.held;
-            let useless = idle || (self.unnoticed && !operation.notices(self.held));
-            (!useless).then_some((at, then))
+            let new_value = operation.after(self.held)?;
+            let idle = !operation.is_known() && new_value == self.held;
+            let useless = idle || (self.unobserved && !operation.observes(self.held));
+            (!useless).then_some((at, new_value))
         })
     }
 
-    fn place(&mut self, operation: usize, then: Option<Value>) -> Step {
+    fn place(&mut self, operation: usize, new_value: Option<Value>) -> Step {
         let step = Step {
             operation,
             held: self.held,
-            unnoticed: self.unnoticed,
+            unobserved: self.unobserved,
         };
         let known = self.operations[operation].is_known();
         self.placed[operation / 64] |= 1 << (operation % 64);
         self.left -= usize::from(known);
-        (self.held, self.unnoticed) = (then, !known);
+        (self.held, self.unobserved) = (new_value, !known);
         step
     }
 
-    fn take_back(&mut self, step: &Step) {
+    fn undo(&mut self, step: &Step) {
         self.placed[step.operation / 64] &= !(1 << (step.operation % 64));
         self.left += usize::from(self.operations[step.operation].is_known());
-        (self.held, self.unnoticed) = (step.held, step.unnoticed);
+        (self.held, self.unobserved) = (step.held, step.unobserved);
     }
 
     fn contradiction(&self, steps: &[Step]) -> Contradiction {

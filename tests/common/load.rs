@@ -1,6 +1,5 @@
-//! Clients that write all the time, and know from the answers alone what must
-//! be there afterwards: what was acknowledged, nothing that was refused, and
-//! of what nobody answered either all or nothing.
+//! Clients that write all the time, and know from the answers what must be stored afterwards: every
+//! acknowledged write, no refused write, and each unanswered write completely or not at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,12 +8,12 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::client::{Client, answered};
+use super::client::{Client, ask_with_retry};
 use super::node::Answer;
 
 /// Keys of one writer: few, so that each is written again and again.
 const KEYS: u64 = 12;
-/// How long a writer leaves a node alone that takes no writes.
+/// How long a writer waits after a node has refused a write.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// What one writer's keys hold.
@@ -45,7 +44,7 @@ enum Write {
     Compare(String, Option<String>, String),
     Delete(String),
     Batch(Vec<(String, String)>, Vec<String>),
-    /// One that must be refused, whatever there is.
+    /// A request that must be refused, whatever is stored.
     Invalid(String, Value),
 }
 
@@ -70,7 +69,7 @@ impl Write {
         }
     }
 
-    /// What it makes of `pairs`, and what the answer then is: 200, 404 or 409.
+    /// The pairs after this write, and the expected status.
     fn applied(&self, pairs: &Pairs) -> (Pairs, u16) {
         let mut after = pairs.clone();
         let status = match self {
@@ -114,7 +113,7 @@ pub(crate) fn writers(count: usize, bytes: usize) -> Vec<Writer> {
     (0..count).map(writer).collect()
 }
 
-/// Has all of them write while `disturb` runs.
+/// Runs the writers while `disturb` runs.
 pub(crate) fn under_load<T>(
     writers: &mut [Writer],
     address: SocketAddr,
@@ -148,16 +147,16 @@ impl Writer {
             let write = self.next();
             let (method, target, body) = write.request();
             match client.ask(method, &target, body.as_ref()) {
-                Ok(answer) => self.hears(&write, &answer),
+                Ok(answer) => self.record_answer(&write, &answer),
                 Err(_) => {
-                    self.never_hears(&write);
+                    self.record_unknown(&write);
                     return;
                 }
             }
         }
     }
 
-    /// Some write, mostly sensible.
+    /// A random write; a few are invalid.
     fn next(&mut self) -> Write {
         self.requests += 1;
         let (prefix, requests) = (self.prefix.clone(), self.requests);
@@ -165,30 +164,30 @@ impl Writer {
         value.extend(std::iter::repeat_n('x', self.bytes));
         let key = |n: u64| format!("{prefix}{}", n % KEYS);
         let random: u64 = rand::random();
-        let some = random >> 8;
-        let known = self.possible.first().unwrap().get(&key(some)).cloned();
+        let base = random >> 8;
+        let known = self.possible.first().unwrap().get(&key(base)).cloned();
         match random % 16 {
-            0..6 => Write::Set(key(some), value),
-            6..9 => Write::Compare(key(some), known, value),
-            9 => Write::Compare(key(some), Some("never there".into()), value),
-            10 | 11 => Write::Delete(key(some)),
+            0..6 => Write::Set(key(base), value),
+            6..9 => Write::Compare(key(base), known, value),
+            9 => Write::Compare(key(base), Some("never there".into()), value),
+            10 | 11 => Write::Delete(key(base)),
             12 | 13 => {
-                let set = [0, 1, 2].map(|n| (key(some + n), format!("{value}{n}")));
-                Write::Batch(set.into(), vec![key(some + 3), key(some + 4)])
+                let set = [0, 1, 2].map(|n| (key(base + n), format!("{value}{n}")));
+                Write::Batch(set.into(), vec![key(base + 3), key(base + 4)])
             }
-            14 => Write::Invalid(key(some), json!({ "value": requests })),
-            _ => Write::Invalid(key(some), json!({ "value": value, "no such field": 1 })),
+            14 => Write::Invalid(key(base), json!({ "value": requests })),
+            _ => Write::Invalid(key(base), json!({ "value": value, "no such field": 1 })),
         }
     }
 
-    /// Learns from an answer.
-    fn hears(&mut self, write: &Write, answer: &Answer) {
+    /// Narrows the possible contents to those that agree with an answer.
+    fn record_answer(&mut self, write: &Write, answer: &Answer) {
         let possible = std::mem::take(&mut self.possible);
         match answer.status {
             200 | 404 | 409 => {
                 let results = possible.iter().map(|pairs| (pairs, write.applied(pairs)));
                 let fitting = results.filter(|(pairs, (_, status))| {
-                    *status == answer.status && tells_what_is_there(write, pairs, answer)
+                    *status == answer.status && conflict_matches(write, pairs, answer)
                 });
                 self.possible = fitting.map(|(_, (after, _))| after).collect();
                 assert!(
@@ -202,10 +201,10 @@ impl Writer {
                 }
                 assert!(answer.status != 200 || answer.json()["index"].is_u64());
             }
-            // It entered the log, and nobody knows what became of it.
+            // The write may have entered the log: its outcome is unknown.
             500 | 504 => {
                 self.possible = possible;
-                self.never_hears(write);
+                self.record_unknown(write);
             }
             400 | 503 | 507 => {
                 let expected = matches!(write, Write::Invalid(..));
@@ -221,7 +220,7 @@ impl Writer {
         }
     }
 
-    fn never_hears(&mut self, write: &Write) {
+    fn record_unknown(&mut self, write: &Write) {
         self.unknown += 1;
         let done = self.possible.iter().filter_map(|pairs| {
             let (after, status) = write.applied(pairs);
@@ -231,9 +230,9 @@ impl Writer {
         self.possible.extend(done);
     }
 
-    /// Writes once more, which must be acknowledged: what is in the log without
-    /// an answer is before this.
-    pub(crate) fn writes_again(&mut self, address: SocketAddr) {
+    /// Writes once more, which must be acknowledged. Every unanswered write in the log is then
+    /// applied.
+    pub(crate) fn write_once_more(&mut self, address: SocketAddr) {
         self.requests += 1;
         let write = Write::Set(format!("{}0", self.prefix), format!("{}", self.requests));
         let (method, target, body) = write.request();
@@ -243,13 +242,13 @@ impl Writer {
             |answer| ![503, 504, 507].contains(&answer.status),
         );
         assert_eq!(answer.status, 200, "{answer:?}");
-        self.hears(&write, &answer);
+        self.record_answer(&write, &answer);
     }
 
-    /// Reads all that there is of this writer; it must be what the answers allow.
+    /// Reads all keys of this writer; they must be one of the possible contents.
     pub(crate) fn check(&mut self, address: SocketAddr) {
         let target = format!("/api/kv?prefix={}&limit=1000", self.prefix);
-        let answer = answered(address, "GET", &target, None);
+        let answer = ask_with_retry(address, "GET", &target, None);
         assert_eq!(answer.status, 200, "{answer:?}");
         let pairs = answer.json()["pairs"].as_array().unwrap().clone();
         let text = |value: &Value| value.as_str().unwrap().to_owned();
@@ -266,8 +265,8 @@ impl Writer {
     }
 }
 
-/// A conflict names what the key holds.
-fn tells_what_is_there(write: &Write, pairs: &Pairs, answer: &Answer) -> bool {
+/// Whether the answer to a conflict reports the value that `pairs` has. True of other answers.
+fn conflict_matches(write: &Write, pairs: &Pairs, answer: &Answer) -> bool {
     match write {
         Write::Compare(key, ..) if answer.status == 409 => {
             answer.json()["current"].as_str() == pairs.get(key).map(String::as_str)
@@ -276,7 +275,7 @@ fn tells_what_is_there(write: &Write, pairs: &Pairs, answer: &Answer) -> bool {
     }
 }
 
-/// Few by default, many where everything is tried.
+/// `few` by default, `many` with `ASPEN_TEST_EXHAUSTIVE=1`.
 pub(crate) fn times(few: u32, many: u32) -> u32 {
     match std::env::var("ASPEN_TEST_EXHAUSTIVE").is_ok_and(|value| value == "1") {
         true => many,
@@ -284,7 +283,7 @@ pub(crate) fn times(few: u32, many: u32) -> u32 {
     }
 }
 
-pub(crate) fn wait_up_to(milliseconds: u64) {
+pub(crate) fn sleep_up_to(milliseconds: u64) {
     let time = rand::random::<u64>() % (milliseconds * 1000);
     std::thread::sleep(Duration::from_micros(time));
 }

@@ -1,8 +1,8 @@
-//! How long the machine stands still. It has few cores, many tests run on it at once, and whoever
-//! lends it may stop it for a while: nobody can be quick then.
+//! Measures how long the machine stalls, so that tests of latency can subtract that time. The
+//! machine has few cores and runs many tests at once, and its hypervisor may pause it.
 //!
-//! Two threads measure it as long as the program of tests runs. One sleeps for a moment, asks the
-//! other, which does nothing but answer, and notes how late it is with that.
+//! Two threads run as long as the test program does. One sleeps briefly, makes a round trip to the
+//! other, which only echoes, and records how late it finished.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _, Write as _};
@@ -10,13 +10,13 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
-/// How long it sleeps.
+/// How long the measuring thread sleeps.
 const BEAT: Duration = Duration::from_millis(50);
 /// How many measurements are kept: those of some minutes.
 const KEPT: usize = 10_000;
 
 struct Beats {
-    /// When the one began that is under way.
+    /// When the current measurement began.
     began: Instant,
     /// When the others ended, and how late.
     ended: VecDeque<(Instant, Duration)>,
@@ -51,7 +51,7 @@ impl Stopwatch {
         self.began.elapsed()
     }
 
-    /// The part that the machine is to blame for.
+    /// The part of the time in which the machine stalled.
     pub(crate) fn stalls(&self) -> Duration {
         let beats = BEATS.lock().unwrap();
         let now = Instant::now();
@@ -59,7 +59,7 @@ impl Stopwatch {
         let under_way = (now, under_way.saturating_sub(BEAT));
         let ended = beats.ended.iter().rev();
         let since = ended.take_while(|(ended, _)| *ended > self.began);
-        // What lies before does not count.
+        // Time before the start of this stopwatch does not count.
         let late = since
             .chain([&under_way])
             .map(|(ended, late)| (*late).min(ended.saturating_duration_since(self.began)));
@@ -68,7 +68,7 @@ impl Stopwatch {
     }
 }
 
-/// Goes on whatever fails: who waits for it would take that for a stall without end.
+/// Ignores all errors: if this thread ended, stopwatches would see an endless stall.
 fn beat() {
     let server = TcpListener::bind("127.0.0.1:0").and_then(|server| {
         let address = server.local_addr()?;
@@ -79,7 +79,7 @@ fn beat() {
     loop {
         std::thread::sleep(BEAT);
         if let Ok(address) = &server {
-            let _ = answered(*address);
+            let _ = round_trip(*address);
         }
         let ended = Instant::now();
         let late = (ended - began).saturating_sub(BEAT);
@@ -102,13 +102,13 @@ fn echo(server: &TcpListener) {
     }
 }
 
-fn answered(server: SocketAddr) -> io::Result<()> {
+fn round_trip(server: SocketAddr) -> io::Result<()> {
     let mut stream = TcpStream::connect(server)?;
     stream.write_all(&[1])?;
     stream.read_exact(&mut [0])
 }
 
-/// For how long the host has given this machine's processors to others, since it runs.
+/// The steal time since boot: how long the host has given this machine's processors to others.
 fn stolen() -> Duration {
     const TICK: Duration = Duration::from_millis(10);
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();

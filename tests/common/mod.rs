@@ -1,5 +1,5 @@
-//! What tests of files share: fixtures, the tool, and reading a result by
-//! means that are not ours.
+//! Helpers that the test programs share: fixtures, nodes, clusters, clients, and independent
+//! readers of the files that Aspen writes.
 #![allow(dead_code)] // each file in tests/ is a program of its own and uses its part
 
 pub(crate) mod authority;
@@ -40,9 +40,9 @@ use aspen::migration::progress::{Event, Observer, Phase};
 
 pub(crate) const MIGRATE: &str = env!("CARGO_BIN_EXE_aspen-migrate");
 
-/// How `timeout` ends when the program did not.
+/// The exit code of `timeout` when the program ran too long.
 const HUNG: i32 = 124;
-/// Seconds after which a program hangs, on the slowest disk.
+/// Seconds after which a program counts as hung, even on the slowest disk.
 pub(crate) const TIMEOUT: &str = "300";
 /// Checks that run at once: the machines that tests run on have at least so many cores.
 const AT_ONCE: usize = 2;
@@ -88,7 +88,7 @@ fn conversion<'a>(source: &'a Path, target: &'a Path, options: &'a [&'a str]) ->
     arguments
 }
 
-/// What a program left that ended by itself.
+/// The result of a program, which must not have hung, panicked or died of a signal.
 pub(crate) fn finished(output: &Output) -> Run {
     let run = Run {
         code: output.status.code().unwrap_or(-1),
@@ -142,7 +142,7 @@ pub(crate) fn all_tests_required() -> bool {
 /// fails where all tests are required.
 pub(crate) fn skip(what: &str) {
     assert!(!all_tests_required(), "this needs {what}");
-    // Not eprintln: the harness would keep that from whoever runs the tests.
+    // Not eprintln: the test harness would capture it.
     let _ = writeln!(std::io::stderr(), "skipped, needs {what}");
 }
 

@@ -1,4 +1,4 @@
-//! `aspen-node` as a process, with a service manager that listens.
+//! Runs `aspen-node` as a process, and receives its notifications as a service manager does.
 
 use std::ffi::OsStr;
 use std::io::{Read as _, Write as _};
@@ -20,16 +20,16 @@ use super::probe::Probe;
 
 pub(crate) const NODE: &str = env!("CARGO_BIN_EXE_aspen-node");
 
-/// After this long without a word a node hangs: no test has it wait for a tenth of that.
+/// A node that is silent for this long counts as hung: no test makes it wait a tenth of that.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// What the thread that reads standard error says when the process is gone.
-const GONE: &[u8] = b"gone";
+/// The thread that reads standard error sends this when the process has exited.
+const EXITED: &[u8] = b"gone";
 
 /// How a node is to be started.
 pub(crate) struct Launch {
     command: Command,
     notify: bool,
-    is_read: bool,
+    reads_stderr: bool,
     probed: Option<SocketAddr>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn node_on(dir: &Path) -> Launch {
         .arguments(["--http-addr", "127.0.0.1:0"])
 }
 
-/// A node that is told nothing at all.
+/// A node without arguments, and with only `PATH` in its environment.
 pub(crate) fn bare_node() -> Launch {
     bare_node_of(Path::new(NODE))
 }
@@ -53,7 +53,7 @@ pub(crate) fn bare_node_of(program: &Path) -> Launch {
     Launch {
         command,
         notify: true,
-        is_read: true,
+        reads_stderr: true,
         probed: None,
     }
 }
@@ -81,9 +81,9 @@ impl Launch {
         self
     }
 
-    /// Has other programs start it: `words` come before its own. It is not probed, because they may
-    /// slow it down.
-    pub(crate) fn through(mut self, words: &[&str]) -> Self {
+    /// Starts the node through a wrapper: `words` come before its command line. The node is not
+    /// probed, because the wrapper may slow it down.
+    pub(crate) fn wrapped_in(mut self, words: &[&str]) -> Self {
         self.probed = None;
         let mut command = Command::new(words[0]);
         command.args(&words[1..]).arg(self.command.get_program());
@@ -94,21 +94,19 @@ impl Launch {
         self
     }
 
-    /// Without a service manager: only [`Node::end`] hears of it.
+    /// Without `NOTIFY_SOCKET`: the node sends no notifications.
     pub(crate) fn without_notify(mut self) -> Self {
         self.notify = false;
         self
     }
 
-    /// Nobody reads what it says on standard error until [`Node::end`], and there is room for a
-    /// few lines only.
-    pub(crate) fn unread(mut self) -> Self {
-        self.is_read = false;
+    /// Standard error is a pipe for a few lines only, and is not read until [`Node::end`].
+    pub(crate) fn with_unread_stderr(mut self) -> Self {
+        self.reads_stderr = false;
         self
     }
 
-    /// Has its API, which will be at `address`, answer all the time from its beginning on: see
-    /// [`Probe`].
+    /// Checks from the start that the API at `address` always answers: see [`Probe`].
     pub(crate) fn probed(mut self, address: SocketAddr) -> Self {
         self.probed = Some(address);
         self
@@ -119,7 +117,7 @@ impl Launch {
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        // Whoever the node runs as may speak.
+        // The node may run as another user.
         for path in [dir.path(), &path] {
             use std::os::unix::fs::PermissionsExt;
             std::fs::set_permissions(path, PermissionsExt::from_mode(0o777)).unwrap();
@@ -131,28 +129,28 @@ impl Launch {
         let mut child = self.command.stderr(Stdio::piped()).spawn().unwrap();
         let mut stderr = child.stderr.take().unwrap();
         let (read, wait_to_read) = channel::<()>();
-        let unread = (!self.is_read).then(|| {
+        let stderr_blocker = (!self.reads_stderr).then(|| {
             fcntl(&stderr, FcntlArg::F_SETPIPE_SZ(4096)).unwrap();
             read
         });
         let log = std::thread::spawn(move || {
-            // Fails once nobody is left to hold it.
+            // Returns when the sender is dropped.
             let _ = wait_to_read.recv();
             let mut log = Vec::new();
             stderr.read_to_end(&mut log).unwrap();
-            let teller = UnixDatagram::unbound().unwrap();
+            let notifier = UnixDatagram::unbound().unwrap();
             // The test may have gone by now.
-            let _ = teller.send_to(GONE, &path);
+            let _ = notifier.send_to(EXITED, &path);
             String::from_utf8(log).unwrap()
         });
         let mut node = Node {
             child,
             socket,
             log: Some(log),
-            unread,
+            stderr_blocker,
             probe: None,
-            said: Vec::new(),
-            gone: false,
+            notifications: Vec::new(),
+            exited: false,
             _dir: dir,
         };
         if let Some(address) = self.probed {
@@ -167,11 +165,11 @@ pub(crate) struct Node {
     child: Child,
     socket: UnixDatagram,
     log: Option<JoinHandle<String>>,
-    /// Dropped when somebody is to read the log.
-    unread: Option<Sender<()>>,
+    /// While this is held, standard error is not read.
+    stderr_blocker: Option<Sender<()>>,
     probe: Option<Probe>,
-    said: Vec<String>,
-    gone: bool,
+    notifications: Vec<String>,
+    exited: bool,
     _dir: tempfile::TempDir,
 }
 
@@ -181,8 +179,8 @@ pub(crate) struct Ended {
     pub(crate) status: ExitStatus,
     /// Standard error.
     pub(crate) log: String,
-    /// To the service manager.
-    pub(crate) said: Vec<String>,
+    /// The messages to the service manager.
+    pub(crate) notifications: Vec<String>,
 }
 
 impl Ended {
@@ -191,21 +189,21 @@ impl Ended {
         self.status.code()
     }
 
-    /// Fails unless it ended with `code`, with nothing that should not happen in its log.
+    /// Fails unless it exited with `code` and did not panic.
     pub(crate) fn with(self, code: i32) -> Self {
         assert_eq!(self.status.code(), Some(code), "{self:?}");
-        self.quietly()
+        self.assert_no_panic()
     }
 
-    /// Fails if it died of SIGKILL for any reason but that, or panicked before.
+    /// Fails unless it died of SIGKILL and did not panic before.
     pub(crate) fn killed(self) -> Self {
         use std::os::unix::process::ExitStatusExt as _;
         let signal = Signal::SIGKILL as i32;
         assert_eq!(self.status.signal(), Some(signal), "{self:?}");
-        self.quietly()
+        self.assert_no_panic()
     }
 
-    fn quietly(self) -> Self {
+    fn assert_no_panic(self) -> Self {
         assert!(!self.log.contains("panicked at"), "{self:?}");
         self
     }
@@ -220,37 +218,37 @@ impl Node {
         kill(self.pid(), signal).unwrap();
     }
 
-    /// Has its API, which is or will be at `address`, answer all the time from now on.
+    /// Checks from now on that the API at `address` always answers: see [`Probe`].
     pub(crate) fn probe(&mut self, address: SocketAddr) {
         self.probe = Some(Probe::of(self.pid(), address));
     }
 
     /// The next message to the service manager; `None` once the process is gone.
-    pub(crate) fn hear(&mut self) -> Option<String> {
-        if self.gone {
+    pub(crate) fn next_notification(&mut self) -> Option<String> {
+        if self.exited {
             return None;
         }
         let mut buffer = [0; 8192];
         let length = loop {
             match self.socket.recv(&mut buffer) {
-                // Where a machine is frozen and goes on.
+                // Happens when the machine is suspended and resumed.
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(error) => panic!("the node hangs: {error}; it said {:?}", self.said),
+                Err(error) => panic!("the node hangs: {error}; it said {:?}", self.notifications),
                 Ok(length) => break length,
             }
         };
         let message = &buffer[..length];
-        if message == GONE {
-            self.gone = true;
+        if message == EXITED {
+            self.exited = true;
             return None;
         }
         let message = String::from_utf8(message.to_vec()).unwrap();
-        self.said.push(message.clone());
+        self.notifications.push(message.clone());
         Some(message)
     }
 
     /// The next message, if there is one within `time`.
-    pub(crate) fn hear_within(&mut self, time: Duration) -> Option<String> {
+    pub(crate) fn next_notification_within(&mut self, time: Duration) -> Option<String> {
         self.socket.set_read_timeout(Some(time)).unwrap();
         let mut buffer = [0; 8192];
         let received = self.socket.recv(&mut buffer);
@@ -259,9 +257,9 @@ impl Node {
         Some(String::from_utf8(buffer[..length].to_vec()).unwrap())
     }
 
-    /// Listens until a message contains `word`; false when the process ended before.
-    pub(crate) fn says(&mut self, word: &str) -> bool {
-        while let Some(message) = self.hear() {
+    /// Waits for a notification that contains `word`; false if the process exits first.
+    pub(crate) fn wait_for_notification(&mut self, word: &str) -> bool {
+        while let Some(message) = self.next_notification() {
             if message.contains(word) {
                 return true;
             }
@@ -269,31 +267,35 @@ impl Node {
         false
     }
 
-    /// Waits for `READY=1`, and answers where the API is.
+    /// Waits for `READY=1`, and returns the address of the API.
     pub(crate) fn ready(&mut self) -> SocketAddr {
-        if !self.says("READY=1") {
-            self.unread = None;
+        if !self.wait_for_notification("READY=1") {
+            self.stderr_blocker = None;
             let log = self.log.take().unwrap().join().unwrap();
             panic!("ended before it was ready: {log}");
         }
-        let said = self.said.last().unwrap();
-        let (_, address) = said.trim_end().rsplit_once("://").unwrap();
+        let last = self.notifications.last().unwrap();
+        let (_, address) = last.trim_end().rsplit_once("://").unwrap();
         address.parse().unwrap()
     }
 
-    /// From now on somebody reads what it says on standard error.
-    pub(crate) fn read(&mut self) {
-        self.unread = None;
+    /// Starts to read standard error.
+    pub(crate) fn read_stderr(&mut self) {
+        self.stderr_blocker = None;
     }
 
     /// Waits for the end.
     pub(crate) fn end(mut self) -> Ended {
-        self.unread = None;
-        while self.hear().is_some() {}
+        self.stderr_blocker = None;
+        while self.next_notification().is_some() {}
         let status = self.child.wait().unwrap();
         let log = self.log.take().unwrap().join().unwrap();
-        let said = std::mem::take(&mut self.said);
-        Ended { status, log, said }
+        let notifications = std::mem::take(&mut self.notifications);
+        Ended {
+            status,
+            log,
+            notifications,
+        }
     }
 
     /// Waits for the end, and reads nothing of the log before.
@@ -323,8 +325,8 @@ impl Drop for Node {
     }
 }
 
-/// An address that nobody listens on, for a node whose API is asked before it says where it is, or
-/// that comes back there. Nobody else gets it meanwhile: the kernel gives out ports above these.
+/// An unused address, for a test that must know it before the node starts, or across a restart. No
+/// other socket gets it by chance: the kernel's ephemeral ports are above this range.
 pub(crate) fn free_address() -> SocketAddr {
     // Browsers refuse 10080.
     const FIRST: u32 = 10_100;
@@ -341,13 +343,13 @@ pub(crate) fn free_address() -> SocketAddr {
     }
 }
 
-/// The second and third byte of loopback addresses that are the caller's alone. They are counted, not
-/// drawn: among the thousands of starts of one program, two that run at once would get the same.
+/// The second and third byte of a loopback network that only the caller uses. They come from a
+/// counter: with random ones, two of a program's thousands of starts would collide.
 pub(crate) fn own_network() -> (u8, u8) {
     // Other processes begin elsewhere.
     static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| rand::random::<u16>().into());
     loop {
-        // 127.0.0.1 is everybody's.
+        // All tests share 127.0.0.1.
         if let [second @ 1..=255, third] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes() {
             return (second, third);
         }

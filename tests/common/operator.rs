@@ -12,10 +12,10 @@ use super::fixture::{self, Scratch, State, scratch};
 use super::node::{Launch, NODE, bare_node, free_address};
 use super::{MIGRATE, Run, client, finished};
 
-/// After so long a node hangs.
+/// A node that takes this long counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// What the guide's examples name, and what stands for it here. Only these
-/// differ: a port that no other test has, and files that nobody else has.
+/// The parts of the guide's commands that are replaced, so that each test has its own port and
+/// files. Nothing else differs.
 const PORT: &str = "localhost:8080";
 const LOG: &str = "/var/log/aspen/node.log";
 const BACKUPS: &str = "/backup/aspen/";
@@ -72,14 +72,14 @@ impl Operator {
     }
 
     /// `aspen-node --config config.toml`, as the guide starts it.
-    pub(crate) fn starts(&self) -> Launch {
+    pub(crate) fn launch(&self) -> Launch {
         bare_node()
             .arguments(["--config", "config.toml"])
             .cwd(&self.root)
     }
 
     /// Has a shell run a command of the guide in the directory above `data`.
-    pub(crate) fn runs(&self, command: &str) -> Run {
+    pub(crate) fn run(&self, command: &str) -> Run {
         let port = format!("localhost:{}", self.address.port());
         let log = self.path("log/node.log").display().to_string();
         let here = command.replace(PORT, &port).replace(LOG, &log);
@@ -91,22 +91,22 @@ impl Operator {
         let mut shell = Command::new("bash");
         shell.args(["-c", &here]).current_dir(&*self.root);
         shell.env("PATH", programs.map(String::as_str).join(":"));
-        // Nobody's ~/.curlrc and ~/.sqliterc have a say.
+        // Ignore the user's ~/.curlrc and ~/.sqliterc.
         shell.env("HOME", "/nonexistent");
         finished(&shell.output().unwrap())
     }
 
-    /// The same; it must succeed. What it printed.
-    pub(crate) fn types(&self, command: &str) -> String {
-        let run = self.runs(command);
+    /// Runs a command that must succeed, and returns its standard output.
+    pub(crate) fn run_ok(&self, command: &str) -> String {
+        let run = self.run(command);
         assert_eq!(run.code, 0, "{command}: {run:?}");
         run.out
     }
 
-    /// Types a `curl` of the guide, or asks the same without curl where there is none.
-    pub(crate) fn curls(&self, command: &str, method: &str, target: &str, body: &str) -> String {
+    /// Runs a `curl` of the guide. If curl is not installed, sends the same request directly.
+    pub(crate) fn curl(&self, command: &str, method: &str, target: &str, body: &str) -> String {
         if super::find("curl").is_some() {
-            return self.types(command);
+            return self.run_ok(command);
         }
         assert!(!super::all_tests_required(), "this needs curl");
         let body = (!body.is_empty()).then(|| serde_json::from_str(body).unwrap());
@@ -116,20 +116,20 @@ impl Operator {
     /// `curl http://localhost:8080/health`, once the node is well.
     pub(crate) fn health(&self) -> String {
         client::healthy(self.address);
-        self.curls("curl -s http://localhost:8080/health", "GET", "/health", "")
+        self.curl("curl -s http://localhost:8080/health", "GET", "/health", "")
     }
 
     /// Whether `ps -p` finds no such process, or the kernel where there is no `ps`.
-    pub(crate) fn sees_no_process(&self, pid: Pid) -> bool {
+    pub(crate) fn process_is_gone(&self, pid: Pid) -> bool {
         if super::find("ps").is_some() {
-            return self.runs(&format!("ps -p {pid}")).code == 1;
+            return self.run(&format!("ps -p {pid}")).code == 1;
         }
         assert!(!super::all_tests_required(), "this needs ps");
         nix::sys::signal::kill(pid, None).is_err()
     }
 
     /// What `tail -f` shows in the end: waits until the log has `line`.
-    pub(crate) fn sees_in_the_log(&self, line: &str) {
+    pub(crate) fn wait_for_log_line(&self, line: &str) {
         let since = Instant::now();
         loop {
             let log = std::fs::read_to_string(self.path("log/node.log")).unwrap_or_default();
@@ -141,9 +141,9 @@ impl Operator {
         }
     }
 
-    /// The guide's `sed`, for its way forward or back.
-    pub(crate) fn configures(&self, from: &str, to: &str) {
-        self.types(&format!(
+    /// Runs the guide's `sed` that changes the backend.
+    pub(crate) fn set_backend(&self, from: &str, to: &str) {
+        self.run_ok(&format!(
             r#"sed -i 's/storage_backend = "{from}"/storage_backend = "{to}"/' config.toml"#
         ));
         let config = std::fs::read_to_string(self.path("config.toml")).unwrap();

@@ -1,5 +1,5 @@
-//! What a start has left: everything that must be the same however often it
-//! was interrupted, and nothing that differs from run to run.
+//! The state of a data directory after a start. It has everything that must be the same however
+//! often the start was interrupted, and nothing that differs between runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt as _;
@@ -26,17 +26,17 @@ pub(crate) struct Outcome {
     pub(crate) config: Option<(Vec<String>, String)>,
 }
 
-/// What of a record differs from run to run.
-const RUN: [&str; 6] = ["id", "host", "started_at", "completed_at", "seconds", "uid"];
-/// Files whose content is looked at in other ways.
-const CHANGING: [&str; 5] = [
+/// The fields of a record that differ between runs.
+const VARYING_FIELDS: [&str; 6] = ["id", "host", "started_at", "completed_at", "seconds", "uid"];
+/// Files that are not compared by their SHA-256.
+const UNHASHED_FILES: [&str; 5] = [
     "aspen.lock",
     "raft-log.redb",
     "migrations.jsonl",
     "state-machine.db",
     "state-machine.redb",
 ];
-/// What stands for a time in names and texts.
+/// The placeholder for a timestamp in names and texts.
 const TIME: &str = "TIME";
 
 /// Looks at `root/data` and, where there is one, `root/etc/config.toml`. Names
@@ -52,7 +52,7 @@ pub(crate) fn outcome(root: &Path, known: &BTreeSet<String>) -> Outcome {
         record: None,
         config: None,
     };
-    // Of copies: opening a file marks it in use.
+    // Read copies: opening a file marks it in use.
     let copies = super::fixture::scratch();
     let copy = |name: &str| {
         let to = copies.join(name);
@@ -79,7 +79,7 @@ pub(crate) fn outcome(root: &Path, known: &BTreeSet<String>) -> Outcome {
         let text = std::fs::read_to_string(&config).unwrap();
         let lines = text.lines().map(|line| match line.strip_prefix("at = ") {
             Some(_) => format!("at = {TIME}"),
-            None => timeless(line, root, known),
+            None => without_timestamps(line, root, known),
         });
         let text = lines.collect::<Vec<_>>().join("\n");
         outcome.config = Some((super::listing(&root.join("etc")), text));
@@ -93,9 +93,10 @@ fn files(dir: &Path, known: &BTreeSet<String>) -> Vec<(String, u32, Option<Strin
         .map(|entry| {
             let entry = entry.unwrap();
             let name = entry.file_name().into_string().unwrap();
-            let sha256 = (!CHANGING.contains(&name.as_str())).then(|| read::sha256(&entry.path()));
+            let sha256 =
+                (!UNHASHED_FILES.contains(&name.as_str())).then(|| read::sha256(&entry.path()));
             let mode = entry.metadata().unwrap().permissions().mode() & 0o7777;
-            (timeless(&name, dir, known), mode, sha256)
+            (without_timestamps(&name, dir, known), mode, sha256)
         })
         .collect();
     files.sort_unstable();
@@ -118,8 +119,8 @@ fn record(dir: &Path, root: &Path, known: &BTreeSet<String>) -> Option<Value> {
     if let Some(backup) = serde_json::from_str::<Value>(line).unwrap()["backup"].as_str() {
         assert!(Path::new(backup).exists(), "{backup} is recorded and gone");
     }
-    let mut record: Value = serde_json::from_str(&timeless(line, root, known)).unwrap();
-    for name in RUN {
+    let mut record: Value = serde_json::from_str(&without_timestamps(line, root, known)).unwrap();
+    for name in VARYING_FIELDS {
         assert!(
             record.as_object_mut().unwrap().remove(name).is_some(),
             "{name}"
@@ -129,7 +130,7 @@ fn record(dir: &Path, root: &Path, known: &BTreeSet<String>) -> Option<Value> {
 }
 
 /// `text` without the place of `root` and the times in names of backups.
-pub(crate) fn timeless(text: &str, root: &Path, known: &BTreeSet<String>) -> String {
+pub(crate) fn without_timestamps(text: &str, root: &Path, known: &BTreeSet<String>) -> String {
     const BEFORE: &str = ".redb.backup-";
     const DIGITS: usize = "20261231-235959".len();
     const OF: [&str; 2] = ["state-machine", "raft-log"];

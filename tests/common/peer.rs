@@ -1,11 +1,11 @@
-//! Somebody who speaks to the nodes of a cluster as if he were one of them.
+//! A fake peer: it performs the handshake of the peer protocol with real nodes.
 
 use std::io::{self, Read, Write};
 
 use aspen::format::peer::{Hello, Process, Purpose, Verdict};
 use aspen::format::versions;
 
-/// What node `from` of `cluster` says first to node `to`, on data that nobody has met.
+/// The first message of node `from` of `cluster` to node `to`, with a new incarnation.
 pub(crate) fn hello(cluster: &str, from: u64, to: u64) -> Hello {
     Hello {
         protocols: versions::protocols(),
@@ -28,7 +28,7 @@ pub(crate) fn hello(cluster: &str, from: u64, to: u64) -> Hello {
     }
 }
 
-/// Says hello, and hears what comes of it. An error is a connection that was closed before.
+/// Sends `hello` and returns the verdict. An error means that the connection was closed first.
 pub(crate) fn greet(stream: &mut (impl Read + Write), hello: &Hello) -> io::Result<Verdict> {
     let hello = serde_json::to_vec(hello)?;
     let length = u16::try_from(hello.len()).unwrap();

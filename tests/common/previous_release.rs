@@ -8,14 +8,14 @@ use std::process::Command;
 
 use super::skip;
 
-const NAMED: &str = include_str!("../fixtures/previous-release");
-/// Lines of what was said that a failure shows.
+const COMMIT_FILE: &str = include_str!("../fixtures/previous-release");
+/// How many lines of the build's output a failure shows.
 const LAST_LINES: usize = 20;
 
-/// Builds it in this tree's target directory and with this tree's profiles, so that dependencies are
-/// compiled already. To leave this release's own programs alone, it has another version and is an
-/// example. A clone without history asks where it came from for the commit, in a repository apart: it
-/// stays as it is.
+/// Builds the previous release in this tree's target directory and with this tree's profiles, to
+/// reuse compiled dependencies. It gets another version and is built as an example, so that it does
+/// not overwrite this release's programs. A shallow clone fetches the commit into a separate
+/// repository, and stays unchanged.
 const BUILD: &str = r#"
     # Root may work in the clone of another user.
     git() { command git -c 'safe.directory=*' "$@"; }
@@ -43,7 +43,10 @@ const BUILD: &str = r#"
 /// Where `aspen-node` of the release before is; [`skip`]s if it cannot be built. That is done once for
 /// each commit, and takes minutes.
 pub(crate) fn previous_release() -> Option<PathBuf> {
-    let commit = NAMED.lines().find(|line| !line.starts_with('#')).unwrap();
+    let commit = COMMIT_FILE
+        .lines()
+        .find(|line| !line.starts_with('#'))
+        .unwrap();
     let name = format!("aspen-node-{}", &commit[..12]);
     let (profile, built) = match cfg!(debug_assertions) {
         true => ("dev", "debug"),
@@ -66,7 +69,7 @@ pub(crate) fn previous_release() -> Option<PathBuf> {
         .env("CARGO_TARGET_DIR", target)
         .env("PROFILE", profile);
     shell.env("COMMIT", commit).env("NAME", &name);
-    // What cargo tells a test of its package would have it compile dependencies anew.
+    // Cargo sets these variables for a test. They would make the build recompile dependencies.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy().into_owned();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
@@ -77,9 +80,9 @@ pub(crate) fn previous_release() -> Option<PathBuf> {
     if ended.status.success() && program.exists() {
         return Some(program);
     }
-    let said = String::from_utf8_lossy(&ended.stderr);
-    let said: Vec<_> = said.lines().collect();
-    let last = said[said.len().saturating_sub(LAST_LINES)..].join("\n");
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    let stderr: Vec<_> = stderr.lines().collect();
+    let last = stderr[stderr.len().saturating_sub(LAST_LINES)..].join("\n");
     skip(&format!("the release before, {commit}: {last}"));
     None
 }

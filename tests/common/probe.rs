@@ -1,9 +1,9 @@
 //! Asks a node for `/livez` all the time, and fails the test if an answer is late. Users are promised
 //! one within 500 ms, whatever a disk, a lock or a reader of the log does.
 //!
-//! What the machine is to blame for does not count: its own stalls ([`Stopwatch`]), the time in which
-//! the event loop or this thread was ready to run and others had the processor, as the kernel counts
-//! it (`/proc/PID/task/TID/schedstat`), and whatever happens while the process is stopped.
+//! Delays that the node does not cause are subtracted: stalls of the machine ([`Stopwatch`]), the
+//! time that the event loop or this thread waited for a processor (`/proc/PID/task/TID/schedstat`),
+//! and any time in which the process is stopped.
 //!
 //! A program of tests ends with a line that tells the longest answer.
 
@@ -29,53 +29,53 @@ const INTERVAL: Duration = Duration::from_millis(50);
 const PROMISED: Duration = Duration::from_millis(500);
 /// After this long without a connection the node is out of reach.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How often it is looked whether the process stands still while it does not answer.
+/// How often to check whether the process is stopped, while an answer is outstanding.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The probe of one process; it ends with that, or when it is dropped.
+/// The probe of one process. It runs until it is dropped.
 pub(crate) struct Probe {
     /// Dropped to end the thread.
     stop: Option<Sender<()>>,
-    thread: Option<JoinHandle<Seen>>,
+    thread: Option<JoinHandle<Latencies>>,
 }
 
 /// What a probe has seen.
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct Latencies {
     answers: u32,
-    /// The longest answer, with what the machine is to blame for.
+    /// The longest response time, including delays of the machine.
     longest: Duration,
     /// The longest without that.
     by_the_node: Duration,
 }
 
 /// What all probes of this program have seen; `None` before the first is done.
-static ALL: Mutex<Option<Seen>> = Mutex::new(None);
+static ALL: Mutex<Option<Latencies>> = Mutex::new(None);
 
 impl Probe {
     pub(crate) fn of(pid: Pid, address: SocketAddr) -> Self {
         let (stop, stopped) = channel();
         let thread = std::thread::spawn(move || {
-            let (mut seen, mut event_loop) = (Seen::default(), Vec::new());
+            let (mut latencies, mut event_loop) = (Latencies::default(), Vec::new());
             loop {
                 enter_network(pid);
                 if event_loop.is_empty() {
                     event_loop = event_loop_of(pid);
                 }
                 let (watch, waited) = (Stopwatch::start(), waited_for_processor(&event_loop));
-                // Whoever is killed, stopped or out of reach does not answer, and need not.
+                // A process that is killed, stopped or unreachable need not answer.
                 if is_answered(pid, address) {
                     let took = watch.elapsed();
                     let others = waited_for_processor(&event_loop).saturating_sub(waited);
                     let others = others + watch.stalls();
-                    seen.add(Seen {
+                    latencies.add(Latencies {
                         answers: 1,
                         longest: took,
                         by_the_node: took.saturating_sub(others),
                     });
                 }
                 if stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout) {
-                    return seen;
+                    return latencies;
                 }
             }
         });
@@ -86,7 +86,7 @@ impl Probe {
     }
 }
 
-impl Seen {
+impl Latencies {
     fn add(&mut self, other: Self) {
         self.answers += other.answers;
         self.longest = self.longest.max(other.longest);
@@ -98,11 +98,11 @@ impl Drop for Probe {
     fn drop(&mut self) {
         self.stop = None;
         match self.thread.take().unwrap().join() {
-            Ok(seen) => {
-                tell_at_the_end(seen);
+            Ok(latencies) => {
+                report_at_exit(latencies);
                 assert!(
-                    seen.by_the_node < PROMISED || panicking(),
-                    "the node froze, and promises an answer within {PROMISED:?}: {seen:?}"
+                    latencies.by_the_node < PROMISED || panicking(),
+                    "the node froze, and promises an answer within {PROMISED:?}: {latencies:?}"
                 );
             }
             Err(panic) if !panicking() => resume_unwind(panic),
@@ -111,28 +111,28 @@ impl Drop for Probe {
     }
 }
 
-fn tell_at_the_end(seen: Seen) {
+fn report_at_exit(latencies: Latencies) {
     let mut all = ALL.lock().unwrap();
     if all.is_none() {
         // SAFETY: it only registers a function, which neither panics nor needs anything that is gone
         // by then.
-        unsafe { nix::libc::atexit(tell) };
+        unsafe { nix::libc::atexit(report) };
     }
-    all.get_or_insert_default().add(seen);
+    all.get_or_insert_default().add(latencies);
 }
 
-extern "C" fn tell() {
+extern "C" fn report() {
     if let Ok(all) = ALL.try_lock()
-        && let Some(seen) = *all
+        && let Some(latencies) = *all
     {
         let _ = writeln!(
             io::stderr(),
             "/livez in the tests \"{}\": {} answers, the longest after {} ms, {} ms without the \
              machine's own stalls; {} ms are promised",
             env!("CARGO_CRATE_NAME"),
-            seen.answers,
-            seen.longest.as_millis(),
-            seen.by_the_node.as_millis(),
+            latencies.answers,
+            latencies.longest.as_millis(),
+            latencies.by_the_node.as_millis(),
             PROMISED.as_millis(),
         );
     }
@@ -177,8 +177,8 @@ fn is_stopped(pid: Pid) -> bool {
     matches!(state, None | Some('T' | 't' | 'Z' | 'X'))
 }
 
-/// Has this thread be in the network of the process, if that has one of its own: what a test does to
-/// the ways between networks delays no answer then.
+/// Moves this thread into the network namespace of the process, if that has its own. Faults that a
+/// test injects between namespaces then do not delay the probe.
 fn enter_network(pid: Pid) {
     let Ok(theirs) = File::open(format!("/proc/{pid}/ns/net")) else {
         return;
@@ -190,7 +190,7 @@ fn enter_network(pid: Pid) {
     }
 }
 
-/// Where the kernel tells of the threads of a process that run its event loop.
+/// The `schedstat` files of the process's event loop threads.
 fn event_loop_of(pid: Pid) -> Vec<PathBuf> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
     let threads = threads.into_iter().flatten().flatten();

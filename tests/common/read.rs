@@ -44,7 +44,7 @@ fn digest_of(child: Child) -> String {
 pub(crate) fn query(database: &Path, sql: &str) -> Vec<Vec<String>> {
     let mut shell = Command::new("sqlite3");
     shell.args(["-batch", "-list", "-noheader", "-separator", "|"]);
-    // Nobody's ~/.sqliterc has a say.
+    // Ignore the user's ~/.sqliterc.
     shell.env("HOME", "/nonexistent").arg(database).arg(sql);
     match shell.output() {
         Ok(output) => {

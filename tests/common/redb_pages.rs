@@ -1,7 +1,7 @@
-//! redb files whose pages somebody made by hand, with checksums that hold. A
-//! disk that fails makes no such file; whoever wants to, can.
+//! Hand-made redb files with valid checksums. A failing disk does not produce such a file, but an
+//! attacker can.
 //!
-//! The layout is read here a second time, apart from the code that is tested.
+//! This module parses the layout independently of the code under test.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,7 +25,7 @@ const ROOTS: [usize; 3] = [8, 40, 72];
 const LEAF: u8 = 1;
 const BRANCH: u8 = 2;
 /// Levels below which a checksum is left as it is.
-const DEEP: usize = 200;
+const MAX_DEPTH: usize = 200;
 
 /// A page and its checksum, as its parent names it.
 #[derive(Clone, Copy, Debug)]
@@ -195,7 +195,7 @@ impl Pages {
         depth: usize,
     ) -> Option<u128> {
         let page = self.place(number)?;
-        if depth < DEEP && seen.insert(page) {
+        if depth < MAX_DEPTH && seen.insert(page) {
             if self.0[page] == BRANCH {
                 let children = self.count(page) + 1;
                 for child in 0..children {
@@ -295,9 +295,9 @@ fn head(kind: u8, count: usize) -> Vec<u8> {
     vec![kind, 0, count[0], count[1]]
 }
 
-struct Nobody;
+struct Silent;
 
-impl Observer for Nobody {
+impl Observer for Silent {
     fn event(&self, _: &Event<'_>) {}
     fn work(&self, _: Phase, _: u64, _: u64) {}
 }
@@ -319,7 +319,7 @@ pub(crate) fn migrate(dir: &Path, bytes: &[u8]) -> Result<u64, String> {
         run_info: &RunInfo::now("a test"),
     };
     let control = Control {
-        observer: &Nobody,
+        observer: &Silent,
         stop: Arc::default(),
     };
     let converted = convert(&request, &control);

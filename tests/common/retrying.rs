@@ -1,7 +1,6 @@
-//! Clients as drivers and load balancers make them: what one node does not answer
-//! is tried once more, on another. To them a cluster is up as long as that is
-//! enough, and they count with what they write, so that nothing can be lost or
-//! done twice without a word.
+//! Clients that behave like drivers and load balancers: a request that fails on one node is retried
+//! once on another. The cluster counts as available while that is enough. Each client writes a
+//! counter, so a lost or repeated write is detected.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,11 +19,11 @@ pub(crate) struct Retrying {
     count: u64,
     /// The last index that was answered.
     index: u64,
-    /// Nodes that a request may take.
+    /// On how many nodes a request may be tried.
     pub(crate) tries: usize,
     /// Requests that took a second node.
     pub(crate) retried: u64,
-    /// What it shows, if anything.
+    /// Its bearer token, if any.
     pub(crate) token: Option<&'static str>,
 }
 
@@ -47,17 +46,17 @@ pub(crate) fn clients(count: usize, nodes: &[SocketAddr]) -> Vec<Retrying> {
     (0..count).map(client).collect()
 }
 
-/// Has all of them at work while `disturb` runs.
+/// Runs the clients while `disturb` runs.
 ///
 /// # Panics
-/// When a request fails on all nodes that it may take, or is answered with what cannot be.
-pub(crate) fn at_work<T>(clients: &mut [Retrying], disturb: impl FnOnce() -> T) -> T {
+/// When a request fails on all nodes that it may try, or gets an impossible answer.
+pub(crate) fn while_counting<T>(clients: &mut [Retrying], disturb: impl FnOnce() -> T) -> T {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for client in clients {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    client.count_on();
+                    client.increment();
                 }
             });
         }
@@ -68,9 +67,8 @@ pub(crate) fn at_work<T>(clients: &mut [Retrying], disturb: impl FnOnce() -> T) 
 }
 
 impl Retrying {
-    /// Counts on: a number that must follow the one before, a key that must be new,
-    /// and a read that must see it.
-    pub(crate) fn count_on(&mut self) {
+    /// Increments the counter by compare-and-set, writes a new key, and reads the counter back.
+    pub(crate) fn increment(&mut self) {
         let before = match self.count {
             0 => Value::Null,
             count => json!(count.to_string()),
@@ -81,13 +79,13 @@ impl Retrying {
         self.write(&format!("{prefix}/each/{count:06}"), Value::Null);
         let answer = self.ask("GET", &format!("{prefix}/count"), None);
         assert_eq!(answer.json()["value"], count.to_string(), "{answer:?}");
-        // Whoever it asks first next time may be any.
+        // The next request may go to another node first.
         if rand::random::<bool>() {
             self.nodes.rotate_left(1);
         }
     }
 
-    /// Sets a key to the count, if it holds what is expected, and once.
+    /// Sets `key` to the count, exactly once. The key must hold `expect`.
     fn write(&mut self, key: &str, expect: Value) {
         let body = json!({ "value": self.count.to_string(), "expect": expect });
         let answer = self.ask("PUT", key, Some(&body));
@@ -100,8 +98,8 @@ impl Retrying {
     /// Asks one node, and the next if that does not answer.
     fn ask(&mut self, method: &str, key: &str, body: Option<&Value>) -> Answer {
         let target = format!("/api/kv/{key}");
-        // What the first node may have done, and could not say any more, the second does not
-        // do again.
+        // The first node may have applied the write without answering. The idempotency key keeps
+        // the second from applying it again.
         let mut headers = authorization(self.token);
         if body.is_some() {
             headers += &format!("Idempotency-Key: \"{key} {}\"\r\n", self.count);
@@ -119,8 +117,8 @@ impl Retrying {
         panic!("{method} {key} failed on {} nodes: {failed:#?}", self.tries);
     }
 
-    /// All that it wrote must be on the node, once; stale, because what is asked
-    /// for is what this very node holds.
+    /// Fails unless `node` holds exactly what this client wrote. The read is stale on purpose: it
+    /// shows the data of this node.
     pub(crate) fn check(&self, node: SocketAddr) {
         let mut expected = vec![(format!("{}/count", self.prefix), self.count.to_string())];
         let each =
@@ -141,7 +139,7 @@ pub(crate) fn pairs(node: SocketAddr, prefix: &str) -> Vec<(String, String)> {
     pairs_for(None, node, prefix)
 }
 
-/// The header that shows a token.
+/// The `Authorization` header for a token.
 fn authorization(token: Option<&str>) -> String {
     token.map_or_else(String::new, |token| {
         format!("Authorization: Bearer {token}\r\n")

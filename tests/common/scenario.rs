@@ -1,4 +1,4 @@
-//! Data directories that a start has work with, and starts that are interrupted.
+//! Data directories that a start must migrate, and starts that are interrupted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use super::outcome::{Outcome, outcome};
 use super::read;
 use nix::sys::signal::Signal;
 
-/// What the operator's configuration says, with room for a line.
+/// The operator's configuration file.
 const CONFIG: &str = "\
 # Kept by hand.
 [cluster]
@@ -42,7 +42,7 @@ pub(crate) struct Scenario {
 pub(crate) struct Copy<'a> {
     pub(crate) scenario: &'a Scenario,
     pub(crate) root: PathBuf,
-    /// Gone with it, if it is one of ours.
+    /// The temporary directory, if this copy owns it.
     scratch: Option<Scratch>,
 }
 
@@ -110,7 +110,7 @@ impl Scenario {
         self
     }
 
-    /// Has the operator do `what` in the data directory before.
+    /// Runs `what` on the data directory before any start, as an operator might.
     pub(crate) fn after(mut self, what: impl FnOnce(&Path)) -> Self {
         let dir = self.template.join("data");
         what(&dir);
@@ -142,7 +142,7 @@ impl Scenario {
     }
 }
 
-/// Of a copy: opening it marks it in use.
+/// Reads a copy: opening the log marks it in use.
 fn entries_sha256(log: &Path) -> String {
     let scratch = scratch();
     let copy = scratch.join("raft-log.redb");
@@ -192,14 +192,14 @@ impl Copy<'_> {
     /// A start on it with another backend.
     pub(crate) fn launch_with(&self, backend: &str) -> Launch {
         match env!("CARGO_CRATE_NAME") {
-            // No migration freezes a node, however it ends.
+            // A node must answer during any migration, however that ends.
             "migration" => self.launch_probed(backend),
             // Others count requests, or have TLS.
             _ => self.launch_at(([127, 0, 0, 1], 0).into(), backend),
         }
     }
 
-    /// The same, and the node answers all the time.
+    /// Like [`Self::launch_with`], and checks that the node always answers.
     fn launch_probed(&self, backend: &str) -> Launch {
         let (second, third) = own_network();
         let address = ([127, second, third, 1], 8080).into();
@@ -225,13 +225,12 @@ impl Copy<'_> {
             .env("ASPEN_TEST_SLOW_MS_PER_STEP", step.to_string())
     }
 
-    /// A start that dies at the `n`-th durable operation. False where it was
-    /// ready after fewer, and was then stopped: which thread comes first
-    /// decides what a death has left to do.
+    /// Starts a node that crashes at its `n`-th durable operation. Returns false if it became ready
+    /// after fewer, and was stopped: the work left after a crash depends on thread scheduling.
     pub(crate) fn dies_at(&self, n: usize) -> bool {
         let launch = self.launch().env("ASPEN_TEST_CRASH_AT", n.to_string());
         let mut node = launch.start();
-        if node.says("READY=1") {
+        if node.wait_for_notification("READY=1") {
             node.stop().with(0);
             return false;
         }
@@ -239,7 +238,7 @@ impl Copy<'_> {
         true
     }
 
-    /// A start that nothing disturbs, and a clean stop. The node answers all the time.
+    /// An undisturbed start and a clean stop. Checks that the node always answers.
     pub(crate) fn complete(&self) -> Outcome {
         let launch = self.launch_probed(self.scenario.backend);
         launch.start().ready_then_stop();
@@ -261,7 +260,7 @@ impl Copy<'_> {
     /// Operation and path of a line of a trace, without what differs between runs.
     fn operation(&self, line: &str) -> String {
         let (_, operation) = line.split_once(' ').unwrap();
-        super::outcome::timeless(operation, &self.root, &self.scenario.known)
+        super::outcome::without_timestamps(operation, &self.root, &self.scenario.known)
     }
 
     /// Waits until a start has made the file that it copies to.
@@ -281,8 +280,8 @@ impl Copy<'_> {
         }
     }
 
-    /// Does something while a start copies rows: it stands still meanwhile, so that it cannot be done
-    /// before.
+    /// Runs `act` while a start copies rows. The node is paused meanwhile, so that it cannot finish
+    /// first.
     pub(crate) fn while_rows_are_copied(&self, node: &Node, act: impl FnOnce()) {
         self.wait_until_rows_are_copied();
         node.signal(Signal::SIGSTOP);
@@ -294,9 +293,9 @@ impl Copy<'_> {
         outcome(&self.root, &self.scenario.known)
     }
 
-    /// Name and SHA-256 of everything in the directories of the data and the
-    /// configuration, but for the lock file: it may come, and never goes.
-    pub(crate) fn everything(&self) -> [BTreeMap<String, String>; 2] {
+    /// Name and SHA-256 of every file in the data and configuration directories, except the lock
+    /// file: a start may create it, and never removes it.
+    pub(crate) fn file_hashes(&self) -> [BTreeMap<String, String>; 2] {
         let mut data = super::contents(&self.data());
         data.remove("aspen.lock");
         [data, super::contents(&self.root.join("etc"))]

@@ -1,5 +1,5 @@
-//! Schemas that are nearly those of a state machine in SQLite. What the check of schemas accepts has to mean
-//! to SQLite itself what a state machine's schema does.
+//! Mutations of the state machine's SQLite schema. Any schema that the schema check accepts must
+//! mean the same to SQLite as the real one.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -8,8 +8,7 @@ use aspen::format::sqlite::{IDEMPOTENCY_SCHEMA, MIGRATIONS_SCHEMA, SCHEMA, schem
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
-/// What comes between the words of a statement, or in place of one. None begins a query, which could run
-/// for ever.
+/// Words that a mutation inserts or substitutes. None begins a query, which could run forever.
 const WORDS: [&str; 40] = [
     "(",
     ")",
@@ -54,7 +53,7 @@ const WORDS: [&str; 40] = [
 ];
 
 /// Questions to SQLite: its objects, its tables, their columns, indexes and references.
-const QUESTIONS: [&str; 5] = [
+const QUERIES: [&str; 5] = [
     "SELECT type, name, tbl_name FROM sqlite_schema ORDER BY name",
     "SELECT name, type, ncol, wr, strict FROM pragma_table_list ORDER BY name",
     "SELECT t.name, c.cid, lower(c.name), upper(c.type), c.\"notnull\", c.dflt_value, c.pk, c.hidden \
@@ -65,7 +64,7 @@ const QUESTIONS: [&str; 5] = [
     "SELECT t.name, r.\"table\" FROM sqlite_schema t, pragma_foreign_key_list(t.name) r ORDER BY t.name",
 ];
 
-/// Writes that show what no question does: checks, and what comes of a conflict.
+/// Writes that show what the queries do not: `CHECK` constraints and conflict clauses.
 const WRITES: [&str; 4] = [
     "INSERT INTO state_machine_kv VALUES ('a', 'x'), ('A', '')",
     "INSERT INTO state_machine_kv VALUES ('a', 'y')",
@@ -88,8 +87,8 @@ fn statements() -> Vec<String> {
 /// What a schema means to SQLite.
 fn meaning(connection: &Connection) -> Vec<String> {
     let mut meaning = Vec::new();
-    for question in QUESTIONS {
-        let mut select = connection.prepare(question).unwrap();
+    for query in QUERIES {
+        let mut select = connection.prepare(query).unwrap();
         let columns = select.column_count();
         let rows = select.query_map([], |row| {
             let values = (0..columns).map(|column| row.get::<_, Value>(column));
@@ -102,13 +101,14 @@ fn meaning(connection: &Connection) -> Vec<String> {
     meaning
 }
 
-/// Changes the statement of a table: the first byte says of which one, then three bytes each say at which
-/// word, how, and by which other word. Whether the schema is accepted; none where it is none to SQLite.
+/// Mutates the statement of one table. The first byte selects the table. Each further three bytes
+/// select a position, a kind of change and a word. Returns whether the schema check accepts the
+/// result; `None` if SQLite itself rejects it.
 ///
 /// # Panics
-/// When a schema is accepted that means something else.
+/// When the check accepts a schema that means something else.
 pub(crate) fn check(changes: &[u8]) -> Option<bool> {
-    static MEANT: LazyLock<Vec<String>> = LazyLock::new(|| {
+    static EXPECTED: LazyLock<Vec<String>> = LazyLock::new(|| {
         let connection = Connection::open_in_memory().unwrap();
         connection.execute_batch(&statements().join(";")).unwrap();
         meaning(&connection)
@@ -126,7 +126,7 @@ pub(crate) fn check(changes: &[u8]) -> Option<bool> {
             _ if words.len() > 1 => {
                 words.remove(at);
             }
-            // There is always one that the next change finds.
+            // Keep the last word, for the next change.
             _ => {}
         }
     }
@@ -141,6 +141,6 @@ pub(crate) fn check(changes: &[u8]) -> Option<bool> {
     if schema::check(&connection, Path::new("state-machine.db")).is_err() {
         return Some(false);
     }
-    assert_eq!(meaning(&connection), *MEANT, "{changed}");
+    assert_eq!(meaning(&connection), *EXPECTED, "{changed}");
     Some(true)
 }

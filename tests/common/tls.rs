@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// A connection to `localhost` at `address` by somebody who trusts `root` alone.
+/// A TLS connection to `localhost` at `address` that trusts only `root`.
 pub(crate) fn secured(
     address: SocketAddr,
     root: &CertificateDer<'static>,

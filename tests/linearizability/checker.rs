@@ -1,5 +1,5 @@
-//! The checker itself: what it takes and what it refuses, and that it says of
-//! every small history what trying all orders says.
+//! Tests of the checker: which histories it accepts and rejects, and that it agrees with a
+//! brute-force search on small ones.
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
@@ -25,7 +25,7 @@ fn sequence(steps: &[(Action, Outcome)]) -> Vec<Operation> {
 }
 
 #[test]
-fn what_one_client_does_alone_must_be_what_a_map_does() {
+fn a_sequential_history_must_behave_like_a_map() {
     let good = sequence(&[
         (Get, Read(None)),
         (Delete, Missing),
@@ -91,7 +91,7 @@ fn two_readers_never_see_two_writes_in_different_orders() {
 }
 
 #[test]
-fn what_has_no_answer_may_happen_late_or_never_but_once() {
+fn an_unanswered_write_may_happen_late_or_never_but_not_twice() {
     let mut history = vec![
         operation(Put(1), Done, 0, 1),
         operation(Put(2), Unknown, 2, 0),
@@ -119,7 +119,7 @@ fn what_has_no_answer_may_happen_late_or_never_but_once() {
 }
 
 #[test]
-fn many_without_an_answer_do_not_make_the_search_endless() {
+fn many_unanswered_operations_do_not_make_the_search_endless() {
     let mut history = Vec::new();
     for n in 0..200 {
         let start = u64::from(n) * 10;
@@ -135,7 +135,7 @@ fn many_without_an_answer_do_not_make_the_search_endless() {
 }
 
 /// Whether some order of `left` is possible, by trying all of them.
-fn by_force(left: &[Operation], held: Option<Value>) -> bool {
+fn brute_force(left: &[Operation], held: Option<Value>) -> bool {
     if left.iter().all(|operation| operation.outcome == Unknown) {
         return true;
     }
@@ -145,7 +145,7 @@ fn by_force(left: &[Operation], held: Option<Value>) -> bool {
         let follows =
             |other: &Operation| other.outcome != Unknown && other.completed < operation.invoked;
         let after = operation.after(held);
-        !rest.iter().any(follows) && after.is_some_and(|then| by_force(&rest, then))
+        !rest.iter().any(follows) && after.is_some_and(|then| brute_force(&rest, then))
     })
 }
 
@@ -179,14 +179,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
     #[test]
-    fn it_says_of_any_history_what_trying_all_orders_says(history in any_history()) {
-        prop_assert_eq!(check(&history).is_ok(), by_force(&history, None));
+    fn the_checker_agrees_with_brute_force(history in any_history()) {
+        prop_assert_eq!(check(&history).is_ok(), brute_force(&history, None));
     }
 }
 
 /// That the comparison above sees both kinds of histories.
 #[test]
-fn small_histories_are_of_both_kinds() {
+fn generated_histories_include_valid_and_invalid_ones() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let good = (0..500).filter(|_| {
         let history = any_history().new_tree(&mut runner).unwrap().current();

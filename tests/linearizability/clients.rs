@@ -1,4 +1,4 @@
-//! Clients on all nodes, who write down what they ask for and what they hear.
+//! Clients that send requests to all nodes, and record each request and its answer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,28 +11,27 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value as Json, json};
 
 use crate::common::client::Client;
-use crate::common::history::{Fate, History};
+use crate::common::history::{BatchResult, History};
 use crate::common::linearizable::{Action, Operation, Outcome, Value};
 use crate::common::node::Answer;
 use crate::site::eventually;
 
-/// What keys begin with that all clients use.
+/// The prefix of keys that all clients use.
 pub(crate) const CONTENDED: &str = "contended/";
-/// What keys begin with that are written once.
-pub(crate) const KEPT: &str = "kept/";
+/// The prefix of keys that are written once.
+pub(crate) const WRITE_ONCE: &str = "kept/";
 /// Keys that are in use at a time: few, so that operations meet.
 const KEYS: u32 = 3;
-/// Requests after which all clients go on to new keys: what a check of one key
-/// has to remember stays small.
-const REQUESTS_EACH: u32 = 450;
-/// How long a client waits for an answer; what it then does not know, it never learns.
+/// After this many requests all clients move to new keys, so that each key's history stays short.
+const REQUESTS_PER_ROUND: u32 = 450;
+/// How long a client waits for an answer. After that, the outcome is unknown.
 const TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long it leaves a node alone that does not take its requests.
+/// How long a client waits after a failed request.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Bounds of stale reads, in milliseconds: from less than a round takes to some elections.
 const LAGS: std::ops::Range<u64> = 0..2000;
-/// How often a write with a name is sent again.
-const AGAIN: u32 = 8;
+/// How many attempts a write with an idempotency key gets.
+const ATTEMPTS: u32 = 8;
 /// What comes after the number in a value: about 100 bytes in all.
 const PADDING: &str =
     "the rest makes it as long as values are in the field, and is the same in each of them";
@@ -84,21 +83,21 @@ pub(crate) struct Clients {
     pub(crate) addresses: Addresses,
     pub(crate) stop: AtomicBool,
     requests: AtomicU32,
-    /// What somebody last saw under a key: what a compare expects, mostly.
+    /// The last value that any client saw under a key. Most compares expect it.
     seen: RwLock<BTreeMap<u32, Option<Value>>>,
 }
 
 /// One client.
 pub(crate) struct Session<'a> {
     shared: &'a Clients,
-    dice: StdRng,
+    rng: StdRng,
     reads: Reads,
     at: SocketAddr,
     client: Client,
 }
 
 /// What is known after an answer, or without one.
-enum Heard {
+enum Reply {
     Known(Outcome, Option<u64>),
     Refused(String),
     Unknown,
@@ -117,20 +116,20 @@ impl Clients {
 
     /// A client whose choices follow from `seed`.
     pub(crate) fn client(&self, seed: u64, reads: Reads) -> Session<'_> {
-        let mut dice = StdRng::seed_from_u64(seed);
-        let at = self.some_node(&mut dice);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let at = self.some_node(&mut rng);
         Session {
             shared: self,
-            dice,
+            rng,
             reads,
             at,
             client: Client::with_timeout(at, TIMEOUT),
         }
     }
 
-    fn some_node(&self, dice: &mut StdRng) -> SocketAddr {
+    fn some_node(&self, rng: &mut StdRng) -> SocketAddr {
         let addresses = self.addresses.read().unwrap();
-        let nth = dice.random_range(0..addresses.len());
+        let nth = rng.random_range(0..addresses.len());
         *addresses.values().nth(nth).unwrap()
     }
 
@@ -144,35 +143,35 @@ impl Session<'_> {
     /// Asks and writes down until told to stop.
     pub(crate) fn run(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
-            if self.dice.random_ratio(1, 10) {
-                self.go_elsewhere();
+            if self.rng.random_ratio(1, 10) {
+                self.switch_node();
             }
             let number = self.shared.requests.fetch_add(1, Ordering::Relaxed);
-            let key = number / REQUESTS_EACH * KEYS + self.dice.random_range(0..KEYS);
-            let served = match self.dice.random_range(0..100) {
+            let key = number / REQUESTS_PER_ROUND * KEYS + self.rng.random_range(0..KEYS);
+            let served = match self.rng.random_range(0..100) {
                 0..38 => self.operate(key, Action::Get),
-                38..62 => self.operate(key, Action::Put(self.shared.history.value())),
+                38..62 => self.operate(key, Action::Put(self.shared.history.next_value())),
                 62..80 => self.compare(key),
                 80..88 => self.operate(key, Action::Delete),
-                _ => self.keep(),
+                _ => self.write_batch(),
             };
             // Never in step with the others, nor with what disturbs the nodes.
-            std::thread::sleep(Duration::from_micros(self.dice.random_range(0..3000)));
+            std::thread::sleep(Duration::from_micros(self.rng.random_range(0..3000)));
             if !served {
                 std::thread::sleep(PAUSE);
-                self.go_elsewhere();
+                self.switch_node();
             }
         }
     }
 
-    fn go_elsewhere(&mut self) {
+    fn switch_node(&mut self) {
         let shared = self.shared;
-        let at = shared.some_node(&mut self.dice);
+        let at = shared.some_node(&mut self.rng);
         self.go_to(at);
     }
 
     /// Reads `key` on the node at `address` until it is answered.
-    pub(crate) fn reads_at_last(&mut self, address: SocketAddr, key: u32) {
+    pub(crate) fn read_until_answered(&mut self, address: SocketAddr, key: u32) {
         self.go_to(address);
         eventually(&format!("{address} never answers a read"), || {
             self.operate(key, Action::Get).then_some(())
@@ -186,18 +185,21 @@ impl Session<'_> {
         }
     }
 
-    /// What somebody last saw, or what nobody ever wrote.
+    /// A compare-and-set that expects the last value seen, or sometimes one that was never written.
     fn compare(&mut self, key: u32) -> bool {
         let seen = self.shared.seen.read().unwrap().get(&key).copied();
-        let expect = match self.dice.random_ratio(1, 8) {
+        let expect = match self.rng.random_ratio(1, 8) {
             true => Some(Value::MAX),
             false => seen.flatten(),
         };
-        self.operate(key, Action::Compare(expect, self.shared.history.value()))
+        self.operate(
+            key,
+            Action::Compare(expect, self.shared.history.next_value()),
+        )
     }
 
-    /// Carries out an operation until it is answered: a write is another one each time.
-    pub(crate) fn does(&mut self, key: u32, action: impl Fn(&History) -> Action) {
+    /// Repeats an operation until it is answered. Each attempt of a write has a new value.
+    pub(crate) fn repeat_until_answered(&mut self, key: u32, action: impl Fn(&History) -> Action) {
         let shared = self.shared;
         eventually("an operation is never answered", || {
             self.operate(key, action(&shared.history)).then_some(())
@@ -208,24 +210,24 @@ impl Session<'_> {
     pub(crate) fn operate(&mut self, key: u32, action: Action) -> bool {
         let read = self.read();
         let (method, target, body) = request(key, action, read);
-        // Every other write has a name, by which it is sent again until it is answered.
-        let named = action != Action::Get && self.dice.random();
+        // Half of the writes have an idempotency key, and are retried with it.
+        let named = action != Action::Get && self.rng.random();
         let invoked = self.shared.history.now();
-        let heard = match named {
+        let reply = match named {
             true => self.retry(action, method, &target, body.as_ref()),
             false => self.ask(action, "", method, &target, body.as_ref()),
         };
         let completed = self.shared.history.now();
-        let (outcome, index) = match heard {
-            Heard::Known(outcome, index) => (outcome, index),
-            Heard::Unknown => (Outcome::Unknown, None),
-            Heard::Refused(code) => {
-                self.shared.history.refused(&code);
+        let (outcome, index) = match reply {
+            Reply::Known(outcome, index) => (outcome, index),
+            Reply::Unknown => (Outcome::Unknown, None),
+            Reply::Refused(code) => {
+                self.shared.history.record_refusal(&code);
                 return false;
             }
         };
         if let Some(index) = index {
-            self.shared.history.placed(invoked, completed, index);
+            self.shared.history.record_index(invoked, completed, index);
         }
         // A read with a bound sees what there was at some moment since then.
         let since = match action {
@@ -238,7 +240,7 @@ impl Session<'_> {
             invoked: since,
             completed,
         };
-        self.shared.history.operation(key, operation);
+        self.shared.history.record_operation(key, operation);
         match (action, outcome) {
             (Action::Get, Outcome::Read(value)) | (_, Outcome::Conflict(value)) => {
                 self.shared.saw(key, value);
@@ -257,8 +259,8 @@ impl Session<'_> {
         match self.reads {
             Reads::Linearizable => Read::Majority,
             Reads::Stale(age) => Read::Stale(age),
-            Reads::Any => match self.dice.random_range(0..4) {
-                0 => Read::Bounded(Duration::from_millis(self.dice.random_range(LAGS))),
+            Reads::Any => match self.rng.random_range(0..4) {
+                0 => Read::Bounded(Duration::from_millis(self.rng.random_range(LAGS))),
                 1 | 2 => Read::Lease,
                 _ => Read::Majority,
             },
@@ -266,47 +268,51 @@ impl Session<'_> {
     }
 
     /// Writes a batch of two keys of its own, which nobody writes again.
-    fn keep(&mut self) -> bool {
-        let number = self.shared.history.value();
-        let pair = |half| json!({ "key": format!("{KEPT}{number}/{half}"), "value": text(number) });
+    fn write_batch(&mut self) -> bool {
+        let number = self.shared.history.next_value();
+        let pair =
+            |half| json!({ "key": format!("{WRITE_ONCE}{number}/{half}"), "value": text(number) });
         let body = json!({ "set": [pair("a"), pair("b")], "delete": [] });
         let invoked = self.shared.history.now();
-        let heard = self.ask(Action::Put(number), "", "POST", "/api/kv", Some(&body));
+        let reply = self.ask(Action::Put(number), "", "POST", "/api/kv", Some(&body));
         let completed = self.shared.history.now();
-        let fate = match heard {
-            Heard::Known(_, index) => {
+        let result = match reply {
+            Reply::Known(_, index) => {
                 let index = index.expect("a write without its place in the log");
-                self.shared.history.placed(invoked, completed, index);
-                Fate::Acknowledged
+                self.shared.history.record_index(invoked, completed, index);
+                BatchResult::Acknowledged
             }
-            Heard::Unknown => Fate::Unknown,
-            Heard::Refused(code) => {
-                self.shared.history.refused(&code);
-                Fate::Refused
+            Reply::Unknown => BatchResult::Unknown,
+            Reply::Refused(code) => {
+                self.shared.history.record_refusal(&code);
+                BatchResult::Refused
             }
         };
-        self.shared.history.kept(number, fate);
-        fate == Fate::Acknowledged
+        self.shared.history.record_batch(number, result);
+        result == BatchResult::Acknowledged
     }
 
-    /// Sends a write under a name of its own, to one node after the other, until one
-    /// knows what became of it: it must not happen twice.
-    fn retry(&mut self, action: Action, method: &str, target: &str, body: Option<&Json>) -> Heard {
-        let header = format!("Idempotency-Key: \"{}\"\r\n", self.shared.history.value());
-        let mut last = Heard::Unknown;
+    /// Sends a write with an idempotency key to one node after another, until its outcome is known.
+    /// It must not be applied twice.
+    fn retry(&mut self, action: Action, method: &str, target: &str, body: Option<&Json>) -> Reply {
+        let header = format!(
+            "Idempotency-Key: \"{}\"\r\n",
+            self.shared.history.next_value()
+        );
+        let mut last = Reply::Unknown;
         let mut maybe_done = false;
-        for _ in 0..AGAIN {
+        for _ in 0..ATTEMPTS {
             last = self.ask(action, &header, method, target, body);
             match &last {
-                Heard::Known(..) => return last,
-                Heard::Unknown => maybe_done = true,
-                Heard::Refused(_) => {}
+                Reply::Known(..) => return last,
+                Reply::Unknown => maybe_done = true,
+                Reply::Refused(_) => {}
             }
             std::thread::sleep(PAUSE);
-            self.go_elsewhere();
+            self.switch_node();
         }
         // One that is refused has not happened, but an earlier one may have.
-        if maybe_done { Heard::Unknown } else { last }
+        if maybe_done { Reply::Unknown } else { last }
     }
 
     fn ask(
@@ -316,14 +322,14 @@ impl Session<'_> {
         method: &str,
         target: &str,
         body: Option<&Json>,
-    ) -> Heard {
-        // Without a connection nobody can have done anything.
+    ) -> Reply {
+        // Without a connection, the request was not sent.
         if self.client.connect().is_err() {
-            return Heard::Refused("no connection".into());
+            return Reply::Refused("no connection".into());
         }
         match self.client.ask_with(method, target, headers, body) {
-            Ok(answer) => hear(action, &answer),
-            Err(_) => Heard::Unknown,
+            Ok(answer) => interpret(action, &answer),
+            Err(_) => Reply::Unknown,
         }
     }
 }
@@ -350,19 +356,19 @@ fn request(key: u32, action: Action, read: Read) -> (&'static str, String, Optio
     }
 }
 
-/// What an answer tells.
-fn hear(action: Action, answer: &Answer) -> Heard {
+/// Interprets an HTTP answer.
+fn interpret(action: Action, answer: &Answer) -> Reply {
     let value = |field: &str| answer.json()[field].as_str().map(number);
     let index = || answer.json()["index"].as_u64();
     match (action, answer.status) {
-        (Action::Get, 200) => Heard::Known(Outcome::Read(value("value")), None),
-        (Action::Get, 404) => Heard::Known(Outcome::Read(None), None),
-        (Action::Delete, 404) => Heard::Known(Outcome::Missing, None),
-        (Action::Compare(..), 409) => Heard::Known(Outcome::Conflict(value("current")), None),
-        (_, 200) => Heard::Known(Outcome::Done, index()),
+        (Action::Get, 200) => Reply::Known(Outcome::Read(value("value")), None),
+        (Action::Get, 404) => Reply::Known(Outcome::Read(None), None),
+        (Action::Delete, 404) => Reply::Known(Outcome::Missing, None),
+        (Action::Compare(..), 409) => Reply::Known(Outcome::Conflict(value("current")), None),
+        (_, 200) => Reply::Known(Outcome::Done, index()),
         // These promise that nothing was done, which the history will show.
-        (_, 429 | 503 | 507) => Heard::Refused(answer.error_code()),
-        (_, 500 | 504) => Heard::Unknown,
+        (_, 429 | 503 | 507) => Reply::Refused(answer.error_code()),
+        (_, 500 | 504) => Reply::Unknown,
         _ => panic!("{action:?} was answered with {answer:?}"),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
 
-use crate::common::client::{Client, answered};
+use crate::common::client::{Client, ask_with_retry};
 use crate::site::{Site, eventually};
 
 impl Site {
@@ -27,7 +27,7 @@ impl Site {
             digests.windows(2).all(|two| two[0] == two[1]),
             "{digests:#?}"
         );
-        let mut data = self.ids().into_iter().map(|id| (id, self.holds(id)));
+        let mut data = self.ids().into_iter().map(|id| (id, self.local_pairs(id)));
         let (_, first) = data.next().unwrap();
         for (id, other) in data {
             assert!(
@@ -40,13 +40,13 @@ impl Site {
 
     /// Digests of what a node itself holds, and of the names of writes that it remembers.
     fn digest(&self, id: u64) -> [Json; 2] {
-        let answer = answered(self.http(id), "GET", "/admin/digest", None);
+        let answer = ask_with_retry(self.http(id), "GET", "/admin/digest", None);
         assert_eq!(answer.status, 200, "{answer:?}");
         ["checksum", "idempotency_checksum"].map(|field| answer.json()[field].clone())
     }
 
     /// Everything that a node itself holds.
-    fn holds(&self, id: u64) -> BTreeMap<String, String> {
+    fn local_pairs(&self, id: u64) -> BTreeMap<String, String> {
         let mut client = Client::new(self.http(id));
         let (mut pairs, mut after) = (BTreeMap::new(), String::new());
         loop {

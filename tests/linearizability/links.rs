@@ -1,11 +1,10 @@
-//! Ways between nodes that can be cut and slowed down, one direction at a time,
-//! by anybody: each node is reached through a relay, which learns from the first
-//! message on a connection who is at its other end. So nothing is encrypted, or the relays are
-//! blind: they know whom they lead to, and can change what passes.
+//! Links between nodes that can be cut or slowed, one direction at a time, without root. Each node
+//! is reached through a relay, which learns the sender from the first message of a connection. That
+//! needs unencrypted traffic. With encryption the relays are blind: they know only their own node,
+//! but can still tamper with the bytes.
 //!
-//! A way that is cut keeps what was sent, as a network whose packets are lost
-//! does: it arrives when the way is open again, unless the connection has been
-//! given up by then.
+//! A cut link holds its data, as TCP does when packets are lost: the data arrives when the link is
+//! repaired, unless the connection has been closed by then.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,40 +19,40 @@ use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Bytes that are passed on at once: a slow way delays each such piece.
+/// The most bytes that are forwarded at once. A slow link delays each such piece.
 const PIECE: usize = 16 << 10;
 /// Pieces that may be on their way in one direction of a connection.
-const ON_THE_WAY: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 
-/// What a way is like; one that is not listed is open.
+/// The fault of a link. A link that is not listed works normally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum LinkFault {
     Cut,
     /// Each piece waits for the one before it, and then so long.
     Slow(Duration),
     /// Each piece is on its way for so long, with any number of others.
     Far(Duration),
-    Meddled,
+    Tampered,
 }
 
-/// Whoever speaks to a node, where that cannot be read.
-const ANYBODY: u64 = 0;
+/// The id of a sender that a blind relay cannot identify.
+const UNKNOWN_SENDER: u64 = 0;
 
-/// One piece of so many is changed by who meddles.
-const MEDDLES: u32 = 20;
+/// A tampered link changes one piece in this many.
+const TAMPER_ONE_IN: u32 = 20;
 
 #[derive(Clone, Debug, Default)]
-struct Ways {
-    /// By where they begin and end.
-    ways: BTreeMap<(u64, u64), Way>,
+struct LinkState {
+    /// By sender and receiver.
+    faults: BTreeMap<(u64, u64), LinkFault>,
     /// Changes when all connections break.
     broken: u64,
 }
 
-/// All ways between all nodes; they end when it is dropped.
+/// All links between all nodes. They close when this is dropped.
 pub(crate) struct Links {
     runtime: Option<Runtime>,
-    ways: watch::Sender<Ways>,
+    state: watch::Sender<LinkState>,
     blind: bool,
 }
 
@@ -63,7 +62,7 @@ impl Links {
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
         Self {
             runtime: Some(runtime),
-            ways: watch::Sender::default(),
+            state: watch::Sender::default(),
             blind: false,
         }
     }
@@ -79,16 +78,16 @@ impl Links {
         self.blind
     }
 
-    /// Has whoever connects to `public` reach `real`, which is node `id`.
+    /// Relays connections from `public` to `real`, where node `id` listens.
     pub(crate) fn relay(&self, id: u64, public: SocketAddr, real: SocketAddr) {
-        let known = self.blind.then_some((ANYBODY, id));
-        let (runtime, ways) = (self.runtime.as_ref().unwrap(), self.ways.subscribe());
+        let known = self.blind.then_some((UNKNOWN_SENDER, id));
+        let (runtime, state) = (self.runtime.as_ref().unwrap(), self.state.subscribe());
         let listener = runtime.block_on(TcpListener::bind(public)).unwrap();
         runtime.spawn(async move {
             loop {
                 // An error is a connection that was gone before it was taken.
                 if let Ok((near, _)) = listener.accept().await {
-                    tokio::spawn(carry(near, real, known, ways.clone()));
+                    tokio::spawn(relay_connection(near, real, known, state.clone()));
                 }
             }
         });
@@ -96,37 +95,37 @@ impl Links {
 
     /// Lets nothing through from one node to another.
     pub(crate) fn cut(&self, from: u64, to: u64) {
-        self.set(from, to, Way::Cut);
+        self.set(from, to, LinkFault::Cut);
     }
 
     /// Delays whatever goes from one node to another.
     pub(crate) fn slow(&self, from: u64, to: u64, delay: Duration) {
-        self.set(from, to, Way::Slow(delay));
+        self.set(from, to, LinkFault::Slow(delay));
     }
 
-    /// Makes the way from one node to another long.
-    pub(crate) fn far(&self, from: u64, to: u64, time: Duration) {
-        self.set(from, to, Way::Far(time));
+    /// Gives the link from one node to another a latency.
+    pub(crate) fn set_latency(&self, from: u64, to: u64, time: Duration) {
+        self.set(from, to, LinkFault::Far(time));
     }
 
-    /// Changes some of what is said to a node and by it.
-    pub(crate) fn meddle(&self, id: u64) {
+    /// Changes some of the bytes to and from a node.
+    pub(crate) fn tamper(&self, id: u64) {
         assert!(self.blind, "nothing would keep it from being believed");
-        self.set(ANYBODY, id, Way::Meddled);
-        self.set(id, ANYBODY, Way::Meddled);
+        self.set(UNKNOWN_SENDER, id, LinkFault::Tampered);
+        self.set(id, UNKNOWN_SENDER, LinkFault::Tampered);
     }
 
-    fn set(&self, from: u64, to: u64, way: Way) {
-        self.ways.send_modify(|ways| {
-            ways.ways.insert((from, to), way);
+    fn set(&self, from: u64, to: u64, fault: LinkFault) {
+        self.state.send_modify(|state| {
+            state.faults.insert((from, to), fault);
         });
     }
 
-    /// Opens all ways. What waited arrives, unless all connections break: then it is lost.
+    /// Repairs all links. Held data arrives, unless `connections_break`: then it is lost.
     pub(crate) fn heal(&self, connections_break: bool) {
-        self.ways.send_modify(|ways| {
-            ways.ways.clear();
-            ways.broken += u64::from(connections_break);
+        self.state.send_modify(|state| {
+            state.faults.clear();
+            state.broken += u64::from(connections_break);
         });
     }
 }
@@ -139,26 +138,26 @@ impl Drop for Links {
     }
 }
 
-/// A connection from its beginning to its end.
-async fn carry(
+/// Relays one connection until it ends.
+async fn relay_connection(
     mut near: TcpStream,
     real: SocketAddr,
     known: Option<(u64, u64)>,
-    mut ways: watch::Receiver<Ways>,
+    mut state: watch::Receiver<LinkState>,
 ) {
-    let broken = ways.borrow().broken;
-    let open = ways.clone();
+    let broken = state.borrow().broken;
+    let open = state.clone();
     tokio::select! {
         // Whatever ends it, both ends hear of it when this returns.
         _ = async {
             let (first, (from, to)) = match known {
-                Some(way) => (Vec::new(), way),
+                Some(link) => (Vec::new(), link),
                 None => first_message(&mut near).await?,
             };
             // A connection needs both directions.
             let (mut there, mut back) = (open.clone(), open);
-            passable(&mut there, (from, to)).await?;
-            passable(&mut back, (to, from)).await?;
+            wait_until_open(&mut there, (from, to)).await?;
+            wait_until_open(&mut back, (to, from)).await?;
             let mut far = TcpStream::connect(real).await?;
             near.set_nodelay(true)?;
             far.set_nodelay(true)?;
@@ -166,11 +165,11 @@ async fn carry(
             let (from_near, to_near) = near.split();
             let (from_far, to_far) = far.split();
             tokio::select! {
-                ended = pass(from_near, to_far, there, (from, to)) => ended,
-                ended = pass(from_far, to_near, back, (to, from)) => ended,
+                ended = forward(from_near, to_far, there, (from, to)) => ended,
+                ended = forward(from_far, to_near, back, (to, from)) => ended,
             }
         } => {}
-        _ = ways.wait_for(|ways| ways.broken != broken) => {}
+        _ = state.wait_for(|state| state.broken != broken) => {}
     }
 }
 
@@ -184,32 +183,35 @@ async fn first_message(stream: &mut TcpStream) -> io::Result<(Vec<u8>, (u64, u64
     Ok((bytes, (hello.from, hello.to)))
 }
 
-/// Waits until the way is not cut; how slow it then is.
-async fn passable(ways: &mut watch::Receiver<Ways>, way: (u64, u64)) -> io::Result<Duration> {
-    let open = ways.wait_for(|ways| ways.ways.get(&way) != Some(&Way::Cut));
-    let ways = open.await.map_err(io::Error::other)?;
-    Ok(match ways.ways.get(&way) {
-        Some(Way::Slow(delay)) => *delay,
+/// Waits until the link is not cut, and returns its delay.
+async fn wait_until_open(
+    state: &mut watch::Receiver<LinkState>,
+    link: (u64, u64),
+) -> io::Result<Duration> {
+    let open = state.wait_for(|state| state.faults.get(&link) != Some(&LinkFault::Cut));
+    let state = open.await.map_err(io::Error::other)?;
+    Ok(match state.faults.get(&link) {
+        Some(LinkFault::Slow(delay)) => *delay,
         _ => Duration::ZERO,
     })
 }
 
-/// Passes on what comes; not even its end gets through while the way is cut.
-async fn pass(
+/// Forwards one direction of a connection. A cut link holds back even the end of the stream.
+async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    mut ways: watch::Receiver<Ways>,
-    way: (u64, u64),
+    mut state: watch::Receiver<LinkState>,
+    link: (u64, u64),
 ) -> io::Result<()> {
-    let (sender, mut on_the_way) = mpsc::channel(ON_THE_WAY);
-    let now = ways.clone();
+    let (sender, mut in_flight) = mpsc::channel(MAX_IN_FLIGHT);
+    let now = state.clone();
     let departures = async move {
         let mut piece = vec![0; PIECE];
         loop {
             let read = from.read(&mut piece).await;
             let is_over = !matches!(read, Ok(1..));
-            let distance = match now.borrow().ways.get(&way) {
-                Some(Way::Far(time)) => *time,
+            let distance = match now.borrow().faults.get(&link) {
+                Some(LinkFault::Far(time)) => *time,
                 _ => Duration::ZERO,
             };
             let read = read.map(|length| piece[..length].to_vec());
@@ -220,20 +222,20 @@ async fn pass(
         }
     };
     let mut arrivals = pin!(async move {
-        while let Some((arrives, read)) = on_the_way.recv().await {
+        while let Some((arrives, read)) = in_flight.recv().await {
             sleep_until(arrives).await;
-            let delay = passable(&mut ways, way).await?;
+            let delay = wait_until_open(&mut state, link).await?;
             if !delay.is_zero() {
                 sleep(delay).await;
-                passable(&mut ways, way).await?;
+                wait_until_open(&mut state, link).await?;
             }
             let piece: Vec<u8> = read?;
             if piece.is_empty() {
                 break;
             }
-            let meddled = ways.borrow().ways.get(&way) == Some(&Way::Meddled);
-            match meddled && rand::random_ratio(1, MEDDLES) {
-                true => to.write_all(&changed(&piece)).await?,
+            let tampered = state.borrow().faults.get(&link) == Some(&LinkFault::Tampered);
+            match tampered && rand::random_ratio(1, TAMPER_ONE_IN) {
+                true => to.write_all(&corrupted(&piece)).await?,
                 false => to.write_all(&piece).await?,
             }
         }
@@ -246,14 +248,14 @@ async fn pass(
     }
 }
 
-/// With a bit that is wrong, without its end, twice, or with something else behind it.
-fn changed(piece: &[u8]) -> Vec<u8> {
-    let (mut changed, at) = (piece.to_vec(), rand::random_range(0..piece.len()));
+/// The piece with a bit flipped, truncated, repeated, or with random bytes appended.
+fn corrupted(piece: &[u8]) -> Vec<u8> {
+    let (mut corrupted, at) = (piece.to_vec(), rand::random_range(0..piece.len()));
     match rand::random_range(0..4) {
-        0 => changed[at] ^= 1 << rand::random_range(0..8),
-        1 => changed.truncate(at),
-        2 => changed.extend(piece),
-        _ => changed.extend(rand::random::<[u8; 32]>()),
+        0 => corrupted[at] ^= 1 << rand::random_range(0..8),
+        1 => corrupted.truncate(at),
+        2 => corrupted.extend(piece),
+        _ => corrupted.extend(rand::random::<[u8; 32]>()),
     }
-    changed
+    corrupted
 }

@@ -1,16 +1,13 @@
-//! Whatever happens to the nodes and the ways between them: what clients see is
-//! what one copy of the data would show, one operation after the other.
+//! Linearizability of a real cluster under faults of nodes, disks and the network.
 //!
-//! Clients on all nodes of a real cluster write down what they ask for and what
-//! they hear, while faults strike. Their history must be linearizable, key by
-//! key, reads by the leader's lease included, and a read with a bound may be as if it
-//! had been asked for that much earlier; what was acknowledged must be there, what was refused must not; and all
-//! nodes must hold the same in the end.
+//! Clients on all nodes record their requests and answers while faults are injected. The history of
+//! each key must be linearizable, lease reads included. A bounded read counts as if it had been
+//! sent earlier by its bound. Acknowledged writes must be stored, refused ones must not, and all
+//! nodes must hold the same data in the end.
 //!
-//! A run prints its seed, from which the faults and the requests follow;
-//! `ASPEN_TEST_SEED=N` has the same again, though not in the same moments.
-//! `ASPEN_TEST_EXHAUSTIVE=1` has more fault, and `ASPEN_TEST_SOAK_MINUTES=N`
-//! as many minutes of it for each test:
+//! A run prints its seed, which determines the faults and the requests. `ASPEN_TEST_SEED=N` repeats
+//! them, though not with the same timing. `ASPEN_TEST_EXHAUSTIVE=1` injects faults for longer, and
+//! `ASPEN_TEST_SOAK_MINUTES=N` for N minutes in each test:
 //!
 //! ```text
 //! ASPEN_TEST_SOAK_MINUTES=5 cargo test --release --test linearizability -- --nocapture
@@ -41,11 +38,13 @@ use common::read;
 
 use crate::clients::{Clients, Reads};
 use crate::faults::identities::{OLD_BACKUP, OLDER_COPY, REMOVED, RESTORED, TWIN};
-use crate::faults::releases::{RELEASE_AFTER, RELEASE_BEFORE, SNAPSHOT_BACK, SNAPSHOT_ON};
+use crate::faults::releases::{
+    RELEASE_AFTER, RELEASE_BEFORE, SNAPSHOT_TO_NEWER, SNAPSHOT_TO_OLDER,
+};
 use crate::faults::{
     AWAY, CLOCK, CUT_ONE_WAY, FAR_APART, FOREIGN_LOCK, FROZEN_DISK, FROZEN_DISKS, FULL_DISK,
-    ISOLATE, KILL, KILL_MANY, LOST_DISK, MEDDLE, MEMBERS, MIGRATE, PAUSE, RESTART, SLOW, SLOW_DISK,
-    SPLIT, TOGETHER, TRANSFER, UNPLUG,
+    ISOLATE, KILL, KILL_MANY, LOST_DISK, MEMBERS, MIGRATE, PAUSE, RESTART, SLOW, SLOW_DISK, SPLIT,
+    TAMPER, TOGETHER, TRANSFER, UNPLUG,
 };
 use crate::run::run;
 use crate::site::{Site, eventually};
@@ -53,26 +52,26 @@ use crate::spaces::in_a_network_of_its_own;
 
 /// Room for a node and for what is written to it while a test runs.
 const DISK: u64 = 192 << 20;
-/// Where Debian's faketime has what it puts in front of the C library.
+/// Where Debian's faketime installs its preload library.
 const LIBRARIES: [&str; 2] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
 ];
 
 #[test]
-fn three_nodes_that_are_killed_stopped_and_paused_answer_as_one() {
+fn three_nodes_that_are_killed_stopped_and_paused_stay_linearizable() {
     let site = Site::new(&["sqlite", "sqlite", "redb"]).up();
     run(site, &[KILL, KILL_MANY, RESTART, PAUSE]);
 }
 
 #[test]
-fn three_nodes_that_lose_sight_of_each_other_answer_as_one() {
+fn three_nodes_with_network_partitions_stay_linearizable() {
     let site = Site::new(&["sqlite"; 3]).up();
     run(site, &[ISOLATE, CUT_ONE_WAY, SPLIT, SLOW]);
 }
 
 #[test]
-fn three_nodes_that_are_far_from_each_other_answer_as_one() {
+fn three_nodes_that_are_far_from_each_other_stay_linearizable() {
     let mut site = Site::new(&["sqlite", "sqlite", "redb"]);
     for id in site.ids() {
         // Ten times the longest round trip.
@@ -83,13 +82,13 @@ fn three_nodes_that_are_far_from_each_other_answer_as_one() {
 }
 
 #[test]
-fn three_nodes_that_are_away_until_they_need_a_snapshot_answer_as_one() {
+fn three_nodes_that_are_away_until_they_need_a_snapshot_stay_linearizable() {
     let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
     run(site, &[AWAY, KILL]);
 }
 
 #[test]
-fn nodes_of_two_releases_that_are_upgraded_and_downgraded_answer_as_one() {
+fn nodes_of_two_releases_that_are_upgraded_and_downgraded_stay_linearizable() {
     if !common::has_next_release() {
         return;
     }
@@ -97,68 +96,74 @@ fn nodes_of_two_releases_that_are_upgraded_and_downgraded_answer_as_one() {
     run(site, &[RELEASE_AFTER, AWAY, KILL]);
 }
 
-/// The programs of the release before, and not this one with other numbers.
+/// Uses the real program of the previous release, not this one with other version numbers.
 #[test]
-fn a_cluster_of_the_release_before_that_is_upgraded_and_downgraded_answers_as_one() {
+fn a_cluster_of_the_release_before_that_is_upgraded_and_downgraded_stays_linearizable() {
     let Some(before) = previous_release() else {
         return;
     };
     let mut site = Site::new(&["sqlite", "sqlite", "redb"]);
-    for place in site.places.values_mut() {
-        place.program.clone_from(&before);
+    for slot in site.slots.values_mut() {
+        slot.program.clone_from(&before);
     }
     run(
         site.up(),
-        &[RELEASE_BEFORE, SNAPSHOT_ON, SNAPSHOT_BACK, AWAY, KILL],
+        &[
+            RELEASE_BEFORE,
+            SNAPSHOT_TO_NEWER,
+            SNAPSHOT_TO_OLDER,
+            AWAY,
+            KILL,
+        ],
     );
 }
 
 #[test]
-fn three_nodes_whose_leadership_is_handed_on_answer_as_one() {
+fn three_nodes_whose_leadership_is_transferred_stay_linearizable() {
     let site = Site::new(&["sqlite", "sqlite", "redb"]).up();
     run(site, &[TRANSFER, RESTART, ISOLATE, PAUSE]);
 }
 
 #[test]
-fn nodes_that_come_and_go_and_lose_their_disks_answer_as_one() {
+fn nodes_that_come_and_go_and_lose_their_disks_stay_linearizable() {
     let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
     run(site, &[MEMBERS, LOST_DISK, KILL, ISOLATE]);
 }
 
 #[test]
-fn a_cluster_beside_which_old_backups_come_up_answers_as_one() {
+fn a_cluster_whose_members_are_restored_from_old_backups_stays_linearizable() {
     let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
     run(site, &[OLD_BACKUP, RESTORED, KILL]);
 }
 
 #[test]
-fn members_that_come_back_as_they_were_once_or_twice_answer_as_one() {
+fn members_that_return_with_old_data_or_run_twice_stay_linearizable() {
     let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
     run(site, &[OLDER_COPY, TWIN, REMOVED, KILL]);
 }
 
 #[test]
-fn three_nodes_with_somebody_between_them_who_changes_what_they_say_answer_as_one() {
+fn three_nodes_whose_traffic_is_tampered_with_stay_linearizable() {
     let site = Site::encrypted(&["sqlite", "sqlite", "redb"]).up();
-    run(site, &[MEDDLE, KILL, MEDDLE, PAUSE]);
+    run(site, &[TAMPER, KILL, TAMPER, PAUSE]);
 }
 
 #[test]
-fn five_nodes_in_two_troubles_at_once_answer_as_one() {
+fn five_nodes_with_two_faults_at_once_stay_linearizable() {
     let site = Site::new(&["sqlite", "redb", "sqlite", "memory", "sqlite"]).up();
     run(site, &[TOGETHER, KILL_MANY, SPLIT, PAUSE]);
 }
 
 #[test]
-fn three_nodes_with_cables_that_are_pulled_and_packets_that_are_lost_answer_as_one() {
+fn three_nodes_with_cables_that_are_pulled_and_packets_that_are_lost_stay_linearizable() {
     in_a_network_of_its_own("a broken network", || {
-        let site = Site::in_spaces(&["sqlite", "sqlite", "redb"]);
+        let site = Site::in_namespaces(&["sqlite", "sqlite", "redb"]);
         run(site.up(), &[UNPLUG, ISOLATE, CUT_ONE_WAY, SPLIT, SLOW]);
     });
 }
 
 #[test]
-fn three_nodes_whose_disks_are_full_answer_as_one() {
+fn three_nodes_whose_disks_are_full_stay_linearizable() {
     if is_root("a full disk") {
         let site = Site::new(&["sqlite", "sqlite", "redb"]).with_disks(DISK);
         run(site.up(), &[FULL_DISK, KILL, PAUSE]);
@@ -166,7 +171,7 @@ fn three_nodes_whose_disks_are_full_answer_as_one() {
 }
 
 #[test]
-fn three_nodes_whose_disks_hang_or_are_slow_or_locked_answer_as_one() {
+fn three_nodes_whose_disks_hang_or_are_slow_or_locked_stay_linearizable() {
     if is_root("disks that hang") && common::has(&["fsfreeze", "setsid", "strace"]) {
         let site = Site::new(&["sqlite"; 3]).with_disks(DISK);
         run(
@@ -177,7 +182,7 @@ fn three_nodes_whose_disks_hang_or_are_slow_or_locked_answer_as_one() {
 }
 
 #[test]
-fn three_nodes_whose_clocks_are_wrong_answer_as_one() {
+fn three_nodes_whose_clocks_are_wrong_stay_linearizable() {
     let Some(library) = LIBRARIES
         .map(Path::new)
         .into_iter()
@@ -199,7 +204,7 @@ fn three_nodes_whose_clocks_are_wrong_answer_as_one() {
 
 /// Four nodes as a legacy release left them, three of which vote.
 #[test]
-fn legacy_nodes_that_migrate_under_load_answer_as_one_and_keep_what_they_had() {
+fn legacy_nodes_that_migrate_under_load_stay_linearizable_and_keep_what_they_had() {
     let legacy = fixture::one("legacy", "plain");
     let site = Site::new(&["redb"; 4]).with_data(&legacy);
     let others = run(site.up(), &[MIGRATE, KILL, PAUSE]);
@@ -210,7 +215,7 @@ fn legacy_nodes_that_migrate_under_load_answer_as_one_and_keep_what_they_had() {
 
 /// All nodes are lost: one begins a new cluster with what is left of the data, and others join it.
 #[test]
-fn three_nodes_from_one_backup_answer_as_one_and_keep_what_it_held() {
+fn three_nodes_from_one_backup_stay_linearizable_and_keep_what_it_held() {
     let legacy = fixture::one("legacy", "plain");
     let site = Site::new(&["sqlite"]);
     let mut restore = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
@@ -230,10 +235,9 @@ fn three_nodes_from_one_backup_answer_as_one_and_keep_what_it_held() {
     assert_eq!(read::rows_sha256(&rows), legacy.state().rows_sha256);
 }
 
-/// The proof of the proof: reads that may be old, passed off as linearizable,
-/// are found out.
+/// Tests the test: the checker must detect stale reads that are recorded as linearizable.
 #[test]
-fn stale_reads_that_pose_as_linearizable_are_found_out() {
+fn stale_reads_recorded_as_linearizable_are_detected() {
     let site = Site::new(&["sqlite"; 3]).up();
     let clients = Clients::new(site.addresses.clone());
     let cut_off = eventually("nobody follows", || {
@@ -243,29 +247,29 @@ fn stale_reads_that_pose_as_linearizable_are_found_out() {
     let mut honest = clients.client(1, Reads::Linearizable);
     let mut liar = clients.client(2, Reads::Stale(Duration::ZERO));
     let (put, get) = (
-        |history: &History| Action::Put(history.value()),
+        |history: &History| Action::Put(history.next_value()),
         |_: &History| Action::Get,
     );
     honest.go_to(site.http(cut_off));
-    honest.does(0, put);
-    honest.does(0, get);
+    honest.repeat_until_answered(0, put);
+    honest.repeat_until_answered(0, get);
     for other in site.ids() {
         site.cut(other, cut_off);
     }
     let other = site.ids().into_iter().find(|id| *id != cut_off).unwrap();
     honest.go_to(site.http(other));
-    honest.does(0, put);
+    honest.repeat_until_answered(0, put);
     clients.history.is_linearizable().unwrap();
     liar.go_to(site.http(cut_off));
-    liar.does(0, get);
+    liar.repeat_until_answered(0, get);
     let why = clients.history.is_linearizable().unwrap_err();
     assert!(why.contains("no order of its "), "{why}");
 }
 
-/// The same of a bound: a stale read that poses as one that is kept is found out as soon
-/// as what it misses is older.
+/// The same for bounded reads: the checker must detect a read that misses a write older than its
+/// bound.
 #[test]
-fn stale_reads_that_break_the_bound_that_they_claim_are_found_out() {
+fn stale_reads_that_exceed_their_bound_are_detected() {
     const BOUND: Duration = Duration::from_millis(300);
     let site = Site::new(&["sqlite"; 3]).up();
     let clients = Clients::new(site.addresses.clone());
@@ -279,14 +283,14 @@ fn stale_reads_that_break_the_bound_that_they_claim_are_found_out() {
     let other = site.ids().into_iter().find(|id| *id != cut_off).unwrap();
     let mut honest = clients.client(1, Reads::Linearizable);
     honest.go_to(site.http(other));
-    honest.does(0, |history| Action::Put(history.value()));
+    honest.repeat_until_answered(0, |history| Action::Put(history.next_value()));
     std::thread::sleep(2 * BOUND);
     let mut liar = clients.client(2, Reads::Stale(Duration::from_secs(3600)));
     liar.go_to(site.http(cut_off));
-    liar.does(0, |_| Action::Get);
+    liar.repeat_until_answered(0, |_| Action::Get);
     clients.history.is_linearizable().unwrap();
     let mut liar = clients.client(3, Reads::Stale(BOUND));
     liar.go_to(site.http(cut_off));
-    liar.does(0, |_| Action::Get);
+    liar.repeat_until_answered(0, |_| Action::Get);
     clients.history.is_linearizable().unwrap_err();
 }

@@ -1,4 +1,4 @@
-//! A run: clients, faults one after the other, and then the judgement.
+//! One run: clients, a series of faults, and the final checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,18 +8,19 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::clients::{CONTENDED, Clients, KEPT, Reads, number};
+use crate::clients::{CONTENDED, Clients, Reads, WRITE_ONCE, number};
+use crate::common::load::OnDrop;
 use crate::faults::Fault;
 use crate::site::{Site, eventually};
 
 /// Clients at a time.
 const CLIENTS: u64 = 6;
-/// Seconds of fault: by default, and where everything is tried.
+/// Seconds of faults: by default, and with `ASPEN_TEST_EXHAUSTIVE=1`.
 const SECONDS: (u64, u64) = (4, 25);
 /// Acknowledged writes before the first fault, and after the last.
 const WRITES: usize = 50;
 
-/// How long there is fault.
+/// For how long faults are injected.
 fn time() -> Duration {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     match (
@@ -40,22 +41,13 @@ fn seed() -> u64 {
     seed
 }
 
-struct OnDrop<F: Fn()>(F);
-
-impl<F: Fn()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        (self.0)();
-    }
-}
-
-/// Has clients use a running cluster while it is in fault, and judges it: every
-/// key's history must be linearizable, what was acknowledged must be there and
-/// what was refused must not, and all nodes must hold the same in the end. What
-/// they hold that was not written by these clients is returned.
+/// Runs clients on a cluster while `faults` are injected. Then every key's history must be
+/// linearizable, acknowledged writes must be stored, refused ones must not, and all nodes must hold
+/// the same data. Returns the stored pairs that these clients did not write.
 pub(crate) fn run(mut site: Site, faults: &[Fault]) -> BTreeMap<String, String> {
     let seed = seed();
     let clients = Clients::new(Arc::clone(&site.addresses));
-    let mut struck = BTreeMap::<&str, u32>::new();
+    let mut injected = BTreeMap::<&str, u32>::new();
     std::thread::scope(|scope| {
         for n in 0..CLIENTS {
             let client = clients.client(seed.wrapping_add(n + 1), Reads::Any);
@@ -63,56 +55,56 @@ pub(crate) fn run(mut site: Site, faults: &[Fault]) -> BTreeMap<String, String> 
         }
         // Ends them also when a check fails.
         let _end = OnDrop(|| clients.stop.store(true, Ordering::Relaxed));
-        writes_go_on(&clients);
-        let (mut dice, began) = (StdRng::seed_from_u64(seed), Instant::now());
-        for strike in 0.. {
+        wait_for_writes(&clients);
+        let (mut rng, began) = (StdRng::seed_from_u64(seed), Instant::now());
+        for round in 0.. {
             // Each once, then any.
-            let any = dice.random_range(0..faults.len());
-            let fault = faults.get(strike).unwrap_or(&faults[any]);
-            (fault.strike)(&mut site, &mut dice);
-            *struck.entry(fault.name).or_default() += 1;
-            std::thread::sleep(Duration::from_millis(dice.random_range(0..500)));
-            if strike + 1 >= faults.len() && began.elapsed() >= time() {
+            let any = rng.random_range(0..faults.len());
+            let fault = faults.get(round).unwrap_or(&faults[any]);
+            (fault.inject)(&mut site, &mut rng);
+            *injected.entry(fault.name).or_default() += 1;
+            std::thread::sleep(Duration::from_millis(rng.random_range(0..500)));
+            if round + 1 >= faults.len() && began.elapsed() >= time() {
                 break;
             }
         }
         site.until_ready();
-        writes_go_on(&clients);
+        wait_for_writes(&clients);
     });
-    let others = judge(&site, &clients);
-    println!("{struck:?}; {}", clients.history.summary());
+    let others = final_checks(&site, &clients);
+    println!("{injected:?}; {}", clients.history.summary());
     for id in site.ids() {
         site.stop(id);
     }
     others
 }
 
-fn writes_go_on(clients: &Clients) {
+fn wait_for_writes(clients: &Clients) {
     let before = clients.history.acknowledged();
     eventually("no write is acknowledged", || {
         (clients.history.acknowledged() > before + WRITES).then_some(())
     });
 }
 
-fn judge(site: &Site, clients: &Clients) -> BTreeMap<String, String> {
-    // What was acknowledged and never read would not be missed.
+fn final_checks(site: &Site, clients: &Clients) -> BTreeMap<String, String> {
+    // Read every key once more: otherwise a lost last write would go unnoticed.
     let (ids, mut reader) = (site.ids(), clients.client(0, Reads::Linearizable));
     for (key, id) in clients.history.keys().into_iter().zip(ids.iter().cycle()) {
-        reader.reads_at_last(site.http(*id), key);
+        reader.read_until_answered(site.http(*id), key);
     }
     if let Err(why) = clients.history.is_linearizable() {
         panic!("{why}");
     }
-    clients.history.check_places();
-    let (mut kept, mut others) = (BTreeMap::<u32, usize>::new(), site.same_data());
+    clients.history.check_log_order();
+    let (mut batches, mut others) = (BTreeMap::<u32, usize>::new(), site.same_data());
     others.retain(|key, value| {
-        if let Some(rest) = key.strip_prefix(KEPT) {
+        if let Some(rest) = key.strip_prefix(WRITE_ONCE) {
             let (written, _) = rest.split_once('/').unwrap();
             assert!(written.parse() == Ok(number(value)), "{key} holds {value}");
-            *kept.entry(number(value)).or_default() += 1;
+            *batches.entry(number(value)).or_default() += 1;
         }
-        !key.starts_with(KEPT) && !key.starts_with(CONTENDED)
+        !key.starts_with(WRITE_ONCE) && !key.starts_with(CONTENDED)
     });
-    clients.history.check_kept(&kept);
+    clients.history.check_batches(&batches);
     others
 }

@@ -17,11 +17,11 @@ use crate::common::disk::Disk;
 use crate::common::fixture::{Fixture, Scratch, scratch};
 use crate::common::node::{Launch, NODE, Node, bare_node_of, own_network};
 use crate::links::Links;
-use crate::spaces::{self, Spaces};
+use crate::spaces::{self, Namespaces};
 
-/// After this long a cluster that can serve does.
+/// A cluster that is able to serve must do so within this time.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a node may take for a question about itself: some are paused.
+/// The timeout for `/status`. It is short, because some nodes are paused.
 const SHORT: Duration = Duration::from_millis(500);
 /// Lines of a node's log that a failure shows.
 const LAST_LINES: usize = 40;
@@ -35,11 +35,11 @@ enum Net {
     /// Relays on addresses of 127/8, the second and third part of which are these.
     Relays(Links, (u8, u8)),
     /// Routed packets.
-    Spaces(Spaces),
+    Namespaces(Namespaces),
 }
 
 /// Where a node is, and what it runs on.
-pub(crate) struct Place {
+pub(crate) struct Slot {
     pub(crate) backend: &'static str,
     /// A file system of its own, where it has one.
     pub(crate) disk: Option<Disk>,
@@ -47,7 +47,7 @@ pub(crate) struct Place {
     /// `aspen-node`, of this release or another.
     pub(crate) program: PathBuf,
     /// Whether it was there when the cluster was formed.
-    founds: bool,
+    founder: bool,
     running: Option<Node>,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct Site {
     dir: Scratch,
     net: Net,
     pub(crate) addresses: Addresses,
-    pub(crate) places: BTreeMap<u64, Place>,
+    pub(crate) slots: BTreeMap<u64, Slot>,
     /// The last id that was given out: none is used again.
     last: u64,
 }
@@ -68,14 +68,14 @@ impl Site {
         Self::on(Net::Relays(Links::new(), own_network()), backends)
     }
 
-    /// The same, encrypted: nobody on the way knows who speaks.
+    /// The same, encrypted: the relays cannot tell who sends.
     pub(crate) fn encrypted(backends: &[&'static str]) -> Self {
         Self::on(Net::Relays(Links::blind(), own_network()), backends)
     }
 
     /// The same, each with an address and a cable of its own.
-    pub(crate) fn in_spaces(backends: &[&'static str]) -> Self {
-        Self::on(Net::Spaces(Spaces::default()), backends)
+    pub(crate) fn in_namespaces(backends: &[&'static str]) -> Self {
+        Self::on(Net::Namespaces(Namespaces::default()), backends)
     }
 
     fn on(net: Net, backends: &[&'static str]) -> Self {
@@ -83,29 +83,29 @@ impl Site {
             dir: scratch(),
             net,
             addresses: Addresses::default(),
-            places: BTreeMap::new(),
+            slots: BTreeMap::new(),
             last: 0,
         };
         for (id, backend) in (1..).zip(backends) {
-            site.place(id, backend, true);
+            site.add_slot(id, backend, true);
         }
         site
     }
 
-    fn place(&mut self, id: u64, backend: &'static str, founds: bool) {
-        let place = Place {
+    fn add_slot(&mut self, id: u64, backend: &'static str, founder: bool) {
+        let slot = Slot {
             backend,
             disk: None,
             environment: Vec::new(),
             program: NODE.into(),
-            founds,
+            founder,
             running: None,
         };
-        self.places.insert(id, place);
+        self.slots.insert(id, slot);
         let (public, real) = (self.peer(id), self.peer_listen(id));
         match &mut self.net {
             Net::Relays(links, _) => links.relay(id, public, real),
-            Net::Spaces(spaces) => spaces.add(),
+            Net::Namespaces(spaces) => spaces.add(),
         }
         self.last = id;
         self.addresses.write().unwrap().insert(id, self.http(id));
@@ -114,7 +114,7 @@ impl Site {
     fn ip(&self, id: u64) -> Ipv4Addr {
         match &self.net {
             Net::Relays(_, (a, b)) => Ipv4Addr::new(127, *a, *b, id.try_into().unwrap()),
-            Net::Spaces(_) => spaces::ip(id),
+            Net::Namespaces(_) => spaces::ip(id),
         }
     }
 
@@ -127,7 +127,7 @@ impl Site {
     fn peer_listen(&self, id: u64) -> SocketAddr {
         match &self.net {
             Net::Relays(..) => (self.ip(id + BEHIND_RELAY), 7000).into(),
-            Net::Spaces(_) => self.peer(id),
+            Net::Namespaces(_) => self.peer(id),
         }
     }
 
@@ -136,7 +136,7 @@ impl Site {
     }
 
     pub(crate) fn data(&self, id: u64) -> PathBuf {
-        match &self.places[&id].disk {
+        match &self.slots[&id].disk {
             Some(disk) => disk.path().join("data"),
             None => self.dir.join(format!("data-{id}")),
         }
@@ -147,12 +147,12 @@ impl Site {
     }
 
     fn launch(&self, id: u64) -> Launch {
-        let place = &self.places[&id];
-        // Others are told where the members are by whoever adds them.
+        let slot = &self.slots[&id];
+        // A node that joins later learns the members from the cluster.
         let founders = self
-            .places
+            .slots
             .iter()
-            .filter(|(_, other)| place.founds && other.founds);
+            .filter(|(_, other)| slot.founder && other.founder);
         let members = founders.map(|(id, _)| {
             let (peer, http) = (self.peer(*id), self.http(*id));
             format!("{id} = {{ peer = \"{peer}\", http = \"{http}\" }}\n")
@@ -165,28 +165,28 @@ impl Site {
              [log]\nfile = \"{}\"\n",
             self.data(id).display(),
             self.http(id),
-            place.backend,
+            slot.backend,
             self.peer_listen(id),
             match &self.net {
                 Net::Relays(links, _) if !links.is_blind() => "",
-                Net::Relays(..) | Net::Spaces(_) =>
+                Net::Relays(..) | Net::Namespaces(_) =>
                     "secret = \"b6c5a1f0e7d24938a1b2c3d4e5f60718\"\n",
             },
-            if place.founds { "" } else { "join = true\n" },
+            if slot.founder { "" } else { "join = true\n" },
             members.collect::<String>(),
             self.log(id).display(),
         );
         let config = self.dir.join(format!("{id}.toml"));
         std::fs::write(&config, text).unwrap();
-        let mut launch = bare_node_of(&place.program).config(&config);
-        for (name, value) in &place.environment {
+        let mut launch = bare_node_of(&slot.program).config(&config);
+        for (name, value) in &slot.environment {
             launch = launch.env(name, value);
         }
         match &self.net {
             Net::Relays(..) => launch,
-            Net::Spaces(spaces) => {
-                let through = spaces.through(id);
-                launch.through(&through.iter().map(String::as_str).collect::<Vec<_>>())
+            Net::Namespaces(spaces) => {
+                let through = spaces.nsenter_command(id);
+                launch.wrapped_in(&through.iter().map(String::as_str).collect::<Vec<_>>())
             }
         }
     }
@@ -195,38 +195,38 @@ impl Site {
     pub(crate) fn cut(&self, from: u64, to: u64) {
         match &self.net {
             Net::Relays(links, _) => links.cut(from, to),
-            Net::Spaces(spaces) => spaces.cut(from, to),
+            Net::Namespaces(spaces) => spaces.cut(from, to),
         }
     }
 
-    /// Makes the way from one node to another slow; in namespaces, that of all to it.
+    /// Slows the link from one node to another. In namespaces, slows all traffic to `to`.
     pub(crate) fn slow(&self, from: u64, to: u64, delay: Duration) {
         match &self.net {
             Net::Relays(links, _) => links.slow(from, to, delay),
-            Net::Spaces(spaces) => spaces.narrow(to),
+            Net::Namespaces(spaces) => spaces.throttle(to),
         }
     }
 
-    /// Makes the way from one node to another long.
-    pub(crate) fn far(&self, from: u64, to: u64, time: Duration) {
+    /// Gives the link from one node to another a latency.
+    pub(crate) fn set_latency(&self, from: u64, to: u64, time: Duration) {
         if let Net::Relays(links, _) = &self.net {
-            links.far(from, to, time);
+            links.set_latency(from, to, time);
         }
     }
 
-    /// Has somebody change what is said to a node and by it.
-    pub(crate) fn meddle(&self, id: u64) {
+    /// Changes some of the bytes to and from a node.
+    pub(crate) fn tamper(&self, id: u64) {
         match &self.net {
-            Net::Relays(links, _) => links.meddle(id),
-            Net::Spaces(_) => panic!("there is nobody"),
+            Net::Relays(links, _) => links.tamper(id),
+            Net::Namespaces(_) => panic!("there is nobody"),
         }
     }
 
-    /// Makes all ways as they were. Where connections break, what was on its way is lost.
+    /// Repairs all links. If `connections_break`, data in flight is lost.
     pub(crate) fn heal(&self, connections_break: bool) {
         match &self.net {
             Net::Relays(links, _) => links.heal(connections_break),
-            Net::Spaces(spaces) => spaces.heal(),
+            Net::Namespaces(spaces) => spaces.heal(),
         }
     }
 
@@ -234,7 +234,7 @@ impl Site {
     pub(crate) fn unplug(&self, id: u64, time: Duration) {
         match &self.net {
             Net::Relays(..) => panic!("there is no cable"),
-            Net::Spaces(spaces) => spaces.unplug(id, time),
+            Net::Namespaces(spaces) => spaces.unplug(id, time),
         }
     }
 
@@ -261,9 +261,9 @@ impl Site {
 
     /// Gives every node a disk of its own; before the first start.
     pub(crate) fn with_disks(mut self, bytes: u64) -> Self {
-        for place in self.places.values_mut() {
+        for slot in self.slots.values_mut() {
             // With a journal or without: they fill up differently.
-            place.disk = Some(match place.backend {
+            slot.disk = Some(match slot.backend {
                 "redb" => Disk::tmpfs(bytes),
                 _ => Disk::ext4(bytes),
             });
@@ -272,15 +272,15 @@ impl Site {
     }
 
     pub(crate) fn disk(&self, id: u64) -> &Disk {
-        self.places[&id].disk.as_ref().unwrap()
+        self.slots[&id].disk.as_ref().unwrap()
     }
 
     pub(crate) fn environment(&mut self, id: u64) -> &mut Vec<(String, String)> {
-        &mut self.places.get_mut(&id).unwrap().environment
+        &mut self.slots.get_mut(&id).unwrap().environment
     }
 
-    /// Asks a node for a new leader. It may be refused, as all of this is fault.
-    pub(crate) fn lead(&self, asked: u64, next: u64) {
+    /// Asks node `asked` to make `next` the leader. During faults, it may refuse.
+    pub(crate) fn transfer_leadership(&self, asked: u64, next: u64) {
         let body = serde_json::json!({ "id": next });
         let mut client = Client::with_timeout(self.http(asked), TIMEOUT);
         if let Ok(answer) = client.ask("POST", "/admin/leader", Some(&body)) {
@@ -288,7 +288,7 @@ impl Site {
         }
     }
 
-    /// Makes a new node, and a voter of it, whoever has to be asked for that.
+    /// Starts a new node and adds it as a voter.
     pub(crate) fn add_voter(&mut self) -> u64 {
         self.add_voter_with(NODE.into())
     }
@@ -296,8 +296,8 @@ impl Site {
     /// The same with this program.
     pub(crate) fn add_voter_with(&mut self, program: PathBuf) -> u64 {
         let id = self.last + 1;
-        self.place(id, "sqlite", false);
-        self.places.get_mut(&id).unwrap().program = program;
+        self.add_slot(id, "sqlite", false);
+        self.slots.get_mut(&id).unwrap().program = program;
         self.start(id);
         let (peer, role) = (self.peer(id).to_string(), "voter");
         let body = serde_json::json!({ "id": id, "peer": peer, "role": role });
@@ -327,26 +327,26 @@ impl Site {
         });
     }
 
-    /// Gives up the place of a node that is no member any more.
+    /// Kills a node that is no longer a member, and drops its slot.
     pub(crate) fn forget(&mut self, id: u64) {
         self.addresses.write().unwrap().remove(&id);
         if self.is_running(id) {
             self.kill(id);
         }
-        self.places.remove(&id);
+        self.slots.remove(&id);
     }
 
     /// Has a node that is stopped begin with the other engine: what it holds is
     /// brought to redb by hand, and to SQLite by its next start.
     pub(crate) fn change_engine(&mut self, id: u64) {
         let data = self.data(id);
-        let place = self.places.get_mut(&id).unwrap();
-        assert!(place.running.is_none());
-        place.backend = match place.backend {
+        let slot = self.slots.get_mut(&id).unwrap();
+        assert!(slot.running.is_none());
+        slot.backend = match slot.backend {
             "redb" => "sqlite",
             _ => "redb",
         };
-        if place.backend == "redb" {
+        if slot.backend == "redb" {
             let (sqlite, redb) = (
                 data.join("state-machine.db"),
                 data.join("state-machine.redb"),
@@ -360,12 +360,12 @@ impl Site {
         }
     }
 
-    /// Starts a node; it is ready when this returns, whoever else is.
+    /// Starts a node, and waits until it is ready. That does not depend on the other nodes.
     pub(crate) fn start(&mut self, id: u64) {
         let mut node = self.launch(id).start();
         node.probe(self.http(id));
         node.ready();
-        self.places.get_mut(&id).unwrap().running = Some(node);
+        self.slots.get_mut(&id).unwrap().running = Some(node);
     }
 
     pub(crate) fn start_all(&mut self) {
@@ -377,23 +377,23 @@ impl Site {
     }
 
     pub(crate) fn kill(&mut self, id: u64) {
-        let node = self.places.get_mut(&id).unwrap().running.take().unwrap();
+        let node = self.slots.get_mut(&id).unwrap().running.take().unwrap();
         node.signal(Signal::SIGKILL);
         node.end().killed();
     }
 
     /// Stops a node in order.
     pub(crate) fn stop(&mut self, id: u64) {
-        let node = self.places.get_mut(&id).unwrap().running.take().unwrap();
+        let node = self.slots.get_mut(&id).unwrap().running.take().unwrap();
         node.stop().with(0);
     }
 
     pub(crate) fn signal(&self, id: u64, signal: Signal) {
-        self.places[&id].running.as_ref().unwrap().signal(signal);
+        self.slots[&id].running.as_ref().unwrap().signal(signal);
     }
 
     pub(crate) fn pid(&self, id: u64) -> Pid {
-        self.places[&id].running.as_ref().unwrap().pid()
+        self.slots[&id].running.as_ref().unwrap().pid()
     }
 
     /// Has a node do nothing for a while, from now on.
@@ -407,11 +407,11 @@ impl Site {
     }
 
     pub(crate) fn is_running(&self, id: u64) -> bool {
-        self.places[&id].running.is_some()
+        self.slots[&id].running.is_some()
     }
 
     pub(crate) fn ids(&self) -> Vec<u64> {
-        self.places.keys().copied().collect()
+        self.slots.keys().copied().collect()
     }
 
     /// What a node says of itself, if it does.

@@ -1,8 +1,8 @@
-//! A network namespace for each node, with a router between them that drops
-//! packets: what a broken network really does, connections in their first and
-//! last moments included. Only root can make them, with iproute2 and util-linux.
+//! A network namespace for each node, and a router between them that drops packets. Unlike the
+//! relays, this also affects the setup and teardown of connections. Needs root, iproute2 and
+//! util-linux.
 //!
-//! All of them end with the thread that made them, or with its process.
+//! The namespaces end with the thread that made them, or with its process.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -16,12 +16,12 @@ use crate::common::disk::is_root;
 use crate::common::has;
 use crate::site::eventually;
 
-/// A narrow way: less than the load needs.
-const NARROW: [&str; 6] = ["rate", "300kbit", "burst", "8kb", "latency", "400ms"];
+/// A bandwidth limit below what the load needs.
+const BANDWIDTH_LIMIT: [&str; 6] = ["rate", "300kbit", "burst", "8kb", "latency", "400ms"];
 
 /// The router, in this thread's namespace, and the nodes' namespaces around it.
 #[derive(Default)]
-pub(crate) struct Spaces {
+pub(crate) struct Namespaces {
     /// Each keeps a node's namespace; by id from 1.
     holders: Vec<Child>,
     cut: Mutex<BTreeSet<(u64, u64)>>,
@@ -52,7 +52,7 @@ pub(crate) fn ip(id: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, id.try_into().unwrap(), 0, 2)
 }
 
-impl Spaces {
+impl Namespaces {
     /// Makes the namespace of the next node.
     pub(crate) fn add(&mut self) {
         let id = self.holders.len() + 1;
@@ -91,8 +91,8 @@ impl Spaces {
         inside(&["route", "add", "default", "via", &router]);
     }
 
-    /// What starts a program in a node's namespace.
-    pub(crate) fn through(&self, id: u64) -> Vec<String> {
+    /// The command that starts a program in a node's namespace.
+    pub(crate) fn nsenter_command(&self, id: u64) -> Vec<String> {
         let holder = &self.holders[usize::try_from(id).unwrap() - 1];
         vec![
             "nsenter".into(),
@@ -107,11 +107,11 @@ impl Spaces {
         }
     }
 
-    /// Makes the way to a node narrow, for everybody.
-    pub(crate) fn narrow(&self, to: u64) {
+    /// Limits the bandwidth of all traffic to a node.
+    pub(crate) fn throttle(&self, to: u64) {
         let link = format!("n{to}");
         let begin = ["qdisc", "replace", "dev", &link, "root", "tbf"];
-        run("tc", &[&begin[..], &NARROW].concat());
+        run("tc", &[&begin[..], &BANDWIDTH_LIMIT].concat());
     }
 
     /// Pulls a node's cable for a while.
@@ -122,13 +122,13 @@ impl Spaces {
         run("ip", &["link", "set", &link, "up"]);
     }
 
-    /// Makes all ways as they were.
+    /// Removes all cuts and limits.
     pub(crate) fn heal(&self) {
         for (from, to) in std::mem::take(&mut *self.cut.lock().unwrap()) {
             rule("delete", from, to);
         }
         for id in 1..=self.holders.len() {
-            // There is none, mostly.
+            // Most links have no limit, so the command may fail.
             let link = format!("n{id}");
             let mut tc = Command::new("tc");
             tc.args(["qdisc", "delete", "dev", &link, "root"]);
@@ -137,7 +137,7 @@ impl Spaces {
     }
 }
 
-impl Drop for Spaces {
+impl Drop for Namespaces {
     fn drop(&mut self) {
         for holder in &mut self.holders {
             // Already gone at worst.

@@ -1,17 +1,18 @@
-//! At each kind of durable operation of a start that migrates, somebody else acts: an operator who
-//! replaces the source, a user who plants a link, a program that takes SQLite's lock, a quota that is
-//! used up, a file that becomes immutable.
+//! Interferes with a migration at each kind of durable operation: an operator replaces the source,
+//! a user plants a link, a program takes SQLite's lock, a quota runs out, or a file becomes
+//! immutable.
 //!
-//! The start stands still right before the operation (`ASPEN_TEST_PAUSE_AT`) and goes on afterwards.
+//! The start pauses right before the operation (`ASPEN_TEST_PAUSE_AT`) and resumes after the
+//! interference.
 //!
-//! - If it ends because of that, its exit code fits, and what it says is true and names the file.
-//! - Every file of the operator's that was there while it stood still is there in the end, byte for byte
-//!   and under whatever name. No file outside is touched.
-//! - Once the trouble is over, so is its effect: the next start leaves what an undisturbed one leaves.
-//!   Where there are two state machines, it leaves them to a person.
+//! - If the start fails, its exit code fits, and its message is true and names the file.
+//! - Every file of the operator that existed during the pause survives, byte for byte, under some
+//!   name. No file outside is touched.
+//! - After the interference ends, the next start has the outcome of an undisturbed one. If there
+//!   are two state machines, it refuses to choose.
 //!
-//! Files that a start is still making are alike, and so are backups: of these, each actor tries another
-//! one. With `ASPEN_TEST_EXHAUSTIVE=all` it tries all of them.
+//! All temporary files count as one kind, and so do all backups. Each actor tries a different file
+//! of each kind. With `ASPEN_TEST_EXHAUSTIVE=all` it tries all of them.
 #![cfg(debug_assertions)] // release builds cannot be made to wait
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,14 +42,14 @@ enum Actor {
     Renames,
     /// `cp newer state-machine.redb`.
     Overwrites,
-    /// A link under the name that the operation is about, whatever has that name.
+    /// Replaces the operation's file with a symbolic link.
     Links,
     /// `BEGIN IMMEDIATE` on the copy, for a moment.
     Locks,
     /// No byte is left in the quota.
-    Fills,
+    FillsQuota,
     /// `chattr +i` on the file that the operation is about, or on the source.
-    Fixes,
+    MakesImmutable,
 }
 
 const ACTORS: [Actor; 6] = [
@@ -56,20 +57,20 @@ const ACTORS: [Actor; 6] = [
     Actor::Overwrites,
     Actor::Links,
     Actor::Locks,
-    Actor::Fills,
-    Actor::Fixes,
+    Actor::FillsQuota,
+    Actor::MakesImmutable,
 ];
 
-/// Has an actor undo what it did, where it does not last.
-type Over = Box<dyn FnOnce()>;
+/// Ends an interference, if it is a temporary one.
+type Undo = Box<dyn FnOnce()>;
 
-/// An operation, as `ASPEN_TEST_PAUSE_AT` takes it, and its file, of a line of a trace.
+/// Parses a line of a trace into the operation, as `ASPEN_TEST_PAUSE_AT` takes it, and its file.
 fn operation(line: &str) -> (String, PathBuf) {
     const BACKUP: &str = ".backup-";
     let (_, line) = line.split_once(' ').unwrap();
     let (what, path) = line.split_at(line.find('/').unwrap());
     let name = Path::new(path).file_name().unwrap().to_str().unwrap();
-    // What follows is the time.
+    // Cuts the time stamp off a backup's name.
     let end = name.find(BACKUP).map_or(name.len(), |at| at + BACKUP.len());
     (format!("{what}{}", &name[..end]), path.into())
 }
@@ -85,7 +86,7 @@ fn operations(scenario: &Scenario, disk: &Disk) -> Vec<String> {
     node.stop().with(0);
     let mut operations = Vec::new();
     for (operation, _) in text.lines().map(operation) {
-        // The write-ahead log is that of the node that serves.
+        // The write-ahead log belongs to the running node, not to the migration.
         let serves = operation.ends_with("state-machine.db-wal");
         if !operations.contains(&operation) && !serves {
             operations.push(operation);
@@ -94,8 +95,8 @@ fn operations(scenario: &Scenario, disk: &Disk) -> Vec<String> {
     operations
 }
 
-/// Those that `actor` tries.
-fn choice(operations: &[String], actor: Actor) -> Vec<String> {
+/// The operations at which `actor` interferes.
+fn sample(operations: &[String], actor: Actor) -> Vec<String> {
     if std::env::var("ASPEN_TEST_EXHAUSTIVE").as_deref() == Ok("all") {
         return operations.to_vec();
     }
@@ -114,8 +115,8 @@ fn choice(operations: &[String], actor: Actor) -> Vec<String> {
     chosen.collect()
 }
 
-/// Waits until a start stands still; false where it ends or is ready before.
-fn stands_still(node: &mut Node) -> bool {
+/// Waits until a start pauses. Returns false if it exits or becomes ready first.
+fn wait_until_paused(node: &mut Node) -> bool {
     let stat = format!("/proc/{}/stat", node.pid());
     loop {
         let text = std::fs::read_to_string(&stat).unwrap_or_default();
@@ -127,7 +128,7 @@ fn stands_still(node: &mut Node) -> bool {
             Some('T') => return true,
             Some('Z') | None => return false,
             _ if node
-                .hear_within(Duration::from_millis(2))
+                .next_notification_within(Duration::from_millis(2))
                 .is_some_and(|m| m.contains("READY=1")) =>
             {
                 return false;
@@ -137,8 +138,8 @@ fn stands_still(node: &mut Node) -> bool {
     }
 }
 
-/// The SHA-256 of every regular file in a directory, but for those that come and go with SQLite.
-fn held(dir: &Path) -> BTreeSet<String> {
+/// The SHA-256 of every regular file in a directory, except SQLite's `-wal` and `-shm`.
+fn file_hashes(dir: &Path) -> BTreeSet<String> {
     let mut names = listing(dir);
     names.retain(|name| !name.ends_with("-wal") && !name.ends_with("-shm"));
     let paths = names.into_iter().map(|name| dir.join(name));
@@ -146,15 +147,16 @@ fn held(dir: &Path) -> BTreeSet<String> {
     files.map(|path| read::sha256(&path)).collect()
 }
 
-/// Where an actor finds a start that stands still.
+/// The files of a paused start, on which an actor works.
 struct Site<'a> {
     copy: &'a Copy<'a>,
     disk: &'a Disk,
     outside: &'a Outside,
-    /// What the operation is about.
+    /// The file of the paused operation.
     path: PathBuf,
-    /// What an operator may make immutable: that file, unless it is still being made, or another one.
-    fixed: PathBuf,
+    /// The file to make immutable: `path`, or the source or its copy if `path` is temporary or no
+    /// file.
+    immutable: PathBuf,
 }
 
 impl<'a> Site<'a> {
@@ -167,7 +169,7 @@ impl<'a> Site<'a> {
         ];
         let mut files = files.into_iter().skip(usize::from(is_new));
         Self {
-            fixed: files.find(|path| path.is_file()).unwrap(),
+            immutable: files.find(|path| path.is_file()).unwrap(),
             copy,
             disk,
             outside,
@@ -179,8 +181,8 @@ impl<'a> Site<'a> {
         self.copy.data().join(name)
     }
 
-    /// Puts a link in place of the file, which keeps another name until that is over.
-    fn link(&self) -> Option<Over> {
+    /// Replaces the file with a link. The file has another name until the undo.
+    fn link(&self) -> Option<Undo> {
         let (link, kept) = (self.path.clone(), with_suffix(&self.path, ".kept"));
         if link.is_dir() {
             return None;
@@ -197,14 +199,14 @@ impl<'a> Site<'a> {
         }))
     }
 
-    /// Takes SQLite's lock on the copy, as far as there is one.
-    fn lock(&self) -> Option<Over> {
+    /// Takes SQLite's lock on the copy, if the copy exists.
+    fn lock(&self) -> Option<Undo> {
         const MOMENT: Duration = Duration::from_millis(300);
         let copies = [self.file(COPY), self.file(&format!("{COPY}{TEMPORARY}"))];
         let copy = copies.into_iter().find(|path| path.exists())?;
         let connection = rusqlite::Connection::open(copy).unwrap();
         connection.busy_timeout(Duration::ZERO).unwrap();
-        // The start may have it, and there may be no tables yet.
+        // This may fail: the start may hold the lock, or the copy may have no tables yet.
         let _ = connection.execute_batch("BEGIN IMMEDIATE");
         let holder = std::thread::spawn(move || {
             std::thread::sleep(MOMENT);
@@ -213,24 +215,24 @@ impl<'a> Site<'a> {
         Some(Box::new(|| holder.join().unwrap()))
     }
 
-    /// Leaves nothing of the quota until that is over, or the start has waited long enough: it waits for
-    /// room where it writes to a file that is mapped into memory (`src/resources/mapped_files.rs`).
-    fn fill(&self) -> Over {
+    /// Exhausts the quota until the undo or a timeout. The timeout is needed because a start waits
+    /// for space when it writes to a memory-mapped file (`src/resources/mapped_files.rs`).
+    fn fill(&self) -> Undo {
         const LONG_ENOUGH: Duration = Duration::from_secs(2);
-        let (quota, (over, told)) = (self.disk.quota(), channel::<()>());
+        let (quota, (undo, undone)) = (self.disk.quota(), channel::<()>());
         quota.set("4096");
         let gives_back = std::thread::spawn(move || {
-            let _ = told.recv_timeout(LONG_ENOUGH);
+            let _ = undone.recv_timeout(LONG_ENOUGH);
             quota.set("none");
         });
         Box::new(move || {
-            drop(over);
+            drop(undo);
             gives_back.join().unwrap();
         })
     }
 
-    fn fix(&self) -> Over {
-        let file = self.fixed.clone();
+    fn make_immutable(&self) -> Undo {
+        let file = self.immutable.clone();
         let chattr = |change: &str, file: &Path| {
             let done = Command::new("chattr").arg(change).arg(file).status();
             assert!(done.unwrap().success(), "chattr {change}");
@@ -243,51 +245,53 @@ impl<'a> Site<'a> {
 impl Actor {
     fn disk(self) -> Disk {
         match self {
-            Self::Fills => Disk::btrfs(4 * DISK),
+            Self::FillsQuota => Disk::btrfs(4 * DISK),
             _ => Disk::ext4(DISK),
         }
     }
 
-    /// Does it. Answers what ends it, or nothing where there is nothing to act on.
-    fn act(self, site: &Site<'_>, newer: &Path) -> Option<Over> {
+    /// Interferes. Returns the undo action, or `None` if there is nothing to act on.
+    fn act(self, site: &Site<'_>, newer: &Path) -> Option<Undo> {
         match self {
             Self::Renames => std::fs::rename(newer, site.file(SOURCE)).unwrap(),
             Self::Overwrites => drop(std::fs::copy(newer, site.file(SOURCE)).unwrap()),
             Self::Links => return site.link(),
             Self::Locks => return site.lock(),
-            Self::Fills => return Some(site.fill()),
-            Self::Fixes => return Some(site.fix()),
+            Self::FillsQuota => return Some(site.fill()),
+            Self::MakesImmutable => return Some(site.make_immutable()),
         }
         Some(Box::new(|| ()))
     }
 
-    /// Whether a start that ended with this code had to, and has said why and on which file.
+    /// Whether the exit code fits the interference, and the log names the cause and the file.
     fn is_explained(self, site: &Site<'_>, code: Option<i32>, log: &str) -> bool {
-        let says = |path: &Path, why: &str| {
+        let mentions = |path: &Path, why: &str| {
             let path = path.to_str().unwrap();
             log.lines()
                 .any(|line| line.contains(path) && line.contains(why))
         };
         let (source, database) = (site.file(SOURCE), site.file(COPY));
         match (self, code) {
-            (Self::Fixes, Some(0)) if source.exists() => {
-                says(&source, "cannot be taken out of the way")
+            (Self::MakesImmutable, Some(0)) if source.exists() => {
+                mentions(&source, "cannot be taken out of the way")
             }
             (_, Some(0)) => true,
             (Self::Renames | Self::Overwrites, Some(75)) => {
-                says(&source, "was replaced or changed by another program")
+                mentions(&source, "was replaced or changed by another program")
             }
-            (Self::Links, Some(74 | 75 | 77)) => says(&site.path, ""),
+            (Self::Links, Some(74 | 75 | 77)) => mentions(&site.path, ""),
             (Self::Locks, Some(74 | 75)) => {
-                says(&database, "locked") || says(&database, "another pro")
+                mentions(&database, "locked") || mentions(&database, "another pro")
             }
-            (Self::Fills, Some(74)) => says(&site.copy.data(), "quota"),
-            (Self::Fixes, Some(77)) => says(&site.fixed, "Operation not permitted"),
+            (Self::FillsQuota, Some(74)) => mentions(&site.copy.data(), "quota"),
+            (Self::MakesImmutable, Some(77)) => {
+                mentions(&site.immutable, "Operation not permitted")
+            }
             _ => false,
         }
     }
 
-    /// False where there was nothing to act on.
+    /// Runs one case. Returns false if there was nothing to act on.
     fn check(self, scenario: &Scenario, chosen: &str, expected: &Outcome) -> bool {
         let (disk, outside) = (self.disk(), Outside::new());
         let copy = scenario.copy_to(disk.path());
@@ -299,46 +303,49 @@ impl Actor {
         let trace = copy.root.join("trace");
         let launch = copy.launch().env("ASPEN_TEST_PAUSE_AT", chosen);
         let mut node = launch.env("ASPEN_TEST_CRASH_TRACE", &trace).start();
-        assert!(stands_still(&mut node), "it never came to that");
+        assert!(wait_until_paused(&mut node), "it never came to that");
         let trace = std::fs::read_to_string(trace).unwrap();
         let mut passed = trace.lines().map(operation);
         let (_, path) = passed.find(|(passed, _)| passed == chosen).unwrap();
         let site = Site::new(&copy, &disk, &outside, path);
-        let mut there = held(&data);
-        let Some(over) = self.act(&site, &newer) else {
+        let mut there = file_hashes(&data);
+        let Some(undo) = self.act(&site, &newer) else {
             return false;
         };
         if matches!(self, Self::Renames | Self::Overwrites) {
-            // The old source is the operator's own loss, unless there is a copy of it.
-            there = held(&data);
+            // The operator has destroyed the old source, so it need only survive if a copy existed.
+            there = file_hashes(&data);
         }
         theirs.retain(|file| there.contains(file));
         node.signal(Signal::SIGCONT);
-        let ended = match node.says("READY=1") {
+        let ended = match node.wait_for_notification("READY=1") {
             true => node.stop(),
             false => node.end(),
         };
         let (code, log) = (ended.code(), &ended.log);
         assert!(!log.contains("panicked at"), "{log}");
         assert!(self.is_explained(&site, code, log), "{code:?}: {log}");
-        over();
+        undo();
         if !matches!(self, Self::Renames | Self::Overwrites) {
             assert_eq!(copy.complete(), *expected, "{log}");
         } else if data.join(COPY).exists() {
             let mut next = copy.launch().start();
-            assert!(!next.says("READY=1"));
-            let told = next.end().with(65).log;
-            assert!(told.contains("there are two state machines"), "{told}");
+            assert!(!next.wait_for_notification("READY=1"));
+            let message = next.end().with(65).log;
+            assert!(
+                message.contains("there are two state machines"),
+                "{message}"
+            );
         }
         let left = || format!("{:?}\n{log}", listing(&data));
-        assert!(theirs.is_subset(&held(&data)), "{}", left());
+        assert!(theirs.is_subset(&file_hashes(&data)), "{}", left());
         outside.is_untouched();
         true
     }
 }
 
 #[test]
-fn whatever_others_do_at_any_moment_of_a_migration_nothing_of_theirs_or_ours_is_lost() {
+fn no_interference_at_any_moment_of_a_migration_loses_data() {
     if !is_root("what others do during a migration") {
         return;
     }
@@ -347,12 +354,12 @@ fn whatever_others_do_at_any_moment_of_a_migration_nothing_of_theirs_or_ours_is_
     let mut cases = Vec::new();
     for actor in ACTORS {
         // Without a quota, the others are tried all the same.
-        if actor == Actor::Fills && !has(&["mkfs.btrfs"]) {
+        if actor == Actor::FillsQuota && !has(&["mkfs.btrfs"]) {
             continue;
         }
         let operations = operations(&scenario, &actor.disk());
         assert!(operations.len() > 20, "{operations:#?}");
-        let chosen = choice(&operations, actor).into_iter();
+        let chosen = sample(&operations, actor).into_iter();
         cases.extend(chosen.map(|operation| (actor, operation)));
     }
     let acted = Mutex::new(Vec::new());

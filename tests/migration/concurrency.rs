@@ -1,5 +1,5 @@
-//! Others at the same time: a second node, the tool, a legacy node that still
-//! runs, another program on the port.
+//! Concurrent processes: a second node, the tool, a running legacy node, another program on the
+//! port.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -25,7 +25,7 @@ fn plain() -> Scenario {
 /// A start that ends before it is ready, with `code`.
 fn refused(copy: &Copy<'_>, code: i32) -> Ended {
     let mut node = copy.launch().start();
-    assert!(!node.says("READY=1"));
+    assert!(!node.wait_for_notification("READY=1"));
     node.end().with(code)
 }
 
@@ -45,7 +45,11 @@ fn the_second_node_on_a_directory_ends_and_names_the_first() {
         "{second:?}"
     );
     assert!(
-        second.said.last().unwrap().starts_with("STATUS=Failed: "),
+        second
+            .notifications
+            .last()
+            .unwrap()
+            .starts_with("STATUS=Failed: "),
         "{second:?}"
     );
     healthy(address);
@@ -75,7 +79,10 @@ fn of_many_nodes_at_once_one_migrates_and_the_others_end() {
     let scenario = plain();
     let copy = scenario.copy();
     let mut nodes: Vec<_> = (0..6).map(|_| copy.launch().start()).collect();
-    let ready: Vec<_> = nodes.iter_mut().map(|node| node.says("READY=1")).collect();
+    let ready: Vec<_> = nodes
+        .iter_mut()
+        .map(|node| node.wait_for_notification("READY=1"))
+        .collect();
     assert_eq!(ready.iter().filter(|&&ready| ready).count(), 1, "{ready:?}");
     for (node, ready) in nodes.into_iter().zip(ready) {
         if ready {
@@ -87,15 +94,15 @@ fn of_many_nodes_at_once_one_migrates_and_the_others_end() {
     assert_eq!(copy.outcome(), scenario.copy().complete());
 }
 
-/// Does something while the tool stands still: it cannot be done before.
-fn while_it_stands<T>(tool: &Child, act: impl FnOnce() -> T) -> T {
+/// Pauses the tool during `act`, so that the tool cannot finish first.
+fn while_paused<T>(tool: &Child, act: impl FnOnce() -> T) -> T {
     let pid = Pid::from_raw(tool.id().try_into().unwrap());
     kill(pid, Signal::SIGSTOP).unwrap();
     let _go_on = OnDrop(|| kill(pid, Signal::SIGCONT).unwrap());
     act()
 }
 
-/// The tool, while it copies slowly.
+/// Starts the tool with a slow copy.
 fn slow_tool(source: &Path, target: &Path) -> Child {
     let mut tool = Command::new(MIGRATE);
     tool.arg("--source").arg(source).arg("--target").arg(target);
@@ -134,7 +141,7 @@ fn a_node_ends_while_the_tool_runs_and_names_it() {
         &dir.join("state-machine.db"),
     );
     copy.wait_until_rows_are_copied();
-    let ended = while_it_stands(&tool, || refused(&copy, 75));
+    let ended = while_paused(&tool, || refused(&copy, 75));
     let owner = format!(
         "in use by another process (pid {} aspen-migrate)",
         tool.id()
@@ -154,7 +161,7 @@ fn a_node_ends_while_the_tool_runs_and_names_it() {
 fn of_two_tools_with_one_target_one_succeeds_and_the_other_touches_nothing() {
     let legacy = fixture::one("legacy", "plain");
     let unpacked = legacy.unpack();
-    // No data directory, so that there is no lock of one.
+    // Outside a data directory, so that no directory lock applies.
     let dir = scratch();
     let (source, target) = (dir.join("legacy.redb"), dir.join("new.db"));
     std::fs::copy(unpacked.join(legacy.file()), &source).unwrap();
@@ -163,12 +170,12 @@ fn of_two_tools_with_one_target_one_succeeds_and_the_other_touches_nothing() {
         assert_eq!(first.try_wait().unwrap(), None, "it ended");
         std::thread::sleep(std::time::Duration::from_millis(1));
     }
-    while_it_stands(&first, || {
+    while_paused(&first, || {
         for _ in 0..3 {
             let second = convert(&source, &target, &[]);
             assert_eq!(second.code, 75, "{second:?}");
-            let told = "in use by another process";
-            assert!(second.err.contains(told), "{second:?}");
+            let expected_text = "in use by another process";
+            assert!(second.err.contains(expected_text), "{second:?}");
         }
     });
     assert!(first.wait().unwrap().success());
@@ -205,14 +212,14 @@ fn tools_that_begin_at_once_make_one_target() {
     }
 }
 
-/// A start, for which somebody else has the source open.
-fn held(copy: &Copy<'_>) {
-    let before = copy.everything();
+/// Checks that a start fails and changes nothing while another process has the source open.
+fn assert_source_in_use(copy: &Copy<'_>) {
+    let before = copy.file_hashes();
     let ended = refused(copy, 75);
     let path = copy.data().join("state-machine.redb");
     let message = format!("{} is in use by another process", path.display());
     assert!(ended.log.contains(&message), "{ended:?}");
-    assert_eq!(copy.everything(), before);
+    assert_eq!(copy.file_hashes(), before);
 }
 
 #[test]
@@ -224,9 +231,9 @@ fn a_legacy_node_that_still_runs_keeps_its_data_to_itself() {
     ] {
         let scenario = Scenario::new("legacy", name, backend);
         let copy = scenario.copy();
-        // What the legacy node itself does: this is its redb.
+        // Opens the file as a legacy node does, with the same redb release.
         let legacy = redb2::Database::open(copy.data().join("state-machine.redb")).unwrap();
-        held(&copy);
+        assert_source_in_use(&copy);
         let write = legacy.begin_write().unwrap();
         let table = redb2::TableDefinition::<&str, &str>::new("sm_kv");
         write
@@ -252,32 +259,32 @@ fn a_source_that_is_locked_is_not_retired_after_the_guide_either() {
     let copy = scenario.copy();
     let file = File::open(copy.data().join("state-machine.redb")).unwrap();
     fs2::FileExt::lock_exclusive(&file).unwrap();
-    held(&copy);
+    assert_source_in_use(&copy);
     drop(file);
     assert_eq!(copy.complete(), scenario.copy().complete());
 }
 
-/// An address that is not set up yet, or has moved to another machine, is nobody's port to free.
+/// If the address is not configured on this machine, the advice to free the port would be wrong.
 #[test]
-fn an_address_that_is_not_this_machines_is_told_as_such() {
+fn an_address_of_another_machine_is_reported_as_such() {
     let scenario = plain();
     let copy = scenario.copy();
-    // Of a network that is for documentation alone (RFC 5737).
+    // This network is reserved for documentation (RFC 5737).
     let launch = bare_node().arguments(["--http-addr", "203.0.113.5:8080"]);
     let launch = launch
         .config(&copy.config())
         .env("ASPEN_DATA_DIR", copy.data())
         .env("ASPEN_HTTP__INSECURE", "true");
     let ended = launch.start().end().with(74);
-    let told = "cannot listen on 203.0.113.5:8080; give an address that this machine has";
-    assert!(ended.log.contains(told), "{ended:?}");
+    let expected_text = "cannot listen on 203.0.113.5:8080; give an address that this machine has";
+    assert!(ended.log.contains(expected_text), "{ended:?}");
 }
 
 #[test]
 fn a_node_whose_port_is_taken_names_it_and_changes_nothing() {
     let scenario = plain();
     let copy = scenario.copy();
-    let before = copy.everything();
+    let before = copy.file_hashes();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let launch = bare_node().arguments(["--http-addr", &address]);
@@ -285,9 +292,9 @@ fn a_node_whose_port_is_taken_names_it_and_changes_nothing() {
         .config(&copy.config())
         .env("ASPEN_DATA_DIR", copy.data());
     let ended = launch.start().end().with(74);
-    let told = format!(
+    let expected_text = format!(
         "cannot listen on {address}; stop the program that listens there, or take another port"
     );
-    assert!(ended.log.contains(&told), "{ended:?}");
-    assert_eq!(copy.everything(), before);
+    assert!(ended.log.contains(&expected_text), "{ended:?}");
+    assert_eq!(copy.file_hashes(), before);
 }

@@ -1,14 +1,12 @@
-//! Killed anywhere, and killed again during the recovery: a start that then
-//! runs undisturbed ends as if nothing had happened.
+//! Kills a start at every durable operation, and again during its recovery. The next undisturbed
+//! start must give the same result as a start that was never killed.
 //!
-//! Debug builds count their durable operations (`src/fs/durable.rs`), so that a
-//! start can be made to die right before each of them: the one that could be
-//! lost is then lost. What SQLite and redb write into files that are not
-//! published yet is not counted; `interruptions.rs` kills there at random.
+//! Debug builds count their durable operations (`src/fs/durable.rs`) and can crash right before any
+//! of them. Writes of SQLite and redb to unpublished files are not counted; `interruptions.rs`
+//! covers those with kills at random times.
 //!
-//! Every first death is tried. Of the second ones, a choice that has each
-//! operation after some first death; with `ASPEN_TEST_EXHAUSTIVE=all` every one,
-//! which takes the better part of an hour.
+//! Every first crash point is tested. The second crash points are a sample that covers each
+//! operation once. `ASPEN_TEST_EXHAUSTIVE=all` tests all pairs, which takes most of an hour.
 #![cfg(debug_assertions)] // release builds have no crash points
 
 use std::collections::BTreeSet;
@@ -23,23 +21,23 @@ use crate::common::scenario::{Scenario, write_older_state};
 use crate::common::{convert, each, listing, read};
 
 /// A backup whose name the operator chose, by a clock that is behind.
-const OPERATORS: &str = "state-machine.redb.backup-20250102-030405";
-/// The same by one that is ahead.
+const OPERATORS_BACKUP: &str = "state-machine.redb.backup-20250102-030405";
+/// A backup that was named by a clock that is ahead.
 const FROM_THE_FUTURE: &str = "state-machine.redb.backup-20991231-235959";
 
-/// Two deaths: before the `first` operation of a start, and before the
-/// `second` of the recovery from that.
+/// Two crashes: before the `first` operation of a start, and before the `second` operation of the
+/// recovery.
 #[derive(Clone, Debug)]
-struct Deaths {
+struct CrashPair {
     first: usize,
     second: usize,
-    /// What the second one prevents.
+    /// The operation that the second crash prevents.
     operation: String,
 }
 
-/// Kills at every operation, and again during every recovery; answers what an
-/// undisturbed start leaves.
-fn matrix(scenario: &Scenario) -> Outcome {
+/// Kills at every operation, and again during every recovery. Returns the outcome of an undisturbed
+/// start.
+fn crash_everywhere(scenario: &Scenario) -> Outcome {
     let (expected, operations) = scenario.copy().complete_traced();
     assert!(operations.len() > 4, "{operations:#?}");
     let firsts: Vec<usize> = (1..=operations.len()).collect();
@@ -52,31 +50,31 @@ fn matrix(scenario: &Scenario) -> Outcome {
             assert!(copy.dies_at(first));
             let (found, operations) = copy.complete_traced();
             assert_eq!(found, expected, "died at {first}");
-            let deaths = operations
+            let crashes = operations
                 .into_iter()
                 .zip(1..)
-                .map(|(operation, second)| Deaths {
+                .map(|(operation, second)| CrashPair {
                     first,
                     second,
                     operation,
                 });
-            seconds.lock().unwrap().extend(deaths);
+            seconds.lock().unwrap().extend(crashes);
         },
     );
-    let mut deaths = seconds.into_inner().unwrap();
+    let mut crashes = seconds.into_inner().unwrap();
     if std::env::var("ASPEN_TEST_EXHAUSTIVE").as_deref() != Ok("all") {
-        deaths = choice(deaths);
+        crashes = sample(crashes);
     }
     let died_twice = AtomicUsize::new(0);
     each(
-        &deaths,
-        |deaths| format!("{deaths:?}"),
-        |deaths| {
+        &crashes,
+        |crashes| format!("{crashes:?}"),
+        |crashes| {
             let copy = scenario.copy();
-            assert!(copy.dies_at(deaths.first));
-            let died = copy.dies_at(deaths.second);
+            assert!(copy.dies_at(crashes.first));
+            let died = copy.dies_at(crashes.second);
             died_twice.fetch_add(usize::from(died), Ordering::Relaxed);
-            assert_eq!(copy.complete(), expected, "{deaths:?}");
+            assert_eq!(copy.complete(), expected, "{crashes:?}");
         },
     );
     let died_twice = died_twice.into_inner();
@@ -84,17 +82,16 @@ fn matrix(scenario: &Scenario) -> Outcome {
         "{} operations, {died_twice} times two deaths",
         operations.len()
     );
-    assert!(died_twice > deaths.len() / 2, "of {}", deaths.len());
+    assert!(died_twice > crashes.len() / 2, "of {}", crashes.len());
     expected
 }
 
-/// One for each operation that a recovery can do, after first deaths that are
-/// as different as can be.
-fn choice(mut deaths: Vec<Deaths>) -> Vec<Deaths> {
-    deaths.sort_unstable_by_key(|deaths| (deaths.first, deaths.second));
-    let operations: BTreeSet<_> = deaths.iter().map(|d| d.operation.clone()).collect();
+/// Picks one pair for each operation of a recovery, with varying first crash points.
+fn sample(mut crashes: Vec<CrashPair>) -> Vec<CrashPair> {
+    crashes.sort_unstable_by_key(|crashes| (crashes.first, crashes.second));
+    let operations: BTreeSet<_> = crashes.iter().map(|d| d.operation.clone()).collect();
     let chosen = operations.iter().enumerate().map(|(n, operation)| {
-        let alike: Vec<_> = deaths
+        let alike: Vec<_> = crashes
             .iter()
             .filter(|d| d.operation == *operation)
             .collect();
@@ -103,8 +100,8 @@ fn choice(mut deaths: Vec<Deaths>) -> Vec<Deaths> {
     chosen.collect()
 }
 
-/// The names and modes of what is left, of which `backup` has the source's bits.
-fn assert_left(scenario: &Scenario, outcome: &Outcome, files: &[&str], backup: &str) {
+/// Checks that exactly `files` exist, that `backup` equals the source, and that no data was lost.
+fn assert_files(scenario: &Scenario, outcome: &Outcome, files: &[&str], backup: &str) {
     let names: Vec<&str> = outcome
         .files
         .iter()
@@ -123,7 +120,7 @@ fn assert_left(scenario: &Scenario, outcome: &Outcome, files: &[&str], backup: &
     );
     if let Some([log, entries]) = &scenario.log {
         let mut files = outcome.files.iter();
-        let (_, _, sha256) = files.find(|(name, ..)| name == NEW_LOG).unwrap();
+        let (_, _, sha256) = files.find(|(name, ..)| name == NEW_LOG_BACKUP).unwrap();
         assert_eq!(sha256.as_ref(), Some(log));
         assert_eq!(outcome.log_sha256.as_ref(), Some(entries));
     }
@@ -134,17 +131,17 @@ fn assert_left(scenario: &Scenario, outcome: &Outcome, files: &[&str], backup: &
     assert_eq!(outcome.metadata, metadata);
 }
 
-/// The same for a migration whose backup has been made by the node.
+/// Like `assert_files`, for a complete migration. Also checks its record and the configuration.
 fn assert_migrated(scenario: &Scenario, outcome: &Outcome, backup: &str) {
     let files = [
         "aspen.lock",
         "migrations.jsonl",
         "raft-log.redb",
-        NEW_LOG,
+        NEW_LOG_BACKUP,
         "state-machine.db",
         backup,
     ];
-    assert_left(scenario, outcome, &files, backup);
+    assert_files(scenario, outcome, &files, backup);
     let record = outcome.record.as_ref().unwrap();
     assert_eq!(record["keys"], scenario.state.rows);
     assert!(
@@ -160,10 +157,10 @@ fn assert_migrated(scenario: &Scenario, outcome: &Outcome, backup: &str) {
     assert!(config.contains("\n[cluster.migrated]\n"), "{config}");
 }
 
-const NEW: &str = "state-machine.redb.backup-TIME";
-const NEW_LOG: &str = "raft-log.redb.backup-TIME";
+const NEW_BACKUP: &str = "state-machine.redb.backup-TIME";
+const NEW_LOG_BACKUP: &str = "raft-log.redb.backup-TIME";
 
-/// What the guide has the operator do before the node starts.
+/// Runs the tool, as the guide tells the operator to do before the node starts.
 fn aspen_migrate(dir: &Path) {
     let (source, target) = (dir.join("state-machine.redb"), dir.join("state-machine.db"));
     let run = convert(&source, &target, &["--verify"]);
@@ -176,7 +173,7 @@ fn back_up_to(name: &str) -> impl Fn(&Path) {
     }
 }
 
-/// Flips one bit in the middle of the file, where no header tells of it.
+/// Flips one bit in the middle of the file, so that its header stays the same.
 fn flip(path: &Path) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let (mut byte, middle) = ([0], file.metadata().unwrap().len() / 2);
@@ -187,8 +184,8 @@ fn flip(path: &Path) {
 #[test]
 fn a_clean_source_is_migrated_once_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
-    let outcome = matrix(&scenario);
-    assert_migrated(&scenario, &outcome, NEW);
+    let outcome = crash_everywhere(&scenario);
+    assert_migrated(&scenario, &outcome, NEW_BACKUP);
     let modes = outcome.files.iter().map(|(name, mode, _)| (name, *mode));
     assert!(
         modes.clone().all(|(_, mode)| mode == 0o600),
@@ -200,16 +197,16 @@ fn a_clean_source_is_migrated_once_whatever_kills_the_node() {
 #[test]
 fn a_source_that_was_not_closed_is_migrated_once_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "unclean", "sqlite");
-    let outcome = matrix(&scenario);
-    assert_migrated(&scenario, &outcome, NEW);
+    let outcome = crash_everywhere(&scenario);
+    assert_migrated(&scenario, &outcome, NEW_BACKUP);
     assert_eq!(outcome.record.unwrap()["source_closed_cleanly"], false);
 }
 
 #[test]
 fn a_backup_by_link_is_the_source_itself_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").with_links();
-    let outcome = matrix(&scenario);
-    assert_migrated(&scenario, &outcome, NEW);
+    let outcome = crash_everywhere(&scenario);
+    assert_migrated(&scenario, &outcome, NEW_BACKUP);
     let private = outcome.files.iter().all(|(_, mode, _)| *mode == 0o600);
     assert!(private, "{:?}", outcome.files);
     let copy = scenario.copy();
@@ -228,44 +225,44 @@ fn a_backup_by_link_is_the_source_itself_whatever_kills_the_node() {
 #[test]
 fn a_backup_that_takes_no_space_where_it_can_is_made_once_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "unclean", "sqlite").with_any_backup();
-    let outcome = matrix(&scenario);
-    assert_migrated(&scenario, &outcome, NEW);
+    let outcome = crash_everywhere(&scenario);
+    assert_migrated(&scenario, &outcome, NEW_BACKUP);
 }
 
 #[test]
 fn the_operators_own_backup_is_used_and_no_second_one_made() {
     let plain = Scenario::new("legacy", "plain", "sqlite");
-    let scenario = plain.after(back_up_to(OPERATORS));
-    let outcome = matrix(&scenario);
-    assert_migrated(&scenario, &outcome, OPERATORS);
+    let scenario = plain.after(back_up_to(OPERATORS_BACKUP));
+    let outcome = crash_everywhere(&scenario);
+    assert_migrated(&scenario, &outcome, OPERATORS_BACKUP);
 }
 
 #[test]
-fn a_damaged_backup_of_the_operators_is_kept_and_not_taken_for_one() {
+fn a_damaged_backup_of_the_operator_is_kept_and_a_new_one_is_made() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(|dir| {
         back_up_to(FROM_THE_FUTURE)(dir);
         flip(&dir.join(FROM_THE_FUTURE));
     });
-    let mut outcome = matrix(&scenario);
+    let mut outcome = crash_everywhere(&scenario);
     outcome.files.retain(|(name, ..)| name != FROM_THE_FUTURE);
-    assert_migrated(&scenario, &outcome, NEW);
+    assert_migrated(&scenario, &outcome, NEW_BACKUP);
 }
 
 #[test]
-fn old_backups_go_and_young_ones_stay_whatever_kills_the_node() {
+fn the_oldest_backups_are_removed_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(|dir| {
         for year in 2020..2025 {
             let name = format!("state-machine.redb.backup-{year}0102-030405");
             write_older_state(&dir.join(name));
         }
     });
-    let mut outcome = matrix(&scenario);
+    let mut outcome = crash_everywhere(&scenario);
     let (kept, others) = outcome
         .files
         .into_iter()
         .partition(|(name, ..)| scenario.known.contains(name) && name.contains(".backup-"));
     outcome.files = others;
-    assert_migrated(&scenario, &outcome, NEW);
+    assert_migrated(&scenario, &outcome, NEW_BACKUP);
     let kept: Vec<(String, u32, Option<String>)> = kept;
     let kept: Vec<&str> = kept.iter().map(|(name, ..)| name.as_str()).collect();
     assert_eq!(
@@ -278,10 +275,10 @@ fn old_backups_go_and_young_ones_stay_whatever_kills_the_node() {
 }
 
 #[test]
-fn what_aspen_migrate_began_is_finished_whatever_kills_the_node() {
+fn a_migration_by_the_tool_is_finished_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(aspen_migrate);
-    let outcome = matrix(&scenario);
-    assert_migrated(&scenario, &outcome, NEW);
+    let outcome = crash_everywhere(&scenario);
+    assert_migrated(&scenario, &outcome, NEW_BACKUP);
     let program = &outcome.record.unwrap()["program"];
     assert!(
         program.as_str().unwrap().starts_with("aspen-migrate "),
@@ -292,11 +289,11 @@ fn what_aspen_migrate_began_is_finished_whatever_kills_the_node() {
 #[test]
 fn after_the_guide_to_the_letter_the_operators_backup_is_the_only_one() {
     let scenario = Scenario::new("legacy", "unclean", "sqlite").after(|dir| {
-        back_up_to(OPERATORS)(dir);
+        back_up_to(OPERATORS_BACKUP)(dir);
         aspen_migrate(dir);
     });
-    let outcome = matrix(&scenario);
-    assert_migrated(&scenario, &outcome, OPERATORS);
+    let outcome = crash_everywhere(&scenario);
+    assert_migrated(&scenario, &outcome, OPERATORS_BACKUP);
 }
 
 #[test]
@@ -306,9 +303,9 @@ fn after_the_guide_with_a_damaged_backup_the_source_itself_becomes_the_backup() 
         flip(&dir.join(FROM_THE_FUTURE));
         aspen_migrate(dir);
     });
-    let mut outcome = matrix(&scenario);
+    let mut outcome = crash_everywhere(&scenario);
     outcome.files.retain(|(name, ..)| name != FROM_THE_FUTURE);
-    assert_migrated(&scenario, &outcome, NEW);
+    assert_migrated(&scenario, &outcome, NEW_BACKUP);
 }
 
 #[test]
@@ -316,15 +313,15 @@ fn a_redb_file_of_version_2_is_upgraded_once_whatever_kills_the_node() {
     let clean = Scenario::new("legacy", "plain", "redb").with_links();
     let unclean = Scenario::new("legacy", "unclean", "redb");
     for scenario in [clean, unclean] {
-        let outcome = matrix(&scenario);
+        let outcome = crash_everywhere(&scenario);
         let files = [
             "aspen.lock",
             "raft-log.redb",
-            NEW_LOG,
+            NEW_LOG_BACKUP,
             "state-machine.redb",
-            NEW,
+            NEW_BACKUP,
         ];
-        assert_left(&scenario, &outcome, &files, NEW);
+        assert_files(&scenario, &outcome, &files, NEW_BACKUP);
         let config = std::fs::read_to_string(scenario.copy().config()).unwrap();
         let (listing, text) = outcome.config.unwrap();
         assert_eq!(
@@ -337,16 +334,16 @@ fn a_redb_file_of_version_2_is_upgraded_once_whatever_kills_the_node() {
 #[test]
 fn a_redb_file_that_shares_its_blocks_with_a_backup_is_parted_whatever_kills_the_node() {
     let scenario = Scenario::new("golden", "ordinary-redb-4.6-unclean", "redb").after(|dir| {
-        std::fs::hard_link(dir.join("state-machine.redb"), dir.join(OPERATORS)).unwrap();
+        std::fs::hard_link(dir.join("state-machine.redb"), dir.join(OPERATORS_BACKUP)).unwrap();
     });
-    let outcome = matrix(&scenario);
+    let outcome = crash_everywhere(&scenario);
     let files = [
         "aspen.lock",
         "raft-log.redb",
         "state-machine.redb",
-        OPERATORS,
+        OPERATORS_BACKUP,
     ];
-    assert_left(&scenario, &outcome, &files, OPERATORS);
+    assert_files(&scenario, &outcome, &files, OPERATORS_BACKUP);
 }
 
 fn without_state_machine(dir: &Path) {
@@ -356,11 +353,14 @@ fn without_state_machine(dir: &Path) {
 #[test]
 fn a_log_alone_is_taken_over_once_whatever_kills_the_node() {
     let migrated = Scenario::new("legacy", "unclean", "sqlite").after(aspen_migrate);
-    // The state machine has been dealt with: only the log is left.
+    // The state machine is migrated already. Only the log still has the legacy format.
     let scenario = migrated.after(without_state_machine);
-    let outcome = matrix(&scenario);
+    let outcome = crash_everywhere(&scenario);
     let names = outcome.files.iter().map(|(name, ..)| name.as_str());
-    assert!(names.clone().any(|name| name == NEW_LOG), "{outcome:?}");
+    assert!(
+        names.clone().any(|name| name == NEW_LOG_BACKUP),
+        "{outcome:?}"
+    );
     let [_, entries] = scenario.log.as_ref().unwrap();
     assert_eq!(outcome.log_sha256.as_ref(), Some(entries));
 }
@@ -369,19 +369,19 @@ fn a_log_alone_is_taken_over_once_whatever_kills_the_node() {
 fn a_log_beside_a_state_machine_in_memory_is_taken_over_once_by_link_whatever_kills_the_node() {
     let plain = Scenario::new("legacy", "plain", "memory").with_links();
     let scenario = plain.after(without_state_machine);
-    let outcome = matrix(&scenario);
+    let outcome = crash_everywhere(&scenario);
     let names: Vec<&str> = outcome
         .files
         .iter()
         .map(|(name, ..)| name.as_str())
         .collect();
-    assert_eq!(names, ["aspen.lock", "raft-log.redb", NEW_LOG]);
+    assert_eq!(names, ["aspen.lock", "raft-log.redb", NEW_LOG_BACKUP]);
     let [log, entries] = scenario.log.as_ref().unwrap();
     assert_eq!(outcome.files[2].2.as_ref(), Some(log));
     assert_eq!(outcome.log_sha256.as_ref(), Some(entries));
 }
 
-/// Where in `operations` the first is that begins and ends so, from `start` on.
+/// The index of the first line, from `start` on, that begins with `operation` and ends with `name`.
 fn find(operations: &[String], start: usize, operation: &str, name: &str) -> usize {
     let found = operations[start..]
         .iter()
@@ -390,11 +390,11 @@ fn find(operations: &[String], start: usize, operation: &str, name: &str) -> usi
 }
 
 #[test]
-fn nothing_gets_or_loses_its_name_before_what_it_relies_on_is_durable() {
+fn every_rename_and_removal_comes_after_the_syncs_that_it_relies_on() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let (_, operations) = scenario.copy().complete_traced();
     let after = |start, operation, name| find(&operations, start, operation, name);
-    let backup = after(0, "rename ", NEW);
+    let backup = after(0, "rename ", NEW_BACKUP);
     let content = after(0, "fsync ", "state-machine.redb.backup.aspen-tmp");
     assert!(
         content < backup,
@@ -414,7 +414,7 @@ fn nothing_gets_or_loses_its_name_before_what_it_relies_on_is_durable() {
     );
     let published = after(publish, "fsync directory ", "ROOT/data");
 
-    let log_backup = after(0, "rename ", NEW_LOG);
+    let log_backup = after(0, "rename ", NEW_LOG_BACKUP);
     let log_backup_durable = after(log_backup, "fsync directory ", "ROOT/data");
     let log_content = after(0, "fsync ", "/raft-log.redb.aspen-tmp");
     let log = after(0, "rename over ", "/raft-log.redb");
@@ -441,7 +441,7 @@ fn nothing_gets_or_loses_its_name_before_what_it_relies_on_is_durable() {
     assert!(content < config, "{operations:#?}");
     let last = after(config, "fsync directory ", "ROOT/etc");
     assert!(
-        operations[last + 1..].iter().all(is_of_serving),
+        operations[last + 1..].iter().all(is_startup_sync),
         "{operations:#?}"
     );
 }
@@ -450,17 +450,17 @@ fn nothing_gets_or_loses_its_name_before_what_it_relies_on_is_durable() {
 fn a_source_that_becomes_the_backup_does_so_once_its_copy_is_known_to_be_durable() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(aspen_migrate);
     let (outcome, operations) = scenario.copy().complete_traced();
-    assert_migrated(&scenario, &outcome, NEW);
+    assert_migrated(&scenario, &outcome, NEW_BACKUP);
     // The tool may have been killed between its rename and the sync of the directory.
     let published = find(&operations, 0, "fsync directory ", "ROOT/data");
     assert!(
-        published < find(&operations, 0, "rename ", NEW),
+        published < find(&operations, 0, "rename ", NEW_BACKUP),
         "{operations:#?}"
     );
 }
 
-/// Consensus makes sure of what it finds, which changes nothing.
-fn is_of_serving(operation: &String) -> bool {
+/// Whether this is Raft's sync of the existing state machine at startup, which changes no data.
+fn is_startup_sync(operation: &String) -> bool {
     operation == "fsync ROOT/data/state-machine.db-wal"
 }
 
@@ -469,7 +469,7 @@ fn a_second_start_changes_nothing() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
     copy.complete();
-    // The log marks that it is open, and that it was closed.
+    // The Raft log changes at every start and stop, because it records whether it is open.
     let data = || {
         let mut contents = crate::common::contents(&copy.data());
         contents.remove("raft-log.redb");
@@ -477,7 +477,7 @@ fn a_second_start_changes_nothing() {
     };
     let found = (data(), crate::common::contents(&copy.root.join("etc")));
     let (_, operations) = copy.complete_traced();
-    assert!(operations.iter().all(is_of_serving), "{operations:#?}");
+    assert!(operations.iter().all(is_startup_sync), "{operations:#?}");
     assert_eq!(
         (data(), crate::common::contents(&copy.root.join("etc"))),
         found

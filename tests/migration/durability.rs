@@ -1,6 +1,6 @@
-//! What is said to be durable is durable: the calls that a node really makes, as
-//! strace sees them. A crash of the process alone would not miss an fsync, and the
-//! trace that `crash_matrix` reads is written before the call.
+//! Checks with strace that a node really syncs what it reports as durable. Other tests cannot show
+//! this: a process crash does not reveal a missing fsync, and the trace that `crash_matrix` reads
+//! is written before each call.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ const WRITE: &[&str] = &[
     "copy_file_range",
 ];
 const SYNC: &[&str] = &["fsync", "fdatasync"];
-/// What gets or loses its name in a migration, in this order.
+/// The files that a migration creates, renames or removes, in this order.
 const STEPS: [&str; 7] = [
     "state-machine.redb.backup",
     "raft-log.redb.backup",
@@ -39,12 +39,12 @@ const STEPS: [&str; 7] = [
     "migrations.jsonl",
     "config.toml",
 ];
-/// Most writes after which the log has a journal and uses it.
-const PUTS: usize = 10_000;
-/// Enough of what is written to find a value in a page of the log.
-const SHOWN: &str = "8192";
+/// The Raft log must use its write-ahead log after at most this many writes.
+const MAX_PUTS: usize = 10_000;
+/// Bytes of each write that strace shows: enough to find a value in a page of the log.
+const SHOWN_BYTES: &str = "8192";
 
-/// A call of a node's, with the lines of the trace at which it began and ended.
+/// A system call of the node, with the lines of the trace at which it began and ended.
 #[derive(Debug)]
 struct Call {
     name: String,
@@ -55,11 +55,21 @@ struct Call {
     ended: usize,
 }
 
-/// Has strace write down what a node does.
+/// Runs the node under strace.
 fn traced(launch: Launch, trace: &Path) -> Launch {
-    // As a grandchild, so that the node is the test's child and gets its signals.
-    let options = ["strace", "-D", "-f", "-y", "-s", SHOWN, "-e", CALLS, "-o"];
-    launch.through(&[&options[..], &[trace.to_str().unwrap()]].concat())
+    // With `-D`, strace is a grandchild, so the node stays the test's child and gets its signals.
+    let options = [
+        "strace",
+        "-D",
+        "-f",
+        "-y",
+        "-s",
+        SHOWN_BYTES,
+        "-e",
+        CALLS,
+        "-o",
+    ];
+    launch.wrapped_in(&[&options[..], &[trace.to_str().unwrap()]].concat())
 }
 
 /// The calls in order of their beginnings.
@@ -94,18 +104,18 @@ fn calls(trace: &Path) -> Vec<Call> {
 }
 
 impl Call {
-    /// Whether it is one of these.
+    /// Whether the call succeeded and has one of these names.
     fn is(&self, names: &[&str]) -> bool {
         self.succeeded && names.contains(&self.name.as_str())
     }
 
-    /// What it writes to or syncs.
+    /// The file that the call writes to or syncs.
     fn file(&self) -> &Path {
         let (_, path) = self.arguments.split_once('<').unwrap_or_default();
         Path::new(path.split('>').next().unwrap())
     }
 
-    /// The names that it is given, each in the directory before it.
+    /// The call's path arguments, each joined to the directory argument before it.
     fn names(&self) -> Vec<PathBuf> {
         let (mut names, mut dir) = (Vec::new(), "");
         for argument in self.arguments.split(", ") {
@@ -133,19 +143,19 @@ fn last_write(calls: &[Call], file: &Path, line: usize) -> Option<usize> {
     writes.map(|call| call.ended).max()
 }
 
-/// Where a node said so to its service manager.
+/// The line of the trace at which the node sent `READY=1`.
 fn ready(calls: &[Call]) -> usize {
-    let said = |call: &&Call| call.arguments.contains("READY=1");
-    calls.iter().find(said).unwrap().began
+    let sends_ready = |call: &&Call| call.arguments.contains("READY=1");
+    calls.iter().find(sends_ready).unwrap().began
 }
 
-/// The calls that gave or took names which others read.
-fn named(calls: &[Call]) -> Vec<(&Call, PathBuf)> {
+/// The calls that created, renamed or removed a file that is not temporary.
+fn name_changes(calls: &[Call]) -> Vec<(&Call, PathBuf)> {
     let changed = |call: &'_ Call| {
         let file = match call.name.as_str() {
             "unlink" | "unlinkat" => call.names().pop()?,
             "rename" | "renameat" | "renameat2" | "link" | "linkat" => call.names().pop()?,
-            // Nothing else is written under its own name from the beginning.
+            // Only the history is created under its final name.
             "openat" if call.arguments.contains("O_CREAT") => {
                 let file = call.names().pop()?;
                 return file.ends_with("migrations.jsonl").then_some(file);
@@ -161,9 +171,9 @@ fn named(calls: &[Call]) -> Vec<(&Call, PathBuf)> {
         .collect()
 }
 
-/// Nothing gets a name before its content is durable, and no name changes before the
-/// last change is durable: so a power cut leaves one of the states between two steps,
-/// each of which the next start knows.
+/// A file is renamed only after its content is durable, and each rename is durable before the next
+/// one. So a power cut leaves a state between two steps, and the next start handles each such
+/// state.
 #[test]
 fn each_step_of_a_migration_is_durable_before_the_next_one() {
     if !has(&["strace"]) {
@@ -175,7 +185,7 @@ fn each_step_of_a_migration_is_durable_before_the_next_one() {
     traced(copy.launch(), &trace).start().ready_then_stop();
     let calls = calls(&trace);
     let ready = ready(&calls);
-    let named: Vec<_> = named(&calls)
+    let named: Vec<_> = name_changes(&calls)
         .into_iter()
         .filter(|(call, _)| call.began < ready)
         .collect();
@@ -190,7 +200,7 @@ fn each_step_of_a_migration_is_durable_before_the_next_one() {
             let synced = is_synced(&calls, renamed, written, call.began);
             assert!(synced, "{renamed:?} became {file:?} before it was durable");
         }
-        // On its way out: the next start finds it under either name.
+        // This rename need not be durable: the next start finds the source under either name.
         if file.to_string_lossy().ends_with(".aspen-retired") {
             continue;
         }
@@ -201,7 +211,10 @@ fn each_step_of_a_migration_is_durable_before_the_next_one() {
             "the name {file:?} was not durable before the next step"
         );
     }
-    let names: Vec<_> = named.iter().map(|(_, file)| timeless(file)).collect();
+    let names: Vec<_> = named
+        .iter()
+        .map(|(_, file)| name_without_time(file))
+        .collect();
     let mut left = names.iter();
     let in_order = STEPS.iter().all(|step| left.any(|name| name == step));
     assert!(in_order, "{names:?}");
@@ -210,7 +223,7 @@ fn each_step_of_a_migration_is_durable_before_the_next_one() {
     assert!(is_synced(&calls, &history, written, ready));
 }
 
-/// Where `/tmp` has no room, databases fail that sort or copy there.
+/// A database that sorts or copies in `/tmp` fails when `/tmp` is full.
 #[test]
 fn a_migration_makes_no_file_outside_of_its_own_directories() {
     if !has(&["strace"]) {
@@ -219,7 +232,7 @@ fn a_migration_makes_no_file_outside_of_its_own_directories() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let trace = copy.root.join("trace");
-    // What is larger than memory is sorted, in a file.
+    // A source that is larger than memory is sorted in a temporary file.
     let launch = copy.launch().env("ASPEN_TEST_MEMORY_BYTES", "1");
     traced(launch, &trace).start().ready_then_stop();
     let calls = calls(&trace);
@@ -236,7 +249,7 @@ fn a_migration_makes_no_file_outside_of_its_own_directories() {
 }
 
 /// The name of a file without the time in it.
-fn timeless(file: &Path) -> String {
+fn name_without_time(file: &Path) -> String {
     let name = file.file_name().unwrap().to_str().unwrap();
     match name.split_once(".backup-") {
         Some((of, _)) => format!("{of}.backup"),
@@ -263,7 +276,7 @@ fn an_entry_is_durable_before_its_answer() {
         assert_eq!(answer.status, 200, "{answer:?}");
         values.push(value);
         used = used.or_else(|| is_used().then_some(values.len()));
-        assert!(values.len() < PUTS, "the log uses no journal");
+        assert!(values.len() < MAX_PUTS, "the log uses no journal");
     }
     node.stop().with(0);
     let calls = calls(&trace);
@@ -317,11 +330,10 @@ fn what_a_snapshot_covers_is_durable_before_its_answer() {
     assert!(is_synced(&calls, &log, written, answered));
 }
 
-/// A follower that was away for a while gets what it missed from the log, and a restored
-/// backup the writes since: not everything that a snapshot covers may go. And what goes must be
-/// durable in the state machine before.
+/// The log keeps some entries that a snapshot covers: a follower that was down, or a restored
+/// backup, catches up from them. An entry is purged only after it is durable in the state machine.
 #[test]
-fn the_log_keeps_as_much_as_it_is_told_and_all_that_is_not_durable_elsewhere() {
+fn the_log_keeps_the_configured_size_and_purges_only_durable_entries() {
     if !has(&["strace"]) {
         return;
     }

@@ -1,4 +1,4 @@
-//! File systems that lack what the usual ones have.
+//! Migration on file systems that lack common features.
 
 use std::fs::{Permissions, set_permissions};
 use std::os::unix::fs::{PermissionsExt as _, chown};
@@ -16,9 +16,9 @@ use crate::common::node::node_on;
 use crate::common::scenario::Scenario;
 use crate::common::{MIGRATE, Run, finished, has, listing};
 
-/// A start refused for ever, since there were 0 bytes free.
+/// Regression test: every start failed, because the file system reported 0 free bytes.
 #[test]
-fn a_migration_needs_no_file_system_that_knows_its_size() {
+fn a_migration_works_on_a_file_system_that_reports_no_size() {
     if !is_root("a file system without a size") {
         return;
     }
@@ -29,47 +29,47 @@ fn a_migration_needs_no_file_system_that_knows_its_size() {
     assert_eq!(scenario.copy_to(disk.path()).complete(), expected);
 }
 
-/// A dry run found nothing in the way, and the migration failed with `df -h` as advice.
+/// Regression test: the dry run passed, and the migration failed with the advice to run `df -h`.
 #[test]
-fn a_file_system_that_shares_no_memory_is_named_before_anything_is_written() {
+fn a_file_system_without_shared_mappings_is_refused_before_anything_is_written() {
     if !is_root("a file system of a program") || !has(&["bindfs"]) {
         return;
     }
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let disk = Disk::without_shared_memory();
     let copy = scenario.copy_to(disk.path());
-    let found = copy.everything();
-    let told = |text: &str| {
+    let found = copy.file_hashes();
+    let assert_explained = |text: &str| {
         let why = "cannot map files into the memory of several processes";
         let dir = copy.data().display().to_string();
         assert!(text.contains(why) && text.contains(&dir), "{text}");
     };
     let mut node = copy.launch().start();
-    assert!(!node.says("READY=1"));
-    told(&node.end().with(78).log);
+    assert!(!node.wait_for_notification("READY=1"));
+    assert_explained(&node.end().with(78).log);
     let [source, target] =
         ["state-machine.redb", "state-machine.db"].map(|name| copy.data().join(name));
     for options in [&["--dry-run"][..], &[]] {
         let run = crate::common::convert(&source, &target, options);
         assert_eq!(run.code, 78, "{run:?}");
-        told(&run.err);
+        assert_explained(&run.err);
     }
-    assert_eq!(copy.everything(), found);
+    assert_eq!(copy.file_hashes(), found);
 }
 
 #[test]
-fn a_migration_needs_no_file_system_that_can_refuse_to_replace_a_file() {
+fn a_migration_works_on_a_file_system_without_rename_noreplace() {
     if !is_root("a file system of a program") || !has(&["bindfs"]) {
         return;
     }
     let scenario = Scenario::new("legacy", "plain", "sqlite");
-    let disk = Disk::of_a_program();
+    let disk = Disk::fuse();
     let expected = scenario.copy().complete();
     assert_eq!(scenario.copy_to(disk.path()).complete(), expected);
 }
 
 #[test]
-fn a_node_migrates_and_starts_where_nobody_can_change_who_may_read_a_file() {
+fn a_node_migrates_and_starts_on_a_file_system_without_modes() {
     if !is_root("a file system without modes") || !has(&["bindfs"]) {
         return;
     }
@@ -78,7 +78,7 @@ fn a_node_migrates_and_starts_where_nobody_can_change_who_may_read_a_file() {
     let data = disk.path().join("data");
     std::fs::create_dir(&data).unwrap();
     for name in listing(&legacy) {
-        // To copy a file would be to copy its mode.
+        // `fs::copy` would try to copy the mode too.
         std::fs::write(data.join(&name), std::fs::read(legacy.join(&name)).unwrap()).unwrap();
     }
     for _ in 0..2 {
@@ -107,14 +107,14 @@ fn a_source_of_another_user_under_the_sticky_bit_is_named_before_anything_is_wri
         "--regid=65534",
         "--clear-groups",
     ];
-    let mut node = node_on(&dir).through(&user).start();
-    assert!(!node.says("READY=1"));
-    let told = node.end().with(78).log;
-    assert!(told.contains("sticky bit"), "{told}");
+    let mut node = node_on(&dir).wrapped_in(&user).start();
+    assert!(!node.wait_for_notification("READY=1"));
+    let message = node.end().with(78).log;
+    assert!(message.contains("sticky bit"), "{message}");
     assert_eq!(listing(&dir), before);
 }
 
-/// Runs the tool under strace, whose `options` make some calls answer as another system would.
+/// Runs the tool under strace, whose `options` inject results into some system calls.
 fn convert_with_faults(options: &[&str], source: &Path, target: &Path) -> Run {
     trace_with_faults(options, source, target).0
 }
@@ -135,7 +135,7 @@ fn trace_with_faults(options: &[&str], source: &Path, target: &Path) -> (Run, St
 }
 
 #[test]
-fn a_target_needs_no_file_system_that_has_locks() {
+fn a_target_can_be_on_a_file_system_without_locks() {
     if !has(&["strace"]) {
         return;
     }
@@ -163,7 +163,7 @@ fn a_data_directory_without_locks_is_not_blamed_on_permissions() {
     assert!(run.err.contains("file system has no locks"), "{run:?}");
 }
 
-/// Both nodes went on and confirmed writes, until the Raft log was damaged.
+/// Regression test: both nodes kept confirming writes until the Raft log was damaged.
 #[test]
 fn a_node_ends_when_the_file_system_gives_its_lock_to_another_process() {
     if !is_root("a file system of a program") || !has(&["bindfs"]) {
@@ -178,12 +178,13 @@ fn a_node_ends_when_the_file_system_gives_its_lock_to_another_process() {
     let unmounted = Command::new("umount").arg("--lazy").arg(&*view).status();
     assert!(unmounted.unwrap().success());
     second.unwrap();
-    let told = node.end().with(66).log;
+    let message = node.end().with(66).log;
     let owner = format!("(pid {} another)", std::process::id());
-    assert!(told.contains(&owner), "{told}");
+    assert!(message.contains(&owner), "{message}");
 }
 
-/// The tool asked for a file system that can be written to: bad advice for a disk that fails.
+/// Regression test: the tool demanded a writable file system, which is bad advice for a failing
+/// disk.
 #[test]
 fn data_can_be_copied_off_a_read_only_file_system() {
     if !is_root("a read-only file system") {
@@ -197,7 +198,8 @@ fn data_can_be_copied_off_a_read_only_file_system() {
     assert_eq!(run.code, 0, "{run:?}");
 }
 
-/// As `docker run -v host.db:/data/state-machine.db` does. A new container lacked the last writes.
+/// `docker run -v host.db:/data/state-machine.db` mounts a file like this. Regression test: a new
+/// container lacked the last writes.
 #[test]
 fn a_state_machine_that_is_mounted_without_its_directory_is_refused() {
     if !is_root("a mounted file") {
@@ -212,14 +214,17 @@ fn a_state_machine_that_is_mounted_without_its_directory_is_refused() {
         on(host.path()).ready_then_stop().with(0);
         std::fs::write(container.join(name), "").unwrap();
         let _bound = host.bind(name, &container.join(name));
-        let told = on(&container).end().with(78).log;
-        assert!(told.contains("mount the whole data directory"), "{told}");
+        let message = on(&container).end().with(78).log;
+        assert!(
+            message.contains("mount the whole data directory"),
+            "{message}"
+        );
     }
 }
 
-/// As a security module does. The sticky bit would be the wrong thing to look for.
+/// A security module denies the call like this. The message must not blame the sticky bit.
 #[test]
-fn a_source_that_the_system_keeps_without_a_reason_is_not_blamed_on_the_sticky_bit() {
+fn a_denied_removal_is_not_blamed_on_the_sticky_bit() {
     if !has(&["strace"]) {
         return;
     }
@@ -228,14 +233,14 @@ fn a_source_that_the_system_keeps_without_a_reason_is_not_blamed_on_the_sticky_b
     let options = ["--trace=unlinkat", "--inject=unlinkat:error=EPERM"];
     let run = convert_with_faults(&options, &source, &target);
     assert_eq!(run.code, 78, "{run:?}");
-    let told =
+    let message =
         "state-machine.redb can be neither renamed nor removed: the system denies permission";
-    assert!(run.err.contains(told), "{run:?}");
+    assert!(run.err.contains(message), "{run:?}");
 }
 
-/// Small kernels have no quotas of users, so strace answers in the kernel's place.
+/// Some kernels lack user quotas, so strace injects the kernel's answer.
 #[test]
-fn a_users_quota_is_in_the_way_only_if_it_has_a_limit_and_too_little_is_left() {
+fn a_users_quota_blocks_a_migration_only_if_too_little_of_it_is_left() {
     const USER: u32 = 65_534;
     const KIB_USED: u64 = 1 << 20;
     if !is_root("the quota of another user") || !has(&["strace", "setpriv"]) {
@@ -267,19 +272,20 @@ fn a_users_quota_is_in_the_way_only_if_it_has_a_limit_and_too_little_is_left() {
         ];
         let [source, target] = ["state-machine.redb", "copy.db"].map(|name| data.join(name));
         let (run, calls) = trace_with_faults(&options, &source, &target);
-        // Unlike the kernel, strace gives its answer to any question.
+        // strace injects its answer into any `quotactl_fd` call, so check that the call is the
+        // right one.
         assert!(calls.contains("QCMD(Q_GETQUOTA, USRQUOTA)"), "{calls}");
         run
     };
-    // A limit of zero is none.
+    // A limit of zero means no limit.
     for limit_kib in [0, 2 * KIB_USED] {
         let run = convert(limit_kib);
         assert_eq!(run.code, 0, "{limit_kib}: {run:?}");
     }
     let run = convert(KIB_USED + 4);
     assert_eq!(run.code, 74, "{run:?}");
-    let told = "4096 are left of this user's quota";
-    assert!(run.err.contains(told), "{run:?}");
+    let message = "4096 are left of this user's quota";
+    assert!(run.err.contains(message), "{run:?}");
 }
 
 #[test]
@@ -297,9 +303,9 @@ fn a_copy_shares_the_blocks_of_its_original_where_the_file_system_can() {
     assert_eq!(std::fs::read(&copy).unwrap(), [7; 8192]);
 }
 
-/// The system calls such a disk full.
+/// The kernel reports missing inodes as a full disk (ENOSPC).
 #[test]
-fn a_file_that_gets_no_inode_says_so() {
+fn the_error_says_when_no_inodes_are_left() {
     if !is_root("a file system with few inodes") {
         return;
     }
@@ -309,6 +315,6 @@ fn a_file_that_gets_no_inode_says_so() {
     assert!(mount.status().unwrap().success());
     let create = |number: u8| durable::create_new(&disk.path().join(number.to_string()));
     let error = (0..=8).find_map(|number| create(number).err()).unwrap();
-    let told = error.io().to_string();
-    assert!(told.contains("no inodes are left"), "{told}");
+    let message = error.io().to_string();
+    assert!(message.contains("no inodes are left"), "{message}");
 }

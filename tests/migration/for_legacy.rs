@@ -1,5 +1,5 @@
-//! The way back to the legacy release, with every write since the migration:
-//! what `aspen-migrate --for-legacy` makes is what that release reads.
+//! Downgrade to the legacy release. `aspen-migrate --for-legacy` writes files that this release can
+//! read, with every write since the migration.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -28,8 +28,8 @@ fn numbers(numbers: &[u64]) -> Vec<u8> {
     numbers.iter().flat_map(|n| n.to_le_bytes()).collect()
 }
 
-/// Checks that the log in `dir` begins behind the entry `applied`, as bincode has it.
-fn assert_begins_behind(dir: &Path, applied: &[u8]) {
+/// Checks that the log in `dir` is empty and begins after `applied`, a log id in bincode.
+fn assert_log_begins_after(dir: &Path, applied: &[u8]) {
     let (entries, records) = read::legacy_log_tables(&dir.join(LOG));
     assert!(entries.is_empty());
     let record = |name: &str| &records[name.as_bytes()][..];
@@ -41,7 +41,7 @@ fn assert_begins_behind(dir: &Path, applied: &[u8]) {
 }
 
 #[test]
-fn what_a_legacy_node_wrote_comes_back_to_it_row_by_row_and_record_by_record() {
+fn a_downgrade_restores_every_row_and_record_of_a_legacy_node() {
     for name in ["plain", "unclean"] {
         let fixture = fixture::one("legacy", name);
         let (legacy, migrated) = (fixture.unpack(), scratch());
@@ -54,16 +54,16 @@ fn what_a_legacy_node_wrote_comes_back_to_it_row_by_row_and_record_by_record() {
         convert(&migrated.join(S), &migrated.join(R), &["--verify"]);
         for source in [S, R] {
             let back = scratch();
-            let said = convert(&migrated.join(source), &back.join(R), &["--for-legacy"]);
-            assert!(said.contains("Checksum verification: passed"), "{said}");
-            assert!(said.contains("Raft log:"), "{said}");
+            let output = convert(&migrated.join(source), &back.join(R), &["--for-legacy"]);
+            assert!(output.contains("Checksum verification: passed"), "{output}");
+            assert!(output.contains("Raft log:"), "{output}");
             let (rows, records) = read::legacy_tables(&back.join(R));
             assert_eq!(read::rows_sha256(&rows), fixture.state().rows_sha256);
             let wanted = fixture.state().metadata().into_iter();
             let wanted = wanted.map(|(name, record)| (name.into_bytes(), record));
             assert_eq!(records, wanted.collect());
             let at = fixture.state().last_applied.unwrap();
-            assert_begins_behind(&back, &numbers(&[at.term, at.node, at.index]));
+            assert_log_begins_after(&back, &numbers(&[at.term, at.node, at.index]));
         }
     }
 }
@@ -87,14 +87,14 @@ fn writes_since_the_migration_are_in_the_files_for_the_legacy_release_and_migrat
 
     let back = scratch();
     let done = migrate(&dir.join(S), &back.join(R), &["--for-legacy"]);
-    let said = text(&done.stdout);
+    let output = text(&done.stdout);
     assert!(done.status.success(), "{}", text(&done.stderr));
-    assert!(said.contains("1 idempotent writes"), "{said}");
+    assert!(output.contains("1 idempotent writes"), "{output}");
     let (rows, records) = read::legacy_tables(&back.join(R));
     assert_eq!(rows[&b"since"[..]], b"then");
     assert_eq!(rows[&b"once"[..]], b"1");
     assert_eq!(records.len(), 2, "{:?}", records.keys());
-    assert_begins_behind(&back, &records[&b"last_applied_log"[..]][1..]);
+    assert_log_begins_after(&back, &records[&b"last_applied_log"[..]][1..]);
 
     let mut node = node_on(&back).start();
     let address = node.ready();
@@ -110,7 +110,7 @@ fn writes_since_the_migration_are_in_the_files_for_the_legacy_release_and_migrat
 fn writes_that_only_the_log_of_a_killed_node_holds_are_not_left_behind() {
     let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
     let back = scratch();
-    // The log's journal is made beside the first writes, and in use some writes later.
+    // The Raft log creates its write-ahead log during the first writes, and uses it a little later.
     let killed_with_journal = (0..20).any(|_| {
         let mut node = node_on(&dir).start();
         let address = node.ready();
@@ -130,9 +130,9 @@ fn writes_that_only_the_log_of_a_killed_node_holds_are_not_left_behind() {
 
     let refused = migrate(&dir.join(S), &back.join(R), &["--for-legacy"]);
     assert_eq!(refused.status.code(), Some(65));
-    let said = text(&refused.stderr);
+    let output = text(&refused.stderr);
     let advice = "start it once more, stop it, then try again";
-    assert!(said.contains(advice), "{said}");
+    assert!(output.contains(advice), "{output}");
     assert!(listing(&back).iter().all(|name| name == "aspen.lock"));
 
     let mut node = node_on(&dir).start();
@@ -152,25 +152,25 @@ fn no_raft_log_is_replaced_by_the_one_for_the_legacy_release() {
     let refuses = |part: &Path| {
         let refused = migrate(&dir.join(S), &dir.join("back.redb"), &["--for-legacy"]);
         assert_eq!(refused.status.code(), Some(73));
-        let said = text(&refused.stderr);
-        assert!(said.contains(part.to_str().unwrap()), "{said}");
-        assert!(said.contains("keep it"), "{said}");
+        let output = text(&refused.stderr);
+        assert!(output.contains(part.to_str().unwrap()), "{output}");
+        assert!(output.contains("keep it"), "{output}");
         assert!(!dir.join("back.redb").exists());
     };
     refuses(&dir.join(LOG));
     assert_eq!(read::sha256(&dir.join(LOG)), log);
-    // Nor what is left of one.
+    // The write-ahead log of a Raft log is not replaced either.
     let journal = dir.join("raft-log.journal");
     std::fs::rename(dir.join(LOG), &journal).unwrap();
     refuses(&journal);
     let back = scratch();
     let refused = migrate(&dir.join(S), &back.join(R), &["--for-legacy"]);
     assert_eq!(refused.status.code(), Some(65));
-    let said = text(&refused.stderr);
-    assert!(said.contains("a Raft log that is missing"), "{said}");
+    let output = text(&refused.stderr);
+    assert!(output.contains("a Raft log that is missing"), "{output}");
 }
 
-/// As after a state machine of yesterday was put back beside the log of today.
+/// Simulates an old state machine that was restored beside a newer Raft log.
 #[test]
 fn writes_that_the_log_has_and_the_state_machine_has_not_are_not_left_behind() {
     let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
@@ -191,6 +191,6 @@ fn writes_that_the_log_has_and_the_state_machine_has_not_are_not_left_behind() {
     let back = scratch();
     let refused = migrate(&dir.join(S), &back.join(R), &["--for-legacy"]);
     assert_eq!(refused.status.code(), Some(65));
-    let said = text(&refused.stderr);
-    assert!(said.contains(" 3 writes"), "{said}");
+    let output = text(&refused.stderr);
+    assert!(output.contains(" 3 writes"), "{output}");
 }

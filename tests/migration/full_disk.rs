@@ -1,5 +1,5 @@
-//! From far too small a disk to just enough: a start either does everything or
-//! says how much it needs, and leaves all as it found it.
+//! Migration with too little disk space, from none to just enough. A start either completes, or
+//! reports how much space it needs and leaves all files unchanged.
 //!
 //! Needs root, to mount file systems that may be filled.
 
@@ -13,14 +13,14 @@ use crate::common::scenario::{Copy, Scenario};
 use crate::common::{convert, has, listing, read};
 
 const MIB: u64 = 1 << 20;
-/// Room for the data, all that a migration needs, and more.
+/// More than enough space for the data and a migration.
 const DISK: u64 = 64 * MIB;
 /// What a start leaves free for the node that it starts (`migration::preflight`).
 const RESERVE: u64 = 16 * MIB;
-/// What it adds for schema and small tables.
+/// What a start adds to its estimate for the schema and small tables.
 const FIXED: u64 = MIB;
 
-/// The bytes needed and found that a message tells.
+/// Parses the needed and the free bytes from an error message.
 fn needed_and_found(text: &str) -> (u64, u64) {
     let number_before = |what: &str| {
         let (before, _) = text.rsplit_once(what)?;
@@ -34,38 +34,39 @@ fn needed_and_found(text: &str) -> (u64, u64) {
         .unwrap_or_else(|| panic!("no numbers: {text}"))
 }
 
-/// A start that finds too little space, and what it said of it.
+/// Runs a start that must fail for lack of space. Returns the needed and the free bytes.
 fn refused(copy: &Copy<'_>) -> (u64, u64) {
     let mut node = copy.launch().start();
-    assert!(!node.says("READY=1"));
+    assert!(!node.wait_for_notification("READY=1"));
     needed_and_found(&node.end().with(74).log)
 }
 
-/// Starts with more and more space, and then with just as much as is asked for.
-fn from_far_too_small_to_just_enough(disk: &Disk, scenario: &Scenario, steps: &[u64]) -> u64 {
+/// Starts with each amount of free space in `steps`, then with the amount that the node asks for.
+/// Returns that amount.
+fn find_required_space(disk: &Disk, scenario: &Scenario, steps: &[u64]) -> u64 {
     let expected = scenario.copy().complete();
     let copy = scenario.copy_to(disk.path());
-    disk.leave(0);
+    disk.leave_free(0);
     let (enough, _) = refused(&copy);
     disk.free_up();
     let steps = steps.iter().copied().filter(|&free| free < enough);
     for free in steps.chain([enough - MIB / 2]) {
         let copy = scenario.copy_to(disk.path());
-        let found = copy.everything();
-        disk.leave(free);
+        let found = copy.file_hashes();
+        disk.leave_free(free);
         let (needed, free_then) = refused(&copy);
         assert_eq!(needed, enough);
         assert!(
             free_then <= free && free_then < needed,
             "{free_then} of {free}"
         );
-        assert_eq!(copy.everything(), found, "with {free} bytes");
+        assert_eq!(copy.file_hashes(), found, "with {free} bytes");
         disk.free_up();
         assert_eq!(copy.complete(), expected, "after there were {free} bytes");
     }
     let copy = scenario.copy_to(disk.path());
     // A few blocks more, which the file system and the test take.
-    disk.leave(enough + 64 * 1024);
+    disk.leave_free(enough + 64 * 1024);
     assert_eq!(
         copy.complete(),
         expected,
@@ -82,28 +83,28 @@ fn a_start_says_how_much_it_needs_or_does_everything() {
     }
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let steps = [0, 4096, 65536, MIB, 4 * MIB, 8 * MIB, 17 * MIB, 20 * MIB];
-    from_far_too_small_to_just_enough(&Disk::tmpfs(DISK), &scenario, &steps);
+    find_required_space(&Disk::tmpfs(DISK), &scenario, &steps);
     let disk = Disk::ext4(DISK);
-    let both = from_far_too_small_to_just_enough(&disk, &scenario, &[0, MIB, 17 * MIB]);
-    // The Raft log has its share in that.
+    let both = find_required_space(&disk, &scenario, &[0, MIB, 17 * MIB]);
+    // The estimate includes the Raft log.
     let alone = Scenario::new("legacy", "plain", "sqlite")
         .after(|data| std::fs::remove_file(data.join("raft-log.redb")).unwrap());
     let copy = alone.copy_to(disk.path());
-    disk.leave(0);
+    disk.leave_free(0);
     let (without, _) = refused(&copy);
     assert!(both > without + MIB, "{both} with a log, {without} without");
     // Only the Raft log is taken over.
     let scenario = Scenario::new("legacy", "plain", "memory");
     let scenario =
         scenario.after(|data| std::fs::remove_file(data.join("state-machine.redb")).unwrap());
-    from_far_too_small_to_just_enough(&Disk::tmpfs(DISK), &scenario, &[0, MIB]);
+    find_required_space(&Disk::tmpfs(DISK), &scenario, &[0, MIB]);
     // With idempotent writes, which take space, too.
-    let remembers = fixture::one("release-0.1.0", "alone-redb-clean").unpack();
+    let with_idempotent_writes = fixture::one("release-0.1.0", "alone-redb-clean").unpack();
     let scenario = Scenario::of_rows(&[]).after(|data| {
         let path = |dir: &Path| dir.join("state-machine.redb");
-        std::fs::copy(path(&remembers), path(data)).unwrap();
+        std::fs::copy(path(&with_idempotent_writes), path(data)).unwrap();
     });
-    from_far_too_small_to_just_enough(&Disk::tmpfs(DISK), &scenario, &[]);
+    find_required_space(&Disk::tmpfs(DISK), &scenario, &[]);
 }
 
 /// Rows of `keys` and `values` bytes.
@@ -114,7 +115,7 @@ fn rows(count: usize, keys: usize, values: usize) -> Vec<(String, String)> {
 }
 
 #[test]
-fn what_a_start_asks_for_is_enough_and_not_much_more_whatever_the_rows_are() {
+fn the_space_estimate_is_sufficient_and_tight_for_rows_of_any_size() {
     if !is_root("a disk that is just large enough") {
         return;
     }
@@ -131,7 +132,7 @@ fn what_a_start_asks_for_is_enough_and_not_much_more_whatever_the_rows_are() {
     ];
     for (count, keys, values) in shapes {
         let scenario = Scenario::of_rows(&rows(count, keys, values));
-        let wanted = from_far_too_small_to_just_enough(&disk, &scenario, &[]);
+        let wanted = find_required_space(&disk, &scenario, &[]);
         let data = disk.path().join("data");
         let size = |name: &String| 512 * data.join(name).metadata().unwrap().blocks();
         let made = listing(&data).iter().map(size).sum::<u64>();
@@ -145,7 +146,7 @@ fn what_a_start_asks_for_is_enough_and_not_much_more_whatever_the_rows_are() {
     }
 }
 
-/// It is sorted, which takes space as well, but need not be.
+/// Sorting such a source takes extra space, so the migration does not sort when space is short.
 #[test]
 fn a_source_larger_than_memory_needs_no_more_space_than_any_other() {
     if !is_root("a disk that is just large enough") {
@@ -153,10 +154,10 @@ fn a_source_larger_than_memory_needs_no_more_space_than_any_other() {
     }
     let disk = Disk::tmpfs(DISK);
     let scenario = Scenario::of_rows(&rows(20_000, 21, 100));
-    let enough = from_far_too_small_to_just_enough(&disk, &scenario, &[]);
+    let enough = find_required_space(&disk, &scenario, &[]);
     let expected = scenario.copy().complete();
     let copy = scenario.copy_to(disk.path());
-    disk.leave(enough + 64 * 1024);
+    disk.leave_free(enough + 64 * 1024);
     let mut node = copy.launch().env("ASPEN_TEST_MEMORY_BYTES", "1").start();
     node.ready();
     let log = node.stop().with(0).log;
@@ -164,11 +165,11 @@ fn a_source_larger_than_memory_needs_no_more_space_than_any_other() {
     assert_eq!(copy.outcome(), expected);
 }
 
-/// Has another program take all space once rows are being copied.
-fn fills_up(disk: &Disk, scenario: &Scenario) -> Ended {
+/// Fills the disk while a start copies rows, as another program might.
+fn fill_during_copy(disk: &Disk, scenario: &Scenario) -> Ended {
     let expected = scenario.copy().complete();
     let copy = scenario.copy_to(disk.path());
-    let found = copy.everything();
+    let found = copy.file_hashes();
     let slow = copy.launch().env("ASPEN_TEST_SLOW_MS_PER_STEP", "50");
     let mut node = slow.start();
     copy.while_rows_are_copied(&node, || {
@@ -177,9 +178,9 @@ fn fills_up(disk: &Disk, scenario: &Scenario) -> Ended {
         nix::unistd::syncfs(std::fs::File::open(disk.path()).unwrap()).unwrap();
         disk.fill();
     });
-    assert!(!node.says("READY=1"), "there was enough");
+    assert!(!node.wait_for_notification("READY=1"), "there was enough");
     let ended = node.end().with(74);
-    assert_eq!(copy.everything(), found, "{ended:?}");
+    assert_eq!(copy.file_hashes(), found, "{ended:?}");
     disk.free_up();
     assert_eq!(copy.complete(), expected);
     ended
@@ -192,18 +193,19 @@ fn a_disk_that_fills_up_on_the_way_leaves_everything_as_it_was() {
     }
     for disk in [Disk::tmpfs(DISK), Disk::ext4(DISK)] {
         for backend in ["sqlite", "redb"] {
-            let ended = fills_up(&disk, &Scenario::new("legacy", "plain", backend));
+            let ended = fill_during_copy(&disk, &Scenario::new("legacy", "plain", backend));
             let (needed, _) = needed_and_found(&ended.log);
             assert!(needed >= 2 * MIB, "{ended:?}");
         }
-        fills_up(
+        fill_during_copy(
             &disk,
             &Scenario::new("legacy", "unclean", "sqlite").with_links(),
         );
     }
 }
 
-/// It was "disk I/O error: Error code 778", beside all the bytes that were free.
+/// Regression test: the message was "disk I/O error: Error code 778", although the disk had free
+/// space.
 #[test]
 fn a_quota_that_a_migration_uses_up_is_named_and_leaves_everything_as_it_was() {
     if !is_root("a quota that a migration uses up") || !has(&["mkfs.btrfs"]) {
@@ -212,29 +214,29 @@ fn a_quota_that_a_migration_uses_up_is_named_and_leaves_everything_as_it_was() {
     let disk = Disk::btrfs(512 * MIB);
     let scenario = Scenario::of_rows(&rows(5_000, 21, 1_000));
     let copy = scenario.copy_to(disk.path());
-    let found = copy.everything();
+    let found = copy.file_hashes();
     let size = |name: &String| 512 * copy.data().join(name).metadata().unwrap().blocks();
     let used = listing(&copy.data()).iter().map(size).sum::<u64>();
     // There is room for a part of the copy.
     disk.quota().set(&(used + 2 * MIB).to_string());
-    let told = |text: &str| {
+    let assert_explained = |text: &str| {
         let is_named = text.contains("the disk quota is used up");
         assert!(is_named && text.contains("raise the quota"), "{text}");
     };
     let mut node = copy.launch().start();
-    assert!(!node.says("READY=1"));
-    told(&node.end().with(74).log);
+    assert!(!node.wait_for_notification("READY=1"));
+    assert_explained(&node.end().with(74).log);
     let [source, target] =
         ["state-machine.redb", "state-machine.db"].map(|name| copy.data().join(name));
     let run = convert(&source, &target, &[]);
     assert_eq!(run.code, 74, "{run:?}");
-    told(&run.err);
-    assert_eq!(copy.everything(), found);
+    assert_explained(&run.err);
+    assert_eq!(copy.file_hashes(), found);
     disk.quota().set("none");
     assert_eq!(copy.complete(), scenario.copy().complete());
 }
 
-/// It was called full beside all the bytes that were free, and a dry run found nothing in the way.
+/// Regression test: the disk was called full although it had free bytes, and the dry run passed.
 #[test]
 fn a_disk_without_inodes_is_found_beforehand_and_not_called_full() {
     if !is_root("a disk without inodes") {
@@ -243,10 +245,10 @@ fn a_disk_without_inodes_is_found_beforehand_and_not_called_full() {
     let disk = Disk::ext4(DISK);
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy_to(disk.path());
-    let found = copy.everything();
+    let found = copy.file_hashes();
     let refuses = |why: &str| {
         let mut node = copy.launch().start();
-        assert!(!node.says("READY=1"));
+        assert!(!node.wait_for_notification("READY=1"));
         let log = node.end().with(74).log;
         assert!(log.contains(why) && log.contains("(df -i)"), "{log}");
         assert!(!log.contains("df -h"), "{log}");
@@ -261,32 +263,32 @@ fn a_disk_without_inodes_is_found_beforehand_and_not_called_full() {
     let run = convert(&source, &target, &["--dry-run"]);
     assert_eq!(run.code, 74, "{run:?}");
     assert!(run.err.contains("not enough inodes"), "{run:?}");
-    assert_eq!(copy.everything(), found);
+    assert_eq!(copy.file_hashes(), found);
     // As many as are asked for.
     disk.leave_inodes(10);
     assert_eq!(copy.complete(), scenario.copy().complete());
-    // What SQLite has beside the database cannot be made.
+    // SQLite cannot create its companion files.
     disk.leave_inodes(0);
     refuses("no inodes are left");
 }
 
 #[test]
-fn a_backup_by_link_is_the_way_out_where_there_is_no_room_for_a_copy() {
+fn a_backup_by_link_works_where_there_is_no_space_for_a_copy() {
     if !is_root("a disk without room for a backup") {
         return;
     }
     let disk = Disk::tmpfs(DISK);
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy_to(disk.path());
-    disk.leave(RESERVE + 4 * MIB);
+    disk.leave_free(RESERVE + 4 * MIB);
     let mut node = copy.launch().start();
-    assert!(!node.says("READY=1"));
+    assert!(!node.wait_for_notification("READY=1"));
     let log = node.end().with(74).log;
     assert!(log.contains("migration.backup = \"link\""), "{log}");
     let scenario = scenario.with_links();
     disk.free_up();
     let copy = scenario.copy_to(disk.path());
-    disk.leave(RESERVE + 4 * MIB);
+    disk.leave_free(RESERVE + 4 * MIB);
     assert_eq!(copy.complete(), scenario.copy().complete());
 }
 
@@ -298,18 +300,18 @@ fn a_history_and_a_configuration_on_full_disks_do_not_stop_the_node() {
     let disk = Disk::tmpfs(8 * MIB);
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
-    // Both elsewhere: a link to the configuration, and the history bound to its name, where no
-    // link is followed.
+    // Puts both files on the full disk. The configuration is a symbolic link. The history is a bind
+    // mount, because the node follows no links in its data directory.
     let (history, config) = (disk.path().join("history"), disk.path().join("config.toml"));
     std::fs::rename(copy.config(), copy.root.join("original")).unwrap();
     std::fs::copy(copy.root.join("original"), &config).unwrap();
     std::os::unix::fs::symlink(&config, copy.config()).unwrap();
-    // A part of the next line fits into what is there.
+    // Only a part of the next line fits into the file's last block.
     let earlier = format!("{}\n", "x".repeat(3999));
     std::fs::write(&history, &earlier).unwrap();
     std::fs::write(copy.data().join("migrations.jsonl"), "").unwrap();
     let _bound = disk.bind("history", &copy.data().join("migrations.jsonl"));
-    disk.leave(0);
+    disk.leave_free(0);
     let before = std::fs::read(&config).unwrap();
     for _ in 0..2 {
         let log = copy.launch().start().ready_then_stop().log;
@@ -334,7 +336,7 @@ fn a_history_and_a_configuration_on_full_disks_do_not_stop_the_node() {
 }
 
 #[test]
-fn what_the_tool_has_migrated_is_served_from_a_full_disk_and_finished_later() {
+fn a_node_serves_the_tools_copy_on_a_full_disk_and_finishes_the_migration_later() {
     if !is_root("a full disk after the tool") {
         return;
     }
@@ -346,13 +348,13 @@ fn what_the_tool_has_migrated_is_served_from_a_full_disk_and_finished_later() {
         assert_eq!(convert(&source, &target, &[]).code, 0);
     });
     let copy = scenario.copy_to(disk.path());
-    disk.leave(0);
+    disk.leave_free(0);
     let mut node = copy.launch().start();
-    assert!(!node.says("READY=1"));
+    assert!(!node.wait_for_notification("READY=1"));
     let log = node.end().with(74).log;
     assert!(log.contains("free some space (df -h)"), "{log}");
-    // The index of SQLite's write-ahead log and a new Raft log, and nothing else.
-    disk.leave(256 * 1024);
+    // Just enough space for the index of SQLite's write-ahead log and a new Raft log.
+    disk.leave_free(256 * 1024);
     copy.launch().start().ready_then_stop();
     disk.free_up();
     assert_eq!(copy.complete(), scenario.copy().complete());
@@ -368,18 +370,18 @@ fn the_tool_says_how_much_it_needs_and_leaves_no_target() {
         let copy = scenario.copy_to(disk.path());
         let dir = copy.data();
         let (source, target) = (dir.join("state-machine.redb"), dir.join("state-machine.db"));
-        let found = copy.everything();
+        let found = copy.file_hashes();
         let mut wanted = 0;
         for free in [0, 65536, MIB, 16 * MIB] {
-            disk.leave(free);
+            disk.leave_free(free);
             let run = convert(&source, &target, &["--verify"]);
             assert_eq!(run.code, 74, "{run:?}");
             let (needed, found_free) = needed_and_found(&run.err);
             assert!(found_free <= free && found_free < needed, "{run:?}");
-            assert_eq!(copy.everything(), found);
+            assert_eq!(copy.file_hashes(), found);
             wanted = needed;
         }
-        disk.leave(wanted + 64 * 1024);
+        disk.leave_free(wanted + 64 * 1024);
         let run = convert(&source, &target, &["--full-verify"]);
         assert_eq!(run.code, 0, "{run:?}");
         let rows = read::sqlite_table(&target, "state_machine_kv");
@@ -396,10 +398,10 @@ fn a_first_start_on_a_full_disk_leaves_nothing_half_made() {
         let disk = Disk::tmpfs(8 * MIB);
         let data = disk.path().join("data");
         std::fs::create_dir(&data).unwrap();
-        disk.leave(8192);
+        disk.leave_free(8192);
         let launch = || crate::common::node::node_on(&data).env("ASPEN_STORAGE_BACKEND", backend);
         let mut node = launch().start();
-        assert!(!node.says("READY=1"));
+        assert!(!node.wait_for_notification("READY=1"));
         let (needed, found) = needed_and_found(&node.end().with(74).log);
         assert!(needed > found, "{needed} of {found}");
         assert_eq!(listing(&data), ["aspen.lock"]);
@@ -409,7 +411,7 @@ fn a_first_start_on_a_full_disk_leaves_nothing_half_made() {
 }
 
 #[test]
-fn a_file_that_cannot_be_parted_from_its_backup_is_left_as_it_was() {
+fn a_file_that_cannot_be_unlinked_from_its_backup_is_unchanged() {
     if !is_root("a full disk with a linked backup") {
         return;
     }
@@ -419,11 +421,11 @@ fn a_file_that_cannot_be_parted_from_its_backup_is_left_as_it_was() {
     });
     let disk = Disk::tmpfs(DISK);
     let copy = scenario.copy_to(disk.path());
-    let found = copy.everything();
+    let found = copy.file_hashes();
     // The file has holes, which are not copied.
-    disk.leave(64 * 1024);
+    disk.leave_free(64 * 1024);
     refused(&copy);
-    assert_eq!(copy.everything(), found);
+    assert_eq!(copy.file_hashes(), found);
     disk.free_up();
     assert_eq!(copy.complete(), scenario.copy().complete());
 }

@@ -1,5 +1,5 @@
-//! Every legacy file ever written can be converted, row for row and byte for
-//! byte, and is not changed by it; every file that is none is refused.
+//! The tool converts every kind of legacy file exactly and does not change it. It refuses every
+//! other file.
 //!
 //! `fixtures/golden/README.md` says what the files are and who wrote them.
 
@@ -9,7 +9,7 @@ use std::path::Path;
 use crate::common::fixture::{self, Fixture, State};
 use crate::common::{contents, convert, convert_in_little_memory, each, listing, read};
 
-/// The golden and the legacy fixtures of which `expect` is true.
+/// The golden and legacy fixtures whose manifest's `expect` field matches the predicate.
 fn expecting(expect: impl Fn(&str) -> bool) -> Vec<Fixture> {
     let mut found = fixture::all("golden");
     found.extend(fixture::all("legacy"));
@@ -65,7 +65,7 @@ fn digest(out: &str) -> &str {
     found.unwrap().strip_suffix(')').unwrap()
 }
 
-/// Converts with `--full-verify`, which must succeed, and answers the digest.
+/// Converts with `--full-verify`, which must succeed, and returns the digest.
 fn converted(source: &Path, target: &Path) -> String {
     let run = convert(source, target, &["--full-verify"]);
     assert_eq!(run.code, 0, "{}{}", run.out, run.err);
@@ -105,8 +105,8 @@ fn every_legacy_redb_file_becomes_a_sqlite_file_with_the_same_content_and_stays_
     });
 }
 
-/// What is larger than memory is read in the order of the file, where redb need not recover
-/// it and no row is huge. Here every file is larger.
+/// A source that is larger than memory is read in file order, unless it needs recovery or has a
+/// huge row. This test makes every source count as larger than memory.
 #[test]
 fn a_file_that_is_larger_than_memory_becomes_the_same_copy_as_one_that_redb_reads() {
     each(&expecting(|expect| expect == "migrates"), name, |fixture| {
@@ -119,8 +119,8 @@ fn a_file_that_is_larger_than_memory_becomes_the_same_copy_as_one_that_redb_read
         assert_eq!(digest(&run.out), digest_by_redb);
         assert_holds(&sorted, fixture.state());
         let left_to_redb = fixture.manifest.closed == "unclean" || fixture.name.starts_with("huge");
-        let told = run.out.contains("read in key order");
-        assert_eq!(told, left_to_redb, "{}", run.out);
+        let in_key_order = run.out.contains("read in key order");
+        assert_eq!(in_key_order, left_to_redb, "{}", run.out);
     });
 }
 
@@ -172,7 +172,7 @@ fn a_sqlite_file_of_a_legacy_node_goes_to_redb_with_the_rows_of_its_log_and_stay
     });
 }
 
-/// Behind a kill the file of a state machine may lack what the Raft log holds.
+/// After a kill, the state machine's file may lack entries that the Raft log holds.
 #[test]
 fn a_state_machine_of_release_0_1_0_goes_to_the_other_engine_and_back_whole() {
     let mut fixtures = fixture::all("release-0.1.0");
@@ -192,8 +192,7 @@ fn a_state_machine_of_release_0_1_0_goes_to_the_other_engine_and_back_whole() {
     });
 }
 
-/// The half of the rows that is only in the log must not be what the test above
-/// takes for granted.
+/// Guards the write-ahead log test above: half of the fixture's rows must be in that log only.
 #[test]
 fn the_log_of_the_unclean_sqlite_file_holds_rows_that_the_file_lacks() {
     let fixture = fixture::one("golden", "ordinary-sqlite-unclean");
@@ -204,7 +203,7 @@ fn the_log_of_the_unclean_sqlite_file_holds_rows_that_the_file_lacks() {
 }
 
 #[test]
-fn what_is_no_legacy_state_machine_is_refused_by_name_and_nothing_is_made() {
+fn an_invalid_source_is_refused_and_named_and_no_target_is_created() {
     let refused = expecting(|expect| expect.starts_with("refused"));
     each(&refused, name, |fixture| {
         for options in [[].as_slice(), &["--full-verify"], &["--dry-run"]] {

@@ -1,9 +1,8 @@
-//! The migration guide, followed to the letter: every command of it that talks
-//! to a node or changes its files, typed into a shell, with what it shows.
+//! Follows the migration guide exactly. Every command of the guide that talks to a node or changes
+//! its files runs in a shell, and its output is compared with the guide's.
 //!
-//! Only the port, the log's path and the backup's time stamp are this test's
-//! own (`common/operator.rs`); the data is a legacy node's that is alone in its
-//! cluster, with as many keys as the guide's example.
+//! Only the port, the log's path and the backup's time stamp differ (`common/operator.rs`). The
+//! data comes from a single legacy node and has as many keys as the guide's example.
 
 use std::net::SocketAddr;
 
@@ -55,87 +54,87 @@ Next steps:
 const WRITE: &str = r#"curl -X POST http://localhost:8080/api/kv/test_key \
   -H "Content-Type: application/json" \
   -d '{"value":"test_value"}'"#;
-/// The guide's rollback, step 2, but for the time stamp.
+/// The `rm` commands of the guide's rollback, step 2.
 const REMOVE: &str = "\
 rm -f data/node-1/state-machine.db
 rm -f data/node-1/state-machine.db-wal
 rm -f data/node-1/state-machine.db-shm";
-/// What the guide's FAQ lacks, as the node's refusal has it.
-const BACK: &str = "aspen-migrate --source ../backup/state-machine.db \
+/// The conversion back to redb. The guide's FAQ lacks it, but the node's refusal prints it.
+const CONVERT_BACK: &str = "aspen-migrate --source ../backup/state-machine.db \
      --target node-1/state-machine.redb --verify";
 
 fn healthy(storage: &str, last_applied: u64) -> String {
     format!(r#"{{"status":"healthy","storage":"{storage}","last_applied":{last_applied}}}"#)
 }
 
-fn reads(operator: &Operator) -> Value {
+fn read_test_key(operator: &Operator) -> Value {
     let command = "curl http://localhost:8080/api/kv/test_key";
-    serde_json::from_str(&operator.curls(command, "GET", "/api/kv/test_key", "")).unwrap()
+    serde_json::from_str(&operator.curl(command, "GET", "/api/kv/test_key", "")).unwrap()
 }
 
-fn writes(operator: &Operator) -> Value {
+fn write_test_key(operator: &Operator) -> Value {
     let body = r#"{"value":"test_value"}"#;
-    serde_json::from_str(&operator.curls(WRITE, "POST", "/api/kv/test_key", body)).unwrap()
+    serde_json::from_str(&operator.curl(WRITE, "POST", "/api/kv/test_key", body)).unwrap()
 }
 
-/// The backup's name, which the guide has the operator fill in.
-fn restores(operator: &Operator) {
+/// Restores the backup. The guide tells the operator to fill in its time stamp.
+fn restore_backup(operator: &Operator) {
     let names = listing(&operator.data()).into_iter();
     let mut backups = names.filter(|name| name.starts_with("state-machine.redb.backup-"));
     let backup = backups.next().unwrap();
     assert_eq!(backups.next(), None);
     let command =
         "cp data/node-1/state-machine.redb.backup-TIMESTAMP data/node-1/state-machine.redb";
-    operator.types(&command.replace("state-machine.redb.backup-TIMESTAMP", &backup));
+    operator.run_ok(&command.replace("state-machine.redb.backup-TIMESTAMP", &backup));
 }
 
 #[test]
 fn every_step_of_the_migration_does_what_the_guide_shows() {
     let operator = Operator::new();
-    operator.types(BACKUP);
-    let listed = operator.types("ls -lh data/node-1/state-machine.redb*");
+    operator.run_ok(BACKUP);
+    let listed = operator.run_ok("ls -lh data/node-1/state-machine.redb*");
     assert_eq!(listed.lines().count(), 2, "{listed}");
     if find("rsync").is_some() {
-        operator.types("rsync -av data/node-1/state-machine.redb.backup-* /backup/aspen/");
+        operator.run_ok("rsync -av data/node-1/state-machine.redb.backup-* /backup/aspen/");
     }
-    assert_eq!(operator.types(MIGRATE), MIGRATED);
-    operator.configures("redb", "sqlite");
+    assert_eq!(operator.run_ok(MIGRATE), MIGRATED);
+    operator.set_backend("redb", "sqlite");
 
-    let mut node = operator.starts().start();
+    let mut node = operator.launch().start();
     assert_eq!(node.ready(), operator.address());
-    operator.sees_in_the_log("INFO aspen::raft: Storage backend initialized: sqlite\n");
-    operator.sees_in_the_log("INFO aspen::raft: State machine loaded: last_applied=1234\n");
+    operator.wait_for_log_line("INFO aspen::raft: Storage backend initialized: sqlite\n");
+    operator.wait_for_log_line("INFO aspen::raft: State machine loaded: last_applied=1234\n");
     assert_eq!(operator.health(), healthy("sqlite", 1234));
 
-    let before = reads(&operator);
+    let before = read_test_key(&operator);
     assert_eq!(before["key"], "test_key");
     assert!(
         before["value"].as_str().unwrap().starts_with("value "),
         "{before}"
     );
-    let written = writes(&operator);
+    let written = write_test_key(&operator);
     let expected = json!({ "key": "test_key", "value": "test_value", "index": 1235 });
     assert_eq!(written, expected);
     assert_eq!(
-        reads(&operator),
+        read_test_key(&operator),
         json!({ "key": "test_key", "value": "test_value" })
     );
     assert_eq!(operator.health(), healthy("sqlite", 1235));
 
-    let wal = operator.types("ls -lh data/node-1/state-machine.db-wal");
+    let wal = operator.run_ok("ls -lh data/node-1/state-machine.db-wal");
     assert_eq!(wal.lines().count(), 1, "{wal}");
     let command = "curl -X POST http://localhost:8080/admin/checkpoint";
-    let done = operator.curls(command, "POST", "/admin/checkpoint", "");
+    let done = operator.curl(command, "POST", "/admin/checkpoint", "");
     let done: Value = serde_json::from_str(&done).unwrap();
     assert!(done["wal_pages"].as_u64().unwrap() > 0, "{done}");
     assert_eq!(
         (&done["checkpointed"], &done["wal_bytes_after"]),
         (&json!(true), &json!(0))
     );
-    let activity = operator.types(r#"grep "WAL checkpoint" /var/log/aspen/node.log"#);
+    let activity = operator.run_ok(r#"grep "WAL checkpoint" /var/log/aspen/node.log"#);
     assert!(!activity.is_empty());
 
-    // What was migrated is all there: the row that was written is the only one that differs.
+    // All migrated rows are present. Only the row that the test wrote differs.
     node.stop().with(0);
     let mut rows = read::sqlite_table(
         &operator.path("data/node-1/state-machine.db"),
@@ -156,15 +155,15 @@ fn a_node_stops_by_the_guides_request_and_by_its_signal() {
         ("sqlite", "signal"),
     ] {
         let mut node = operator
-            .starts()
+            .launch()
             .env("ASPEN_STORAGE_BACKEND", backend)
             .start();
         node.ready();
-        let written = writes(&operator);
+        let written = write_test_key(&operator);
         let pid = node.pid();
         if way == "request" {
             let command = "curl -X POST http://localhost:8080/admin/shutdown";
-            let answer = operator.curls(command, "POST", "/admin/shutdown", "");
+            let answer = operator.curl(command, "POST", "/admin/shutdown", "");
             assert_eq!(answer, r#"{"status":"stopping"}"#);
         } else {
             // Not the guide's pkill, which would stop the nodes of other tests.
@@ -172,21 +171,24 @@ fn a_node_stops_by_the_guides_request_and_by_its_signal() {
         }
         let ended = node.end().with(0);
         assert!(
-            ended.said.iter().any(|said| said.starts_with("STOPPING=1")),
+            ended
+                .notifications
+                .iter()
+                .any(|message| message.starts_with("STOPPING=1")),
             "{ended:?}"
         );
         // "Wait for clean shutdown (check logs)"; "Verify the process has stopped".
-        operator.sees_in_the_log("Stopped in ");
-        assert!(operator.sees_no_process(pid));
-        // Nothing was pending: the files alone have all of it.
+        operator.wait_for_log_line("Stopped in ");
+        assert!(operator.process_is_gone(pid));
+        // The stop was clean: a new start finds the last write in the files.
         let mut node = operator
-            .starts()
+            .launch()
             .env("ASPEN_STORAGE_BACKEND", backend)
             .start();
         assert!(Some(last_applied(node.ready())) >= written["index"].as_u64());
-        assert_eq!(reads(&operator)["value"], "test_value");
+        assert_eq!(read_test_key(&operator)["value"], "test_value");
         node.stop().with(0);
-        operator.types("rm log/node.log");
+        operator.run_ok("rm log/node.log");
     }
 }
 
@@ -195,7 +197,7 @@ fn the_environment_may_choose_sqlite_as_the_guide_says() {
     let operator = Operator::new();
     // export ASPEN_STORAGE_BACKEND=sqlite
     let mut node = operator
-        .starts()
+        .launch()
         .env("ASPEN_STORAGE_BACKEND", "sqlite")
         .start();
     node.ready();
@@ -206,8 +208,8 @@ fn the_environment_may_choose_sqlite_as_the_guide_says() {
 #[test]
 fn the_guides_manual_checkpoint_truncates_the_log_under_a_running_node() {
     let operator = Operator::new();
-    operator.configures("redb", "sqlite");
-    let mut node = operator.starts().start();
+    operator.set_backend("redb", "sqlite");
+    let mut node = operator.launch().start();
     let address = node.ready();
     let wal = operator.path("data/node-1/state-machine.db-wal");
     for round in 0..3 {
@@ -216,9 +218,9 @@ fn the_guides_manual_checkpoint_truncates_the_log_under_a_running_node() {
         if find("sqlite3").is_some() {
             let command =
                 r#"sqlite3 data/node-1/state-machine.db "PRAGMA wal_checkpoint(TRUNCATE);""#;
-            // The node may be copying the log itself just then.
+            // The node may be running its own checkpoint at this moment.
             let since = std::time::Instant::now();
-            while operator.types(command) != "0|0|0\n" {
+            while operator.run_ok(command) != "0|0|0\n" {
                 assert!(since.elapsed().as_secs() < 60, "it is always busy");
             }
         } else {
@@ -232,13 +234,13 @@ fn the_guides_manual_checkpoint_truncates_the_log_under_a_running_node() {
     }
     put(address, "after", "a value");
     node.stop().with(0);
-    let mut node = operator.starts().start();
+    let mut node = operator.launch().start();
     let address = node.ready();
     assert_eq!(value(address, "after").as_deref(), Some("a value"));
     node.stop().with(0);
 }
 
-/// Every kind of write, after the migration; what must be there then.
+/// Makes one write of every kind. Returns the expected value of each key.
 fn later_writes(address: SocketAddr) -> Vec<(&'static str, Option<&'static str>)> {
     let mut client = Client::new(address);
     let mut ask = |method: &str, target: &str, body: Option<Value>| {
@@ -275,28 +277,28 @@ fn assert_holds(address: SocketAddr, expected: &[(&str, Option<&str>)]) {
 #[test]
 fn the_guides_rollback_catches_up_with_every_write_that_came_after_the_migration() {
     let operator = Operator::new();
-    operator.types(BACKUP);
-    operator.types(MIGRATE);
-    operator.configures("redb", "sqlite");
-    let mut node = operator.starts().start();
+    operator.run_ok(BACKUP);
+    operator.run_ok(MIGRATE);
+    operator.set_backend("redb", "sqlite");
+    let mut node = operator.launch().start();
     let expected = later_writes(node.ready());
     let last = last_applied(operator.address());
     assert!(last > 1234);
     node.stop().with(0);
 
-    operator.types(REMOVE);
-    restores(&operator);
-    operator.configures("sqlite", "redb");
-    let mut node = operator.starts().start();
+    operator.run_ok(REMOVE);
+    restore_backup(&operator);
+    operator.set_backend("sqlite", "redb");
+    let mut node = operator.launch().start();
     let address = node.ready();
     // Should show storage="redb"
     assert_eq!(operator.health(), healthy("redb", last));
     assert_holds(address, &expected);
-    // It goes on from there, and so does the way forward again.
+    // The node accepts writes on redb, and a second migration keeps them.
     assert_eq!(put(address, "on-redb", "a value"), last + 1);
     node.stop().with(0);
-    operator.configures("redb", "sqlite");
-    let mut node = operator.starts().start();
+    operator.set_backend("redb", "sqlite");
+    let mut node = operator.launch().start();
     let address = node.ready();
     assert_eq!(operator.health(), healthy("sqlite", last + 1));
     assert_holds(address, &expected);
@@ -305,13 +307,13 @@ fn the_guides_rollback_catches_up_with_every_write_that_came_after_the_migration
 }
 
 #[test]
-fn a_rollback_that_the_log_no_longer_reaches_is_refused_and_the_way_out_loses_nothing() {
+fn a_rollback_behind_the_purged_log_is_refused_and_the_advised_conversion_loses_nothing() {
     let operator = Operator::new();
-    operator.types(BACKUP);
-    operator.types(MIGRATE);
-    operator.configures("redb", "sqlite");
+    operator.run_ok(BACKUP);
+    operator.run_ok(MIGRATE);
+    operator.set_backend("redb", "sqlite");
     let mut node = operator
-        .starts()
+        .launch()
         .env("ASPEN_RAFT__LOG_KEEP", "1MiB")
         .start();
     let address = node.ready();
@@ -329,12 +331,12 @@ fn a_rollback_that_the_log_no_longer_reaches_is_refused_and_the_way_out_loses_no
     node.stop().with(0);
 
     // A careful operator's own copy; then the guide's rollback.
-    operator.types("cp data/node-1/state-machine.db /backup/aspen/");
-    operator.types(REMOVE);
-    restores(&operator);
-    operator.configures("sqlite", "redb");
-    let mut node = operator.starts().start();
-    assert!(!node.says("READY=1"));
+    operator.run_ok("cp data/node-1/state-machine.db /backup/aspen/");
+    operator.run_ok(REMOVE);
+    restore_backup(&operator);
+    operator.set_backend("sqlite", "redb");
+    let mut node = operator.launch().start();
+    assert!(!node.wait_for_notification("READY=1"));
     let ended = node.end().with(65);
     let ways = [
         "aspen-migrate --source",
@@ -342,7 +344,7 @@ fn a_rollback_that_the_log_no_longer_reaches_is_refused_and_the_way_out_loses_no
         "state-machine.redb",
     ];
     let positions = ["index=1234".to_owned(), format!("index={purged}")];
-    for text in [&ended.log, ended.said.last().unwrap()] {
+    for text in [&ended.log, ended.notifications.last().unwrap()] {
         assert!(
             text.contains("State machine corruption detected"),
             "{ended:?}"
@@ -352,12 +354,12 @@ fn a_rollback_that_the_log_no_longer_reaches_is_refused_and_the_way_out_loses_no
             assert!(text.contains(name), "no {name:?}: {ended:?}");
         }
     }
-    operator.sees_in_the_log("State machine corruption detected");
+    operator.wait_for_log_line("State machine corruption detected");
 
-    operator.types("rm data/node-1/state-machine.redb");
-    let out = operator.types(&format!("cd data; {}", BACK));
+    operator.run_ok("rm data/node-1/state-machine.redb");
+    let out = operator.run_ok(&format!("cd data; {}", CONVERT_BACK));
     assert!(out.contains("Verification passed!"), "{out}");
-    let mut node = operator.starts().start();
+    let mut node = operator.launch().start();
     let address = node.ready();
     assert_eq!(operator.health(), healthy("redb", last));
     assert_holds(address, &expected);

@@ -1,7 +1,7 @@
-//! Told to stop anywhere, killed at any time, and the tool killed anywhere.
+//! Interrupts a migration: a node is stopped or killed at any point, and the tool is killed.
 //!
-//! A stop before the copy is published leaves everything as it was found; one
-//! after that, or none at all, everything as an undisturbed start leaves it.
+//! A stop before the copy is published must leave all files unchanged. After a later stop, the
+//! files must equal those of an undisturbed start.
 #![cfg(debug_assertions)] // release builds have no crash points
 
 use std::os::unix::process::ExitStatusExt as _;
@@ -17,7 +17,7 @@ use crate::common::{MIGRATE, convert, each, listing, read};
 use nix::sys::signal::Signal;
 
 /// Stops a start before each of its durable operations.
-fn stops(scenario: &Scenario) {
+fn stop_at_every_operation(scenario: &Scenario) {
     let (expected, operations) = scenario.copy().complete_traced();
     let points: Vec<usize> = (1..=operations.len()).collect();
     let as_found = AtomicUsize::new(0);
@@ -26,11 +26,11 @@ fn stops(scenario: &Scenario) {
         |n| format!("stopped at {n}"),
         |n| {
             let copy = scenario.copy();
-            let found = copy.everything();
+            let found = copy.file_hashes();
             let launch = copy.launch().env("ASPEN_TEST_STOP_AT", n.to_string());
             let launch = launch.env("ASPEN_TEST_STOP_WITHIN_MS", "60000");
             launch.start().end().with(0);
-            if copy.everything() == found {
+            if copy.file_hashes() == found {
                 as_found.fetch_add(1, Ordering::Relaxed);
             } else {
                 assert_eq!(copy.outcome(), expected, "stopped at {n}, and half done");
@@ -45,50 +45,52 @@ fn stops(scenario: &Scenario) {
 
 #[test]
 fn a_migration_that_is_stopped_leaves_everything_as_it_was_found() {
-    stops(&Scenario::new("legacy", "plain", "sqlite"));
+    stop_at_every_operation(&Scenario::new("legacy", "plain", "sqlite"));
 }
 
 #[test]
 fn a_migration_with_links_that_is_stopped_leaves_everything_as_it_was_found() {
-    stops(&Scenario::new("legacy", "unclean", "sqlite").with_links());
+    stop_at_every_operation(&Scenario::new("legacy", "unclean", "sqlite").with_links());
 }
 
 #[test]
 fn an_upgrade_that_is_stopped_leaves_everything_as_it_was_found() {
-    stops(&Scenario::new("legacy", "plain", "redb"));
+    stop_at_every_operation(&Scenario::new("legacy", "plain", "redb"));
 }
 
 #[test]
-fn taking_over_a_log_alone_can_be_stopped() {
+fn the_conversion_of_only_a_raft_log_can_be_stopped() {
     let alone = |dir: &Path| std::fs::remove_file(dir.join("state-machine.redb")).unwrap();
-    stops(&Scenario::new("legacy", "unclean", "memory").after(alone));
+    stop_at_every_operation(&Scenario::new("legacy", "unclean", "memory").after(alone));
 }
 
 #[test]
-fn parting_a_file_from_its_backup_can_be_stopped() {
+fn unlinking_a_file_from_its_backup_can_be_stopped() {
     let name = "state-machine.redb.backup-20250102-030405";
     let linked = |dir: &Path| {
         std::fs::hard_link(dir.join("state-machine.redb"), dir.join(name)).unwrap();
     };
-    stops(&Scenario::new("golden", "ordinary-redb-4.6-clean", "redb").after(linked));
+    stop_at_every_operation(
+        &Scenario::new("golden", "ordinary-redb-4.6-clean", "redb").after(linked),
+    );
 }
 
 #[test]
 fn a_stop_while_rows_are_copied_is_clean_and_quick() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
-    let found = copy.everything();
-    // The copy alone takes 12 s: it ends because it is told to.
+    let found = copy.file_hashes();
+    // A complete copy would take 12 s, so only the stop request can end it early.
     let mut node = copy
         .launch()
         .env("ASPEN_TEST_SLOW_MS_PER_STEP", "200")
         .start();
-    assert!(node.says(": copy"));
+    assert!(node.wait_for_notification(": copy"));
     let ended = node.stop().with(0);
-    assert_eq!(copy.everything(), found);
+    assert_eq!(copy.file_hashes(), found);
     assert!(
         ended
-            .said
+            .notifications
             .iter()
             .any(|message| message.starts_with("STOPPING=1\n"))
     );
@@ -100,7 +102,7 @@ fn a_stop_while_rows_are_copied_is_clean_and_quick() {
 }
 
 /// Waits until a copy is being made.
-fn copying(to: &Path) {
+fn wait_for_copy(to: &Path) {
     let since = Instant::now();
     while !to.exists() {
         assert!(since.elapsed() < Duration::from_secs(60), "no {to:?}");
@@ -108,26 +110,24 @@ fn copying(to: &Path) {
     }
 }
 
-/// Fails if a stop took much longer than the 2 s that are promised. What the machine stood still does not
-/// count.
+/// Fails if a stop took much longer than the promised 2 s. Stalls of the machine do not count.
 fn assert_prompt(since: Stopwatch) {
     let took = since.elapsed().saturating_sub(since.stalls());
     assert!(took < Duration::from_secs(4), "it ended after {took:?}");
 }
 
-/// A library that does not come back, or a disk: here a thread that sleeps for ten
-/// minutes after the first rows.
+/// Simulates a hanging library or disk: a thread sleeps for ten minutes after the first rows.
 #[test]
-fn a_stop_ends_node_and_tool_whatever_keeps_them_busy() {
+fn a_stop_ends_the_node_and_the_tool_even_if_they_hang() {
     let busy = ("ASPEN_TEST_SLOW_MS_PER_STEP", "600000");
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let expected = scenario.copy().complete();
     let copy = scenario.copy();
     let node = copy.launch().env(busy.0, busy.1).start();
-    copying(&copy.data().join("state-machine.db.aspen-tmp"));
-    let told = Stopwatch::start();
+    wait_for_copy(&copy.data().join("state-machine.db.aspen-tmp"));
+    let since_signal = Stopwatch::start();
     node.stop().with(0);
-    assert_prompt(told);
+    assert_prompt(since_signal);
     assert_eq!(copy.complete(), expected);
 
     let dir = fixture::one("legacy", "plain").unpack();
@@ -139,18 +139,18 @@ fn a_stop_ends_node_and_tool_whatever_keeps_them_busy() {
         .arg(&target);
     let tool = tool.env(busy.0, busy.1).stdout(Stdio::null()).spawn();
     let mut tool = tool.unwrap();
-    copying(&dir.join("target.db.aspen-tmp"));
+    wait_for_copy(&dir.join("target.db.aspen-tmp"));
     let pid = nix::unistd::Pid::from_raw(tool.id().try_into().unwrap());
-    let told = Stopwatch::start();
+    let since_signal = Stopwatch::start();
     nix::sys::signal::kill(pid, Signal::SIGINT).unwrap();
     assert_eq!(tool.wait().unwrap().code(), Some(75));
-    assert_prompt(told);
+    assert_prompt(since_signal);
     assert!(!target.exists());
     assert_eq!(convert(&source, &target, &["--verify"]).code, 0);
 }
 
-/// Kills a start before the operation that publishes, wherever that is, and
-/// starts with the other backend then: the operator has changed his mind.
+/// Kills a start at each operation up to the one that `publishes`. Then starts the node with
+/// another `backend`, as an operator would who has changed their mind.
 fn killed_then_started_with(backend: &str, scenario: &Scenario, publishes: &str) {
     let (_, operations) = scenario.copy().complete_traced();
     let publish = operations.iter().position(|line| line == publishes);
@@ -180,7 +180,7 @@ fn killed_then_started_with(backend: &str, scenario: &Scenario, publishes: &str)
 }
 
 #[test]
-fn a_start_with_the_other_backend_takes_away_what_a_killed_one_left() {
+fn a_start_with_the_other_backend_removes_the_leftovers_of_a_killed_start() {
     const SQLITE: &str = "rename ROOT/data/state-machine.db";
     const REDB: &str = "rename over ROOT/data/state-machine.redb";
     let plain = |backend| Scenario::new("legacy", "plain", backend);
@@ -192,30 +192,30 @@ fn a_start_with_the_other_backend_takes_away_what_a_killed_one_left() {
 }
 
 /// Pseudo-random and the same in every run (splitmix64).
-struct Dice(u64);
+struct Random(u64);
 
-impl Dice {
-    fn roll(&mut self, below: u64) -> u64 {
+impl Random {
+    fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % below
+        (z ^ (z >> 31)) % limit
     }
 }
 
-/// Kills starts twice each at times spread over all that they take, among
-/// others while SQLite or redb writes.
+/// Kills each start twice, at random times over its whole duration. Some kills come while SQLite or
+/// redb writes.
 fn random_kills(scenario: &Scenario, times: usize, slow: &str) {
     let launch = |copy: &Copy<'_>| copy.launch().env("ASPEN_TEST_SLOW_MS_PER_STEP", slow);
     let copy = scenario.copy();
     let began = Instant::now();
     launch(&copy).start().ready_then_stop();
-    let all = u64::try_from(began.elapsed().as_micros()).unwrap();
+    let total_micros = u64::try_from(began.elapsed().as_micros()).unwrap();
     let expected = copy.outcome();
-    let mut dice = Dice(times as u64);
+    let mut random = Random(times as u64);
     let times: Vec<_> = (0..times)
-        .map(|_| [dice.roll(all), dice.roll(all)])
+        .map(|_| [random.below(total_micros), random.below(total_micros)])
         .collect();
     each(
         &times,
@@ -255,7 +255,7 @@ fn a_start_after_the_guide_that_is_killed_at_any_time_finishes_once() {
     random_kills(&scenario, 20, "0");
 }
 
-/// The tool, on its way from `source` to `target`.
+/// The command that converts `source` to `target`.
 fn tool(source: &Path, target: &Path) -> Command {
     let mut command = Command::new(MIGRATE);
     command
@@ -268,7 +268,7 @@ fn tool(source: &Path, target: &Path) -> Command {
     command
 }
 
-/// Kills the tool, by `arm` or by `kill`, and looks at what is left.
+/// Lets `end` run and kill the tool. Then checks the remaining files and runs the tool again.
 fn kill_tool(fixture: &Fixture, target: &str, end: impl FnOnce(&mut Command)) {
     let dir = scratch();
     let (source, target) = (dir.join(fixture.file()), dir.join(target));
@@ -337,8 +337,8 @@ fn the_tool_that_is_killed_on_the_way_back_leaves_a_complete_target_or_none() {
 
 #[test]
 fn the_tool_that_is_killed_while_it_copies_leaves_no_target_and_can_be_run_again() {
-    let mut dice = Dice(20);
-    let times: Vec<u64> = (0..20).map(|_| dice.roll(100_000)).collect();
+    let mut random = Random(20);
+    let times: Vec<u64> = (0..20).map(|_| random.below(100_000)).collect();
     let fixture = fixture::one("legacy", "plain");
     each(
         &times,

@@ -1,4 +1,4 @@
-//! A legacy state machine becomes one of SQLite and back again, whatever happens meanwhile.
+//! Migration from redb to SQLite and back, with crashes, damage, full disks and interference.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod actors;

@@ -1,6 +1,6 @@
-//! Whoever owns a data directory can put a link under any name in it. Root works there too, with the
-//! tool and `aspenctl`, by hand or in a service of its own, and must not be led outside: no file there is
-//! written, made, changed or given away.
+//! Symlink attacks. The owner of a data directory can put a link under any name in it. Root works
+//! there too, with a node, the tool or `aspenctl`. Root must not write, create or `chown` any file
+//! outside the directory through such a link.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt as _, chown, lchown, symlink};
@@ -21,14 +21,14 @@ use crate::common::scenario::{Copy, Scenario};
 use crate::common::{Run, TIMEOUT, each, finished, listing, migrate};
 use crate::rollback::STAMP;
 
-/// The owner of the data directory, who plants.
+/// The owner of the data directory, who plants the links.
 const USER: u32 = 65_534;
 
 /// Where the names in a data directory are defined.
 const DEFINED: &str = include_str!("../../src/fs/names.rs");
 
-/// Every name that a program opens or makes in a data directory, each by itself, and last those of
-/// files that are still being made, which a start clears.
+/// Every name that a program opens or creates in a data directory, in groups that are tested
+/// together. Each name is a group of its own. The last group has all temporary files.
 fn names() -> Vec<Vec<String>> {
     let dir = DataDir::new("");
     let text = |path: &PathBuf| path.to_str().unwrap().to_owned();
@@ -36,7 +36,7 @@ fn names() -> Vec<Vec<String>> {
         let (_, name) = line.strip_prefix("pub const ")?.split_once(": &str = \"")?;
         name.strip_suffix("\";")
     });
-    // What begins with a point is a part of other names.
+    // A constant that begins with a dot is a suffix, not a name.
     let whole = defined.filter(|name| !name.starts_with('.'));
     let mut names: Vec<_> = whole.map(str::to_owned).collect();
     assert!(names.len() > 8, "{names:?}");
@@ -47,13 +47,13 @@ fn names() -> Vec<Vec<String>> {
     names
 }
 
-/// What a file is, so that nothing can happen to it without a difference.
-type About = (String, u32, u32, u32, i64, u64, u64);
+/// Content, uid, gid, mode, ctime, link count and inode: any change to a file shows in these.
+type FileState = (String, u32, u32, u32, i64, u64, u64);
 
-/// Files of root's that links lead to.
+/// Files of root outside the data directory: the targets of the links.
 pub(super) struct Outside {
     dir: Scratch,
-    before: BTreeMap<String, About>,
+    before: BTreeMap<String, FileState>,
 }
 
 impl Outside {
@@ -65,28 +65,28 @@ impl Outside {
         Self { dir, before }
     }
 
-    fn inventory(dir: &Path) -> BTreeMap<String, About> {
-        let about = |name: String| {
+    fn inventory(dir: &Path) -> BTreeMap<String, FileState> {
+        let describe = |name: String| {
             let path = dir.join(&name);
-            let (about, text) = (path.metadata().unwrap(), std::fs::read(&path).unwrap());
+            let (metadata, text) = (path.metadata().unwrap(), std::fs::read(&path).unwrap());
             let text = String::from_utf8_lossy(&text).into_owned();
-            let changed = about.ctime() * 1_000_000_000 + about.ctime_nsec();
-            let (mode, nlink) = (about.mode(), about.nlink());
+            let changed = metadata.ctime() * 1_000_000_000 + metadata.ctime_nsec();
+            let (mode, nlink) = (metadata.mode(), metadata.nlink());
             let of = (
                 text,
-                about.uid(),
-                about.gid(),
+                metadata.uid(),
+                metadata.gid(),
                 mode,
                 changed,
                 nlink,
-                about.ino(),
+                metadata.ino(),
             );
             (name, of)
         };
-        listing(dir).into_iter().map(about).collect()
+        listing(dir).into_iter().map(describe).collect()
     }
 
-    /// What links lead to: files that are there, and one that is not.
+    /// The link targets: two existing files and a missing one.
     pub(super) fn targets(&self) -> [PathBuf; 3] {
         ["shadow", "empty", "absent"].map(|name| self.dir.join(name))
     }
@@ -104,14 +104,14 @@ fn give_to_user(dir: &Path) {
     chown(dir, Some(USER), Some(USER)).unwrap();
 }
 
-/// Makes `link` a link to `target`, whatever it was.
+/// Replaces `link` with a symbolic link to `target`.
 pub(super) fn plant(target: &Path, link: &Path) {
     let _ = std::fs::remove_file(link);
     symlink(target, link).unwrap();
     lchown(link, Some(USER), Some(USER)).unwrap();
 }
 
-/// Plants links under all `names` in `dir`; where they are.
+/// Plants a link under each of `names` in `dir`, and returns their paths.
 fn plant_all(outside: &Outside, target: usize, dir: &Path, names: &[String]) -> Vec<PathBuf> {
     let links: Vec<_> = names.iter().map(|name| dir.join(name)).collect();
     for link in &links {
@@ -120,7 +120,7 @@ fn plant_all(outside: &Outside, target: usize, dir: &Path, names: &[String]) -> 
     links
 }
 
-/// Whoever ended because of a link has named it.
+/// Whether an error message names one of the links.
 fn is_named(text: &str, links: &[PathBuf]) -> bool {
     links
         .iter()
@@ -134,7 +134,7 @@ fn start_with(scenario: &Scenario, names: &[String], target: usize) {
     let links = plant_all(&outside, target, &copy.data(), names);
     let log = copy.data().join("node.log");
     let mut node = copy.launch().env("ASPEN_LOG__FILE", log).start();
-    if node.says("READY=1") {
+    if node.wait_for_notification("READY=1") {
         node.stop().with(0);
     } else {
         let log = node.end().log;
@@ -148,7 +148,7 @@ fn served() -> Scenario {
     Scenario::alone("sqlite").after(|dir| drop(node_on(dir).start().ready_then_stop()))
 }
 
-/// Does `check` for all names, with the number of each.
+/// Calls `check` with each group of names and its index.
 fn for_each_name(check: impl Fn(usize, &[String]) + Sync) {
     let names: Vec<_> = names().into_iter().enumerate().collect();
     let of = |(_, names): &(usize, Vec<String>)| format!("{names:?}");
@@ -156,7 +156,7 @@ fn for_each_name(check: impl Fn(usize, &[String]) + Sync) {
 }
 
 #[test]
-fn a_link_under_any_name_leads_a_node_of_root_nowhere() {
+fn a_node_that_runs_as_root_follows_no_planted_link() {
     if !is_root("links planted by another user") {
         return;
     }
@@ -179,7 +179,7 @@ fn convert_in(copy: &Copy<'_>, target: &str) -> Run {
 }
 
 #[test]
-fn a_link_under_any_name_leads_the_tool_nowhere() {
+fn the_tool_follows_no_planted_link() {
     if !is_root("links planted by another user") {
         return;
     }
@@ -200,13 +200,13 @@ fn ctl(arguments: &[&str]) -> Run {
     finished(&command.args(arguments).output().unwrap())
 }
 
-/// `file`, the name that it has while it is made, and what SQLite takes for a part of either.
+/// `file`, its temporary name, and the SQLite companions of both.
 fn names_around(file: &Path) -> Vec<PathBuf> {
     [with_companions(file), with_companions(&temporary(file))].concat()
 }
 
 #[test]
-fn a_link_under_any_name_leads_a_backup_and_an_export_of_root_nowhere() {
+fn backup_and_export_as_root_follow_no_planted_link() {
     if !is_root("links planted by another user") {
         return;
     }
@@ -232,7 +232,7 @@ fn a_link_under_any_name_leads_a_backup_and_an_export_of_root_nowhere() {
             outside.is_untouched();
         }
     }
-    // In a directory the time is in the name: the next one that is free is taken.
+    // A backup into a directory has the time in its name, and takes the next free name.
     let (outside, dir) = (Outside::new(), of_user());
     for seconds in 0..60 {
         let at = OffsetDateTime::now_utc() + time::Duration::seconds(seconds);
@@ -248,7 +248,7 @@ fn a_link_under_any_name_leads_a_backup_and_an_export_of_root_nowhere() {
 }
 
 #[test]
-fn a_link_under_any_name_leads_a_restore_and_a_new_cluster_of_root_nowhere() {
+fn restore_and_new_cluster_as_root_follow_no_planted_link() {
     if !is_root("links planted by another user") {
         return;
     }
@@ -269,7 +269,8 @@ fn a_link_under_any_name_leads_a_restore_and_a_new_cluster_of_root_nowhere() {
     });
 }
 
-/// Where the kernel lets everybody make them (`fs.protected_hardlinks`), they are files like any other.
+/// Without `fs.protected_hardlinks`, any user can create such a link, and it looks like a regular
+/// file.
 #[test]
 fn root_writes_to_no_hard_link_to_a_file_of_somebody_else() {
     if !is_root("links planted by another user") {
@@ -283,13 +284,13 @@ fn root_writes_to_no_hard_link_to_a_file_of_somebody_else() {
     let refused = durable::open_to_write(&link).unwrap_err().to_string();
     let why = "a hard link to a file of another user (uid 0)";
     assert!(refused.contains(why), "{refused}");
-    // To read it harms nobody, nor does a file that is in this directory alone.
+    // Reading is allowed. So is writing, once the file has no other name.
     durable::open(&link).unwrap();
     std::fs::remove_file(&file).unwrap();
     durable::open_to_write(&link).unwrap();
 }
 
-/// What root does in a data directory: a migration, a node, and all that `aspenctl` writes there.
+/// Runs a migration, a node, and every `aspenctl` command that writes to a data directory.
 fn work_in(copy: &Copy<'_>, backup: &Path) {
     convert_in(copy, "state-machine.db");
     let (data, address) = (copy.data(), free_address().to_string());
@@ -297,7 +298,7 @@ fn work_in(copy: &Copy<'_>, backup: &Path) {
     let (dir, from) = (data.display().to_string(), backup.display().to_string());
     let launch = bare_node().arguments(["--http-addr", &address, "--data-dir", &dir]);
     let mut node = launch.env("ASPEN_LOG__FILE", file("node.log")).start();
-    if node.says("READY=1") {
+    if node.wait_for_notification("READY=1") {
         let endpoint = format!("--endpoint=http://{address}");
         ctl(&[&endpoint, "backup", &file("backup.db")]);
         ctl(&[&endpoint, "export", &file("keys.jsonl")]);
@@ -316,10 +317,10 @@ fn work_in(copy: &Copy<'_>, backup: &Path) {
     ]);
 }
 
-/// The same at any moment: while root's programs run, again and again, names in the directory
-/// become links and go, thousands of times.
+/// The same attack as a race: while root's programs run, a thread replaces names in the directory
+/// with links and restores them, thousands of times.
 #[test]
-fn links_that_come_and_go_while_root_works_lead_it_nowhere() {
+fn root_follows_no_link_that_is_planted_while_it_works() {
     const LINKS: u64 = 3_000;
     if !is_root("links planted by another user") {
         return;
@@ -333,18 +334,18 @@ fn links_that_come_and_go_while_root_works_lead_it_nowhere() {
         let around = names_around(Path::new(file)).into_iter();
         names.extend(around.map(|path| path.to_str().unwrap().to_owned()));
     }
-    let (over, planted, mut runs) = (AtomicBool::new(false), AtomicU64::new(0), 0);
+    let (done, planted, mut runs) = (AtomicBool::new(false), AtomicU64::new(0), 0);
     let began = Instant::now();
     while began.elapsed() < time || planted.load(Ordering::Relaxed) < LINKS {
         let copy = scenario.copy();
         give_to_user(&copy.data());
-        over.store(false, Ordering::Relaxed);
+        done.store(false, Ordering::Relaxed);
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let (targets, dir) = (outside.targets(), copy.data());
                 // Any order will do, as long as it is never the same.
                 let mut random = planted.load(Ordering::Relaxed) + 1;
-                while !over.load(Ordering::Relaxed) {
+                while !done.load(Ordering::Relaxed) {
                     random = random
                         .wrapping_mul(6_364_136_223_846_793_005)
                         .wrapping_add(1);
@@ -358,7 +359,7 @@ fn links_that_come_and_go_while_root_works_lead_it_nowhere() {
                 }
             });
             work_in(&copy, &backup.join("state-machine.redb"));
-            over.store(true, Ordering::Relaxed);
+            done.store(true, Ordering::Relaxed);
         });
         runs += 1;
         outside.is_untouched();
@@ -369,7 +370,7 @@ fn links_that_come_and_go_while_root_works_lead_it_nowhere() {
     );
 }
 
-/// Has a link in place of the file for a moment.
+/// Replaces the file with a link for a moment.
 fn swap(name: &Path, target: &Path) {
     let (kept, link) = (name.with_extension("kept"), name.with_extension("link"));
     plant(target, &link);

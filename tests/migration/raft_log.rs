@@ -1,8 +1,7 @@
-//! A legacy Raft log is taken over: every entry, byte for byte, and all that
-//! stands beside them; and a log that is damaged stops a start that has
-//! changed nothing.
+//! A start converts a legacy Raft log and keeps every entry and all metadata byte for byte. A
+//! damaged log stops the start before it changes anything.
 //!
-//! The logs are written by the redb that legacy nodes use, in encodings by hand.
+//! The tests encode the entries by hand and write them with the legacy nodes' redb release.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -43,8 +42,7 @@ fn start(dir: &Path) -> Result<Prepared, MigrationError> {
     start_with(dir, Backend::Memory, BackupKind::Copy)
 }
 
-/// A test beside this one that starts a program has, between fork and exec,
-/// the lock too.
+/// Takes the lock, with retries: the child of a parallel test holds it too between fork and exec.
 fn locked(dir: &Path) -> LockedDir {
     loop {
         match LockedDir::take(DataDir::new(dir), "a test") {
@@ -55,34 +53,38 @@ fn locked(dir: &Path) -> LockedDir {
     }
 }
 
-fn numbers(numbers: &[u64]) -> Vec<u8> {
+fn encode_u64s(numbers: &[u64]) -> Vec<u8> {
     numbers.iter().flat_map(|n| n.to_le_bytes()).collect()
 }
 
 fn text(text: &str) -> Vec<u8> {
-    [&numbers(&[text.len() as u64]), text.as_bytes()].concat()
+    [&encode_u64s(&[text.len() as u64]), text.as_bytes()].concat()
 }
 
 /// An entry of term 3 and node 1, with what follows the position.
 fn entry(index: u64, kind: u32, payload: &[u8]) -> (u64, Vec<u8>) {
-    let parts = [&numbers(&[3, 1, index]), &kind.to_le_bytes()[..], payload];
+    let parts = [
+        &encode_u64s(&[3, 1, index]),
+        &kind.to_le_bytes()[..],
+        payload,
+    ];
     (index, parts.concat())
 }
 
-/// Every kind that legacy nodes write, from `first` on.
+/// One entry of every kind that legacy nodes write, from index `first` on.
 fn every_kind(first: u64) -> Vec<(u64, Vec<u8>)> {
     let set = |value: &str| [&0_u32.to_le_bytes()[..], &text("key"), &text(value)].concat();
     let pairs = [text("a"), text("1"), text("b"), text("")].concat();
-    let multi = [&1_u32.to_le_bytes()[..], &numbers(&[2]), &pairs].concat();
+    let multi = [&1_u32.to_le_bytes()[..], &encode_u64s(&[2]), &pairs].concat();
     let nodes = [
-        numbers(&[2, 1]),
+        encode_u64s(&[2, 1]),
         text("10.0.0.1:7000"),
-        numbers(&[2]),
+        encode_u64s(&[2]),
         text("h:7"),
     ]
     .concat();
     // Two configurations: 1, and 1 and 2.
-    let joint = [numbers(&[2, 1, 1, 2, 1, 2]), nodes].concat();
+    let joint = [encode_u64s(&[2, 1, 1, 2, 1, 2]), nodes].concat();
     let payloads = [
         (0, vec![]),
         (1, set("värde")),
@@ -125,7 +127,7 @@ fn legacy(entries: &[(u64, Vec<u8>)], records: &[(&str, Vec<u8>)]) -> Scratch {
 }
 
 /// Entries and metadata of the log of `dir`, in the current format.
-fn taken(dir: &Path) -> (read::Table, read::Table) {
+fn converted_tables(dir: &Path) -> (read::Table, read::Table) {
     let elsewhere = scratch();
     std::fs::copy(dir.join(LOG), elsewhere.join(LOG)).unwrap();
     read::log_tables(&elsewhere.join(LOG))
@@ -160,7 +162,11 @@ fn a_log_of_a_legacy_node_is_taken_over_whatever_the_backend_and_only_once() {
                 assert!(expected.0.len() > 800);
                 assert_eq!(expected.1.len(), 2, "vote and committed");
                 start_with(&dir, backend, kind).unwrap();
-                assert_eq!(taken(&dir), expected, "{name} {backend:?} {kind:?}");
+                assert_eq!(
+                    converted_tables(&dir),
+                    expected,
+                    "{name} {backend:?} {kind:?}"
+                );
                 let [backup] = &backups(&dir)[..] else {
                     panic!("{:?}", listing(&dir));
                 };
@@ -175,26 +181,29 @@ fn a_log_of_a_legacy_node_is_taken_over_whatever_the_backend_and_only_once() {
 
 #[test]
 fn every_kind_of_entry_keeps_its_bytes_behind_a_purged_prefix_too() {
-    let position = numbers(&[3, 1, 41]);
-    let vote = [numbers(&[4, 2]), vec![0]].concat();
+    let position = encode_u64s(&[3, 1, 41]);
+    let vote = [encode_u64s(&[4, 2]), vec![0]].concat();
     let entries = every_kind(42);
     let records = [
         ("vote", vote.clone()),
         // Some legacy releases wrote an option.
-        ("committed", [vec![1], numbers(&[3, 1, 45])].concat()),
+        ("committed", [vec![1], encode_u64s(&[3, 1, 45])].concat()),
         ("last_purged_log_id", position.clone()),
         ("of_a_later_release", b"kept".to_vec()),
     ];
     let dir = legacy(&entries, &records);
     start(&dir).unwrap();
     let mut expected = records;
-    expected[1].1 = numbers(&[3, 1, 45]);
-    assert_eq!(taken(&dir), (entries_table(&entries), table(&expected)));
+    expected[1].1 = encode_u64s(&[3, 1, 45]);
+    assert_eq!(
+        converted_tables(&dir),
+        (entries_table(&entries), table(&expected))
+    );
 }
 
 #[test]
 fn a_log_without_entries_or_without_a_vote_is_taken_over() {
-    let vote = [numbers(&[1, 1]), vec![1]].concat();
+    let vote = [encode_u64s(&[1, 1]), vec![1]].concat();
     let none = ("last_purged_log_id", vec![0]);
     for (entries, records, kept) in [
         (vec![], vec![], 0),
@@ -204,7 +213,7 @@ fn a_log_without_entries_or_without_a_vote_is_taken_over() {
         let dir = legacy(&entries, &records);
         start(&dir).unwrap();
         assert_eq!(
-            taken(&dir),
+            converted_tables(&dir),
             (entries_table(&entries), table(&records[..kept]))
         );
     }
@@ -213,7 +222,7 @@ fn a_log_without_entries_or_without_a_vote_is_taken_over() {
 #[test]
 fn a_log_in_the_current_format_is_left_alone() {
     let dir = legacy(&every_kind(0), &[]);
-    // As a legacy node can do it itself.
+    // A legacy node can upgrade the file like this.
     let mut database = redb2::Database::open(dir.join(LOG)).unwrap();
     assert!(database.upgrade().unwrap());
     drop(database);
@@ -252,7 +261,7 @@ fn a_damaged_entry_is_named_and_nothing_is_changed() {
     });
     // Voters 2 and 1 instead of 1 and 2: decodes, and would encode otherwise.
     let foreign = changed(|entries| entries[3].1[60..76].rotate_left(8));
-    for (dir, said) in [
+    for (dir, expected_text) in [
         (short, "entry 9 of the Raft log"),
         (long, "entry 10 of the Raft log"),
         (misplaced, "says that it is entry 99"),
@@ -260,7 +269,7 @@ fn a_damaged_entry_is_named_and_nothing_is_changed() {
         (foreign, "has an encoding that no node writes"),
     ] {
         let message = refused(&dir, Backend::Memory);
-        assert!(message.contains(said), "{message}");
+        assert!(message.contains(expected_text), "{message}");
         assert!(message.contains("move it away (mv, never rm)"), "{message}");
     }
 }
@@ -359,13 +368,13 @@ fn flipped_bits_and_cut_files_are_refused_or_change_nothing() {
             let before = contents(&dir);
             match start(&dir) {
                 Ok(_) if backups(&dir).is_empty() => {
-                    // The bit that makes it a file of the current format, which
-                    // is for whoever opens it.
+                    // The flipped bit marks the file as the current format. The migration skips it,
+                    // and the log checks it when it opens the file.
                     assert_eq!(contents(&dir), before);
                 }
                 Ok(_) => {
                     let intact = intact.iter().find(|(of, _)| of == name).unwrap();
-                    assert_eq!(taken(&dir), intact.1);
+                    assert_eq!(converted_tables(&dir), intact.1);
                 }
                 Err(error) => {
                     assert_eq!(error.exit(), Exit::Data, "{error}");

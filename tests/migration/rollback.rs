@@ -1,5 +1,4 @@
-//! The guide's way back to redb, the way forward again, and the backups that
-//! all of this leaves.
+//! The guide's rollback to redb, a second migration after it, and the retention of backups.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +13,7 @@ use time::macros::format_description;
 use time::{Duration, OffsetDateTime};
 
 const PREFIX: &str = "state-machine.redb.backup-";
-/// As the guide's `date +%Y%m%d-%H%M%S` has it.
+/// The format of the guide's `date +%Y%m%d-%H%M%S`.
 pub(super) const STAMP: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]-[hour][minute][second]");
 
@@ -23,7 +22,7 @@ fn backups(dir: &Path) -> Vec<String> {
     names.filter(|name| name.starts_with(PREFIX)).collect()
 }
 
-/// A backup's name, made so long ago.
+/// The name of a backup of this age.
 fn backup_of(age: Duration) -> String {
     let at = OffsetDateTime::now_utc() - age;
     format!("{PREFIX}{}", at.format(STAMP).unwrap())
@@ -40,18 +39,18 @@ fn roll_back(copy: &Copy<'_>, backup: &str) {
         let _ = std::fs::remove_file(dir.join(name));
     }
     std::fs::copy(dir.join(backup), dir.join("state-machine.redb")).unwrap();
-    edit(copy, "\"sqlite\"", "\"redb\"");
+    change_backend(copy, "\"sqlite\"", "\"redb\"");
 }
 
 /// Changes the backend in the configuration, as the guide's `sed` does.
-fn edit(copy: &Copy<'_>, from: &str, to: &str) {
+fn change_backend(copy: &Copy<'_>, from: &str, to: &str) {
     let text = std::fs::read_to_string(copy.config()).unwrap();
     let line = |value: &str| format!("storage_backend = {value}");
     assert!(text.contains(&line(from)), "{text}");
     std::fs::write(copy.config(), text.replace(&line(from), &line(to))).unwrap();
 }
 
-/// A start by the configuration file alone: its health and its log.
+/// Starts and stops a node with only the configuration file. Returns its health and its log.
 fn start(copy: &Copy<'_>) -> (String, String) {
     let mut node = node_on(&copy.data()).config(&copy.config()).start();
     let health = healthy_node(node.ready()).body;
@@ -67,7 +66,7 @@ fn the_guides_rollback_serves_redb_and_the_way_forward_migrates_again() {
     for (name, last_applied) in [("plain", 1235), ("unclean", 801)] {
         let scenario = Scenario::new("legacy", name, "sqlite");
         let copy = scenario.copy();
-        edit(&copy, "\"redb\"", "\"sqlite\"");
+        change_backend(&copy, "\"redb\"", "\"sqlite\"");
         assert_eq!(start(&copy).0, healthy("sqlite", last_applied));
         let first = backups(&copy.data());
         assert_eq!(first.len(), 1);
@@ -81,10 +80,10 @@ fn the_guides_rollback_serves_redb_and_the_way_forward_migrates_again() {
         assert_eq!(read::sha256(&copy.data().join(&first[0])), scenario.source);
         let rows = read::redb_tables(&copy.data().join("state-machine.redb")).0;
         assert_eq!(read::rows_sha256(&rows), scenario.state.rows_sha256);
-        // And so it stays, start after start.
+        // Later starts stay on redb.
         assert_eq!(start(&copy).0, healthy("redb", last_applied));
 
-        edit(&copy, "\"redb\"", "\"sqlite\"");
+        change_backend(&copy, "\"redb\"", "\"sqlite\"");
         assert_eq!(start(&copy).0, healthy("sqlite", last_applied));
         let both = backups(&copy.data());
         assert_eq!((both.len(), &both[0]), (2, &first[0]));
@@ -99,13 +98,13 @@ fn the_guides_rollback_serves_redb_and_the_way_forward_migrates_again() {
     }
 }
 
-/// The guide removes the database and its write-ahead log. A journal that a killed
-/// `sqlite3` left is none of these, and SQLite would play it into the next database.
+/// The guide removes the database and its write-ahead log, but not the rollback journal of a killed
+/// `sqlite3`. SQLite would apply that journal to the next database.
 #[test]
-fn the_guides_rollback_is_enough_beside_a_rollback_journal_which_no_new_data_ever_meets() {
+fn a_leftover_rollback_journal_allows_the_rollback_and_blocks_the_next_migration() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
-    edit(&copy, "\"redb\"", "\"sqlite\"");
+    change_backend(&copy, "\"redb\"", "\"sqlite\"");
     start(&copy);
     let database = copy.data().join("state-machine.db");
     killed_in_transaction(&database);
@@ -117,7 +116,7 @@ fn the_guides_rollback_is_enough_beside_a_rollback_journal_which_no_new_data_eve
     assert!(log.contains(&format!("remove it: {remove}")), "{log}");
     assert!(journal.exists());
 
-    edit(&copy, "\"redb\"", "\"sqlite\"");
+    change_backend(&copy, "\"redb\"", "\"sqlite\"");
     let before = contents(&copy.data());
     let node = node_on(&copy.data()).config(&copy.config()).start();
     let log = node.end().with(65).log;
@@ -134,7 +133,7 @@ fn the_guides_rollback_is_enough_beside_a_rollback_journal_which_no_new_data_eve
 fn the_tools_way_back_keeps_what_was_written_since() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
-    edit(&copy, "\"redb\"", "\"sqlite\"");
+    change_backend(&copy, "\"redb\"", "\"sqlite\"");
     start(&copy);
     let (source, target) = (
         copy.data().join("state-machine.db"),
@@ -143,7 +142,7 @@ fn the_tools_way_back_keeps_what_was_written_since() {
     let write = "INSERT INTO state_machine_kv VALUES ('since', 'the migration')";
     read::query(&source, write);
     // What the node says when only the configuration was changed.
-    edit(&copy, "\"sqlite\"", "\"redb\"");
+    change_backend(&copy, "\"sqlite\"", "\"redb\"");
     let before = contents(&copy.data());
     let node = node_on(&copy.data()).config(&copy.config()).start();
     let log = node.end().with(78).log;
@@ -165,8 +164,8 @@ fn the_tools_way_back_keeps_what_was_written_since() {
     node.stop().with(0);
 }
 
-/// A start on data with `names` beside it; the backups that are left, and the log.
-fn start_beside(names: &[String], keep: &str) -> (Vec<String>, String) {
+/// Migrates with old backups called `names`. Returns the remaining backups and the log.
+fn start_with_backups(names: &[String], keep: &str) -> (Vec<String>, String) {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
     for name in names {
@@ -178,22 +177,22 @@ fn start_beside(names: &[String], keep: &str) -> (Vec<String>, String) {
 }
 
 #[test]
-fn old_backups_go_beyond_those_to_keep_and_young_ones_stay() {
+fn old_backups_beyond_the_limit_are_removed_and_recent_ones_are_kept() {
     let ages = [300, 30, 8, 6, 3, 1].map(Duration::days);
     let names = ages.map(backup_of);
     // The new one counts among those to keep.
     for (keep, removed) in [("1", 3), ("3", 3), ("5", 2), ("6", 1), ("7", 0), ("100", 0)] {
-        let (mut kept, log) = start_beside(&names, keep);
+        let (mut kept, log) = start_with_backups(&names, keep);
         let new = kept.pop().unwrap();
         assert!(!names.contains(&new), "the newest is the new one");
         assert_eq!(kept, names[removed..], "keeping {keep}");
-        let told = format!("Removed {removed} old backups");
-        assert_eq!(log.contains(&told), removed > 0, "{log}");
+        let message = format!("Removed {removed} old backups");
+        assert_eq!(log.contains(&message), removed > 0, "{log}");
     }
 }
 
 #[test]
-fn what_is_no_backup_of_ours_is_never_removed() {
+fn files_that_only_look_like_backups_are_never_removed() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(|data| {
         for name in [
             "state-machine.redb.backup-manual",
@@ -231,7 +230,7 @@ fn the_only_backup_of_what_was_migrated_stays_however_old_it_is() {
         }
     });
     let copy = scenario.copy();
-    // By whatever path the directory is given.
+    // With a relative and an absolute path to the directory.
     for data in ["data".into(), copy.data()] {
         let launch = node_on(&data).cwd(&copy.root).config(&copy.config());
         let launch = launch.env("ASPEN_STORAGE_BACKEND", "sqlite");
@@ -244,17 +243,17 @@ fn the_only_backup_of_what_was_migrated_stays_however_old_it_is() {
     assert_eq!(read::sha256(&copy.data().join(&name)), scenario.source);
 }
 
-/// The directory under the mount is empty. The same with a disk that was not mounted at boot.
+/// The mount point is empty, as it is when a disk was not mounted at boot.
 #[test]
 fn a_start_on_an_empty_directory_says_so_where_the_configuration_records_a_migration() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
-    let asks = "is its disk mounted?";
+    let question = "is its disk mounted?";
     copy.complete();
-    assert!(!start(&copy).1.contains(asks));
+    assert!(!start(&copy).1.contains(question));
     std::fs::rename(copy.data(), copy.root.join("unmounted")).unwrap();
     std::fs::create_dir(copy.data()).unwrap();
-    assert!(start(&copy).1.contains(asks));
+    assert!(start(&copy).1.contains(question));
 }
 
 #[test]

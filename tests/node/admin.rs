@@ -1,4 +1,4 @@
-//! What operators have a real node do, and what it tells them.
+//! The admin endpoints of a real node, and its status for operators.
 
 use std::net::SocketAddr;
 
@@ -30,7 +30,12 @@ fn a_node_that_is_told_to_shut_down_does_so_as_on_sigterm() {
     );
     let ended = node.end().with(0);
     assert!(ended.log.contains("POST /admin/shutdown"), "{}", ended.log);
-    assert!(ended.said.iter().any(|said| said.contains("STOPPING=1")));
+    assert!(
+        ended
+            .notifications
+            .iter()
+            .any(|said| said.contains("STOPPING=1"))
+    );
 }
 
 #[test]
@@ -113,8 +118,8 @@ fn a_backup_is_a_whole_database_with_a_name() {
 }
 
 #[test]
-fn a_digest_is_the_same_whatever_the_engine_and_whoever_asks_for_it_first() {
-    let mut told = Vec::new();
+fn a_digest_is_the_same_on_every_engine() {
+    let mut digests = Vec::new();
     for backend in ["sqlite", "redb", "memory"] {
         let dir = scratch();
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
@@ -134,14 +139,17 @@ fn a_digest_is_the_same_whatever_the_engine_and_whoever_asks_for_it_first() {
         let head = request(address, "HEAD", "/admin/digest", &[("Host", "localhost")]);
         assert_eq!((head.status, head.body.as_str()), (200, ""));
         assert_eq!(head.header("content-length"), None);
-        told.push(digest);
+        digests.push(digest);
         node.stop().with(0);
     }
-    assert!(told.iter().all(|digest| *digest == told[0]), "{told:?}");
+    assert!(
+        digests.iter().all(|digest| *digest == digests[0]),
+        "{digests:?}"
+    );
 }
 
 #[test]
-fn a_snapshot_reaches_what_was_written() {
+fn a_snapshot_covers_all_writes() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
@@ -179,7 +187,7 @@ fn status_and_probes_tell_an_operator_what_is_going_on() {
         status["storage"]["wal_bytes"].as_u64() > Some(0),
         "{status}"
     );
-    // A disk that was slow for a moment is told for some seconds.
+    // A briefly slow disk is reported for some seconds.
     let ready = until(
         || get(address, "/readyz?verbose"),
         |answer| answer.json()["checks"]["disk"]["status"] == "healthy",
@@ -194,7 +202,7 @@ fn status_and_probes_tell_an_operator_what_is_going_on() {
 }
 
 #[test]
-fn metrics_count_what_was_asked() {
+fn metrics_count_requests() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();

@@ -20,13 +20,13 @@ fn serving(copy: &Copy<'_>) -> (Node, SocketAddr) {
     (node, address)
 }
 
-/// Every byte of `key` as a path holds it, whether or not it has to be encoded.
+/// Percent-encodes every byte of `key`, also those that do not need it.
 fn encoded(key: &str) -> String {
     key.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-/// What every answer has, whatever it says.
-fn assert_sound(answer: &Answer) {
+/// Asserts the headers that every answer has.
+fn assert_common_headers(answer: &Answer) {
     assert_eq!(
         answer.header("x-content-type-options"),
         Some("nosniff"),
@@ -48,7 +48,7 @@ fn assert_sound(answer: &Answer) {
 fn assert_refused(answer: &Answer, status: u16, code: &str) {
     assert_eq!(answer.status, status, "{answer:?}");
     assert_eq!(answer.error_code(), code, "{answer:?}");
-    assert_sound(answer);
+    assert_common_headers(answer);
 }
 
 #[test]
@@ -61,11 +61,11 @@ fn health_is_what_the_guide_shows_to_the_letter() {
         answer.body,
         r#"{"status":"healthy","storage":"sqlite","last_applied":1234}"#
     );
-    assert_sound(&answer);
+    assert_common_headers(&answer);
     for path in ["/livez", "/readyz"] {
         let answer = get(address, path);
         assert_eq!(answer.status, 200, "{path}");
-        assert_sound(&answer);
+        assert_common_headers(&answer);
     }
     node.stop().with(0);
 }
@@ -76,7 +76,7 @@ fn one_node_of_three_by_itself_is_healthy_reads_and_says_that_it_has_no_majority
         let scenario = Scenario::new("legacy", "plain", backend);
         let copy = scenario.copy();
         let (node, address) = serving(&copy);
-        // Its own storage is well; whether a majority answers is for /readyz.
+        // `/health` covers the node's own storage. `/readyz` covers the majority.
         let health = format!(r#"{{"status":"healthy","storage":"{backend}","last_applied":1235}}"#);
         assert_eq!(client::healthy(address).body, health);
         let ready = get(address, "/readyz?verbose");
@@ -111,7 +111,7 @@ fn health_names_the_other_backends_too() {
 
 #[test]
 #[cfg(debug_assertions)] // release builds have no slow copies
-fn during_a_migration_health_tells_how_far_it_is_and_the_rest_is_told_to_come_back() {
+fn during_a_migration_health_reports_progress_and_other_requests_get_503() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let address = free_address();
@@ -121,22 +121,22 @@ fn during_a_migration_health_tells_how_far_it_is_and_the_rest_is_told_to_come_ba
         .env("ASPEN_STORAGE_BACKEND", "sqlite");
     let launch = launch.env("ASPEN_HTTP_ADDR", address.to_string());
     let mut node = launch.env(SLOW, "200").start();
-    // The copy takes twelve seconds; its progress is told within one.
-    assert!(node.says(": copy"));
+    // The copy takes twelve seconds. Its progress is reported within one.
+    assert!(node.wait_for_notification(": copy"));
     let health = get(address, "/health");
     assert_eq!(health.status, 503, "{health:?}");
     assert_eq!(health.header("retry-after"), Some("1"));
-    assert_sound(&health);
-    let told = health.json();
-    assert_eq!(told["status"], "migrating");
-    assert_eq!(told["phase"], "copy");
+    assert_common_headers(&health);
+    let progress = health.json();
+    assert_eq!(progress["status"], "migrating");
+    assert_eq!(progress["phase"], "copy");
     assert!(
-        told["percent"]
+        progress["percent"]
             .as_u64()
             .is_some_and(|percent| percent < 100),
-        "{told}"
+        "{progress}"
     );
-    assert_eq!(told["checks"]["storage"]["total"], 1234);
+    assert_eq!(progress["checks"]["storage"]["total"], 1234);
     let steps = get(address, "/livez?verbose").json()["steps"].take();
     let state = |name: &str| {
         let step = steps
@@ -168,7 +168,7 @@ fn every_key_is_found_whatever_it_is_made_of() {
             let copy = scenario.copy();
             let (node, address) = serving(&copy);
             let state = fixture::one(set, name);
-            // Most fixtures are of one node of three, which has nobody to ask.
+            // Most fixtures are one node of three, without a majority, so the reads are stale.
             let rows = state.state().listed_rows.as_ref();
             // A path cannot name the empty key.
             let rows = rows
@@ -184,7 +184,7 @@ fn every_key_is_found_whatever_it_is_made_of() {
                 assert_eq!(answer.status, 200, "{key:?}: {answer:?}");
                 assert_eq!(answer.json()["key"], *key);
                 assert_eq!(answer.json()["value"], *value);
-                assert_sound(&answer);
+                assert_common_headers(&answer);
                 found += 1;
             }
             assert!(found > 20 || set == "legacy", "{found}");
@@ -246,7 +246,7 @@ fn a_key_may_hold_slashes_and_escapes_and_is_taken_as_it_stands_otherwise() {
 }
 
 #[test]
-fn what_is_not_there_or_not_allowed_is_told_in_json() {
+fn unknown_paths_and_methods_get_json_errors() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
@@ -302,7 +302,7 @@ fn a_foreign_host_is_refused_on_loopback() {
             let answer = request(address, "GET", path, &[("Host", host)]);
             assert_refused(&answer, 403, "host_not_allowed");
         }
-        // What a proxy sends, and what counts then (RFC 9112, 3.2.2).
+        // An absolute target, as proxies send it, overrides `Host` (RFC 9112, 3.2.2).
         let target = format!("http://{host}/health");
         let answer = request(address, "GET", &target, &[("Host", "localhost")]);
         assert_refused(&answer, 403, "host_not_allowed");
@@ -350,8 +350,8 @@ fn one_connection_serves_many_requests_and_rubbish_does_not_hurt_the_next() {
     node.stop().with(0);
 }
 
-/// Each way to confirm a read has a queue of its own. One that was empty held on
-/// to a reader of the pool, and with as few readers as queues nobody was served.
+/// Regression: each read consistency has its own queue, and an empty queue kept a connection of the
+/// pool. With no more connections than queues, no read was served.
 #[test]
 fn many_readers_share_a_small_pool() {
     let rows: Vec<_> = (0..50)
@@ -390,7 +390,7 @@ fn many_readers_share_a_small_pool() {
     }
 }
 
-/// Python's http.client and many others read nothing before they have sent all; they got
+/// Regression: Python's http.client and many others send the whole body before they read. They got
 /// a broken pipe instead of an answer.
 #[test]
 fn a_client_that_sends_all_of_a_body_before_it_reads_is_told_that_the_body_is_too_large() {
@@ -416,8 +416,8 @@ fn a_client_that_sends_all_of_a_body_before_it_reads_is_told_that_the_body_is_to
     node.stop().with(0);
 }
 
-/// SQLite's locks are the process's: whoever opens and closes the file beside
-/// it gives them up, and then another reader, closing, takes the log away.
+/// SQLite's locks belong to the process. If the node opens and closes the file outside SQLite, it
+/// loses them. Another reader then deletes the write-ahead log when it closes.
 #[test]
 fn a_reader_beside_the_node_does_not_take_its_log_away() {
     let scenario = Scenario::alone("sqlite");
@@ -439,7 +439,7 @@ fn a_reader_beside_the_node_does_not_take_its_log_away() {
     assert!(!log.exists());
 }
 
-/// The prefix is for whoever wants to be sure that it stays so; both ways pass the same checks.
+/// The prefix `/v1` is for clients that want a stable API. Both forms pass the same checks.
 #[test]
 fn every_path_answers_the_same_below_v1_and_to_head_without_a_body() {
     let dir = scratch();
@@ -458,8 +458,8 @@ fn every_path_answers_the_same_below_v1_and_to_head_without_a_body() {
         for headers in [&known[..1], &known] {
             let plain = request(address, "GET", path, headers);
             let prefixed = request(address, "GET", &format!("/v1{path}"), headers);
-            let told = |answer: &Answer| (answer.status, answer.body.clone());
-            assert_eq!(told(&prefixed), told(&plain), "{path}");
+            let content = |answer: &Answer| (answer.status, answer.body.clone());
+            assert_eq!(content(&prefixed), content(&plain), "{path}");
             let head = request(address, "HEAD", &format!("/v1{path}"), headers);
             assert_eq!((head.status, &*head.body), (plain.status, ""), "{path}");
             let length = head.header("content-length");
@@ -469,7 +469,7 @@ fn every_path_answers_the_same_below_v1_and_to_head_without_a_body() {
     node.stop().with(0);
 }
 
-/// It was answered that the JSON had a mistake in its first byte.
+/// Regression: the answer was a JSON syntax error at the first byte.
 #[test]
 fn a_compressed_body_is_refused_as_such_and_the_answer_says_what_is_taken() {
     let dir = scratch();

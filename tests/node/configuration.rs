@@ -14,15 +14,15 @@ fn load_file(path: &Path) -> Loaded {
     load(&Overrides::default(), [], path).unwrap()
 }
 
-fn written(text: &str) -> (tempfile::TempDir, PathBuf) {
+fn write_config(text: &str) -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("config.toml");
     std::fs::write(&path, text).unwrap();
     (dir, path)
 }
 
-/// What the template shows in place of a secret, which is none: too many would be that one.
-const NO_SECRET: &str = " = \"(what `openssl rand -hex 24` prints)\"";
+/// The template's placeholder for a secret. A real example would be copied to many nodes.
+const PLACEHOLDER: &str = " = \"(what `openssl rand -hex 24` prints)\"";
 
 #[track_caller]
 fn assert_from_file(loaded: &Loaded, key: &str) {
@@ -32,7 +32,7 @@ fn assert_from_file(loaded: &Loaded, key: &str) {
 
 /// The template with its defaults no longer commented out.
 fn uncommented() -> String {
-    let lines = TEMPLATE.lines().filter(|line| !line.ends_with(NO_SECRET));
+    let lines = TEMPLATE.lines().filter(|line| !line.ends_with(PLACEHOLDER));
     let lines = lines.map(|line| match line.strip_prefix('#') {
         Some(rest) if rest.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[') => rest,
         _ => line,
@@ -42,7 +42,7 @@ fn uncommented() -> String {
 
 #[test]
 fn the_packaged_template_sets_the_backend_and_the_log_file_and_nothing_else() {
-    let (_dir, path) = written(TEMPLATE);
+    let (_dir, path) = write_config(TEMPLATE);
     let packaged = load_file(&path);
     let without = load_file(Path::new("/nowhere"));
     let mut expected = without.settings;
@@ -53,7 +53,7 @@ fn the_packaged_template_sets_the_backend_and_the_log_file_and_nothing_else() {
 
 #[test]
 fn what_the_template_shows_commented_out_are_the_defaults() {
-    let (_dir, path) = written(&uncommented());
+    let (_dir, path) = write_config(&uncommented());
     let shown = load_file(&path);
     let mut expected = load_file(Path::new("/nowhere")).settings;
     // These show what packages use, and examples.
@@ -72,7 +72,7 @@ fn what_the_template_shows_commented_out_are_the_defaults() {
 
 #[test]
 fn the_template_names_and_explains_every_known_key() {
-    let (_dir, path) = written(&uncommented());
+    let (_dir, path) = write_config(&uncommented());
     let shown = load_file(&path);
     for key in KEYS {
         assert!(TEMPLATE.contains(key.doc), "{}: {}", key.path, key.doc);
@@ -81,7 +81,7 @@ fn the_template_names_and_explains_every_known_key() {
             assert!(TEMPLATE.contains(&format!("[{}]", key.path)));
         } else if key.secret {
             let name = key.path.rsplit('.').next().unwrap();
-            assert!(TEMPLATE.contains(&format!("\n#{name}{NO_SECRET}\n")));
+            assert!(TEMPLATE.contains(&format!("\n#{name}{PLACEHOLDER}\n")));
         } else {
             let origin = shown.origin(&key.path.replace(ANY_ID, "1"));
             assert!(origin.starts_with("file "), "{}: {origin}", key.path);
@@ -91,7 +91,7 @@ fn the_template_names_and_explains_every_known_key() {
 
 #[test]
 fn what_the_template_shows_in_place_of_a_secret_is_refused() {
-    let shown = TEMPLATE.lines().filter(|line| line.ends_with(NO_SECRET));
+    let shown = TEMPLATE.lines().filter(|line| line.ends_with(PLACEHOLDER));
     let mut tested = 0;
     for line in shown {
         let line = line.trim_start_matches('#');
@@ -99,7 +99,7 @@ fn what_the_template_shows_in_place_of_a_secret_is_refused() {
             true => "cluster",
             false => "http",
         };
-        let (_dir, path) = written(&format!("[{section}]\n{line}\n"));
+        let (_dir, path) = write_config(&format!("[{section}]\n{line}\n"));
         let refused = load(&Overrides::default(), [], &path).unwrap_err();
         assert!(
             refused.to_string().contains("not shown"),
@@ -115,7 +115,7 @@ fn a_migration_turns_the_guides_configuration_to_sqlite_and_keeps_its_comments()
     let guide = "# config.toml\n[cluster]\n# Change from 'redb' to 'sqlite'\nstorage_backend = \"redb\"\n\n\
                  # Optional: Configure SQLite-specific settings\n[cluster.sqlite]\n\
                  pool_size = 10  # Number of read connections\n";
-    let (_dir, path) = written(guide);
+    let (_dir, path) = write_config(guide);
     assert_eq!(
         load_file(&path).settings.cluster.storage_backend,
         Backend::Redb
@@ -166,7 +166,7 @@ fn a_migration_turns_the_guides_configuration_to_sqlite_and_keeps_its_comments()
 
 #[test]
 fn a_migration_changes_nothing_of_the_packaged_template_but_adds_the_record() {
-    let (_dir, path) = written(TEMPLATE);
+    let (_dir, path) = write_config(TEMPLATE);
     let migrated = Migrated {
         from: Backend::Redb,
         to: Backend::Sqlite,
@@ -193,9 +193,9 @@ fn a_migration_changes_nothing_of_the_packaged_template_but_adds_the_record() {
 #[test]
 fn the_report_of_any_configuration_loads_as_the_same_configuration() {
     for text in ["", TEMPLATE, &uncommented()] {
-        let (_dir, path) = written(text);
+        let (_dir, path) = write_config(text);
         let loaded = load_file(&path);
-        let (_other, report) = written(&loaded.report());
+        let (_other, report) = write_config(&loaded.report());
         assert_eq!(load_file(&report).settings, loaded.settings);
     }
 }

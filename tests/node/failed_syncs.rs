@@ -1,4 +1,4 @@
-//! A disk that fails a sync tells it once. What did not reach it then must not pass for durable.
+//! A disk reports a failed sync only once. The data that it lost must not count as durable.
 
 use std::path::Path;
 
@@ -12,17 +12,17 @@ fn start(dir: &Path, backend: &str) -> Node {
     node_on(dir).env("ASPEN_STORAGE_BACKEND", backend).start()
 }
 
-/// The node went on, and the next checkpoint discarded the only good copy.
+/// Regression: the node kept running, and the next checkpoint discarded the only good copy.
 #[test]
 fn after_a_sync_of_sqlites_files_that_the_disk_fails_everything_is_copied_again() {
     if !has(&["strace"]) {
         return;
     }
-    for (name, when, by_hand) in [
+    for (name, when, is_manual) in [
         ("state-machine.db-wal", "", true),
         ("state-machine.db-wal", "", false),
         ("state-machine.db", "", false),
-        // The first of each two syncs is SQLite's own.
+        // Fail every second sync: the first of each pair is SQLite's own.
         ("state-machine.db", ":when=2+2", false),
     ] {
         let dir = scratch();
@@ -31,26 +31,26 @@ fn after_a_sync_of_sqlites_files_that_the_disk_fails_everything_is_copied_again(
         put(address, "k", "v");
         let (file, error) = (dir.join(name), format!("error=EIO{when}"));
         let _failing = inject_fault(node.pid(), &[], "fsync", &error, Some(&file));
-        if by_hand {
+        if is_manual {
             let _ = Client::new(address).ask("POST", "/admin/snapshot", None);
         }
         let ended = node.end().with(74);
-        let told = "copies the write-ahead log again";
-        assert!(ended.log.contains(told), "{name}: {ended:?}");
+        let expected = "copies the write-ahead log again";
+        assert!(ended.log.contains(expected), "{name}: {ended:?}");
         let mut node = start(&dir, "sqlite");
         assert_eq!(get(node.ready(), "/api/kv/k").json()["value"], "v");
         node.stop().with(0);
     }
 }
 
-/// A checkpoint by hand has the kernel write the database before it syncs it. The kernel tells of an
-/// error then, and the sync succeeds.
+/// A manual checkpoint makes the kernel write the database back before the sync. The kernel reports
+/// an error to that call, and the sync then succeeds.
 #[test]
 fn a_checkpoint_whose_pages_cannot_be_written_back_ends_the_node() {
     if !has(&["strace"]) {
         return;
     }
-    // The last is the answer of a file system that does not know the call, and has lost nothing.
+    // ENOSYS means that the file system does not support the call. No data is lost then.
     for (error, is_lost) in [
         ("EIO", true),
         ("ENOSPC", true),
@@ -67,7 +67,7 @@ fn a_checkpoint_whose_pages_cannot_be_written_back_ends_the_node() {
             "--trace=sync_file_range",
             &fault,
         ];
-        let mut node = node_on(&dir).through(&strace).start();
+        let mut node = node_on(&dir).wrapped_in(&strace).start();
         let address = node.ready();
         put(address, "k", "v");
         let answer = Client::new(address).ask("POST", "/admin/checkpoint", None);
@@ -75,8 +75,8 @@ fn a_checkpoint_whose_pages_cannot_be_written_back_ends_the_node() {
         assert_eq!(is_done, !is_lost, "{error}");
         if is_lost {
             let ended = node.end().with(74);
-            let told = "copies the write-ahead log again";
-            assert!(ended.log.contains(told), "{error}: {ended:?}");
+            let expected = "copies the write-ahead log again";
+            assert!(ended.log.contains(expected), "{error}: {ended:?}");
         } else {
             node.stop().with(0);
         }

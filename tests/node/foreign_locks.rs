@@ -1,8 +1,8 @@
-//! Whatever lock another program holds on the database, the node answers, and says who
-//! keeps writes waiting.
+//! While another program holds a lock on the database, the node keeps answering, and names the
+//! process that blocks writes.
 //!
-//! Entries were once applied by the event loop: `BEGIN IMMEDIATE` in somebody's `sqlite3`
-//! and one write, and nothing was answered any more, health and a signal to stop included.
+//! Regression: the event loop used to apply entries. After `BEGIN IMMEDIATE` in `sqlite3` and one
+//! write, the node answered nothing, not even health checks or a signal to stop.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,9 +15,10 @@ use crate::common::node::{Answer, bare_node, free_address, get, node_on, send, u
 use nix::sys::signal::Signal;
 use rusqlite::Connection;
 
-/// What counts as frozen: a write waits for a lock for ten seconds, and a machine may pause.
+/// An answer this slow counts as blocked. A write waits ten seconds for a lock, and the machine may
+/// pause.
 const FROZEN: Duration = Duration::from_secs(8);
-/// After this long something never happens.
+/// How long to wait before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Less than writes and reads wait for a lock that the node has noticed.
 const SHORT: Duration = Duration::from_secs(4);
@@ -31,14 +32,14 @@ fn put(address: SocketAddr, key: &str) -> Answer {
     )
 }
 
-/// This process is another program to the node; `sql` is what it begins with.
-fn hold(dir: &Path, sql: &str) -> Connection {
+/// Opens the node's database from the test process, and runs `sql` to take a lock.
+fn hold_lock(dir: &Path, sql: &str) -> Connection {
     let connection = Connection::open(dir.join("state-machine.db")).unwrap();
     connection.execute_batch(sql).unwrap();
     connection
 }
 
-/// Asks for what never waits until `done`; the longest answer.
+/// Sends requests that must never block, until `done` finishes. Returns the longest latency.
 fn probe<T>(address: SocketAddr, done: &JoinHandle<T>) -> Duration {
     let mut longest = Duration::ZERO;
     while !done.is_finished() {
@@ -68,17 +69,20 @@ fn wait_for(what: &str, mut happens: impl FnMut() -> bool) {
     }
 }
 
-/// Waits until the node has noticed that entries wait for a lock; what it says of that.
+/// Waits until the node reports that entries wait for a lock. Returns the message.
 fn until_locked(address: SocketAddr) -> String {
-    let mut told = None;
+    let mut message = None;
     wait_for("a lock is told", || {
         let health = get(address, "/health").json();
         let lock = &health["checks"]["lock"]["message"];
-        told = lock.as_str().map(str::to_owned);
-        assert!(told.is_none() || health["status"] == "degraded", "{health}");
-        told.is_some()
+        message = lock.as_str().map(str::to_owned);
+        assert!(
+            message.is_none() || health["status"] == "degraded",
+            "{health}"
+        );
+        message.is_some()
     });
-    told.unwrap()
+    message.unwrap()
 }
 
 #[test]
@@ -87,19 +91,19 @@ fn a_lock_of_another_program_keeps_writes_waiting_and_nothing_else() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
-    let lock = hold(&dir, "BEGIN IMMEDIATE");
+    let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
     let holder = format!("process {} (", std::process::id());
 
     let waiting = spawn(move || put(address, "during"));
-    let told = until_locked(address);
+    let message = until_locked(address);
     assert!(
-        told.contains(&holder) && told.contains("write lock"),
-        "{told}"
+        message.contains(&holder) && message.contains("write lock"),
+        "{message}"
     );
     let longest = probe(address, &waiting);
     println!("the longest answer took {longest:?}");
     assert!(longest < FROZEN, "{longest:?}");
-    // It is in the log, and what is there happens.
+    // The write is in the Raft log, so it will be applied later.
     let waited = waiting.join().unwrap();
     assert_eq!((waited.status, &*waited.error_code()), (504, "unconfirmed"));
     let refused = put(address, "refused");
@@ -122,21 +126,21 @@ fn a_lock_of_another_program_keeps_writes_waiting_and_nothing_else() {
     }
 }
 
-/// They had ten places between them, which those that waited held.
+/// Regression: all reads shared ten permits, and the blocked reads held all of them.
 #[test]
-fn reads_that_wait_for_a_lock_are_told_of_it_and_keep_no_stale_read_waiting() {
+fn reads_that_wait_for_a_lock_report_it_and_block_no_stale_read() {
     let mut cluster = Cluster::slow_to_elect(&["sqlite"; 2]).started();
     let follower = cluster.followers()[0];
     let address = cluster.address(follower);
     assert_eq!(put(address, "before").status, 200);
     assert_eq!(get(address, "/api/kv/before").status, 200);
-    let lock = hold(&cluster.data(follower), "BEGIN IMMEDIATE");
+    let lock = hold_lock(&cluster.data(follower), "BEGIN IMMEDIATE");
     let since = Instant::now();
     assert_eq!(put(address, "during").status, 200);
     until_locked(address);
     let waiting: Vec<_> = (0..30)
         .map(|_| {
-            // One after another, so that each waits by itself.
+            // Send them one after another, so that they are not batched.
             sleep(Duration::from_millis(20));
             spawn(move || get(address, "/api/kv/before"))
         })
@@ -146,9 +150,13 @@ fn reads_that_wait_for_a_lock_are_told_of_it_and_keep_no_stale_read_waiting() {
     let wait = waiting.iter().all(|read| !read.is_finished());
     assert!(wait || since.elapsed() > SHORT, "they do not wait");
     for read in waiting {
-        let told = read.join().unwrap();
-        let code = told.error_code();
-        assert_eq!((told.status, &*code), (503, "storage_locked"), "{told:?}");
+        let answer = read.join().unwrap();
+        let code = answer.error_code();
+        assert_eq!(
+            (answer.status, &*code),
+            (503, "storage_locked"),
+            "{answer:?}"
+        );
     }
     drop(lock);
     wait_for("healthy", || get(address, "/health").status == 200);
@@ -161,26 +169,26 @@ fn a_lock_that_is_soon_gone_costs_no_write() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
-    let mut was_soon_gone = false;
-    // On a machine that pauses it may be held for long.
+    let mut was_brief = false;
+    // If the machine pauses, the lock is held for too long. Then try again.
     for _ in 0..10 {
-        let lock = hold(&dir, "BEGIN IMMEDIATE");
+        let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
         let since = Instant::now();
         let first = spawn(move || put(address, "first"));
         until_locked(address);
         let second = spawn(move || put(address, "second"));
         sleep(Duration::from_millis(200));
         lock.execute_batch("COMMIT").unwrap();
-        was_soon_gone = since.elapsed() < SHORT;
+        was_brief = since.elapsed() < SHORT;
         for write in [first, second] {
             let answer = write.join().unwrap();
-            assert!(answer.status == 200 || !was_soon_gone, "{answer:?}");
+            assert!(answer.status == 200 || !was_brief, "{answer:?}");
         }
-        if was_soon_gone {
+        if was_brief {
             break;
         }
     }
-    assert!(was_soon_gone);
+    assert!(was_brief);
     node.stop().with(0);
 }
 
@@ -190,13 +198,13 @@ fn a_node_stops_in_spite_of_a_lock_and_loses_nothing() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
-    let lock = hold(&dir, "BEGIN IMMEDIATE");
+    let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
     let waiting = spawn(move || put(address, "during"));
     until_locked(address);
-    let told = Instant::now();
+    let signalled = Instant::now();
     node.signal(Signal::SIGTERM);
     node.end().with(0);
-    let took = told.elapsed();
+    let took = signalled.elapsed();
     assert!(took < Duration::from_secs(30), "{took:?}");
     assert_eq!(waiting.join().unwrap().status, 504);
     drop(lock);
@@ -214,7 +222,7 @@ fn a_start_that_has_entries_to_apply_names_the_lock_that_it_waits_for() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
-    let lock = hold(&dir, "BEGIN IMMEDIATE");
+    let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
     let waiting = spawn(move || put(address, "during"));
     until_locked(address);
     node.stop().with(0);
@@ -226,7 +234,7 @@ fn a_start_that_has_entries_to_apply_names_the_lock_that_it_waits_for() {
     until_listening(address);
     let holder = format!("process {} (", std::process::id());
     assert!(until_locked(address).contains(&holder));
-    assert!(node.says(&holder));
+    assert!(node.wait_for_notification(&holder));
     assert!(put(address, "refused").body.contains(&holder));
     drop(lock);
     node.ready();
@@ -236,12 +244,12 @@ fn a_start_that_has_entries_to_apply_names_the_lock_that_it_waits_for() {
 }
 
 #[test]
-fn a_checkpoint_that_a_reader_is_in_the_way_of_says_so() {
+fn a_checkpoint_that_a_reader_blocks_names_the_reader() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
-    let reader = hold(&dir, "BEGIN; SELECT count(*) FROM state_machine_kv");
+    let reader = hold_lock(&dir, "BEGIN; SELECT count(*) FROM state_machine_kv");
     assert_eq!(put(address, "during").status, 200);
     let busy = send(address, "POST", "/admin/checkpoint", "");
     let code = busy.error_code();
@@ -260,7 +268,7 @@ fn a_node_starts_while_another_program_keeps_a_write_open() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(put(address, "before").status, 200);
-    let lock = hold(&dir, "BEGIN IMMEDIATE");
+    let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
     node.signal(Signal::SIGKILL);
     node.end();
     let mut node = node_on(&dir).start();

@@ -17,7 +17,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 const MIB: u64 = 1 << 20;
-/// Room for a node and some seconds of writing.
+/// Enough for a node and some seconds of writes.
 const DISK: u64 = 160 * MIB;
 /// Less than the 8 MiB that a node keeps free of such a disk (`storage::space`)
 /// for what is in the log already, and more than half of that.
@@ -66,14 +66,14 @@ fn is_healthy(answer: &Answer) -> bool {
     answer.status == 200
 }
 
-/// Health names the disk, and everything but writing goes on.
+/// Asserts that the health answer reports a full disk.
 fn assert_degraded(health: &Answer, backend: &str) {
     assert_eq!(health.status, 503, "{health:?}");
-    let told = health.json();
-    assert_eq!(told["status"], "degraded", "{told}");
-    assert_eq!(told["storage"], backend);
-    assert_eq!(told["checks"]["disk"]["status"], "degraded", "{told}");
-    let message = told["checks"]["disk"]["message"].as_str().unwrap();
+    let report = health.json();
+    assert_eq!(report["status"], "degraded", "{report}");
+    assert_eq!(report["storage"], backend);
+    assert_eq!(report["checks"]["disk"]["status"], "degraded", "{report}");
+    let message = report["checks"]["disk"]["message"].as_str().unwrap();
     assert!(message.contains("df -h"), "{message}");
 }
 
@@ -93,20 +93,20 @@ fn a_nearly_full_disk_takes_no_writes_serves_reads_and_takes_writes_again() {
 fn serves_while_nearly_full(disk: &Disk, backend: &str) {
     let (node, address) = start(disk, backend);
     put(address, "before", "a value");
-    disk.leave(NEARLY_FULL);
+    disk.leave_free(NEARLY_FULL);
     let write = || ask(address, "PUT", "/api/kv/k", Some(&json!({ "value": "v" })));
-    // What was found last time holds for a moment.
+    // The result of the last disk check is cached briefly.
     until(write, |answer| answer.status == 507);
-    let (last, there) = (last_log_index(address), value(address, "k"));
+    let (last, old_value) = (last_log_index(address), value(address, "k"));
     for (method, target, body) in every_write("k") {
         let refused = ask(address, method, &target, body.as_ref());
         assert_eq!(refused.status, 507, "{method} {target}: {refused:?}");
         assert_eq!(refused.error_code(), "disk_full");
         assert!(refused.body.contains("df -h"), "{refused:?}");
     }
-    // Refused means that it never was in the log.
+    // A refused write never entered the log.
     assert_eq!(last_log_index(address), last);
-    assert_eq!(value(address, "k"), there);
+    assert_eq!(value(address, "k"), old_value);
     for target in [
         "/api/kv/before",
         "/api/kv/before?consistency=stale",
@@ -126,7 +126,7 @@ fn serves_while_nearly_full(disk: &Disk, backend: &str) {
     assert_eq!(Some(index), last.as_u64().map(|last| last + 1));
     node.stop().with(0);
     let (node, address) = start(disk, backend);
-    assert_eq!(value(address, "k"), there);
+    assert_eq!(value(address, "k"), old_value);
     for key in ["before", "after"] {
         assert_eq!(value(address, key).as_deref(), Some("a value"));
     }
@@ -135,11 +135,11 @@ fn serves_while_nearly_full(disk: &Disk, backend: &str) {
 
 /// Fills the disk to the last byte under load, and returns when the node has noticed.
 fn fill_up(disk: &Disk, address: SocketAddr) {
-    // There is something to read, and the files are growing.
+    // Wait until there is data to read and the files are growing.
     std::thread::sleep(Duration::from_millis(300));
     disk.fill();
     until(|| get(address, "/health"), |health| health.status == 503);
-    // And what was left of it then.
+    // Also fill the space that was freed meanwhile.
     disk.fill();
 }
 
@@ -172,12 +172,12 @@ fn a_disk_that_is_suddenly_full_loses_nothing_and_the_same_process_goes_on() {
                 }
                 disk.free_up();
                 until(|| get(address, "/health"), is_healthy);
-                // Writes are taken again, from all of them.
+                // Writes are accepted again, from all writers.
                 put(address, "after", "a value");
                 std::thread::sleep(Duration::from_millis(200));
             });
             for writer in &mut writers {
-                writer.writes_again(address);
+                writer.write_once_more(address);
             }
             check(&mut writers, address);
             node.stop().with(0);
@@ -209,18 +209,18 @@ fn ends_while_full(disk: &Disk, backend: &str, end: &End) {
             }
             End::Stopped => {
                 let ended = node.stop();
-                // It may have had something left to write, and then says so.
+                // If the node still had data to write, it exits with an I/O error.
                 assert!([Some(0), Some(74)].contains(&ended.code()), "{ended:?}");
                 assert!(!ended.log.contains("panicked at"), "{ended:?}");
             }
         }
     });
     let mut node = launch(disk, backend);
-    match node.says("READY=1") {
+    match node.wait_for_notification("READY=1") {
         true => drop(node.stop()),
         false => {
             let ended = node.end().with(74);
-            let last = ended.said.last().unwrap();
+            let last = ended.notifications.last().unwrap();
             assert!(last.starts_with("STATUS=Failed: "), "{last}");
         }
     }
@@ -229,7 +229,7 @@ fn ends_while_full(disk: &Disk, backend: &str, end: &End) {
     check(&mut writers, address);
     writers
         .iter_mut()
-        .for_each(|writer| writer.writes_again(address));
+        .for_each(|writer| writer.write_once_more(address));
     check(&mut writers, address);
     node.stop().with(0);
     std::fs::remove_dir_all(data(disk)).unwrap();
@@ -259,8 +259,8 @@ fn a_node_that_is_stopped_on_a_full_disk_has_everything_when_there_is_space() {
     }
 }
 
-/// Writes until a write is refused, and then again until it is refused at once; what that says.
-fn refused_for_good(address: SocketAddr) -> String {
+/// Writes large values until a write is refused with 507. Returns the error message.
+fn write_until_refused(address: SocketAddr) -> String {
     let body = json!({ "value": "v".repeat(200_000) });
     let writes = std::cell::Cell::new(0);
     let write = || {
@@ -274,8 +274,8 @@ fn refused_for_good(address: SocketAddr) -> String {
     message.as_str().unwrap().to_owned()
 }
 
-/// SQLite takes a quota for a broken disk, and any access to the index that its readers share may
-/// need room on btrfs: the node ended, by itself or by SIGBUS.
+/// Regression: SQLite reports an exceeded quota as an I/O error, and on btrfs any access to its
+/// shared-memory index may need space. The node exited, or was killed by SIGBUS.
 #[test]
 fn a_quota_that_is_used_up_is_a_full_disk_and_the_same_process_goes_on() {
     if !is_root("a quota that is used up") || !has(&["mkfs.btrfs"]) {
@@ -285,7 +285,7 @@ fn a_quota_that_is_used_up_is_a_full_disk_and_the_same_process_goes_on() {
     let (node, address) = start(&disk, "sqlite");
     put(address, "before", "a value");
     disk.quota().set("48M");
-    let message = refused_for_good(address);
+    let message = write_until_refused(address);
     assert!(message.contains("quota"), "{message}");
     assert_degraded_by(&get(address, "/health"), "quota");
     for _ in 0..20 {
@@ -299,15 +299,15 @@ fn a_quota_that_is_used_up_is_a_full_disk_and_the_same_process_goes_on() {
     node.stop().with(0);
 }
 
-/// The signal that comes with it killed the node.
+/// Regression: SIGXFSZ killed the node.
 #[test]
 fn a_file_that_may_not_grow_is_a_full_disk_and_the_limit_is_named() {
     let dir = crate::common::fixture::scratch();
     let limited = ["bash", "-c", "ulimit -f 4096; exec \"$0\" \"$@\""];
-    let mut node = node_on(&dir.join("data")).through(&limited).start();
+    let mut node = node_on(&dir.join("data")).wrapped_in(&limited).start();
     let address = node.ready();
     put(address, "before", "a value");
-    let message = refused_for_good(address);
+    let message = write_until_refused(address);
     assert!(message.contains("LimitFSIZE="), "{message}");
     assert_degraded_by(&get(address, "/health"), "LimitFSIZE=");
     let read = get(address, "/api/kv/before?consistency=stale");
@@ -315,13 +315,13 @@ fn a_file_that_may_not_grow_is_a_full_disk_and_the_limit_is_named() {
 }
 
 fn assert_degraded_by(health: &Answer, part: &str) {
-    let told = health.json();
-    assert_eq!(told["status"], "degraded", "{told}");
-    let message = told["checks"]["disk"]["message"].as_str().unwrap();
+    let report = health.json();
+    assert_eq!(report["status"], "degraded", "{report}");
+    let message = report["checks"]["disk"]["message"].as_str().unwrap();
     assert!(message.contains(part), "{message}");
 }
 
-/// Some file systems that a program serves say that they have no blocks at all, and take writes.
+/// Some FUSE file systems report zero blocks, but accept writes.
 #[test]
 fn a_file_system_that_does_not_know_its_size_is_not_full() {
     if !is_root("a file system without a size") {

@@ -1,5 +1,4 @@
-//! Clients that generators make of `/openapi.json` are made, and used: they write, read, and take a
-//! backup.
+//! Generates clients from `/openapi.json`, and uses each to write, read and take a backup.
 //!
 //! `.ci/run` installs the generators into `target/generators`.
 
@@ -9,17 +8,18 @@ use std::process::Command;
 use crate::common::fixture::{quick_scratch, scratch};
 use crate::common::node::{get, node_on};
 
-/// For openapi-python-client, which leaves out what has a type of content that it does not know. As
-/// docs/api.md says, and without the programs that it would have format the code.
-fn binary() -> String {
+/// The configuration of openapi-python-client from docs/api.md, with its code formatters turned
+/// off. Without it, the generator skips content types that it does not know.
+fn python_client_config() -> String {
     let page = include_str!("../../docs/api.md");
     let (_, settings) = page.split_once("```yaml\n").unwrap();
     format!("post_hooks: []\n{}", settings.split("```").next().unwrap())
 }
 
-/// Runs commands one after another, each with arguments that no blank is in, beside `openapi.json`
-/// of a node. `{node}` stands for the node's address, `{tools}` for what `.ci/run` has installed.
-fn a_client_works(files: &[(&str, &str)], commands: &[&str]) {
+/// Runs `commands` in order, in a directory with `files` and a node's `openapi.json`. Arguments
+/// must not contain spaces. `{node}` stands for the node's address, `{tools}` for the directory of
+/// the generators.
+fn assert_client_works(files: &[(&str, &str)], commands: &[&str]) {
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/generators");
     let path = std::env::var_os("PATH").unwrap();
     let mut path: Vec<_> = std::env::split_paths(&path).collect();
@@ -57,7 +57,7 @@ fn a_client_works(files: &[(&str, &str)], commands: &[&str]) {
     node.stop().with(0);
 }
 
-/// `backup` was a list of numbers, and what came was decoded as text.
+/// Regression: `backup` was typed as a list of numbers, and the response was decoded as text.
 #[test]
 fn a_client_by_openapi_generator_writes_reads_and_takes_a_backup() {
     let script = r#"
@@ -69,7 +69,7 @@ assert keys.get("greeting", consistency="stale").value == "hello"
 assert aspen.HealthApi(client).readyz(verbose=True).checks.raft.status == "healthy"
 assert bytes(aspen.StorageApi(client).backup()).startswith(b"SQLite format 3\0")
 "#;
-    a_client_works(
+    assert_client_works(
         &[("use.py", script)],
         &[
             "openapi-generator-cli generate -g python -i openapi.json -o . --package-name aspen",
@@ -91,8 +91,8 @@ assert put.sync("greeting", client=client, body=Set(value="hello")).value == "he
 assert get.sync("greeting", client=client).value == "hello"
 assert backup.sync(client=client).payload.read().startswith(b"SQLite format 3\0")
 "#;
-    a_client_works(
-        &[("binary.yml", &binary()), ("use.py", script)],
+    assert_client_works(
+        &[("binary.yml", &python_client_config()), ("use.py", script)],
         &[
             "openapi-python-client generate --config binary.yml --path openapi.json --meta none --output-path aspen",
             "python use.py {node}",
@@ -134,7 +134,7 @@ func main() {
 	}
 }
 "#;
-    a_client_works(
+    assert_client_works(
         &[
             ("go.mod", "module client\n\ngo 1.19\n"),
             ("use.go", program),
@@ -164,7 +164,7 @@ const start = new TextDecoder().decode(backup.data?.slice(0, 15));
 const found: (string | undefined)[] = [put.data?.value, got.data?.value, none.error?.error.code, start];
 if (found.join() !== "hello,hello,key_not_found,SQLite format 3") throw new Error(found.join());
 "#;
-    a_client_works(
+    assert_client_works(
         &[
             ("package.json", r#"{"type": "module"}"#),
             ("use.ts", program),

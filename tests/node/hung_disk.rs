@@ -1,5 +1,5 @@
-//! Hundreds of requests wait for a disk that hangs, and whoever asks how the node is gets an answer
-//! at once; the watchdog is fed, and a signal to stop is obeyed.
+//! While hundreds of requests wait for a hung disk, the node still answers status requests at once,
+//! feeds the watchdog and obeys a signal to stop.
 //!
 //! Needs root, to have a file system hang.
 
@@ -18,12 +18,14 @@ use serde_json::json;
 
 /// Requests of each kind that wait.
 const MANY: usize = 60;
-/// What counts as frozen: what waits for this disk waits for ever, and a machine may pause.
+/// An answer this slow counts as blocked. A request that waits for this disk waits forever, and the
+/// machine may pause.
 const FROZEN: Duration = Duration::from_secs(20);
-/// For how long the node is asked.
-const ASKED: Duration = Duration::from_secs(2);
+/// How long the test polls the node.
+const POLL_TIME: Duration = Duration::from_secs(2);
 
-/// What may wait for the disk: kinds that have places of their own, and kinds that share them.
+/// Requests that may wait for the disk. Some kinds have their own concurrency limit, others share
+/// one.
 fn requests() -> Vec<(&'static str, &'static str, Option<serde_json::Value>)> {
     vec![
         ("PUT", "/api/kv/during", Some(json!({ "value": "v" }))),
@@ -40,7 +42,7 @@ fn requests() -> Vec<(&'static str, &'static str, Option<serde_json::Value>)> {
 fn threads(node: &Node) -> BTreeSet<String> {
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
     let names = threads.flatten().filter_map(|thread| {
-        // One may end meanwhile.
+        // A thread may end meanwhile.
         let name = std::fs::read_to_string(thread.path().join("comm")).ok()?;
         Some(name.trim_end().to_owned())
     });
@@ -49,16 +51,16 @@ fn threads(node: &Node) -> BTreeSet<String> {
 
 fn assert_answers(address: SocketAddr, targets: &[&str]) {
     for target in targets {
-        let asked = Instant::now();
+        let started = Instant::now();
         let answer = get(address, target);
-        let took = asked.elapsed();
+        let took = started.elapsed();
         assert!([200, 503].contains(&answer.status), "{target}: {answer:?}");
         assert!(took < FROZEN, "{target} took {took:?}");
     }
 }
 
 #[test]
-fn while_hundreds_of_requests_wait_for_the_disk_the_node_tells_how_it_is_and_stops() {
+fn while_hundreds_of_requests_wait_for_the_disk_the_node_reports_its_status_and_stops() {
     if !is_root("a disk that hangs") {
         return;
     }
@@ -80,34 +82,35 @@ fn while_hundreds_of_requests_wait_for_the_disk_the_node_tells_how_it_is_and_sto
             });
         }
     }
-    let asked = Instant::now();
-    while asked.elapsed() < ASKED {
+    let started = Instant::now();
+    while started.elapsed() < POLL_TIME {
         assert_answers(address, &["/livez", "/health", "/status", "/metrics"]);
         assert_answers(address, &["/api/kv/before?consistency=stale"]);
-        // Each has a connection to the database of its own, which is open already: to open
-        // one, SQLite changes the owner of a file where it runs as root.
+        // Each list uses its own database connection, which must be open already. To open one as
+        // root, SQLite changes the owner of a file, which would block.
         let pages = [(); 8].map(|()| {
             spawn(move || assert_answers(address, &["/api/kv?prefix=&consistency=stale"]))
         });
         for page in pages {
             page.join().unwrap();
         }
-        assert!(node.says("WATCHDOG=1"));
+        assert!(node.wait_for_notification("WATCHDOG=1"));
     }
     let threads = threads(&node);
     assert!(threads.contains("event-loop"), "{threads:?}");
-    let nameless = threads.iter().filter(|name| name.starts_with("tokio"));
-    assert_eq!(nameless.count(), 0, "{threads:?}");
+    let unnamed = threads.iter().filter(|name| name.starts_with("tokio"));
+    assert_eq!(unnamed.count(), 0, "{threads:?}");
 
     node.signal(Signal::SIGTERM);
-    assert!(node.says("STOPPING=1"));
+    assert!(node.wait_for_notification("STOPPING=1"));
     drop(frozen);
     node.end().with(0);
 }
 
-/// Only writes were watched: a node that was only read from stayed healthy while no read ended.
+/// Regression: only writes were monitored. A node without writes stayed healthy while all reads
+/// hung.
 #[test]
-fn a_disk_that_hangs_in_reads_is_told_though_nothing_is_written() {
+fn a_disk_that_hangs_in_reads_is_reported_without_any_write() {
     if !has(&["strace"]) {
         return;
     }
@@ -128,11 +131,12 @@ fn a_disk_that_hangs_in_reads_is_told_though_nothing_is_written() {
     node.stop().with(0);
 }
 
-/// How a thread waits, by its name: `D` if for a disk, and the system call, `-1` if it only uses memory.
+/// The name, state and system call of each thread. State `D` means that it waits for a disk. System
+/// call `-1` means that it waits in a memory access.
 fn waits(node: &Node) -> Vec<(String, String, String)> {
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap();
     let waits = threads.flatten().filter_map(|thread| {
-        // One may end meanwhile.
+        // A thread may end meanwhile.
         let read = |name| std::fs::read_to_string(thread.path().join(name)).ok();
         let state = read("stat")?.rsplit_once(") ")?.1[..1].to_owned();
         let call = read("syscall")?.split_whitespace().next()?.to_owned();
@@ -141,8 +145,8 @@ fn waits(node: &Node) -> Vec<(String, String, String)> {
     waits.collect()
 }
 
-/// SQLite's checkpoint begins with a write to memory that a file is mapped to. On many kernels the whole
-/// process stands still if that waits for the disk.
+/// SQLite's checkpoint begins with a write to a memory-mapped file. On many kernels the whole
+/// process blocks if that write waits for the disk.
 #[test]
 fn a_checkpoint_on_a_disk_that_hangs_waits_in_a_system_call() {
     if !is_root("a disk that hangs") {
@@ -152,18 +156,18 @@ fn a_checkpoint_on_a_disk_that_hangs_waits_in_a_system_call() {
     let mut node = node_on(&disk.path().join("data")).start();
     let address = node.ready();
     put(address, "key", "value");
-    // Whoever reads first after a write notes that in the same memory.
+    // The first read after a write also writes to that mapped file.
     assert_answers(address, &["/api/kv/key?consistency=stale"]);
     let frozen = disk.freeze();
-    // It begins after some seconds without a write.
+    // A checkpoint begins after some seconds without a write.
     let is_checkpointing =
         |(name, state, _): &(String, String, String)| name == "checkpoint" && state == "D";
-    let mut looks = 0;
+    let mut polls_in_a_row = 0;
     eventually("a checkpoint waits for the disk", || {
         let waits = waits(&node).iter().any(is_checkpointing);
-        looks = if waits { looks + 1 } else { 0 };
-        // It does something with the disk before.
-        looks == 20
+        polls_in_a_row = if waits { polls_in_a_row + 1 } else { 0 };
+        // Require 20 polls in a row, because the thread briefly uses the disk before that.
+        polls_in_a_row == 20
     });
     let mut waits = waits(&node);
     waits.retain(|(_, state, call)| state == "D" && call == "-1");

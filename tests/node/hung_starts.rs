@@ -1,8 +1,8 @@
-//! A start that hangs ends itself, and says at which step, whatever hangs: the disk, the event
-//! loop, one thread, or the log as well. So does a start in which a thread panics.
+//! A start that hangs aborts itself and names the step, whatever hangs: the disk, the event loop,
+//! one thread, or the text log too. A start in which a thread panics also aborts.
 //!
-//! systemd's own limit on starts killed migrations that were well, once `systemctl daemon-reload`
-//! had forgotten what extended it. The unit sets none any more: `tests/systemd/unit.rs`.
+//! systemd's start timeout killed healthy migrations after `systemctl daemon-reload` had dropped
+//! its extensions. So the unit sets no timeout: see `tests/systemd/unit.rs`.
 #![cfg(debug_assertions)] // release builds wait for five minutes, whatever a test says
 
 use std::fs::File;
@@ -17,21 +17,21 @@ use nix::sys::wait::waitpid;
 
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
 
-/// Much longer than any step here takes on a machine that has other work.
-fn with_a_limit(launch: Launch) -> Launch {
+/// Sets a hang limit that is much longer than any step takes on a busy machine.
+fn with_hang_limit(launch: Launch) -> Launch {
     launch.env("ASPEN_TEST_START_LIMIT_MS", "8000")
 }
 
-/// The last word to the service manager, and the log's if there is one, name the step.
+/// Asserts that the last status for the service manager and the log both name the step.
 #[track_caller]
 fn assert_hung_at(step: &str, ended: &Ended) {
-    let told = format!("no progress for 8 s and aborts at the step \"{step}\"");
-    let last = ended.said.last().unwrap();
+    let message = format!("no progress for 8 s and aborts at the step \"{step}\"");
+    let last = ended.notifications.last().unwrap();
     assert!(
-        last.starts_with("STATUS=Failed: ") && last.contains(&told),
+        last.starts_with("STATUS=Failed: ") && last.contains(&message),
         "{ended:?}"
     );
-    assert!(ended.log.contains(&told), "{ended:?}");
+    assert!(ended.log.contains(&message), "{ended:?}");
 }
 
 #[test]
@@ -40,8 +40,8 @@ fn a_configuration_that_never_comes_ends_the_start() {
     let pipe = dir.join("config.toml");
     let made = Command::new("mkfifo").arg(&pipe).status();
     assert!(made.unwrap().success());
-    let node = with_a_limit(node_on(&dir.join("data")).config(&pipe)).start();
-    // Opens when the node does, which then waits for what is in it.
+    let node = with_hang_limit(node_on(&dir.join("data")).config(&pipe)).start();
+    // This open returns when the node opens the pipe. The node then blocks on reading it.
     let _config = File::options().write(true).open(&pipe).unwrap();
     assert_hung_at("configuration", &node.end().with(74));
 }
@@ -50,16 +50,16 @@ fn a_configuration_that_never_comes_ends_the_start() {
 fn a_migration_that_hangs_ends_the_start_while_nobody_reads_the_log() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
-    let node = with_a_limit(copy.launch().env(SLOW, "60000"));
-    let node = node.env("RUST_LOG", "trace").unread().start();
+    let node = with_hang_limit(copy.launch().env(SLOW, "60000"));
+    let node = node.env("RUST_LOG", "trace").with_unread_stderr().start();
     let ended = node.end_unread().with(74);
-    let last = ended.said.last().unwrap();
+    let last = ended.notifications.last().unwrap();
     assert!(last.contains("at the step \"copy\""), "{ended:?}");
     // The next start begins again.
     assert_eq!(copy.complete(), scenario.copy().complete());
 }
 
-/// Whoever waits for a thread that is gone would wait for ever, with `/livez` well.
+/// Waiting for a thread that has panicked would block forever, while `/livez` stays healthy.
 #[test]
 fn a_panic_on_any_thread_of_a_migration_ends_the_start_and_the_next_one_goes_on() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
@@ -75,8 +75,8 @@ fn a_panic_on_any_thread_of_a_migration_ends_the_start_and_the_next_one_goes_on(
         let node = copy.launch().env("ASPEN_TEST_PANIC_AT", operation);
         let ended = node.start().end();
         assert_eq!(ended.code(), Some(70), "{operation}: {ended:?}");
-        let told = "please report this as a bug";
-        assert!(ended.log.contains(told), "{operation}: {ended:?}");
+        let message = "please report this as a bug";
+        assert!(ended.log.contains(message), "{operation}: {ended:?}");
         assert_eq!(copy.complete(), expected, "{operation}");
     }
 }
@@ -86,18 +86,18 @@ fn a_migration_that_is_slow_is_left_alone() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
     let address = free_address();
-    // 61 steps: the whole takes longer than a hang may.
+    // 61 steps: the whole migration takes longer than the hang limit.
     let launch = copy.launch_slowly(address, 200).probed(address);
-    with_a_limit(launch).start().ready_then_stop();
+    with_hang_limit(launch).start().ready_then_stop();
 }
 
-/// The main thread runs the event loop. What hangs there answers nobody, and a timer of its own
-/// would hang with it.
+/// The main thread runs the event loop. If it hangs, the node answers nothing, and a timer on that
+/// loop would hang too.
 #[test]
 fn one_thread_that_stands_still_ends_the_start() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
-    let node = with_a_limit(copy.launch().env(SLOW, "100")).start();
+    let node = with_hang_limit(copy.launch().env(SLOW, "100")).start();
     copy.wait_until_rows_are_copied();
     // As SIGSTOP would, if it stopped one thread.
     ptrace::seize(node.pid(), ptrace::Options::empty()).unwrap();
@@ -113,8 +113,8 @@ fn a_disk_that_hangs_ends_the_start() {
     }
     let disk = Disk::ext4(64 << 20);
     let frozen = disk.freeze();
-    let mut node = with_a_limit(node_on(&disk.path().join("data"))).start();
-    assert!(node.says("at the step \"lock\""));
+    let mut node = with_hang_limit(node_on(&disk.path().join("data"))).start();
+    assert!(node.wait_for_notification("at the step \"lock\""));
     // The kernel keeps the process as long as it waits for the disk.
     drop(frozen);
     assert_hung_at("lock", &node.end().with(74));

@@ -1,5 +1,5 @@
-//! A write with an `Idempotency-Key` happens once, whatever becomes of the nodes
-//! between two attempts: restarted, killed, migrated and back again.
+//! A write with an `Idempotency-Key` is applied once, even if nodes are restarted, killed, migrated
+//! or rolled back between two attempts.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::common::client::{put, until, value};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
-use crate::common::load::{times, wait_up_to};
+use crate::common::load::{sleep_up_to, times};
 use crate::common::node::{Answer, Launch, exchange, get, node_on, parse};
 use crate::common::{convert, listing, read};
 use nix::sys::signal::Signal;
@@ -17,8 +17,8 @@ use serde_json::json;
 
 const SET: &str = r#"{"value":"1"}"#;
 
-/// Asks once, under an idempotency key.
-fn once(address: SocketAddr, key: &str, method: &str, target: &str, body: &str) -> Answer {
+/// Sends one request with an idempotency key.
+fn send_keyed(address: SocketAddr, key: &str, method: &str, target: &str, body: &str) -> Answer {
     let headers = [
         ("Content-Type", "application/json"),
         ("Idempotency-Key", key),
@@ -30,18 +30,19 @@ fn once(address: SocketAddr, key: &str, method: &str, target: &str, body: &str) 
     ))
 }
 
-/// Everything but the time in the head, and whether it is marked as a repetition.
+/// The status, the body, and whether the answer is marked as replayed.
 fn essentials(answer: &Answer) -> (u16, &str, bool) {
     let marked = answer.header("idempotent-replayed");
     assert!(matches!(marked, None | Some("true")), "{answer:?}");
     (answer.status, &answer.body, marked.is_some())
 }
 
-fn on(dir: &Path, backend: &str) -> Launch {
+fn launch_on(dir: &Path, backend: &str) -> Launch {
     node_on(dir).env("ASPEN_STORAGE_BACKEND", backend)
 }
 
-/// Requests of every kind, some of which find nothing to do: target, method, body, status.
+/// Requests of every kind, some of which change nothing: idempotency key, method, target, body and
+/// expected status.
 const REQUESTS: [(&str, &str, &str, &str, u16); 6] = [
     ("set", "PUT", "/api/kv/a", SET, 200),
     (
@@ -69,10 +70,10 @@ const REQUESTS: [(&str, &str, &str, &str, u16); 6] = [
     ("none", "DELETE", "/api/kv/b", "", 404),
 ];
 
-/// Sends all of them; the answers, with what marks a repetition left out.
+/// Sends all `REQUESTS`. Returns the status and body of each answer.
 fn send_all(address: SocketAddr, repeated: bool) -> Vec<(u16, String)> {
     let answers = REQUESTS.map(|(key, method, target, body, status)| {
-        let answer = once(address, key, method, target, body);
+        let answer = send_keyed(address, key, method, target, body);
         let (found, body, marked) = essentials(&answer);
         assert_eq!((found, marked), (status, repeated), "{key}: {answer:?}");
         (status, body.to_owned())
@@ -84,7 +85,7 @@ fn send_all(address: SocketAddr, repeated: bool) -> Vec<(u16, String)> {
 fn a_repetition_is_answered_as_the_first_on_every_backend_and_after_a_kill() {
     for backend in ["sqlite", "redb", "memory"] {
         let dir = scratch();
-        let mut node = on(&dir, backend).start();
+        let mut node = launch_on(&dir, backend).start();
         let address = node.ready();
         let first = send_all(address, false);
         put(address, "a", "later");
@@ -92,7 +93,7 @@ fn a_repetition_is_answered_as_the_first_on_every_backend_and_after_a_kill() {
         assert_eq!(value(address, "a").as_deref(), Some("later"));
         node.signal(Signal::SIGKILL);
         node.end().killed();
-        let mut node = on(&dir, backend).start();
+        let mut node = launch_on(&dir, backend).start();
         let address = node.ready();
         assert_eq!(send_all(address, true), first, "{backend}");
         assert_eq!(value(address, "a").as_deref(), Some("later"));
@@ -101,15 +102,15 @@ fn a_repetition_is_answered_as_the_first_on_every_backend_and_after_a_kill() {
 }
 
 #[test]
-fn what_is_no_key_or_another_requests_is_refused_and_leaves_no_trace_in_the_log() {
+fn an_invalid_key_is_refused_before_the_log_and_a_reused_key_changes_nothing() {
     let dir = scratch();
-    let mut node = on(&dir, "sqlite").start();
+    let mut node = launch_on(&dir, "sqlite").start();
     let address = node.ready();
-    let first = once(address, "\"k\"", "PUT", "/api/kv/a", SET);
+    let first = send_keyed(address, "\"k\"", "PUT", "/api/kv/a", SET);
     assert_eq!(essentials(&first).0, 200);
-    // The same in other words: without quotes, by the other method, with spaces.
+    // Equivalent requests: the key without quotes, the other method, spaces in the body.
     for (key, method, body) in [("k", "PUT", SET), ("k", "POST", "{ \"value\" : \"1\" }")] {
-        let again = once(address, key, method, "/api/kv/a", body);
+        let again = send_keyed(address, key, method, "/api/kv/a", body);
         assert_eq!(essentials(&again), (200, first.body.as_str(), true));
     }
     for (method, target, body) in [
@@ -119,7 +120,7 @@ fn what_is_no_key_or_another_requests_is_refused_and_leaves_no_trace_in_the_log(
         ("DELETE", "/api/kv/a", ""),
         ("POST", "/api/kv", r#"{"set":[{"key":"a","value":"1"}]}"#),
     ] {
-        let refused = once(address, "k", method, target, body);
+        let refused = send_keyed(address, "k", method, target, body);
         assert_eq!(refused.status, 422, "{method} {target} {body}");
         assert_eq!(refused.error_code(), "idempotency_key_reused");
     }
@@ -128,7 +129,7 @@ fn what_is_no_key_or_another_requests_is_refused_and_leaves_no_trace_in_the_log(
     let last = || get(address, "/status").json()["last_log_index"].clone();
     let before = last();
     for bad in ["", "a b", "\"a", "a,b", &"k".repeat(256)] {
-        let refused = once(address, bad, "PUT", "/api/kv/a", SET);
+        let refused = send_keyed(address, bad, "PUT", "/api/kv/a", SET);
         assert_eq!(refused.status, 400, "{bad}");
         assert_eq!(refused.error_code(), "invalid_idempotency_key", "{bad}");
     }
@@ -141,7 +142,7 @@ fn what_is_no_key_or_another_requests_is_refused_and_leaves_no_trace_in_the_log(
     assert!(head.starts_with("HTTP/1.1 400 "), "{head}");
     assert_eq!(last(), before);
     // Reading is idempotent anyway: the header means nothing there.
-    let read = once(address, "a b", "GET", "/api/kv/a", "");
+    let read = send_keyed(address, "a b", "GET", "/api/kv/a", "");
     assert_eq!(
         essentials(&read),
         (200, r#"{"key":"a","value":"1"}"#, false)
@@ -149,7 +150,7 @@ fn what_is_no_key_or_another_requests_is_refused_and_leaves_no_trace_in_the_log(
     node.stop().with(0);
 }
 
-/// The digests that `/admin/digest` tells, without the position.
+/// The answer of `/admin/digest`, without the log position.
 fn digest(address: SocketAddr) -> serde_json::Value {
     let mut digest = get(address, "/admin/digest").json();
     assert!(digest["last_applied"].take()["index"].is_u64(), "{digest}");
@@ -157,9 +158,9 @@ fn digest(address: SocketAddr) -> serde_json::Value {
 }
 
 #[test]
-fn what_was_remembered_is_there_after_the_tools_way_back_and_after_the_migration() {
+fn idempotency_keys_survive_a_conversion_to_redb_and_a_migration_back() {
     let dir = scratch();
-    let mut node = on(&dir, "sqlite").start();
+    let mut node = launch_on(&dir, "sqlite").start();
     let address = node.ready();
     let first = send_all(address, false);
     let known = digest(address);
@@ -179,16 +180,16 @@ fn what_was_remembered_is_there_after_the_tools_way_back_and_after_the_migration
         assert_eq!(run.code, 0, "{run:?}");
     }
     std::fs::remove_file(&sqlite).unwrap();
-    let mut node = on(&dir, "redb").start();
+    let mut node = launch_on(&dir, "redb").start();
     let address = node.ready();
     assert_eq!(digest(address), known);
     assert_eq!(send_all(address, true), first);
-    let since = once(address, "since", "PUT", "/api/kv/since", SET);
+    let since = send_keyed(address, "since", "PUT", "/api/kv/since", SET);
     assert_eq!(essentials(&since).0, 200);
     let known = digest(address);
     node.stop().with(0);
 
-    let mut node = on(&dir, "sqlite").start();
+    let mut node = launch_on(&dir, "sqlite").start();
     let address = node.ready();
     assert!(!redb.exists());
     let record = get(address, "/status").json()["migration"].clone();
@@ -198,15 +199,15 @@ fn what_was_remembered_is_there_after_the_tools_way_back_and_after_the_migration
     assert!(history.contains(&count), "{history}");
     assert_eq!(digest(address), known);
     assert_eq!(send_all(address, true), first);
-    let again = once(address, "since", "PUT", "/api/kv/since", SET);
+    let again = send_keyed(address, "since", "PUT", "/api/kv/since", SET);
     assert_eq!(essentials(&again), (200, since.body.as_str(), true));
     node.stop().with(0);
 }
 
 #[test]
-fn a_source_with_a_damaged_memory_of_writes_is_refused_and_stays() {
+fn a_source_with_a_damaged_idempotency_record_is_refused_and_unchanged() {
     let dir = scratch();
-    let mut node = on(&dir, "sqlite").start();
+    let mut node = launch_on(&dir, "sqlite").start();
     send_all(node.ready(), false);
     node.stop().with(0);
     let (sqlite, redb) = (dir.join("state-machine.db"), dir.join("state-machine.redb"));
@@ -225,30 +226,30 @@ fn a_source_with_a_damaged_memory_of_writes_is_refused_and_stays() {
 
 #[test]
 #[cfg(debug_assertions)]
-fn a_migration_that_dies_anywhere_loses_nothing_that_was_remembered() {
+fn a_migration_that_is_killed_anywhere_loses_no_idempotency_key() {
     let origin = scratch();
-    let mut node = on(&origin, "redb").start();
+    let mut node = launch_on(&origin, "redb").start();
     let address = node.ready();
     let first = send_all(address, false);
     let known = digest(address);
     node.stop().with(0);
     let mut died = 0;
-    // Elsewhere each operation is tried; what is looked at here differs between few of them.
+    // Other tests crash at every operation. Few operations affect the idempotency keys.
     let stride = usize::try_from(times(4, 1)).unwrap();
     for n in (1..).step_by(stride) {
         let dir = scratch();
         for name in listing(&origin) {
             std::fs::copy(origin.join(&name), dir.join(&name)).unwrap();
         }
-        let mut node = on(&dir, "sqlite")
+        let mut node = launch_on(&dir, "sqlite")
             .env("ASPEN_TEST_CRASH_AT", n.to_string())
             .start();
-        if node.says("READY=1") {
+        if node.wait_for_notification("READY=1") {
             break;
         }
         node.end().killed();
         died += 1;
-        let mut node = on(&dir, "sqlite").start();
+        let mut node = launch_on(&dir, "sqlite").start();
         let address = node.ready();
         assert_eq!(digest(address), known, "died at {n}");
         assert_eq!(send_all(address, true), first, "died at {n}");
@@ -258,36 +259,35 @@ fn a_migration_that_dies_anywhere_loses_nothing_that_was_remembered() {
 }
 
 #[test]
-fn a_write_that_the_leader_took_with_it_is_sent_again_and_happens_once() {
+fn a_write_that_is_retried_after_the_leader_dies_is_applied_once() {
     let mut cluster = Cluster::all(&["sqlite", "redb", "sqlite"]);
     let leader = cluster.leader();
     let body = r#"{"value":"1","expect":null}"#;
     let target = "/api/kv/counter";
     let served = |answer: &Answer| ![503, 504].contains(&answer.status);
     let first = until(
-        || once(cluster.address(leader), "k", "PUT", target, body),
+        || send_keyed(cluster.address(leader), "k", "PUT", target, body),
         served,
     );
     assert_eq!(essentials(&first).0, 200);
     cluster.kill(leader);
     for id in cluster.ids() {
-        // Without the key it would be a conflict: it has happened.
+        // Without the key this would be a conflict, because the write was applied.
         let answer = until(
-            || once(cluster.address(id), "k", "PUT", target, body),
+            || send_keyed(cluster.address(id), "k", "PUT", target, body),
             served,
         );
         assert_eq!(essentials(&answer), (200, first.body.as_str(), true));
     }
     cluster.start(leader);
     let answer = until(
-        || once(cluster.address(leader), "k", "PUT", target, body),
+        || send_keyed(cluster.address(leader), "k", "PUT", target, body),
         served,
     );
     assert_eq!(essentials(&answer), (200, first.body.as_str(), true));
 }
 
-/// Counts up by compare-and-set, so that a step that is taken twice, or taken
-/// back, is a conflict from then on.
+/// Counts up by compare-and-set. A step that is applied twice, or lost, causes a conflict.
 struct Counter {
     name: String,
     steps: u32,
@@ -301,7 +301,7 @@ impl Counter {
         let body = json!({ "value": next.to_string(), "expect": expect }).to_string();
         let (key, target) = (format!("{name}-{next}"), format!("/api/kv/{name}"));
         loop {
-            let answer = once(address, &key, "PUT", &target, &body);
+            let answer = send_keyed(address, &key, "PUT", &target, &body);
             match answer.status {
                 200 => break,
                 503 => {}
@@ -314,7 +314,7 @@ impl Counter {
 }
 
 #[test]
-fn a_node_whose_leader_dies_sends_such_writes_again_by_itself() {
+fn a_node_whose_leader_dies_retries_idempotent_writes_by_itself() {
     let mut cluster = Cluster::all(&["sqlite", "redb", "sqlite"]);
     let unconfirmed = AtomicUsize::new(0);
     let mut counters: Vec<_> = (0..6)
@@ -337,10 +337,10 @@ fn a_node_whose_leader_dies_sends_such_writes_again_by_itself() {
                     }
                 });
             }
-            wait_up_to(300);
+            sleep_up_to(300);
             cluster.kill(leader);
             assert_ne!(cluster.leader(), leader);
-            wait_up_to(300);
+            sleep_up_to(300);
             stop.store(true, Ordering::Relaxed);
         });
         cluster.start(leader);
@@ -350,7 +350,7 @@ fn a_node_whose_leader_dies_sends_such_writes_again_by_itself() {
             assert_eq!(found, steps, "{}", counter.name);
         }
     }
-    // The time that a node tries is many elections.
+    // A node retries for long enough to cover many elections.
     assert_eq!(unconfirmed.into_inner(), 0);
     let digests = || {
         let ids = cluster.ids().into_iter();

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 const BACKENDS: [&str; 3] = ["sqlite", "redb", "memory"];
 
-fn on(backend: &str) -> (Node, SocketAddr, Scratch) {
+fn start_on(backend: &str) -> (Node, SocketAddr, Scratch) {
     let dir = scratch();
     let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
     let address = node.ready();
@@ -21,12 +21,12 @@ fn put(address: SocketAddr, key: &str, body: &Value) -> Answer {
 }
 
 #[track_caller]
-fn refused(answer: &Answer, status: u16, code: &str) {
+fn assert_refused(answer: &Answer, status: u16, code: &str) {
     assert_eq!(answer.status, status, "{answer:?}");
     assert_eq!(answer.error_code(), code);
 }
 
-/// How far the log is; what was refused must not have moved it.
+/// The last index of the log. A refused request must not change it.
 fn last_log_index(address: SocketAddr) -> u64 {
     get(address, "/status").json()["last_log_index"]
         .as_u64()
@@ -36,7 +36,7 @@ fn last_log_index(address: SocketAddr) -> u64 {
 #[test]
 fn the_guides_write_can_be_read_on_every_backend() {
     for backend in BACKENDS {
-        let (node, address, _dir) = on(backend);
+        let (node, address, _dir) = start_on(backend);
         let answer = send(
             address,
             "POST",
@@ -63,11 +63,11 @@ fn the_guides_write_can_be_read_on_every_backend() {
 #[test]
 fn a_write_happens_only_if_the_key_holds_what_is_expected() {
     for backend in BACKENDS {
-        let (node, address, _dir) = on(backend);
+        let (node, address, _dir) = start_on(backend);
         let write = |body: Value| put(address, "a/b", &body);
         let conflict = |body: Value, current: Value| {
             let answer = write(body);
-            refused(&answer, 409, "conflict");
+            assert_refused(&answer, 409, "conflict");
             assert_eq!(answer.json()["current"], current);
             assert!(answer.json().as_object().unwrap().contains_key("current"));
         };
@@ -87,21 +87,21 @@ fn a_write_happens_only_if_the_key_holds_what_is_expected() {
 #[test]
 fn a_key_is_removed_once() {
     for backend in BACKENDS {
-        let (node, address, _dir) = on(backend);
+        let (node, address, _dir) = start_on(backend);
         put(address, "k", &json!({"value": "v"}));
-        let gone = send(address, "DELETE", "/api/kv/k", "");
-        assert_eq!(gone.status, 200, "{gone:?}");
-        let index = gone.json()["index"].as_u64().unwrap();
+        let deleted = send(address, "DELETE", "/api/kv/k", "");
+        assert_eq!(deleted.status, 200, "{deleted:?}");
+        let index = deleted.json()["index"].as_u64().unwrap();
         assert_eq!(
-            gone.body,
+            deleted.body,
             format!(r#"{{"key":"k","deleted":true,"index":{index}}}"#)
         );
-        refused(
+        assert_refused(
             &send(address, "DELETE", "/api/kv/k", ""),
             404,
             "key_not_found",
         );
-        refused(&get(address, "/api/kv/k"), 404, "key_not_found");
+        assert_refused(&get(address, "/api/kv/k"), 404, "key_not_found");
         node.stop().with(0);
     }
 }
@@ -109,7 +109,7 @@ fn a_key_is_removed_once() {
 #[test]
 fn a_batch_happens_as_a_whole() {
     for backend in BACKENDS {
-        let (node, address, _dir) = on(backend);
+        let (node, address, _dir) = start_on(backend);
         put(address, "old", &json!({"value": "v"}));
         let batch = |body: Value| send(address, "POST", "/api/kv", &body.to_string());
         let done = batch(json!({
@@ -122,7 +122,7 @@ fn a_batch_happens_as_a_whole() {
             (&json!(2), &json!(1))
         );
         let twice = json!({"set": [{"key": "a", "value": "3"}], "delete": ["a"]});
-        refused(&batch(twice), 400, "duplicate_key");
+        assert_refused(&batch(twice), 400, "duplicate_key");
         let pairs = json!([{"key": "a", "value": "1"}, {"key": "b/c", "value": "2"}]);
         assert_eq!(
             get(address, "/api/kv").json(),
@@ -135,7 +135,7 @@ fn a_batch_happens_as_a_whole() {
 #[test]
 fn all_keys_of_a_prefix_are_listed_page_by_page_in_order() {
     for backend in BACKENDS {
-        let (node, address, _dir) = on(backend);
+        let (node, address, _dir) = start_on(backend);
         let keys: Vec<_> = (0..25).map(|n| format!("p/{n:02}")).collect();
         let foreign = ["o", "p", "p0", "q/00"].map(str::to_owned);
         let all = keys.iter().chain(&foreign);
@@ -159,14 +159,14 @@ fn all_keys_of_a_prefix_are_listed_page_by_page_in_order() {
             after = format!("&after={next}");
         }
         assert_eq!(found, keys);
-        refused(&get(address, "/api/kv?limit=1001"), 400, "bad_request");
+        assert_refused(&get(address, "/api/kv?limit=1001"), 400, "bad_request");
         node.stop().with(0);
     }
 }
 
 #[test]
 fn what_is_refused_never_enters_the_log() {
-    let (node, address, _dir) = on("sqlite");
+    let (node, address, _dir) = start_on("sqlite");
     put(address, "k", &json!({"value": "v"}));
     let before = last_log_index(address);
     let long = "k".repeat(4097);
@@ -228,7 +228,7 @@ fn what_is_refused_never_enters_the_log() {
             "bad_request",
         ),
     ] {
-        refused(&send(address, "POST", target, &body), status, code);
+        assert_refused(&send(address, "POST", target, &body), status, code);
     }
     assert_eq!(last_log_index(address), before);
     assert_eq!(get(address, "/api/kv/k").json()["value"], "v");
@@ -237,7 +237,7 @@ fn what_is_refused_never_enters_the_log() {
 
 #[test]
 fn a_body_that_is_not_json_or_too_large_is_refused_by_its_head() {
-    let (node, address, _dir) = on("sqlite");
+    let (node, address, _dir) = start_on("sqlite");
     let before = last_log_index(address);
     for content_type in [
         None,
@@ -263,7 +263,7 @@ fn a_body_that_is_not_json_or_too_large_is_refused_by_its_head() {
 
 #[test]
 fn the_largest_key_and_value_come_back_as_they_were() {
-    let (node, address, _dir) = on("sqlite");
+    let (node, address, _dir) = start_on("sqlite");
     let (key, value) = ("k".repeat(4096), "ü".repeat(4 << 20));
     let written = put(address, &key, &json!({ "value": value }));
     assert_eq!(written.status, 200);
@@ -277,7 +277,7 @@ fn the_largest_key_and_value_come_back_as_they_were() {
 
 #[test]
 fn many_writers_are_all_answered_with_indices_of_their_own() {
-    let (node, address, _dir) = on("sqlite");
+    let (node, address, _dir) = start_on("sqlite");
     let mut indices: Vec<u64> = std::thread::scope(|scope| {
         let writer = |n: usize| {
             move || {

@@ -1,5 +1,5 @@
-//! A node's life as a process: what it tells a service manager and its log,
-//! what signals do to it, and what it does without being told anything.
+//! The life cycle of a node's process: its messages to the service manager and to its log, signals,
+//! and defaults.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -24,13 +24,13 @@ fn plain() -> Scenario {
 
 #[test]
 #[cfg(debug_assertions)] // release builds have no slow copies
-fn a_start_that_migrates_is_told_in_order() {
+fn a_start_that_migrates_reports_its_progress_in_order() {
     let scenario = plain();
     let copy = scenario.copy();
-    // Several times the interval in which progress is told.
+    // The migration takes several progress intervals.
     let mut node = copy.launch().env(SLOW, "80").start();
     node.ready();
-    let said = node.stop().with(0).said;
+    let said = node.stop().with(0).notifications;
     assert_eq!(said[0], "STATUS=Starting\n");
     let ready = said
         .iter()
@@ -76,18 +76,18 @@ fn a_start_with_nothing_to_migrate_asks_for_no_more_time() {
     let scenario = plain();
     let copy = scenario.copy();
     copy.complete();
-    let said = copy.launch().start().ready_then_stop().said;
+    let said = copy.launch().start().ready_then_stop().notifications;
     assert_eq!(said[0], "STATUS=Starting\n");
     assert!(!said.concat().contains("EXTEND_TIMEOUT"), "{said:?}");
 }
 
 #[test]
-fn a_start_that_fails_leaves_its_reason_as_the_last_word() {
+fn a_failed_start_leaves_its_reason_as_the_last_status() {
     let scenario = plain();
     let copy = scenario.copy();
     std::fs::write(copy.data().join("state-machine.redb"), "nonsense").unwrap();
     let ended = copy.launch().start().end().with(65);
-    let last = ended.said.last().unwrap();
+    let last = ended.notifications.last().unwrap();
     for text in [&ended.log, last] {
         assert!(
             text.contains("neither a redb nor a SQLite database"),
@@ -107,14 +107,17 @@ fn a_migration_that_hangs_does_not_ask_for_more_time() {
     let copy = scenario.copy();
     let mut node = copy.launch().env(SLOW, "60000").start();
     copy.wait_until_rows_are_copied();
-    // What was on its way.
-    while node.hear_within(Duration::from_secs(3)).is_some() {}
-    // Three times the interval in which progress is told.
-    assert_eq!(node.hear_within(Duration::from_secs(3)), None);
+    // Drain the messages that were already sent.
+    while node
+        .next_notification_within(Duration::from_secs(3))
+        .is_some()
+    {}
+    // Three progress intervals.
+    assert_eq!(node.next_notification_within(Duration::from_secs(3)), None);
 }
 
 #[test]
-fn an_abstract_socket_is_told_too() {
+fn notifications_also_reach_an_abstract_socket() {
     let scenario = plain();
     let copy = scenario.copy();
     let name = format!("aspen-test-{}", std::process::id());
@@ -136,9 +139,9 @@ fn the_watchdog_hears_from_a_node_that_serves() {
     let mut node = node_on(&dir).env("WATCHDOG_USEC", "200000").start();
     node.ready();
     for _ in 0..3 {
-        assert_eq!(node.hear().unwrap(), "WATCHDOG=1\n");
+        assert_eq!(node.next_notification().unwrap(), "WATCHDOG=1\n");
     }
-    let said = node.stop().with(0).said;
+    let said = node.stop().with(0).notifications;
     let ready = said
         .iter()
         .position(|message| message.contains("READY=1"))
@@ -152,24 +155,27 @@ fn the_watchdog_hears_from_a_node_that_serves() {
 
     let mut node = node_on(&dir).start();
     node.ready();
-    assert_eq!(node.hear_within(Duration::from_millis(500)), None);
+    assert_eq!(
+        node.next_notification_within(Duration::from_millis(500)),
+        None
+    );
 }
 
 #[test]
-fn both_signals_to_stop_end_a_node_well_whoever_is_connected() {
+fn sigterm_and_sigint_stop_a_node_cleanly_despite_open_connections() {
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
         let scenario = plain();
         let copy = scenario.copy();
         let mut node = copy.launch().start();
         let address = node.ready();
-        // Kept alive after an answer, in the middle of a request, and silent.
+        // Three connections: idle after an answer, in the middle of a request, and silent.
         let mut kept = TcpStream::connect(address).unwrap();
         kept.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
             .unwrap();
         assert_ne!(kept.read(&mut [0; 4096]).unwrap(), 0);
         let mut stalled = TcpStream::connect(address).unwrap();
         if signal == Signal::SIGTERM {
-            // Such a request is waited for, but not for long.
+            // The node waits for such a request, but only briefly.
             stalled
                 .write_all(b"GET /health HTTP/1.1\r\nHost: loc")
                 .unwrap();
@@ -187,8 +193,8 @@ fn both_signals_to_stop_end_a_node_well_whoever_is_connected() {
     }
 }
 
-/// Its files open and without a name, a node took writes as if nothing had
-/// happened, and all of them were gone when it stopped.
+/// Regression: the node kept accepting writes into its deleted files, and lost them when it
+/// stopped.
 #[test]
 fn a_node_whose_data_directory_is_removed_says_so_and_stops() {
     let dir = scratch();
@@ -204,10 +210,10 @@ fn a_node_whose_data_directory_is_removed_says_so_and_stops() {
     assert_eq!(listing(&dir), [] as [&str; 0]);
 }
 
-/// The files can be written and synced as if nothing had happened, and are gone with the process.
+/// Writes and syncs on such a file still succeed, but the data is lost when the process ends.
 #[test]
 fn a_node_whose_data_file_is_moved_away_or_replaced_says_so_and_stops() {
-    let takes: [fn(&Path); 2] = [
+    let removals: [fn(&Path); 2] = [
         |file| std::fs::rename(file, file.with_extension("old")).unwrap(),
         |file| {
             let copy = file.with_extension("copy");
@@ -221,15 +227,15 @@ fn a_node_whose_data_file_is_moved_away_or_replaced_says_so_and_stops() {
         ("sqlite", "raft-log.redb"),
         ("redb", "state-machine.redb"),
     ] {
-        for take in takes {
+        for remove in removals {
             let dir = scratch();
             let launch = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend);
             let mut node = launch.start();
             node.ready();
-            take(&dir.join(name));
+            remove(&dir.join(name));
             let ended = node.end().with(66);
-            let told = format!("{name} is gone, or another file is in its place");
-            assert!(ended.log.contains(&told), "{ended:?}");
+            let expected = format!("{name} is gone, or another file is in its place");
+            assert!(ended.log.contains(&expected), "{ended:?}");
         }
     }
 }
@@ -244,10 +250,10 @@ fn a_node_without_a_service_manager_lives_and_stops_all_the_same() {
     until_listening(address);
     assert_eq!(get(address, "/livez").status, 200);
     let ended = node.stop().with(0);
-    assert_eq!(ended.said, [] as [&str; 0]);
+    assert_eq!(ended.notifications, [] as [&str; 0]);
 }
 
-/// Waits until a file has these words: the log is written beside what it tells of.
+/// Waits until the file contains `words`. The log is written asynchronously.
 fn until_logged(log: &Path, words: &str) {
     let text = || std::fs::read_to_string(log).unwrap_or_default();
     let since = std::time::Instant::now();
@@ -277,12 +283,12 @@ fn sighup_reloads_the_filter_and_the_log_file_and_names_what_needs_a_restart() {
     config(&dir, "debug", "[cluster.sqlite]\npool_size = 3\n");
     node.signal(Signal::SIGHUP);
     assert!(
-        node.hear()
+        node.next_notification()
             .unwrap()
             .starts_with("RELOADING=1\nMONOTONIC_USEC=")
     );
     let ready = format!("READY=1\nSTATUS=Ready: sqlite on http://{address}\n");
-    assert_eq!(node.hear().unwrap(), ready);
+    assert_eq!(node.next_notification().unwrap(), ready);
     until_logged(&log, "log filter \"debug\", log file, secrets");
     until_logged(&log, "a restart is needed for [cluster]");
     assert_eq!(
@@ -290,11 +296,11 @@ fn sighup_reloads_the_filter_and_the_log_file_and_names_what_needs_a_restart() {
         ["config.toml", "data", "node.log", "node.log.1"]
     );
 
-    // A mistake leaves everything as it runs, and stands in the status until it is corrected.
+    // An invalid configuration changes nothing, and the status shows the error until it is fixed.
     std::fs::write(&file, "[log]\nfilter = 7\n").unwrap();
     node.signal(Signal::SIGHUP);
-    assert!(node.says("RELOADING=1"));
-    let status = node.hear().unwrap();
+    assert!(node.wait_for_notification("RELOADING=1"));
+    let status = node.next_notification().unwrap();
     assert!(
         status.starts_with(&format!("{}; not reloaded: ", ready.trim())),
         "{status}"
@@ -302,8 +308,8 @@ fn sighup_reloads_the_filter_and_the_log_file_and_names_what_needs_a_restart() {
     assert!(status.contains("config.toml line 2"), "{status}");
     config(&dir, "info", "");
     node.signal(Signal::SIGHUP);
-    assert!(node.says("RELOADING=1"));
-    assert_eq!(node.hear().unwrap(), ready);
+    assert!(node.wait_for_notification("RELOADING=1"));
+    assert_eq!(node.next_notification().unwrap(), ready);
     until_logged(&log, "Not reloaded, the running configuration stays");
     healthy(address);
     node.stop().with(0);
@@ -311,8 +317,8 @@ fn sighup_reloads_the_filter_and_the_log_file_and_names_what_needs_a_restart() {
     assert!(text.contains("Stopping on SIGTERM"), "{text}");
 }
 
-/// A weekly rotation that found a node in a migration told nobody: the node went on to write into
-/// the file that had been rotated away, until it was compressed.
+/// Regression: a log rotation during a migration did not signal the node. The node kept writing to
+/// the rotated file, until that file was compressed.
 #[test]
 #[cfg(debug_assertions)] // release builds have no slow copies
 fn a_log_that_was_rotated_during_a_migration_is_written_anew_once_the_node_is_ready() {
@@ -342,7 +348,7 @@ fn sighup_during_a_migration_neither_ends_it_nor_declares_the_node_ready() {
     assert!(ended.log.contains("Reloaded: "), "{ended:?}");
     assert!(
         !ended
-            .said
+            .notifications
             .iter()
             .any(|message| message.contains("RELOADING")),
         "{ended:?}"
@@ -389,7 +395,7 @@ fn rust_log_and_the_configuration_say_how_much_is_logged() {
 }
 
 #[test]
-fn a_node_that_is_told_nothing_keeps_its_data_in_the_working_directory() {
+fn a_node_without_configuration_keeps_its_data_in_the_working_directory() {
     let dir = scratch();
     let check = Command::new(NODE)
         .arg("--check-config")
@@ -404,7 +410,7 @@ fn a_node_that_is_told_nothing_keeps_its_data_in_the_working_directory() {
     );
     assert_eq!(listing(&dir), [] as [&str; 0]);
 
-    // The port alone is not left to the default, which may be taken.
+    // Only the port is set, because the default port may be in use.
     let launch = bare_node()
         .arguments(["--http-addr", "127.0.0.1:0"])
         .cwd(&dir);
@@ -442,7 +448,7 @@ fn under_systemd_the_data_is_in_the_state_directory() {
 }
 
 #[test]
-fn a_bad_configuration_is_told_on_standard_error_and_to_the_service_manager() {
+fn a_bad_configuration_is_reported_on_standard_error_and_to_the_service_manager() {
     let dir = scratch();
     let file = dir.join("config.toml");
     std::fs::write(&file, "# mine\n[cluster]\nstorage_backend = \"sqllite\"\n").unwrap();
@@ -452,7 +458,7 @@ fn a_bad_configuration_is_told_on_standard_error_and_to_the_service_manager() {
         .end()
         .with(78);
     let expected = format!("{} line 3", file.display());
-    for text in [&ended.log, ended.said.last().unwrap()] {
+    for text in [&ended.log, ended.notifications.last().unwrap()] {
         assert!(text.contains(&expected), "{ended:?}");
         assert!(
             text.contains("cluster.storage_backend") && text.contains("did you mean \"sqlite\"?"),
@@ -460,7 +466,11 @@ fn a_bad_configuration_is_told_on_standard_error_and_to_the_service_manager() {
         );
     }
     assert!(
-        ended.said.last().unwrap().starts_with("STATUS=Failed: "),
+        ended
+            .notifications
+            .last()
+            .unwrap()
+            .starts_with("STATUS=Failed: "),
         "{ended:?}"
     );
     assert!(!dir.join("data").exists());

@@ -27,7 +27,8 @@ fn scatter(dir: &Path, more: &str) {
     database.execute_batch(&statements).unwrap();
 }
 
-/// The checksum that a node with so much `memory` tells, the bytes that it wrote for it, and its log.
+/// Takes a digest on a node with this much `memory`. Returns the checksum, the number of bytes that
+/// the node wrote for it, and the node's log.
 fn digest(dir: &Path, memory: &str) -> (Value, u64, String) {
     let mut node = node_on(dir).env("ASPEN_TEST_MEMORY_BYTES", memory).start();
     let address = node.ready();
@@ -43,7 +44,7 @@ fn digest(dir: &Path, memory: &str) -> (Value, u64, String) {
     )
 }
 
-/// A digest waited for the disk once for each row.
+/// Regression: a digest waited for the disk once for each row.
 #[test]
 fn scattered_rows_are_sorted_for_a_digest_and_it_stays_the_same() {
     let dir = scratch();
@@ -61,8 +62,8 @@ fn scattered_rows_are_sorted_for_a_digest_and_it_stays_the_same() {
     verify.env("ASPEN_TEST_MEMORY_BYTES", LITTLE);
     let run = finished(&verify.output().unwrap());
     assert_eq!(run.code, 0, "{}", run.err);
-    let told: Value = serde_json::from_str(&run.out).unwrap();
-    assert_eq!(told["checksum"], expected);
+    let report: Value = serde_json::from_str(&run.out).unwrap();
+    assert_eq!(report["checksum"], expected);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The events that nodes tell of each other, and what they never tell: seen in
-//! the log as JSON, whose fields are those of the journal.
+//! The events that nodes log about each other, and the data that they never log. The tests read the
+//! JSON log, which has the same fields as the journal.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ fn leads(node: std::net::SocketAddr) -> bool {
 /// Three nodes; the leader is killed and comes back after the others have gone
 /// on without it.
 #[test]
-fn who_led_when_and_who_was_away_is_told_by_every_node() {
+fn every_node_logs_leader_changes_and_unreachable_peers() {
     let cluster = Cluster::slow_to_elect(&["sqlite"; 3]);
     let start = |id| {
         let launch = cluster.launch(id, &cluster.members());
@@ -48,7 +48,7 @@ fn who_led_when_and_who_was_away_is_told_by_every_node() {
     let first = std::iter::repeat_with(|| leader(&nodes)).flatten().next();
     let first = first.unwrap();
     put(nodes[&first].1, "key", "value");
-    // Two elect and write while the third may still be about to connect.
+    // Two nodes can elect a leader and write before the third has connected.
     for (_, at) in nodes.values() {
         until(
             || ask(*at, "GET", "/status", None),
@@ -77,26 +77,26 @@ fn who_led_when_and_who_was_away_is_told_by_every_node() {
     assert_eq!(gained[0]["ASPEN_LEADER"], first, "{gained:?}");
     let gained = with_id(&ended[&second], events::LEADERSHIP_GAINED);
     assert_eq!(gained[0]["ASPEN_LEADER"], second, "{gained:?}");
-    // The one that saw both of them.
+    // The third node saw both leaders.
     let third = 6 - first - second;
     let leaders = with_id(&ended[&third], events::LEADER_CHANGED);
-    let leaders: Vec<_> = leaders.iter().map(|told| &told["ASPEN_LEADER"]).collect();
+    let leaders: Vec<_> = leaders.iter().map(|event| &event["ASPEN_LEADER"]).collect();
     assert!(leaders.contains(&&first.into()), "{leaders:?}");
     assert!(leaders.contains(&&second.into()), "{leaders:?}");
-    let away = with_id(&ended[&second], events::PEER_UNREACHABLE);
-    let is_first = |told: &Value| told["ASPEN_MEMBER"] == first;
-    assert!(away.iter().any(is_first), "{away:?}");
-    let again = with_id(&ended[&second], events::PEER_CONNECTED);
-    assert!(again.iter().any(is_first), "{again:?}");
+    let unreachable = with_id(&ended[&second], events::PEER_UNREACHABLE);
+    let is_first = |event: &Value| event["ASPEN_MEMBER"] == first;
+    assert!(unreachable.iter().any(is_first), "{unreachable:?}");
+    let reconnected = with_id(&ended[&second], events::PEER_CONNECTED);
+    assert!(reconnected.iter().any(is_first), "{reconnected:?}");
     let address = cluster.peer_address(first);
     assert!(
-        again
+        reconnected
             .iter()
-            .any(|told| told["ASPEN_PEER_ADDRESS"] == address.as_str())
+            .any(|event| event["ASPEN_PEER_ADDRESS"] == address.as_str())
     );
 }
 
-/// What clients store and show is theirs.
+/// The clients' data and tokens are private.
 #[test]
 fn no_key_no_value_and_no_token_is_logged() {
     let token = "token-that-is-a-secret-0123456789";

@@ -1,4 +1,5 @@
-//! Log lines that were lost, since nobody took them, are counted, and told once somebody does.
+//! Log lines that are lost because the output is blocked are counted. The count is logged when the
+//! output accepts lines again.
 
 use std::net::SocketAddr;
 
@@ -17,13 +18,16 @@ fn lost(address: SocketAddr) -> u64 {
 }
 
 #[test]
-fn lines_that_nobody_read_are_counted_and_told_when_somebody_reads_again() {
-    // The consensus library says many lines about each write, to those who ask for them.
+fn lost_lines_are_counted_and_reported_when_the_log_is_read_again() {
+    // At trace level, openraft logs many lines for each write.
     const CHATTY: &str = "info,openraft=trace";
     const REASON: &str = " log lines were lost because standard error did not accept them in time; \
                           it accepts lines again";
     let dir = scratch();
-    let mut node = node_on(&dir).env("RUST_LOG", CHATTY).unread().start();
+    let mut node = node_on(&dir)
+        .env("RUST_LOG", CHATTY)
+        .with_unread_stderr()
+        .start();
     let address = node.ready();
     let (mut client, body) = (Client::new(address), json!({ "value": "v" }));
     let write = || {
@@ -33,8 +37,8 @@ fn lines_that_nobody_read_are_counted_and_told_when_somebody_reads_again() {
         get(address, "/livez")
     };
     until(write, |_| lost(address) > 0);
-    node.read();
-    let told = |status: &serde_json::Value| {
+    node.read_stderr();
+    let reported_count = |status: &serde_json::Value| {
         let events = status["events"].as_array().unwrap().iter();
         let messages = events.filter_map(|event| event["message"].as_str());
         let mut counts = messages.filter_map(|message| message.strip_suffix(REASON));
@@ -42,9 +46,9 @@ fn lines_that_nobody_read_are_counted_and_told_when_somebody_reads_again() {
     };
     let status = until(
         || get(address, "/status"),
-        |answer| told(&answer.json()).is_some(),
+        |answer| reported_count(&answer.json()).is_some(),
     );
-    let count = told(&status.json()).unwrap();
+    let count = reported_count(&status.json()).unwrap();
     assert_eq!(count, lost(address).to_string());
     let log = node.stop().with(0).log;
     assert!(log.contains(&format!("{count}{REASON}")));

@@ -1,7 +1,7 @@
-//! What Prometheus collects from real nodes, and what is made for it: the alert
-//! rules and the dashboard ask for nothing that no node tells.
+//! The Prometheus metrics of real nodes. The alert rules and the dashboard use only metrics that
+//! nodes export.
 //!
-//! `promtool` is of Debian's package `prometheus`.
+//! `promtool` comes from Debian's package `prometheus`.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::common::client::{answered, ask, put, until};
+use crate::common::client::{ask, ask_with_retry, put, until};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
 use crate::common::node::{get, node_on, parse, request, send};
@@ -24,7 +24,7 @@ fn promtool() -> Option<PathBuf> {
     crate::common::has(&["promtool"]).then(|| "promtool".into())
 }
 
-/// Runs the tool, which must have nothing to complain of.
+/// Runs the tool, which must succeed.
 fn run(tool: &Path, arguments: &[&str], input: &str) {
     let mut command = Command::new(tool);
     command.args(arguments).stdin(Stdio::piped());
@@ -34,9 +34,9 @@ fn run(tool: &Path, arguments: &[&str], input: &str) {
     stdin.write_all(input.as_bytes()).unwrap();
     drop(stdin);
     let output = child.wait_with_output().unwrap();
-    let told = [output.stdout, output.stderr].concat();
-    let told = String::from_utf8_lossy(&told);
-    assert!(output.status.success(), "{arguments:?}: {told}\n{input}");
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed);
+    assert!(output.status.success(), "{arguments:?}: {printed}\n{input}");
 }
 
 fn packaged(name: &str) -> PathBuf {
@@ -51,7 +51,7 @@ fn metrics(address: SocketAddr) -> String {
     answer.body
 }
 
-/// The value of the sample that a line begins with.
+/// The value of the sample `name`.
 fn sample(address: SocketAddr, name: &str) -> f64 {
     let text = metrics(address);
     let value = text
@@ -145,9 +145,9 @@ fn what_happens_is_counted() {
     node.stop().with(0);
 }
 
-/// Requests that are not admitted reach no route; they were counted nowhere.
+/// Regression: requests that are not admitted reach no route, and were not counted.
 #[test]
-fn who_is_not_admitted_is_counted_by_why() {
+fn requests_that_are_not_admitted_are_counted_by_reason() {
     let dir = scratch();
     let mut node = node_on(&dir).env("ASPEN_HTTP__TOKEN", TOKEN).start();
     let address = node.ready();
@@ -188,30 +188,30 @@ fn names(text: &str) -> BTreeSet<String> {
     lines.map(name).collect()
 }
 
-/// Every name that a node can tell: of a leader with followers, of a node that
-/// was migrated and serves TLS, and of one that migrates.
+/// Every metric name that a node can export: from a leader with followers, from a migrated node
+/// that serves TLS, and from a node during its migration.
 fn all_names() -> BTreeSet<String> {
     let mut cluster = Cluster::all(&["sqlite", "memory"]);
     let leader = cluster.leader();
     put(cluster.address(leader), "key", "value");
-    let kept = answered(cluster.address(leader), "POST", "/admin/backup", None);
+    let kept = ask_with_retry(cluster.address(leader), "POST", "/admin/backup", None);
     assert_eq!(kept.status, 200);
-    let told = || ask(cluster.address(leader), "GET", "/metrics", None);
-    let told = until(told, |answer| {
+    let scrape = || ask(cluster.address(leader), "GET", "/metrics", None);
+    let scrape = until(scrape, |answer| {
         answer.body.contains("aspen_raft_member_lag_entries{")
     });
-    let mut all = names(&told.body);
+    let mut all = names(&scrape.body);
     for id in cluster.ids() {
         cluster.stop(id);
     }
-    all.extend(names(&migrated()));
-    all.extend(names(&migrating()));
+    all.extend(names(&metrics_after_migration()));
+    all.extend(names(&metrics_during_migration()));
     // Prometheus' own.
-    all.extend(["up", "ALERTS", UNITS].map(str::to_owned));
+    all.extend(["up", "ALERTS", UNIT_STATE].map(str::to_owned));
     all
 }
 
-fn migrated() -> String {
+fn metrics_after_migration() -> String {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let dir = scratch();
@@ -226,8 +226,8 @@ fn migrated() -> String {
         .start();
     let address = node.ready();
     let mut stream = secured(address, signed.cert.der());
-    let asked = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
-    stream.write_all(asked).unwrap();
+    let request_bytes = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+    stream.write_all(request_bytes).unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     let answer = parse(&answer);
@@ -237,12 +237,12 @@ fn migrated() -> String {
 }
 
 #[cfg(debug_assertions)]
-fn migrating() -> String {
+fn metrics_during_migration() -> String {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let address = crate::common::node::free_address();
     let mut node = copy.launch_slowly(address, 1000).start();
-    assert!(node.says(" %: copy, "));
+    assert!(node.wait_for_notification(" %: copy, "));
     let text = metrics(address);
     node.stop().with(0);
     text
@@ -250,19 +250,19 @@ fn migrating() -> String {
 
 /// Release builds have no slow copies.
 #[cfg(not(debug_assertions))]
-fn migrating() -> String {
+fn metrics_during_migration() -> String {
     "aspen_migration_progress_ratio 0.5\n".to_owned()
 }
 
-/// What node_exporter tells of units: a backup that never began is known to no node.
-const UNITS: &str = "node_systemd_unit_state";
+/// node_exporter's metric for systemd units. No node knows about a backup that never started.
+const UNIT_STATE: &str = "node_systemd_unit_state";
 
-/// The words of an expression that are names of metrics of ours.
-fn asked(expression: &str) -> Vec<String> {
+/// The metric names in a PromQL expression.
+fn metric_names(expression: &str) -> Vec<String> {
     let words = expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
     let ours = |word: &&str| {
         let name = word.starts_with("aspen_") || word.starts_with("process_");
-        name || ["ALERTS", "up", UNITS].contains(word)
+        name || ["ALERTS", "up", UNIT_STATE].contains(word)
     };
     words.filter(ours).map(str::to_owned).collect()
 }
@@ -306,20 +306,20 @@ fn panels() -> Vec<String> {
 }
 
 #[test]
-fn rules_and_dashboard_ask_for_what_nodes_tell_and_for_nothing_else() {
+fn rules_and_dashboard_use_only_metrics_that_nodes_export() {
     let known = all_names();
     for expression in rules().iter().chain(&panels()) {
-        let asked = asked(expression);
-        assert!(!asked.is_empty(), "{expression}");
-        for name in asked {
+        let metric_names = metric_names(expression);
+        assert!(!metric_names.is_empty(), "{expression}");
+        for name in metric_names {
             assert!(known.contains(&name), "{name} in {expression}");
         }
     }
     let labels: String = dashboard()["templating"].to_string();
-    for name in asked(&labels) {
+    for name in metric_names(&labels) {
         assert!(known.contains(&name), "{name} in {labels}");
     }
-    // The page that explains them explains each, by the name of its family.
+    // docs/metrics.md explains every metric, under the name of its family.
     let page = include_str!("../../docs/metrics.md");
     for name in known.iter().filter(|name| name.contains('_')) {
         let ends = ["_bucket", "_count", "_sum"];

@@ -1,4 +1,4 @@
-//! What the node makes and for whom, and what happens where it may not.
+//! Owners and modes of the files that a node creates, and its errors when it lacks a permission.
 
 use std::fs::{Permissions, set_permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
@@ -11,7 +11,7 @@ use crate::common::node::{Ended, Launch, node_on};
 use crate::common::scenario::{Copy, Scenario};
 use crate::common::{MIGRATE, TIMEOUT, contents, convert, finished, listing};
 
-/// Nobody in particular; the node's user where the test is root.
+/// The user `nobody`. The node runs as this user if the test runs as root.
 const USER: u32 = 65_534;
 
 fn plain() -> Scenario {
@@ -26,14 +26,13 @@ fn set_mode(path: &Path, mode: u32) {
     set_permissions(path, Permissions::from_mode(mode)).unwrap();
 }
 
-/// A launch as somebody whom permissions bind: as [`USER`] where the test is
-/// root, who may do anything.
+/// Runs the node as [`USER`] if the test runs as root, because permissions do not restrict root.
 fn as_user(launch: Launch) -> Launch {
     if !nix::unistd::geteuid().is_root() {
         return launch;
     }
     let user = [format!("--reuid={USER}"), format!("--regid={USER}")];
-    launch.through(&["setpriv", &user[0], &user[1], "--clear-groups"])
+    launch.wrapped_in(&["setpriv", &user[0], &user[1], "--clear-groups"])
 }
 
 /// Gives everything in `root` to that user.
@@ -55,8 +54,8 @@ fn give(root: &Path, user: u32) {
     set_mode(root, 0o755);
 }
 
-/// A user's threads are counted over all of its processes, so each start has one of
-/// its own. A thread that was never had used to be waited for, with `/livez` well.
+/// The thread limit counts all processes of a user, so each start gets its own user. Regression:
+/// the node waited for a thread that had failed to start, while `/livez` stayed healthy.
 #[test]
 fn with_too_few_threads_a_node_and_the_tool_say_so_and_end() {
     if !is_root("threads of a user") {
@@ -77,13 +76,13 @@ fn with_too_few_threads_a_node_and_the_tool_say_so_and_end() {
             "prlimit",
             &limit,
         ];
-        let mut node = copy.launch().through(&few).start();
-        if node.says("READY=1") {
+        let mut node = copy.launch().wrapped_in(&few).start();
+        if node.wait_for_notification("READY=1") {
             node.stop().with(0);
             served += 1;
         } else {
-            let told = node.end().with(74).log;
-            assert!(told.contains("ulimit -u"), "{threads}: {told}");
+            let text = node.end().with(74).log;
+            assert!(text.contains("ulimit -u"), "{threads}: {text}");
             refused += 1;
         }
         let dir = fixture::one("legacy", "plain").unpack();
@@ -93,8 +92,8 @@ fn with_too_few_threads_a_node_and_the_tool_say_so_and_end() {
         tool.arg("--source").arg(dir.join("state-machine.redb"));
         tool.arg("--target").arg(dir.join("target.db"));
         let run = finished(&tool.arg("--full-verify").output().unwrap());
-        let told = run.code == 74 && run.err.contains("ulimit -u");
-        assert!(run.code == 0 || told, "{threads}: {run:?}");
+        let text = run.code == 74 && run.err.contains("ulimit -u");
+        assert!(run.code == 0 || text, "{threads}: {run:?}");
     }
     assert!(
         served > 0 && refused > 0,
@@ -104,7 +103,7 @@ fn with_too_few_threads_a_node_and_the_tool_say_so_and_end() {
 
 fn refused(launch: Launch, code: i32) -> Ended {
     let mut node = launch.start();
-    assert!(!node.says("READY=1"));
+    assert!(!node.wait_for_notification("READY=1"));
     node.end().with(code)
 }
 
@@ -117,7 +116,7 @@ fn a_data_directory_and_its_parents_are_made_for_owner_and_group_whatever_the_um
             let shell = format!("umask {umask}; exec \"$0\" \"$@\"");
             let launch = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend);
             launch
-                .through(&["sh", "-c", &shell])
+                .wrapped_in(&["sh", "-c", &shell])
                 .start()
                 .ready_then_stop();
             for made in ["var", "var/lib", "var/lib/node-1"] {
@@ -130,8 +129,8 @@ fn a_data_directory_and_its_parents_are_made_for_owner_and_group_whatever_the_um
     }
 }
 
-/// Legacy nodes left their files readable to all. What `aspen-migrate` has made a copy of becomes the
-/// backup by its name alone, and holds the same values.
+/// Legacy nodes left their files world-readable. After `aspen-migrate` has copied the source, a
+/// rename makes it the backup, which holds the same values.
 #[test]
 fn a_source_that_everybody_could_read_becomes_a_backup_that_only_its_owner_can() {
     let scenario = plain();
@@ -147,9 +146,9 @@ fn a_source_that_everybody_could_read_becomes_a_backup_that_only_its_owner_can()
     assert_eq!(mode(&copy.data().join(kept)), 0o600);
 }
 
-/// A scenario's copy that belongs to the user, with `data` in `mode`; the
-/// caller gets to look at it all the same.
-fn forbidden(prepare: impl FnOnce(&Copy<'_>), launch_mode: u32) -> (String, bool) {
+/// Starts a node as the user, on a data directory in `launch_mode`, and expects a refusal. Returns
+/// the log, and whether the directory is unchanged.
+fn start_denied(prepare: impl FnOnce(&Copy<'_>), launch_mode: u32) -> (String, bool) {
     let scenario = plain();
     let copy = scenario.copy();
     prepare(&copy);
@@ -164,17 +163,17 @@ fn forbidden(prepare: impl FnOnce(&Copy<'_>), launch_mode: u32) -> (String, bool
 
 #[test]
 fn a_directory_that_may_not_be_written_to_is_named_and_left_as_it_is() {
-    let (log, untouched) = forbidden(|_| {}, 0o555);
+    let (log, untouched) = start_denied(|_| {}, 0o555);
     assert!(untouched && log.contains("cannot lock "), "{log}");
-    let told = "/data/aspen.lock; check that this user may write to its directory";
-    assert!(log.contains(told), "{log}");
+    let text = "/data/aspen.lock; check that this user may write to its directory";
+    assert!(log.contains(text), "{log}");
 
     let locked = |copy: &Copy<'_>| std::fs::write(copy.data().join("aspen.lock"), "").unwrap();
-    let (log, untouched) = forbidden(locked, 0o555);
+    let (log, untouched) = start_denied(locked, 0o555);
     assert!(untouched && log.contains("may not write to "), "{log}");
 
     let migrated = |copy: &Copy<'_>| drop(copy.complete());
-    let (log, untouched) = forbidden(migrated, 0o555);
+    let (log, untouched) = start_denied(migrated, 0o555);
     assert!(
         untouched && log.contains("Failed to open SQLite database"),
         "{log}"
@@ -189,7 +188,7 @@ fn a_directory_that_may_not_be_written_to_is_named_and_left_as_it_is() {
 fn a_file_that_may_not_be_read_is_named_and_left_as_it_is() {
     let unreadable = |copy: &Copy<'_>| set_mode(&copy.data().join("state-machine.redb"), 0);
     let name = "/data/state-machine.redb";
-    // The owner of the scratch directory may look into the file: not by its mode.
+    // Only the file names are compared, because the mode may keep the test from reading the file.
     let scenario = plain();
     let copy = scenario.copy();
     give_to_user(&copy.root);
@@ -248,13 +247,13 @@ fn a_file_system_that_is_read_only_is_named_and_left_as_it_is() {
 }
 
 #[test]
-fn what_a_node_of_root_makes_in_another_users_directory_that_user_can_use() {
+fn files_that_root_creates_in_the_directory_of_a_user_belong_to_that_user() {
     if !is_root("a node as root and then as another user") {
         return;
     }
     let home = scratch();
     give_to_user(&home);
-    // One that is there, and one that root's node makes with its parent.
+    // One directory exists. Root's node creates the other one, with its parent.
     std::fs::create_dir(home.join("there")).unwrap();
     give_to_user(&home.join("there"));
     for dir in ["there", "made/node-1"] {
@@ -267,8 +266,8 @@ fn what_a_node_of_root_makes_in_another_users_directory_that_user_can_use() {
             node.signal(nix::sys::signal::Signal::SIGKILL);
             node.end().killed();
             for name in listing(&dir) {
-                let about = dir.join(&name).metadata().unwrap();
-                assert_eq!((about.uid(), about.gid()), (USER, USER), "{name}");
+                let meta = dir.join(&name).metadata().unwrap();
+                assert_eq!((meta.uid(), meta.gid()), (USER, USER), "{name}");
             }
             as_user(launch()).start().ready_then_stop();
         }
@@ -295,7 +294,7 @@ fn a_data_directory_may_have_as_long_a_path_as_the_system_allows() {
 }
 
 #[test]
-fn what_root_migrates_by_the_guide_the_nodes_user_takes_over() {
+fn the_node_user_can_use_data_that_root_migrated_by_the_guide() {
     if !is_root("the tool as root and the node as another user") {
         return;
     }
@@ -308,8 +307,8 @@ fn what_root_migrates_by_the_guide_the_nodes_user_takes_over() {
     assert_eq!(run.code, 0, "{run:?}");
     as_user(copy.launch()).start().ready_then_stop();
     for name in listing(&dir) {
-        let about = dir.join(&name).metadata().unwrap();
-        assert_eq!((about.uid(), about.gid()), (USER, USER), "{name}");
+        let meta = dir.join(&name).metadata().unwrap();
+        assert_eq!((meta.uid(), meta.gid()), (USER, USER), "{name}");
     }
     let config = copy.config().metadata().unwrap();
     assert_eq!((config.uid(), config.gid()), (USER, USER));
@@ -362,7 +361,7 @@ fn a_configuration_of_root_is_warned_of_and_the_node_runs() {
         ended.log.contains("does not record the migration: cannot"),
         "{ended:?}"
     );
-    // Nothing but TOML from there to the end of the entry, which is a line in the text log.
+    // The rest of the log line is valid TOML.
     let (_, by_hand) = ended.log.split_once("Write this into it by hand:").unwrap();
     let by_hand = by_hand.lines().next().unwrap().replace("\\n", "\n");
     let table: toml_edit::DocumentMut = by_hand.parse().unwrap();
@@ -382,14 +381,14 @@ fn a_data_directory_may_be_a_symbolic_link() {
     assert!(elsewhere.join("state-machine.db").exists());
 }
 
-/// A start on a state machine `name` that `put` has put there.
-fn replaced(name: &str, put: impl FnOnce(&Path)) {
+/// Asserts that a node refuses the state machine `name` that `create` makes as no regular file.
+fn assert_irregular(name: &str, create: impl FnOnce(&Path)) {
     let scenario = plain();
     let copy = scenario.copy();
     let path = copy.data().join(name);
     // Only one of the two is there.
     let _ = std::fs::remove_file(&path);
-    put(&path);
+    create(&path);
     let before = listing(&copy.data());
     let log = refused(copy.launch(), 78).log;
     let after = listing(&copy.data())
@@ -408,10 +407,10 @@ fn a_state_machine_that_is_no_regular_file_is_refused() {
         let outside = scratch();
         let target = outside.join("target");
         std::fs::write(&target, "somebody's").unwrap();
-        replaced(name, |path| symlink(&target, path).unwrap());
-        replaced(name, |path| symlink("/nonexistent", path).unwrap());
-        replaced(name, |path| std::fs::create_dir(path).unwrap());
-        replaced(name, |path| {
+        assert_irregular(name, |path| symlink(&target, path).unwrap());
+        assert_irregular(name, |path| symlink("/nonexistent", path).unwrap());
+        assert_irregular(name, |path| std::fs::create_dir(path).unwrap());
+        assert_irregular(name, |path| {
             nix::unistd::mkfifo(path, nix::sys::stat::Mode::S_IRWXU).unwrap();
         });
         assert_eq!(std::fs::read(&target).unwrap(), b"somebody's");
@@ -424,10 +423,10 @@ fn chattr(change: &str, path: &Path) {
     assert!(changed.unwrap().success(), "{change} {}", path.display());
 }
 
-/// A state machine that is mounted alone, as into a container, was migrated, and every start after
-/// that failed: it can be neither renamed nor removed.
+/// Regression: a state machine that is its own mount, as in a container, was migrated. Every later
+/// start failed, because the file can be neither renamed nor removed.
 #[test]
-fn what_cannot_be_taken_out_of_the_way_is_found_before_anything_is_written_and_all_at_once() {
+fn all_files_that_cannot_be_renamed_are_reported_before_anything_is_written() {
     if !is_root("a source that is a mount of its own") {
         return;
     }
@@ -492,7 +491,7 @@ fn a_source_that_stays_where_it_is_after_its_migration_does_not_stop_the_node() 
 #[test]
 fn a_process_that_may_open_too_few_files_says_so() {
     let limited = ["bash", "-c", "ulimit -n 24; exec \"$0\" \"$@\""];
-    let ended = refused(plain().copy().launch().through(&limited), 78);
-    let said = ended.said.join("\n") + &ended.log;
+    let ended = refused(plain().copy().launch().wrapped_in(&limited), 78);
+    let said = ended.notifications.join("\n") + &ended.log;
     assert!(said.contains("may open 24 files") && said.contains("LimitNOFILE="));
 }

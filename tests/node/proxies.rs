@@ -1,8 +1,8 @@
-//! Proxies before a cluster, configured as `packaging/examples` says.
+//! Proxies in front of a cluster, with the configurations in `packaging/examples`.
 //!
-//! With their defaults they sent the name of the upstream, or of the site, and a node on loopback
-//! refused it; and a client heard of every restart of a node (502). Then they repeated writes that a
-//! killed node had done, and the client was told of a conflict with its own value.
+//! With their defaults, the proxies sent the upstream's or the site's name as `Host`, which a node
+//! on loopback refuses. Clients saw every restart of a node as 502. The proxies also retried writes
+//! that a killed node had applied, so a client got a conflict with its own value.
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -12,16 +12,17 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::common::client::{Client, answered, until};
+use crate::common::client::{Client, ask_with_retry, until};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
 use crate::common::load::OnDrop;
 use crate::common::node::{free_address, request};
-use crate::common::retrying::{at_work, clients};
+use crate::common::retrying::{clients, while_counting};
 use crate::common::{find, has};
 
-/// How often a client sends a request. Most proxies send it to another node by themselves. Caddy cannot,
-/// if it has a body; and on a slow machine, each node that stops may have got it.
+/// How often a client tries a request. Most proxies retry on another node by themselves. Caddy
+/// cannot if the request has a body, and on a slow machine the request may hit each node as it
+/// stops.
 const TRIES: usize = 5;
 
 /// A proxy; it ends with the test.
@@ -50,17 +51,17 @@ impl Proxy {
     }
 }
 
-/// What is promised of a cluster and the proxy before it.
-type Promise = fn(&mut Cluster, SocketAddr);
+/// A test of a cluster and the proxy in front of it.
+type Check = fn(&mut Cluster, SocketAddr);
 
-/// Checks a promise with three nodes behind a proxy. `run` says how the proxy is started with a
-/// configuration in a directory; `listen` is how the example says that it listens on port 80.
-fn behind(
+/// Runs `check` with three nodes behind a proxy. `run` sets up the proxy's command for a
+/// configuration in a directory. `listen` is the text in `example` that makes it listen on port 80.
+fn behind_proxy(
     program: &str,
     example: &str,
     listen: &str,
     run: impl FnOnce(&mut Command, &Path),
-    promise: Promise,
+    check: Check,
 ) {
     if !has(&[program]) {
         return;
@@ -83,10 +84,10 @@ fn behind(
     run(&mut command, &dir);
     let _proxy = Proxy::start(&mut command, address);
 
-    // Whatever name the client knows the proxy by.
+    // The client may use any host name for the proxy.
     let through = || request(address, "GET", "/readyz", &[("Host", "aspen.example.org")]);
     until(through, |answer| answer.status == 200);
-    promise(&mut cluster, address);
+    check(&mut cluster, address);
 }
 
 /// Starts a node that has ended, and waits until it serves.
@@ -101,15 +102,15 @@ fn no_client_notices_a_rolling_restart(cluster: &mut Cluster, proxy: SocketAddr)
     for client in &mut clients {
         client.tries = TRIES;
     }
-    at_work(&mut clients, || {
+    while_counting(&mut clients, || {
         for id in 1..=3 {
             cluster.stop(id);
             start_again(cluster, id);
         }
     });
     let leader = cluster.address(cluster.leader());
-    // Once it has answered this, it holds all that was acknowledged.
-    answered(leader, "GET", "/api/kv?limit=1", None);
+    // After this linearizable read, the leader has applied all acknowledged writes.
+    ask_with_retry(leader, "GET", "/api/kv?limit=1", None);
     for client in &clients {
         assert!(client.count() > 0);
         client.check(leader);
@@ -123,7 +124,7 @@ fn no_write_conflicts_with_itself(cluster: &mut Cluster, proxy: SocketAddr) {
             let stop = &stop;
             scope.spawn(move || set_and_remove(proxy, client, stop));
         }
-        // Ends them also when a node does not start.
+        // Stops the clients even if a node fails to start.
         let _end = OnDrop(|| stop.store(true, Ordering::Relaxed));
         for id in 1..=3 {
             cluster.kill(id);
@@ -132,8 +133,7 @@ fn no_write_conflicts_with_itself(cluster: &mut Cluster, proxy: SocketAddr) {
     });
 }
 
-/// Sets keys that nobody else writes, if they are not there, and removes them. It gives its requests
-/// no `Idempotency-Key`.
+/// Sets keys of its own if they are absent, and removes them. Sends no `Idempotency-Key`.
 fn set_and_remove(proxy: SocketAddr, client: usize, stop: &AtomicBool) {
     let mut connection = Client::new(proxy);
     let body = json!({ "value": "mine", "expect": null });
@@ -149,7 +149,7 @@ fn set_and_remove(proxy: SocketAddr, client: usize, stop: &AtomicBool) {
                 Ok(answer) if answer.status < 500 => {
                     panic!("{method} {key} was answered {answer:?}")
                 }
-                // It may have been done or not: on with another key, and not at once.
+                // The outcome is unknown: pause, then continue with the next key.
                 _ => {
                     std::thread::sleep(Duration::from_millis(20));
                     break;
@@ -159,8 +159,8 @@ fn set_and_remove(proxy: SocketAddr, client: usize, stop: &AtomicBool) {
     }
 }
 
-fn behind_nginx(promise: Promise) {
-    behind(
+fn behind_nginx(check: Check) {
+    behind_proxy(
         "nginx",
         include_str!("../../packaging/examples/nginx.conf"),
         "listen 80;",
@@ -176,37 +176,37 @@ fn behind_nginx(promise: Promise) {
             std::fs::write(dir.join("nginx.conf"), whole).unwrap();
             command.arg("-c").arg(dir.join("nginx.conf"));
         },
-        promise,
+        check,
     );
 }
 
-fn behind_haproxy(promise: Promise) {
-    behind(
+fn behind_haproxy(check: Check) {
+    behind_proxy(
         "haproxy",
         include_str!("../../packaging/examples/haproxy.cfg"),
         "bind :80\n",
         |command, dir| {
             command.arg("-db").arg("-f").arg(dir.join("proxy.conf"));
         },
-        promise,
+        check,
     );
 }
 
-fn behind_caddy(promise: Promise) {
-    behind(
+fn behind_caddy(check: Check) {
+    behind_proxy(
         "caddy",
         include_str!("../../packaging/examples/Caddyfile"),
         ":80 {",
         |command, dir| {
             let site = std::fs::read_to_string(dir.join("proxy.conf")).unwrap();
-            // For an address it would want a certificate, and only answer to that name.
+            // With an address, Caddy would want a certificate and answer only to that name.
             let site = site.replacen("127.0.0.1:", ":", 1);
             let whole = format!("{{\n admin off\n}}\n{site}");
             std::fs::write(dir.join("Caddyfile"), whole).unwrap();
             command.args(["run", "--adapter", "caddyfile", "--config"]);
             command.arg(dir.join("Caddyfile")).env("HOME", dir);
         },
-        promise,
+        check,
     );
 }
 

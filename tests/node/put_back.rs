@@ -1,5 +1,5 @@
-//! An operator puts a copy of one file back beside files of another time. Each of them is whole, and
-//! together they would be a state that never was.
+//! An operator restores one file next to files from another time. Each file is intact, but together
+//! they describe a state that never existed.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -14,12 +14,12 @@ use crate::common::node::{Ended, node_on};
 
 const DATABASE: &str = "state-machine.db";
 
-/// Keys that are set in a node's every life.
+/// How many keys each run of a node sets.
 const KEYS: u32 = 50;
 
-fn refused(dir: &Path) -> Ended {
+fn assert_start_refused(dir: &Path) -> Ended {
     let mut node = node_on(dir).start();
-    assert!(!node.says("READY=1"), "it started");
+    assert!(!node.wait_for_notification("READY=1"), "it started");
     node.end().with(65)
 }
 
@@ -28,18 +28,21 @@ fn copy(from: &Path, to: &Path) {
     assert!(copied.unwrap().success());
 }
 
-/// Runs the command that a refusal has `told`.
-fn set_log_aside(told: &str) {
-    let command = told.split_once("mv -n ").map(|(_, rest)| rest);
-    let command = command.and_then(|rest| rest.split_once(';')).expect(told).0;
-    assert!(command.contains("-wal"), "{told}");
+/// Runs the `mv` command from the error `message`, which moves the write-ahead log away.
+fn move_wal_away(message: &str) {
+    let command = message.split_once("mv -n ").map(|(_, rest)| rest);
+    let command = command
+        .and_then(|rest| rest.split_once(';'))
+        .expect(message)
+        .0;
+    assert!(command.contains("-wal"), "{message}");
     let command = format!("mv -n {command}");
     let moved = Command::new("sh").args(["-c", &command]).status();
     assert!(moved.unwrap().success());
 }
 
 /// Runs a node once, which sets all keys to `value`.
-fn writes(dir: &Path, value: &str) {
+fn write_all_keys(dir: &Path, value: &str) {
     let mut node = node_on(dir).start();
     let address = node.ready();
     for n in 0..KEYS {
@@ -48,12 +51,12 @@ fn writes(dir: &Path, value: &str) {
     node.stop().with(0);
 }
 
-/// SQLite itself takes any log for the database's own.
+/// SQLite itself accepts any write-ahead log as that of the database.
 #[test]
 fn an_older_database_beside_a_newer_log_is_refused_and_the_printed_command_loses_nothing() {
     let dir = scratch();
     let (database, older) = (dir.join(DATABASE), dir.join("older.db"));
-    writes(&dir, "old");
+    write_all_keys(&dir, "old");
     copy(&database, &older);
 
     let mut node = node_on(&dir).start();
@@ -61,14 +64,14 @@ fn an_older_database_beside_a_newer_log_is_refused_and_the_printed_command_loses
     for n in 0..KEYS {
         put(address, &format!("{n}"), "new");
     }
-    // What is in the database now is in no log any more.
+    // After the checkpoint, these writes are no longer in the write-ahead log.
     assert_eq!(ask(address, "POST", "/admin/checkpoint", None).status, 200);
     put(address, "0", "newest");
     node.signal(Signal::SIGKILL);
     node.end().killed();
     std::fs::rename(&older, &database).unwrap();
 
-    set_log_aside(&refused(&dir).log);
+    move_wal_away(&assert_start_refused(&dir).log);
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(value(address, "0").as_deref(), Some("newest"));
@@ -78,7 +81,7 @@ fn an_older_database_beside_a_newer_log_is_refused_and_the_printed_command_loses
     node.stop().with(0);
 }
 
-/// A log that has been copied into the database can be left over, and is older than that then.
+/// A write-ahead log can be left over after its checkpoint. It is then older than the database.
 #[test]
 fn an_older_log_beside_a_newer_database_is_refused_and_the_database_stays_whole() {
     let dir = scratch();
@@ -94,7 +97,7 @@ fn an_older_log_beside_a_newer_database_is_refused_and_the_database_stays_whole(
     node.stop().with(0);
     std::fs::write(&log, older).unwrap();
     let before = std::fs::read(&database).unwrap();
-    refused(&dir);
+    assert_start_refused(&dir);
     assert!(std::fs::read(&database).unwrap() == before);
     std::fs::remove_file(&log).unwrap();
     let _ = std::fs::remove_file(dir.join("state-machine.db-shm"));
@@ -103,18 +106,18 @@ fn an_older_log_beside_a_newer_database_is_refused_and_the_database_stays_whole(
     node.stop().with(0);
 }
 
-/// Its journal holds what was confirmed since. Without it, the right file would be worth nothing.
+/// `raft-log.journal` holds the latest confirmed writes. The right log file is useless without it.
 #[test]
 fn an_older_raft_log_is_refused_and_the_journal_of_the_newer_one_stays() {
     let dir = scratch();
     let (log, newer) = (dir.join("raft-log.redb"), dir.join("newer.redb"));
-    writes(&dir, "old");
+    write_all_keys(&dir, "old");
     let older = std::fs::read(&log).unwrap();
     let mut node = node_on(&dir).start();
     let address = node.ready();
     let journal = dir.join("raft-log.journal");
     let mut count = 0;
-    // It is there after some writes, and used a little later.
+    // The file appears after some writes, and is used a little later.
     while !journal.exists() || count % 100 != 0 {
         put(address, "count", &format!("{count}"));
         count += 1;
@@ -127,7 +130,7 @@ fn an_older_raft_log_is_refused_and_the_journal_of_the_newer_one_stays() {
     node.end().killed();
     std::fs::rename(&log, &newer).unwrap();
     std::fs::write(&log, older).unwrap();
-    refused(&dir);
+    assert_start_refused(&dir);
     std::fs::rename(&newer, &log).unwrap();
     let mut node = node_on(&dir).start();
     let count = format!("{count}");
@@ -135,32 +138,32 @@ fn an_older_raft_log_is_refused_and_the_journal_of_the_newer_one_stays() {
     node.stop().with(0);
 }
 
-/// A node that is alone keeps its term, so that entries of both have the same ids.
+/// A single node keeps its term, so the entries of both copies have the same ids.
 #[test]
 fn the_state_machine_of_a_copy_that_ran_apart_is_refused_beside_this_nodes_log() {
     let (root, root_of_copy) = (scratch(), scratch());
     let [dir, other] = [&root, &root_of_copy].map(|root| root.join("data"));
-    writes(&dir, "common");
+    write_all_keys(&dir, "common");
     copy(&dir, &other);
     for (dir, value) in [(&dir, "here"), (&other, "there")] {
         let mut node = node_on(dir).start();
         let address = node.ready();
         put(address, "0", value);
-        // The same in both.
+        // The last write is the same in both copies.
         put(address, "lock", "free");
         node.stop().with(0);
     }
     copy(&other.join(DATABASE), &dir.join(DATABASE));
-    let told = refused(&dir).log;
-    assert!(told.contains("two copies of this node"), "{told}");
+    let message = assert_start_refused(&dir).log;
+    assert!(message.contains("two copies of this node"), "{message}");
 }
 
-/// Runs a node on keys that are "old" in `older.db`, sets them to "new", and lets `overwrite` put
-/// that file into the database. The node has to end, and the next one to have all writes.
-fn overwritten_while_it_runs(writes_on: bool, overwrite: impl Fn(&Path, &Path)) {
+/// Runs a node on keys that are "old" in `older.db`, sets them to "new", and lets `overwrite` copy
+/// that file over the database. The node must exit, and the next start must have all writes.
+fn overwritten_while_it_runs(keeps_writing: bool, overwrite: impl Fn(&Path, &Path)) {
     let dir = scratch();
     let (database, older) = (dir.join(DATABASE), dir.join("older.db"));
-    writes(&dir, "old");
+    write_all_keys(&dir, "old");
     copy(&database, &older);
     let mut node = node_on(&dir).start();
     let address = node.ready();
@@ -171,7 +174,7 @@ fn overwritten_while_it_runs(writes_on: bool, overwrite: impl Fn(&Path, &Path)) 
     // Stopped, so that the node never sees half a file.
     node.signal(Signal::SIGSTOP);
     overwrite(&older, &database);
-    let writer = writes_on.then(|| {
+    let writer = keeps_writing.then(|| {
         let mut stream = TcpStream::connect(address).unwrap();
         let request = "DELETE /api/kv/other HTTP/1.1\r\nHost: localhost\r\n\r\n";
         stream.write_all(request.as_bytes()).unwrap();
@@ -184,9 +187,9 @@ fn overwritten_while_it_runs(writes_on: bool, overwrite: impl Fn(&Path, &Path)) 
 
     // SQLite has put the older state into the write-ahead log, unless a checkpoint has moved it on.
     let mut node = node_on(&dir).start();
-    match node.says("READY=1") {
+    match node.wait_for_notification("READY=1") {
         true => drop(node.stop().with(0)),
-        false => set_log_aside(&node.end().with(65).log),
+        false => move_wal_away(&node.end().with(65).log),
     }
     let mut node = node_on(&dir).start();
     let address = node.ready();
@@ -196,11 +199,12 @@ fn overwritten_while_it_runs(writes_on: bool, overwrite: impl Fn(&Path, &Path)) 
     node.stop().with(0);
 }
 
-/// The node went on, healthy, without the keys; after some more writes no start noticed it either.
+/// Regression: the node stayed healthy without the keys. After more writes, a restart did not
+/// detect the loss either.
 #[test]
 fn a_database_that_cp_overwrites_under_a_node_ends_it_and_costs_no_write() {
-    for writes_on in [false, true] {
-        overwritten_while_it_runs(writes_on, |older, database| {
+    for keeps_writing in [false, true] {
+        overwritten_while_it_runs(keeps_writing, |older, database| {
             std::fs::write(database, std::fs::read(older).unwrap()).unwrap();
         });
     }
@@ -209,8 +213,8 @@ fn a_database_that_cp_overwrites_under_a_node_ends_it_and_costs_no_write() {
 /// As `.restore` in SQLite's shell does it.
 #[test]
 fn a_database_that_sqlite_restores_under_a_node_ends_it_and_costs_no_write() {
-    for writes_on in [false, true] {
-        overwritten_while_it_runs(writes_on, |older, database| {
+    for keeps_writing in [false, true] {
+        overwritten_while_it_runs(keeps_writing, |older, database| {
             let mut database = rusqlite::Connection::open(database).unwrap();
             let no_progress = None::<fn(rusqlite::backup::Progress)>;
             database
@@ -238,6 +242,6 @@ fn a_backup_that_cp_puts_over_the_database_of_a_node_ends_it() {
     node.signal(Signal::SIGSTOP);
     std::fs::write(dir.join(DATABASE), std::fs::read(backup).unwrap()).unwrap();
     node.signal(Signal::SIGCONT);
-    let told = node.end().with(66).log;
-    assert!(told.contains("has overwritten"), "{told}");
+    let message = node.end().with(66).log;
+    assert!(message.contains("has overwritten"), "{message}");
 }

@@ -1,11 +1,11 @@
-//! What a read may miss, by the consistency that it asks for: nothing, nothing
-//! while clocks run, or what is younger than a bound.
+//! What a read may miss at each consistency level. Linearizable: nothing. Lease: nothing, as long
+//! as clocks run. Stale: writes that are newer than `max_lag`.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use crate::common::client::{answered, ask, put, until, value};
+use crate::common::client::{ask, ask_with_retry, put, until, value};
 use crate::common::cluster::Cluster;
 use crate::common::node::{Answer, parse};
 
@@ -14,9 +14,9 @@ fn read(address: SocketAddr, query: &str) -> Answer {
 }
 
 #[track_caller]
-fn sees(address: SocketAddr, query: &str, wanted: &str) {
+fn assert_reads(address: SocketAddr, query: &str, wanted: &str) {
     for target in ["/api/kv/key?", "/api/kv?prefix=key&"] {
-        let answer = answered(address, "GET", &format!("{target}{query}"), None);
+        let answer = ask_with_retry(address, "GET", &format!("{target}{query}"), None);
         assert_eq!(answer.status, 200, "{target}{query}: {answer:?}");
         let found = answer.json();
         let pair = found["pairs"].get(0).unwrap_or(&found);
@@ -33,27 +33,27 @@ fn every_node_sees_what_any_node_has_acknowledged_whichever_way_it_is_confirmed(
         put(writer, "key", &n.to_string());
         for id in cluster.ids() {
             for query in ["", "consistency=lease", "consistency=stale&max_lag=0"] {
-                sees(cluster.address(id), query, &n.to_string());
+                assert_reads(cluster.address(id), query, &n.to_string());
             }
         }
     }
 }
 
 #[test]
-fn a_node_that_is_alone_answers_with_a_bound_only_while_it_knows_that_it_keeps_it() {
+fn an_isolated_node_serves_a_bounded_stale_read_only_within_the_bound() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     let leader = cluster.leader();
-    let [stays, other] = cluster.others(leader)[..] else {
+    let [survivor, other] = cluster.others(leader)[..] else {
         panic!("two follow")
     };
-    let address = cluster.address(stays);
+    let address = cluster.address(survivor);
     put(address, "key", "v");
     assert_eq!(value(address, "key").as_deref(), Some("v"));
     cluster.kill(other);
     cluster.kill(leader);
-    // It read a moment ago, which is less than a day.
-    sees(address, "consistency=stale&max_lag=86400000", "v");
-    sees(address, "consistency=stale", "v");
+    // The last linearizable read was a moment ago, well within one day.
+    assert_reads(address, "consistency=stale&max_lag=86400000", "v");
+    assert_reads(address, "consistency=stale", "v");
     std::thread::sleep(Duration::from_millis(100));
     for query in [
         "consistency=stale&max_lag=50",
@@ -73,11 +73,11 @@ fn a_node_that_is_alone_answers_with_a_bound_only_while_it_knows_that_it_keeps_i
     assert_eq!(answer.json()["value"], "v");
 }
 
-/// A request that is in the node's hands before it may go on.
-struct Asked(TcpStream);
+/// A request that is sent while the node is paused, and whose answer is read later.
+struct PendingRead(TcpStream);
 
-impl Asked {
-    fn of(address: SocketAddr, query: &str) -> Self {
+impl PendingRead {
+    fn send(address: SocketAddr, query: &str) -> Self {
         let mut stream = TcpStream::connect(address).unwrap();
         stream
             .set_read_timeout(Some(Duration::from_secs(60)))
@@ -94,40 +94,39 @@ impl Asked {
     }
 }
 
-/// Its clock went on while it stood still, and with it the age of what it knows.
+/// The follower's clock runs during the pause, so it knows that its data has aged.
 #[test]
-fn a_follower_that_stood_still_does_not_take_what_it_has_for_recent() {
+fn a_follower_that_was_paused_does_not_treat_its_data_as_recent() {
     let cluster = Cluster::all(&["sqlite"; 3]);
     let follower = cluster.followers()[0];
     let (address, leader) = (cluster.address(follower), cluster.address(cluster.leader()));
     for n in 0..5 {
         put(leader, "key", &format!("old {n}"));
-        // Now it knows how recent it is.
+        // After this read the follower knows how recent its data is.
         assert_eq!(value(address, "key").unwrap(), format!("old {n}"));
         cluster.pause(follower);
         put(leader, "key", &format!("new {n}"));
-        let asked: Vec<_> = (0..3)
-            .map(|_| Asked::of(address, "consistency=stale&max_lag=100"))
+        let pending: Vec<_> = (0..3)
+            .map(|_| PendingRead::send(address, "consistency=stale&max_lag=100"))
             .collect();
         std::thread::sleep(Duration::from_millis(200));
         cluster.resume(follower);
-        for asked in asked {
-            let answer = asked.answer();
+        for pending in pending {
+            let answer = pending.answer();
             assert_eq!(answer.status, 200, "{answer:?}");
             assert_eq!(answer.json()["value"], format!("new {n}"));
         }
     }
 }
 
-/// A leader that stood still until another was elected must not answer by a
-/// lease that ended meanwhile.
+/// A leader that was paused until another node was elected must not use its expired lease.
 #[test]
-fn a_leader_of_the_past_answers_no_read_by_its_lease() {
+fn a_deposed_leader_answers_no_read_by_its_lease() {
     let cluster = Cluster::all(&["sqlite"; 3]);
     let old = cluster.leader();
     let address = cluster.address(old);
     put(address, "key", "old");
-    sees(address, "consistency=lease", "old");
+    assert_reads(address, "consistency=lease", "old");
     cluster.pause(old);
     let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != old).collect();
     let one = cluster.address(others[0]);
@@ -139,12 +138,12 @@ fn a_leader_of_the_past_answers_no_read_by_its_lease() {
         |answer| answer.status == 200,
     );
     assert_eq!(answer.json()["value"], "new");
-    let asked: Vec<_> = (0..8)
-        .map(|_| Asked::of(address, "consistency=lease"))
+    let pending: Vec<_> = (0..8)
+        .map(|_| PendingRead::send(address, "consistency=lease"))
         .collect();
     cluster.resume(old);
-    for asked in asked {
-        let answer = asked.answer();
+    for pending in pending {
+        let answer = pending.answer();
         assert_eq!(answer.status, 200, "{answer:?}");
         assert_eq!(answer.json()["value"], "new");
     }

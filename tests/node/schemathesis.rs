@@ -1,5 +1,5 @@
-//! A stranger's tool reads `/openapi.json` and asks for everything that it
-//! promises and forbids: no answer is undocumented, and none is 5xx.
+//! Schemathesis generates valid and invalid requests from `/openapi.json`. Every answer must be
+//! documented, and none may be 5xx.
 //!
 //! The tool is <https://schemathesis.io>, from PyPI:
 //! `python3 -m venv target/schemathesis && target/schemathesis/bin/pip install schemathesis`.
@@ -16,7 +16,7 @@ const EXAMPLES: &str = "60";
 
 fn tool() -> Option<PathBuf> {
     let ours = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/schemathesis/bin");
-    // A link to the system's Python, which may have gone.
+    // `python` is a link to the system's Python, which may have been removed.
     match ours.join("python").exists() {
         true => Some(ours.join("schemathesis")),
         false => crate::common::find("schemathesis"),
@@ -30,7 +30,7 @@ fn every_answer_is_as_the_description_says() {
         return;
     };
     for backend in ["sqlite", "redb"] {
-        // A disk that is slow for a moment is told as 503, which the tool takes for a fault.
+        // A briefly slow disk causes a 503, which the tool counts as a failure.
         let (dir, work) = (quick_scratch(), scratch());
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
         let address = node.ready();
@@ -45,16 +45,16 @@ fn every_answer_is_as_the_description_says() {
                 "--max-examples",
                 EXAMPLES,
             ])
-            // It would end what is asked next.
+            // A shutdown would make all later requests fail.
             .args(["--exclude-path", "/admin/shutdown"])
-            // The description says where a node usually is.
+            // Override the default address in the description.
             .arg(format!("--url=http://{address}/v1"))
             .arg(format!("http://{address}/openapi.json"))
             .output()
             .unwrap();
-        let told = String::from_utf8_lossy(&run.stdout);
-        assert!(run.status.success(), "{told}");
-        assert!(told.contains(" passed"), "{told}");
+        let report = String::from_utf8_lossy(&run.stdout);
+        assert!(run.status.success(), "{report}");
+        assert!(report.contains(" passed"), "{report}");
         node.stop().with(0);
     }
 }

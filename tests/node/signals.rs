@@ -9,8 +9,8 @@ use crate::common::client::put;
 use crate::common::fixture::scratch;
 use crate::common::node::node_on;
 
-/// Each of them ends a process that does not expect it. Log rotation sends SIGHUP at any time, and
-/// what was written for nginx or for a Go program sends the others.
+/// By default each of these signals ends a process. Log rotation sends SIGHUP at any time, and
+/// scripts for nginx or for Go programs send the others.
 const SENT: [Signal; 3] = [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];
 
 #[test]
@@ -20,7 +20,7 @@ fn a_signal_does_no_harm_before_the_configuration_is_read_nor_later() {
     let made = Command::new("mkfifo").arg(&pipe).status();
     assert!(made.unwrap().success());
     let mut node = node_on(&dir.join("data")).config(&pipe).start();
-    // Opens when the node does, which then waits for what is in it.
+    // This open returns when the node opens the pipe. The node then blocks on reading it.
     let mut config = std::fs::File::options().write(true).open(&pipe).unwrap();
     for signal in SENT {
         node.signal(signal);

@@ -1,5 +1,5 @@
-//! An operator holds a lock on the database in the `sqlite3` shell. In `foreign_locks` it is a library
-//! in the process of the test.
+//! An operator locks the database in the `sqlite3` shell. In `foreign_locks`, the test process
+//! takes the lock through a library.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::common::fixture::scratch;
 use crate::common::has;
 use crate::common::node::{get, node_on};
 
-/// A shell that somebody types into.
+/// An interactive `sqlite3` shell.
 struct Shell {
     process: Child,
     input: ChildStdin,
@@ -70,16 +70,16 @@ fn a_lock_that_somebody_holds_in_the_shell_keeps_writes_waiting_and_nothing_else
             || get(address, "/health"),
             |answer| answer.json()["checks"]["lock"]["message"].is_string(),
         );
-        let told = health.json()["checks"]["lock"]["message"].to_string();
+        let message = health.json()["checks"]["lock"]["message"].to_string();
         let holder = format!("process {} (sqlite3)", shell.process.id());
         assert!(
-            told.contains(&holder) && told.contains("write lock"),
-            "{begin}: {told}"
+            message.contains(&holder) && message.contains("write lock"),
+            "{begin}: {message}"
         );
         let stale = get(address, "/api/kv/before?consistency=stale");
         assert_eq!(stale.status, 200, "{begin}: {stale:?}");
         shell.run("COMMIT");
-        // On a machine that pauses, it may have waited for too long.
+        // If the machine pauses, the write may time out.
         let waited = waiting.join().unwrap();
         assert!([200, 504].contains(&waited.status), "{begin}: {waited:?}");
         until(|| get(address, "/health"), |answer| answer.status == 200);

@@ -1,5 +1,5 @@
-//! A node starts only on data that is its own and whole: who it is, and
-//! whether log and state machine belong together, is checked before it serves.
+//! A node starts only on data that is its own and intact. Before it serves, it checks its identity,
+//! and that log and state machine belong together.
 
 use std::fs::{copy, remove_file, rename};
 use std::os::unix::fs::{FileExt as _, PermissionsExt, chown};
@@ -14,19 +14,19 @@ use crate::common::{contents, listing, read};
 use serde_json::Value;
 
 const LOG: &str = "raft-log.redb";
-/// The backends that keep anything, and their files.
+/// The persistent backends, and their files.
 const BACKENDS: [(&str, &str); 2] = [
     ("sqlite", "state-machine.db"),
     ("redb", "state-machine.redb"),
 ];
 
-fn on(dir: &Path, backend: &str) -> Launch {
+fn launch_on(dir: &Path, backend: &str) -> Launch {
     node_on(dir).env("ASPEN_STORAGE_BACKEND", backend)
 }
 
-/// Starts, sets `keys`, and stops; the last entry that was applied.
-fn writes(dir: &Path, backend: &str, keys: &[&str]) -> u64 {
-    let mut node = on(dir, backend).start();
+/// Starts a node, sets `keys`, and stops it. Returns the last applied index.
+fn write_keys(dir: &Path, backend: &str, keys: &[&str]) -> u64 {
+    let mut node = launch_on(dir, backend).start();
     let address = node.ready();
     for key in keys {
         put(address, key, "a value");
@@ -36,20 +36,20 @@ fn writes(dir: &Path, backend: &str, keys: &[&str]) -> u64 {
     last
 }
 
-/// A directory in which a node has been.
-fn used(backend: &str, keys: &[&str]) -> Scratch {
+/// A data directory in which a node has written `keys`.
+fn used_dir(backend: &str, keys: &[&str]) -> Scratch {
     let dir = scratch();
-    writes(&dir, backend, keys);
+    write_keys(&dir, backend, keys);
     dir
 }
 
 /// A start that must fail with `code`, naming all of `named`, and change nothing.
-fn refused(dir: &Path, launch: Launch, code: i32, named: &[&str]) -> Ended {
+fn assert_refused(dir: &Path, launch: Launch, code: i32, named: &[&str]) -> Ended {
     let before = contents(dir);
     let mut node = launch.start();
-    assert!(!node.says("READY=1"), "it started");
+    assert!(!node.wait_for_notification("READY=1"), "it started");
     let ended = node.end().with(code);
-    let last = ended.said.last().unwrap();
+    let last = ended.notifications.last().unwrap();
     for text in [&ended.log, last] {
         for name in named {
             assert!(text.contains(name), "no {name:?}: {ended:?}");
@@ -66,77 +66,78 @@ fn indexes(text: &str) -> Vec<u64> {
     digits.map(|digits| digits.parse().unwrap()).collect()
 }
 
-/// A start that finds log and state machine at odds; the positions it names.
-fn inconsistent(dir: &Path, backend: &str, named: &[&str]) -> Vec<u64> {
+/// Asserts that a start finds log and state machine inconsistent. Returns the indexes that it
+/// names.
+fn assert_inconsistent(dir: &Path, backend: &str, named: &[&str]) -> Vec<u64> {
     let named = [&["State machine corruption detected"], named].concat();
-    let ended = refused(dir, on(dir, backend), 65, &named);
-    indexes(ended.said.last().unwrap())
+    let ended = assert_refused(dir, launch_on(dir, backend), 65, &named);
+    indexes(ended.notifications.last().unwrap())
 }
 
 #[test]
-fn a_directory_stays_the_node_s_that_first_used_it() {
+fn a_directory_belongs_to_the_node_that_first_used_it() {
     for backend in ["sqlite", "redb", "memory"] {
-        let dir = used(backend, &["a"]);
-        let other = on(&dir, backend).arguments(["--node-id", "2"]);
+        let dir = used_dir(backend, &["a"]);
+        let other = launch_on(&dir, backend).arguments(["--node-id", "2"]);
         let named = ["node.id is 2", "belongs to node 1 of cluster"];
-        refused(&dir, other, 78, &named);
-        // And nothing has been adopted meanwhile.
-        assert!(writes(&dir, backend, &["b"]) > 2);
+        assert_refused(&dir, other, 78, &named);
+        // The refused start did not take over the directory.
+        assert!(write_keys(&dir, backend, &["b"]) > 2);
     }
 }
 
-/// The others refuse to start on what they made alone, and name the way out as well.
+/// The other nodes refuse the data that they created alone, and name the same remedy.
 #[test]
 fn a_node_that_was_started_before_its_cluster_was_configured_says_so() {
-    let (dir, etc) = (used("sqlite", &["a"]), scratch());
+    let (dir, etc) = (used_dir("sqlite", &["a"]), scratch());
     let members = [1, 2]
         .map(|id| format!("{id} = {{ peer = \"127.0.0.1:{id}\", http = \"127.0.0.1:8{id}\" }}\n"));
     let config = etc.join("config.toml");
     let text = format!("[cluster.initial_members]\n{}", members.concat());
     std::fs::write(&config, text).unwrap();
-    let mut node = on(&dir, "sqlite").config(&config).start();
+    let mut node = launch_on(&dir, "sqlite").config(&config).start();
     node.ready();
     let log = node.stop().with(0).log;
     assert!(log.contains("is a cluster of its own"), "{log}");
     let moved = format!("move the files in {} away", dir.display());
     assert!(log.contains(&moved), "{log}");
-    let other = on(&dir, "sqlite").arguments(["--node-id", "2"]);
-    refused(&dir, other, 78, &["node.id is 2", &moved]);
+    let other = launch_on(&dir, "sqlite").arguments(["--node-id", "2"]);
+    assert_refused(&dir, other, 78, &["node.id is 2", &moved]);
 }
 
 #[test]
 fn legacy_data_whose_members_are_others_is_not_adopted() {
     let fixture = fixture::one("golden", "alone-redb-2.6-clean");
     let dir = fixture.unpack();
-    let launch = on(&dir, "sqlite").arguments(["--node-id", "7"]);
+    let launch = launch_on(&dir, "sqlite").arguments(["--node-id", "7"]);
     let mut node = launch.start();
-    assert!(!node.says("READY=1"), "it started");
+    assert!(!node.wait_for_notification("READY=1"), "it started");
     let ended = node.end().with(78);
-    let told = ended.said.last().unwrap();
+    let message = ended.notifications.last().unwrap();
     assert!(
-        told.contains("node.id is 7") && told.contains("the nodes 1"),
-        "{told}"
+        message.contains("node.id is 7") && message.contains("the nodes 1"),
+        "{message}"
     );
-    // The right one then starts.
-    on(&dir, "sqlite").start().ready_then_stop();
+    // With the right id the node starts.
+    launch_on(&dir, "sqlite").start().ready_then_stop();
 }
 
 #[test]
 fn a_log_that_ends_before_the_state_machine_is_refused_with_both_positions() {
     for (backend, _) in BACKENDS {
         let dir = scratch();
-        let shorter = writes(&dir, backend, &["a", "b"]);
+        let shorter = write_keys(&dir, backend, &["a", "b"]);
         let saved = dir.join("saved");
         copy(dir.join(LOG), &saved).unwrap();
-        let longer = writes(&dir, backend, &["c", "d"]);
+        let longer = write_keys(&dir, backend, &["c", "d"]);
         assert!(longer > shorter);
         let whole = dir.join("whole");
         rename(dir.join(LOG), &whole).unwrap();
         rename(saved, dir.join(LOG)).unwrap();
-        assert_eq!(inconsistent(&dir, backend, &[]), [longer, shorter]);
+        assert_eq!(assert_inconsistent(&dir, backend, &[]), [longer, shorter]);
         // With its own log it goes on, and nothing is missing.
         rename(whole, dir.join(LOG)).unwrap();
-        let mut node = on(&dir, backend).start();
+        let mut node = launch_on(&dir, backend).start();
         let address = node.ready();
         for key in ["a", "b", "c", "d"] {
             assert_eq!(value(address, key).as_deref(), Some("a value"));
@@ -149,24 +150,24 @@ fn a_log_that_ends_before_the_state_machine_is_refused_with_both_positions() {
 fn a_log_that_begins_behind_the_state_machine_is_refused_with_both_positions() {
     for (backend, file) in BACKENDS {
         let dir = scratch();
-        let early = writes(&dir, backend, &["a"]);
+        let early = write_keys(&dir, backend, &["a"]);
         let saved = dir.join("saved");
         copy(dir.join(file), &saved).unwrap();
-        let purged = purges(&dir, backend, early);
+        let purged = write_until_purged(&dir, backend, early);
         rename(&saved, dir.join(file)).unwrap();
-        let way_out = match backend {
+        let remedy = match backend {
             "redb" => "aspen-migrate --source",
             _ => "put the newer one back",
         };
-        let found = inconsistent(&dir, backend, &[way_out, "aspenctl restore --from"]);
+        let found = assert_inconsistent(&dir, backend, &[remedy, "aspenctl restore --from"]);
         assert_eq!(found[0], early);
         assert!(found[1] >= purged, "{found:?}");
     }
 }
 
-/// Writes until the log no longer reaches back to `index`; up to where it is gone.
-fn purges(dir: &Path, backend: &str, index: u64) -> u64 {
-    let launch = on(dir, backend).env("ASPEN_RAFT__LOG_KEEP", "1MiB");
+/// Writes until the log is purged beyond `index`. Returns the last purged index.
+fn write_until_purged(dir: &Path, backend: &str, index: u64) -> u64 {
+    let launch = launch_on(dir, backend).env("ASPEN_RAFT__LOG_KEEP", "1MiB");
     let mut node = launch.start();
     let address = node.ready();
     let large = "x".repeat(100_000);
@@ -183,11 +184,11 @@ fn purges(dir: &Path, backend: &str, index: u64) -> u64 {
 }
 
 #[test]
-fn the_log_of_another_life_is_refused() {
-    // Entry 1234 is of term 5 there, and of term 1 in a log that was begun anew.
+fn a_log_with_another_history_is_refused() {
+    // Entry 1234 has term 5 in the fixture, and term 1 in a new log.
     let fixture = fixture::one("golden", "alone-redb-2.6-clean");
     let other = scratch();
-    let mut node = on(&other, "sqlite").start();
+    let mut node = launch_on(&other, "sqlite").start();
     let mut client = Client::new(node.ready());
     let body = serde_json::json!({ "value": "v" });
     for _ in 0..1300 {
@@ -197,49 +198,49 @@ fn the_log_of_another_life_is_refused() {
     node.stop().with(0);
     for (backend, _) in BACKENDS {
         let dir = fixture.unpack();
-        let last = writes(&dir, backend, &[]);
+        let last = write_keys(&dir, backend, &[]);
         copy(other.join(LOG), dir.join(LOG)).unwrap();
         let named = ["the two come from different nodes or times"];
-        assert_eq!(inconsistent(&dir, backend, &named), [last, last]);
+        assert_eq!(assert_inconsistent(&dir, backend, &named), [last, last]);
     }
 }
 
 #[test]
 fn the_log_of_another_node_is_refused_with_both_ids() {
-    let dir = used("sqlite", &["a", "b"]);
+    let dir = used_dir("sqlite", &["a", "b"]);
     let other = scratch();
-    on(&other, "sqlite")
+    launch_on(&other, "sqlite")
         .arguments(["--node-id", "2"])
         .start()
         .ready_then_stop();
     copy(other.join(LOG), dir.join(LOG)).unwrap();
     let named = ["node.id is 1", "belongs to node 2"];
-    refused(&dir, on(&dir, "sqlite"), 78, &named);
+    assert_refused(&dir, launch_on(&dir, "sqlite"), 78, &named);
 }
 
-/// Both have got as far, and have written the same for as long as a start looks back: it was taken for
-/// the node's own.
+/// Regression: both nodes had the same last index, and the same recent entries that a start
+/// compares. So the foreign state machine was accepted.
 #[test]
 fn the_state_machine_of_another_node_that_was_alone_is_refused() {
     for (backend, file) in BACKENDS {
         let keys = |first| [&[first][..], &["same"; 70]].concat();
-        let (dir, other) = (used(backend, &keys("a")), used(backend, &keys("c")));
+        let (dir, other) = (used_dir(backend, &keys("a")), used_dir(backend, &keys("c")));
         copy(other.join(file), dir.join(file)).unwrap();
         let named = [
             "the state machine belongs to cluster",
             "aspenctl restore --from",
         ];
-        refused(&dir, on(&dir, backend), 65, &named);
+        assert_refused(&dir, launch_on(&dir, backend), 65, &named);
     }
 }
 
 #[test]
-fn a_log_that_is_missing_is_told_and_begins_behind_what_was_applied() {
+fn a_missing_log_is_reported_and_begins_after_the_last_applied_entry() {
     for (backend, _) in BACKENDS {
         let dir = scratch();
-        let before = writes(&dir, backend, &["a", "b", "c"]);
+        let before = write_keys(&dir, backend, &["a", "b", "c"]);
         remove_file(dir.join(LOG)).unwrap();
-        let mut node = on(&dir, backend).start();
+        let mut node = launch_on(&dir, backend).start();
         let address = node.ready();
         assert_eq!(value(address, "b").as_deref(), Some("a value"));
         assert!(put(address, "d", "another") > before);
@@ -248,49 +249,49 @@ fn a_log_that_is_missing_is_told_and_begins_behind_what_was_applied() {
         assert!(ended.log.contains(&warned), "{ended:?}");
         assert!(ended.log.contains(&format!("index={before}")), "{ended:?}");
         // From then on it is a log like any other.
-        let ended = on(&dir, backend).start().ready_then_stop();
+        let ended = launch_on(&dir, backend).start().ready_then_stop();
         assert!(!ended.log.contains("There is no Raft log"), "{ended:?}");
-        assert!(writes(&dir, backend, &["e"]) > before + 1);
+        assert!(write_keys(&dir, backend, &["e"]) > before + 1);
     }
 }
 
-/// An operator brings the state machine of a legacy node alone: the new log begins in the term of
-/// what was applied, not in the first, in which the next entry would stand before that.
+/// An operator copies only the state machine of a legacy node. The new log must begin in the term
+/// of the last applied entry. In term 1, the next entry would sort before that entry.
 #[test]
 fn a_log_that_is_missing_behind_legacy_data_begins_in_its_term() {
     let (legacy, term) = (1234, 5);
     for (backend, _) in BACKENDS {
         let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
         remove_file(dir.join(LOG)).unwrap();
-        let mut node = on(&dir, backend).start();
+        let mut node = launch_on(&dir, backend).start();
         let address = node.ready();
         assert!(put(address, "d", "another") > legacy);
         let status = get(address, "/status").json();
         assert!(status["term"].as_u64().unwrap() > term, "{status}");
         node.stop().with(0);
-        let last = writes(&dir, backend, &["e"]);
+        let last = write_keys(&dir, backend, &["e"]);
         assert!(last > legacy + 1);
-        assert_eq!(writes(&dir, backend, &[]), last);
+        assert_eq!(write_keys(&dir, backend, &[]), last);
     }
 }
 
-/// A log in which `change` was done to something, which must be refused as it is.
-fn refused_log(change: impl Fn(&Path)) {
-    let dir = used("sqlite", &["a", "b", "c"]);
+/// Applies `change` to the log file, and asserts that the node refuses it and changes nothing.
+fn assert_log_refused(change: impl Fn(&Path)) {
+    let dir = used_dir("sqlite", &["a", "b", "c"]);
     let log = dir.join(LOG);
     change(&log);
     let before = contents(&dir);
     let named = log.display().to_string();
-    refused(&dir, on(&dir, "sqlite"), 65, &[&named]);
+    assert_refused(&dir, launch_on(&dir, "sqlite"), 65, &[&named]);
     assert_eq!(contents(&dir), before);
 }
 
 #[test]
 fn a_file_that_is_no_log_is_refused_and_left_as_it_is() {
-    refused_log(|log| std::fs::write(log, "").unwrap());
-    refused_log(|log| std::fs::write(log, "no log at all\n").unwrap());
-    refused_log(|log| std::fs::write(log, vec![0; 1 << 20]).unwrap());
-    refused_log(|log| {
+    assert_log_refused(|log| std::fs::write(log, "").unwrap());
+    assert_log_refused(|log| std::fs::write(log, "no log at all\n").unwrap());
+    assert_log_refused(|log| std::fs::write(log, vec![0; 1 << 20]).unwrap());
+    assert_log_refused(|log| {
         let database = log.with_file_name("state-machine.db");
         copy(database, log).unwrap();
     });
@@ -298,24 +299,24 @@ fn a_file_that_is_no_log_is_refused_and_left_as_it_is() {
 
 #[test]
 fn a_redb_file_that_is_no_log_is_refused() {
-    let dir = used("sqlite", &["a"]);
-    let other = used("redb", &["a"]);
+    let dir = used_dir("sqlite", &["a"]);
+    let other = used_dir("redb", &["a"]);
     copy(other.join("state-machine.redb"), dir.join(LOG)).unwrap();
     let named = dir.join(LOG).display().to_string();
-    refused(&dir, on(&dir, "sqlite"), 65, &[&named]);
-    // It may have been opened, and is what it was.
+    assert_refused(&dir, launch_on(&dir, "sqlite"), 65, &[&named]);
+    // The node may have opened the file, but has not damaged it.
     rename(dir.join(LOG), other.join("state-machine.redb")).unwrap();
-    on(&other, "redb").start().ready_then_stop();
+    launch_on(&other, "redb").start().ready_then_stop();
 }
 
 #[test]
 fn a_damaged_log_is_refused_and_left_as_it_is() {
     // Cut off, and its pages overwritten.
-    refused_log(|log| {
+    assert_log_refused(|log| {
         let file = std::fs::File::options().write(true).open(log).unwrap();
         file.set_len(file.metadata().unwrap().len() / 2).unwrap();
     });
-    refused_log(|log| {
+    assert_log_refused(|log| {
         let file = std::fs::File::options().write(true).open(log).unwrap();
         let length = file.metadata().unwrap().len();
         // All but the header, which says where everything is.
@@ -328,11 +329,11 @@ fn a_damaged_log_is_refused_and_left_as_it_is() {
 #[test]
 fn the_second_node_on_a_directory_that_is_served_is_told_to_try_again() {
     let dir = scratch();
-    let mut node = on(&dir, "sqlite").start();
+    let mut node = launch_on(&dir, "sqlite").start();
     let address = node.ready();
     put(address, "a", "before");
     for _ in 0..3 {
-        let ended = on(&dir, "sqlite").start().end().with(75);
+        let ended = launch_on(&dir, "sqlite").start().end().with(75);
         let pid = node.pid().to_string();
         assert!(ended.log.contains(&pid), "{ended:?}");
     }
@@ -341,26 +342,26 @@ fn the_second_node_on_a_directory_that_is_served_is_told_to_try_again() {
     node.stop().with(0);
 }
 
-/// What a start that is refused has opened, it leaves as a start finds it.
+/// A refused start leaves the files that it opened in a usable state.
 #[test]
 fn a_start_that_is_refused_can_be_repeated() {
-    let dir = used("sqlite", &["a", "b"]);
+    let dir = used_dir("sqlite", &["a", "b"]);
     let saved: PathBuf = dir.join("saved");
     rename(dir.join(LOG), &saved).unwrap();
-    let other = used("sqlite", &[]);
+    let other = used_dir("sqlite", &[]);
     copy(other.join(LOG), dir.join(LOG)).unwrap();
-    let first = inconsistent(&dir, "sqlite", &[]);
-    assert_eq!(inconsistent(&dir, "sqlite", &[]), first);
+    let first = assert_inconsistent(&dir, "sqlite", &[]);
+    assert_eq!(assert_inconsistent(&dir, "sqlite", &[]), first);
     rename(saved, dir.join(LOG)).unwrap();
-    assert!(writes(&dir, "sqlite", &["c"]) > first[0]);
+    assert!(write_keys(&dir, "sqlite", &["c"]) > first[0]);
 }
 
 #[test]
 fn a_transaction_in_which_a_program_was_killed_is_taken_back_before_the_node_serves() {
-    let dir = used("sqlite", &["a", "b"]);
+    let dir = used_dir("sqlite", &["a", "b"]);
     let database = dir.join("state-machine.db");
     killed_in_transaction(&database);
-    let mut node = on(&dir, "sqlite").start();
+    let mut node = launch_on(&dir, "sqlite").start();
     let address = node.ready();
     assert_eq!(value(address, "a").as_deref(), Some("a value"));
     assert_eq!(value(address, "half%201"), None);
@@ -371,7 +372,7 @@ fn a_transaction_in_which_a_program_was_killed_is_taken_back_before_the_node_ser
 /// is named with the command that removes it.
 #[test]
 fn a_state_machine_that_holds_more_than_aspen_wrote_is_refused_until_that_is_removed() {
-    let dir = used("sqlite", &["a"]);
+    let dir = used_dir("sqlite", &["a"]);
     let database = dir.join("state-machine.db");
     let connection = rusqlite::Connection::open(&database).unwrap();
     let added = "CREATE INDEX by_value ON state_machine_kv(value); ANALYZE;\
@@ -381,34 +382,41 @@ fn a_state_machine_that_holds_more_than_aspen_wrote_is_refused_until_that_is_rem
     drop(connection);
     let remove = r#"'DROP INDEX "by_value"; DROP TRIGGER "t"'"#;
     let command = format!("remove it: sqlite3 {} {remove}", database.display());
-    refused(&dir, on(&dir, "sqlite"), 65, &[&command]);
+    assert_refused(&dir, launch_on(&dir, "sqlite"), 65, &[&command]);
     for statement in remove.trim_matches('\'').split("; ") {
         read::query(&database, statement);
     }
-    assert!(writes(&dir, "sqlite", &["b"]) > 2);
+    assert!(write_keys(&dir, "sqlite", &["b"]) > 2);
 }
 
-/// The codes of README, which say who can cure it: of each file that a start reads.
+/// The exit codes in the README say who can fix the problem. They hold for each file that a start
+/// reads.
 #[test]
 fn a_file_that_may_not_be_read_ends_a_start_with_77_and_one_that_is_cut_off_with_65() {
-    /// Nobody that this machine knows.
+    /// A user id that this machine does not know.
     const USER: u32 = 54321;
     let id = USER.to_string();
     for (backend, database) in BACKENDS {
         for name in [database, LOG] {
-            let dir = used(backend, &["a", "b"]);
+            let dir = used_dir(backend, &["a", "b"]);
             let path = dir.join(name);
             let named = path.display().to_string();
             let mode = |mode| std::fs::set_permissions(&path, PermissionsExt::from_mode(mode));
-            let mut launch = on(&dir, backend);
+            let mut launch = launch_on(&dir, backend);
             if nix::unistd::geteuid().is_root() {
-                // Whom permissions bind.
+                // Run as another user, because permissions do not restrict root.
                 let all = listing(&dir).into_iter().map(|name| dir.join(name));
                 for path in all.chain([dir.to_path_buf()]) {
                     chown(path, Some(USER), Some(USER)).unwrap();
                 }
-                launch =
-                    launch.through(&["setpriv", "--reuid", &id, "--regid", &id, "--clear-groups"]);
+                launch = launch.wrapped_in(&[
+                    "setpriv",
+                    "--reuid",
+                    &id,
+                    "--regid",
+                    &id,
+                    "--clear-groups",
+                ]);
             }
             mode(0).unwrap();
             let ended = launch.start().end().with(77);
@@ -416,7 +424,7 @@ fn a_file_that_may_not_be_read_ends_a_start_with_77_and_one_that_is_cut_off_with
             mode(0o600).unwrap();
             let file = std::fs::File::options().write(true).open(&path).unwrap();
             file.set_len(file.metadata().unwrap().len() / 2).unwrap();
-            refused(&dir, on(&dir, backend), 65, &[&named]);
+            assert_refused(&dir, launch_on(&dir, backend), 65, &[&named]);
         }
     }
 }
@@ -430,9 +438,9 @@ fn a_directory_whose_owner_the_container_does_not_know_is_refused_and_left_empty
     chown(&*dir, Some(5_000), Some(5_000)).unwrap();
     std::fs::set_permissions(&*dir, PermissionsExt::from_mode(0o777)).unwrap();
     let container = ["unshare", "--user", "--map-root-user"];
-    refused(
+    assert_refused(
         &dir,
-        node_on(&dir).through(&container),
+        node_on(&dir).wrapped_in(&container),
         77,
         &["user namespace"],
     );

@@ -1,5 +1,5 @@
-//! The status page in a real browser, on real nodes: what it shows are the
-//! facts, whatever the node is going through, and nothing goes wrong in it.
+//! The status page in a real browser, on real nodes. It shows the facts in every state of the node,
+//! and causes no browser errors.
 //!
 //! Each test leaves pictures of what it saw in `target/tmp/status-page`.
 
@@ -17,8 +17,8 @@ use crate::common::skip;
 
 const TOKEN: &str = "the-token-of-the-test-0123456789";
 
-/// A picture of each kind: two schemes, two widths.
-pub(crate) fn pictures(browser: &mut Browser, name: &str) {
+/// Takes screenshots in two colour schemes and two widths, and checks the layout of each.
+pub(crate) fn take_screenshots(browser: &mut Browser, name: &str) {
     for (scheme, width) in [
         ("light", 1280),
         ("dark", 1280),
@@ -26,7 +26,7 @@ pub(crate) fn pictures(browser: &mut Browser, name: &str) {
         ("dark", 390),
     ] {
         browser.set_viewport(scheme, width);
-        browser.picture(&format!("{name}-{scheme}-{width}"));
+        browser.screenshot(&format!("{name}-{scheme}-{width}"));
         let wider = "document.documentElement.scrollWidth - innerWidth";
         let wider = browser.value(wider).as_i64().unwrap();
         assert!(
@@ -38,8 +38,7 @@ pub(crate) fn pictures(browser: &mut Browser, name: &str) {
     browser.set_viewport("light", 1280);
 }
 
-/// Fails on what keeps people with a screen reader, a keyboard or weak eyes from using the page, as
-/// far as axe-core sees it.
+/// Fails on the serious accessibility violations that axe-core finds.
 fn assert_accessible(browser: &mut Browser, what: &str) {
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/axe.min.js");
     let Ok(program) = std::fs::read_to_string(program) else {
@@ -58,13 +57,13 @@ fn assert_accessible(browser: &mut Browser, what: &str) {
 }
 
 /// The text of the list of facts or the table with this id.
-fn part(browser: &mut Browser, id: &str) -> String {
+fn text_of(browser: &mut Browser, id: &str) -> String {
     let text = browser.value(&format!("document.getElementById('{id}').innerText"));
     text.as_str().unwrap().to_owned()
 }
 
 #[test]
-fn a_node_that_was_migrated_tells_itself_its_disk_and_its_record() {
+fn the_page_of_a_migrated_node_shows_the_node_its_disk_and_its_record() {
     let Some(mut browser) = Browser::open() else {
         return;
     };
@@ -73,8 +72,8 @@ fn a_node_that_was_migrated_tells_itself_its_disk_and_its_record() {
     let mut node = copy.launch().start();
     let address = node.ready();
     browser.set_viewport("light", 1280);
-    browser.go(&format!("http://{address}/"));
-    browser.shows(&["Aspen node 1", "healthy", "ready", "leader"]);
+    browser.navigate(&format!("http://{address}/"));
+    browser.wait_for_text(&["Aspen node 1", "healthy", "ready", "leader"]);
     for n in 0..40 {
         put(address, &format!("page/{n}"), "value");
         assert_eq!(
@@ -82,36 +81,36 @@ fn a_node_that_was_migrated_tells_itself_its_disk_and_its_record() {
             200
         );
     }
-    // The charts have begun, and there were requests between two looks.
+    // Wait until the charts show the requests between two refreshes.
     browser.until("document.querySelectorAll('#charts figure').length === 3");
     browser.until("[...document.querySelectorAll('#charts svg path')].some(p => p.getAttribute('d').includes('L'))");
     let status = ask(address, "GET", "/status", None).json();
-    browser.shows(&["a majority", status["cluster_id"].as_str().unwrap()]);
-    browser.shows(&["Error rate, last 5 min", "0 % of 80"]);
-    let record = part(&mut browser, "record");
+    browser.wait_for_text(&["a majority", status["cluster_id"].as_str().unwrap()]);
+    browser.wait_for_text(&["Error rate, last 5 min", "0 % of 80"]);
+    let record = text_of(&mut browser, "record");
     let migration = &status["migration"];
     for fact in ["source", "target", "backup", "checksum", "program"] {
         let fact = migration[fact].as_str().unwrap();
         assert!(record.contains(fact), "{fact} is not in {record}");
     }
     assert!(record.contains("1,234"), "{record}");
-    let members = part(&mut browser, "members");
+    let members = text_of(&mut browser, "members");
     assert!(members.contains("node 1 (this one)"), "{members}");
     assert!(members.contains("leader, voter"), "{members}");
-    assert!(part(&mut browser, "checks").contains("Write-ahead log"));
+    assert!(text_of(&mut browser, "checks").contains("Write-ahead log"));
     assert_eq!(browser.value("document.title"), "Aspen node 1: leader");
-    pictures(&mut browser, "alone");
-    accessible(&mut browser);
-    browser.assert_content();
+    take_screenshots(&mut browser, "alone");
+    assert_semantic_markup(&mut browser);
+    browser.assert_no_errors();
     node.stop().with(0);
-    // It says so, and what was known stays.
-    browser.shows(&["No answer from the node", "node 1 (this one)"]);
-    pictures(&mut browser, "gone");
+    // The page reports that the node is down, and keeps the last known data.
+    browser.wait_for_text(&["No answer from the node", "node 1 (this one)"]);
+    take_screenshots(&mut browser, "gone");
 }
 
-/// What a keyboard and a screen reader need: a name for everything, headings
-/// and tables that are such, and nothing that only a mouse can do.
-fn accessible(browser: &mut Browser) {
+/// Asserts what keyboards and screen readers need: labels, real headings and tables, and a natural
+/// tab order.
+fn assert_semantic_markup(browser: &mut Browser) {
     for (what, wrong) in [
         ("language", "document.documentElement.lang === '' ? 1 : 0"),
         ("headings", "document.querySelectorAll('h1').length - 1"),
@@ -154,27 +153,27 @@ fn a_migration_is_watched_to_its_end_without_a_reload() {
     let copy = scenario.copy();
     let address = free_address();
     let mut node = copy.launch_slowly(address, 400).start();
-    assert!(node.says(" %: copy, "));
+    assert!(node.wait_for_notification(" %: copy, "));
     browser.set_viewport("light", 1280);
-    browser.go(&format!("http://{address}/"));
-    browser.shows(&["Migrating", " left", " of 1,234 keys", " keys/s"]);
+    browser.navigate(&format!("http://{address}/"));
+    browser.wait_for_text(&["Migrating", " left", " of 1,234 keys", " keys/s"]);
     // Every step, those that are done and those that are to come.
-    let steps = part(&mut browser, "steps");
+    let steps = text_of(&mut browser, "steps");
     for (step, state) in [("check", "done"), ("verify", "to come")] {
         let row = steps.lines().find(|line| line.starts_with(step));
         assert!(row.is_some_and(|row| row.contains(state)), "{steps}");
     }
-    // The files that are kept, and as what.
+    // The files that are kept, and their new names.
     browser
         .until("document.getElementById('kept').innerText.includes('state-machine.redb.backup-')");
-    let kept = part(&mut browser, "kept");
+    let kept = text_of(&mut browser, "kept");
     for fact in ["raft-log.redb", "3.7 MB"] {
         assert!(kept.contains(fact), "{fact} is not in {kept}");
     }
     let percent = "document.getElementById('migrating-bar').value";
     let before = browser.value(percent).as_f64().unwrap();
     assert!(before > 0.0 && before < 100.0, "{before}");
-    pictures(&mut browser, "migrating");
+    take_screenshots(&mut browser, "migrating");
     browser.until(&format!("{percent} > {before}"));
     let text = get(address, "/metrics");
     assert_eq!(text.status, 200, "{text:?}");
@@ -183,8 +182,8 @@ fn a_migration_is_watched_to_its_end_without_a_reload() {
         "{text:?}"
     );
     node.ready();
-    browser.shows(&["Aspen node 1", "healthy", "state-machine.redb.backup-"]);
-    browser.assert_content();
+    browser.wait_for_text(&["Aspen node 1", "healthy", "state-machine.redb.backup-"]);
+    browser.assert_no_errors();
     node.stop().with(0);
 }
 
@@ -198,33 +197,33 @@ fn a_node_with_a_token_asks_for_it_and_keeps_it_in_the_tab() {
     let address = node.ready();
     let page = format!("http://{address}/");
     browser.set_viewport("light", 1280);
-    browser.go(&page);
-    browser.shows(&["A token, please"]);
+    browser.navigate(&page);
+    browser.wait_for_text(&["A token, please"]);
     assert!(!browser.text().contains("Cluster"), "{}", browser.text());
     assert_eq!(browser.value("document.activeElement.id"), "token");
-    pictures(&mut browser, "token");
+    take_screenshots(&mut browser, "token");
     browser.enter("not-the-token-at-all-0123456789");
-    browser.shows(&["does not know that token"]);
+    browser.wait_for_text(&["does not know that token"]);
     // The page used to keep it, and then reported a node that does not answer.
     browser.enter(&format!("{TOKEN}\u{200b}"));
-    browser.shows(&["an invisible character"]);
+    browser.wait_for_text(&["an invisible character"]);
     browser.enter(TOKEN);
-    browser.shows(&["Aspen node 1", "healthy"]);
+    browser.wait_for_text(&["Aspen node 1", "healthy"]);
     assert_eq!(browser.value("sessionStorage.length"), 1);
     assert_eq!(browser.value("localStorage.length"), 0);
     assert_eq!(browser.value("document.cookie"), "");
     assert!(!browser.value("location.href").to_string().contains(TOKEN));
-    browser.go(&page);
-    browser.shows(&["Aspen node 1", "Forget the token"]);
+    browser.navigate(&page);
+    browser.wait_for_text(&["Aspen node 1", "Forget the token"]);
     browser.value("document.getElementById('forget').click()");
-    browser.shows(&["A token, please"]);
+    browser.wait_for_text(&["A token, please"]);
     assert_eq!(browser.value("sessionStorage.length"), 0);
-    browser.assert_content();
+    browser.assert_no_errors();
     node.stop().with(0);
 }
 
 #[test]
-fn a_cluster_is_told_by_every_node_and_a_lost_majority_too() {
+fn every_node_shows_the_cluster_and_a_lost_majority() {
     let Some(mut browser) = Browser::open() else {
         return;
     };
@@ -233,8 +232,8 @@ fn a_cluster_is_told_by_every_node_and_a_lost_majority_too() {
     put(cluster.address(leader), "key", "value");
     let followers = cluster.others(leader);
     browser.set_viewport("light", 1280);
-    browser.go(&format!("http://{}/", cluster.address(leader)));
-    browser.shows(&[
+    browser.navigate(&format!("http://{}/", cluster.address(leader)));
+    browser.wait_for_text(&[
         "healthy",
         "ready",
         "leader",
@@ -242,18 +241,18 @@ fn a_cluster_is_told_by_every_node_and_a_lost_majority_too() {
     ]);
     for id in 1..=3 {
         let address = cluster.peer_address(id);
-        browser.shows(&[&format!("node {id}"), &address]);
+        browser.wait_for_text(&[&format!("node {id}"), &address]);
     }
     // Everybody has caught up, and the leader knows.
     browser.until("[...document.querySelectorAll('#members td[data-name=\"Replication lag\"]')].every(cell => cell.innerText === '0')");
-    pictures(&mut browser, "leader");
-    browser.go(&format!("http://{}/", cluster.address(followers[0])));
-    browser.shows(&["follower", " ago"]);
-    // Every node tells of all, by what the leader knows, and leads to their own pages.
+    take_screenshots(&mut browser, "leader");
+    browser.navigate(&format!("http://{}/", cluster.address(followers[0])));
+    browser.wait_for_text(&["follower", " ago"]);
+    // A follower shows all members with the leader's data, and links to their pages.
     browser.until("[...document.querySelectorAll('#members td[data-name=\"Replication lag\"]')].every(cell => cell.innerText === '0')");
     let link = format!("a[href=\"http://{}/\"]", cluster.address(leader));
     browser.until(&format!("document.querySelector('#members {link}')"));
-    pictures(&mut browser, "follower");
+    take_screenshots(&mut browser, "follower");
     browser.set_viewport("light", 390);
     let hidden = "[...document.querySelectorAll('main *')].filter(e => e.scrollWidth > e.clientWidth + 1 \
                   && getComputedStyle(e).overflowX !== 'visible' && !e.classList.contains('unseen')).length";
@@ -268,18 +267,18 @@ fn a_cluster_is_told_by_every_node_and_a_lost_majority_too() {
             cluster.kill(id);
         }
     }
-    browser.shows(&[
+    browser.wait_for_text(&[
         "not ready",
         "are not served",
         "Majority",
         "wait until a majority",
     ]);
-    pictures(&mut browser, "no-majority");
-    browser.assert_content();
+    take_screenshots(&mut browser, "no-majority");
+    browser.assert_no_errors();
     cluster.stop(followers[0]);
 }
 
-/// It was told that no majority confirms its leader.
+/// Regression: the page said that no majority confirms the node's leader.
 #[test]
 fn a_node_that_waits_to_be_added_says_with_which_command() {
     let Some(mut browser) = Browser::open() else {
@@ -289,14 +288,14 @@ fn a_node_that_waits_to_be_added_says_with_which_command() {
     let node = node_on(&dir).env("ASPEN_CLUSTER__JOIN", "true");
     let node = node.env("ASPEN_CLUSTER__PEER_LISTEN", free_address().to_string());
     let mut node = node.start();
-    browser.go(&format!("http://{}/", node.ready()));
-    browser.shows(&["waits to be added", "aspenctl members add 1 HOST:PORT"]);
-    browser.assert_content();
+    browser.navigate(&format!("http://{}/", node.ready()));
+    browser.wait_for_text(&["waits to be added", "aspenctl members add 1 HOST:PORT"]);
+    browser.assert_no_errors();
     node.stop().with(0);
 }
 
 #[test]
-fn a_full_disk_is_told_with_what_to_do_until_there_is_space_again() {
+fn a_full_disk_is_shown_with_advice_until_there_is_space_again() {
     if !is_root("a full disk on the status page") {
         return;
     }
@@ -306,23 +305,23 @@ fn a_full_disk_is_told_with_what_to_do_until_there_is_space_again() {
     let disk = Disk::tmpfs(160 << 20);
     let mut node = node_on(&disk.path().join("data")).start();
     browser.set_viewport("light", 1280);
-    browser.go(&format!("http://{}/", node.ready()));
-    browser.shows(&["healthy", "ready"]);
+    browser.navigate(&format!("http://{}/", node.ready()));
+    browser.wait_for_text(&["healthy", "ready"]);
     // Less than the node keeps free of such a disk.
-    disk.leave(6 << 20);
-    browser.shows(&["degraded", "Writes are refused", "df -h"]);
-    pictures(&mut browser, "full");
+    disk.leave_free(6 << 20);
+    browser.wait_for_text(&["degraded", "Writes are refused", "df -h"]);
+    take_screenshots(&mut browser, "full");
     disk.free_up();
     browser.until("document.getElementById('notices').innerText === ''");
     browser.until("!document.body.innerText.includes('degraded')");
-    browser.assert_content();
+    browser.assert_no_errors();
     node.stop().with(0);
 }
 
-/// Text that got into the page as HTML after all could do nothing: the policy
-/// runs the page's own script and no other, and asks nobody else.
+/// Injected HTML can do no harm: the content security policy allows only the page's own script, and
+/// no connection to another origin.
 #[test]
-fn whatever_gets_into_the_page_cannot_run_and_cannot_call_home() {
+fn injected_html_cannot_run_scripts_or_connect_to_other_hosts() {
     let Some(mut browser) = Browser::open() else {
         return;
     };
@@ -330,9 +329,9 @@ fn whatever_gets_into_the_page_cannot_run_and_cannot_call_home() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     browser.set_viewport("light", 1280);
-    browser.go(&format!("http://{address}/"));
-    browser.shows(&["healthy"]);
-    browser.assert_content();
+    browser.navigate(&format!("http://{address}/"));
+    browser.wait_for_text(&["healthy"]);
+    browser.assert_no_errors();
     browser.value(
         "document.body.insertAdjacentHTML('beforeend', '<img src=x onerror=\"window.ran = 1\">');
          const script = document.createElement('script');
@@ -341,7 +340,7 @@ fn whatever_gets_into_the_page_cannot_run_and_cannot_call_home() {
     );
     let called = "fetch('http://127.0.0.1:9/').then(() => 'called', () => 'refused')";
     assert_eq!(browser.value(called), "refused");
-    let complaints = browser.complaints().join("\n");
+    let complaints = browser.take_errors().join("\n");
     for directive in ["script-src", "connect-src"] {
         assert!(complaints.contains(directive), "{complaints}");
     }
@@ -387,7 +386,7 @@ fn a_program_gets_json_at_the_root_and_a_browser_the_page_with_its_policy() {
     assert_eq!(page.header("vary"), Some("accept"));
     let policy = page.header("content-security-policy").unwrap();
     assert!(policy.contains("frame-ancestors 'none'"), "{policy}");
-    // The same for everybody: nothing of this node is in it.
+    // The page is static: it contains no data of this node.
     assert!(!page.body.contains(&address.port().to_string()));
     node.stop().with(0);
 }

@@ -1,5 +1,5 @@
-//! What the status page tells in trouble, in a real browser: which members are up, what a node that
-//! takes no part needs, how many requests fail, and how old the last backup is.
+//! What the status page shows about problems, in a real browser: which members are up, what an
+//! excluded node needs, how many requests fail, and how old the last backup is.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use crate::common::client::{ask, put, until, value};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
 use crate::common::node::{free_address, get, node_on};
-use crate::status_page::pictures;
+use crate::status_page::take_screenshots;
 
 /// Three nodes that all take part.
 fn start_ready(cluster: Cluster) -> Cluster {
@@ -27,15 +27,15 @@ fn start_ready(cluster: Cluster) -> Cluster {
 
 fn open(browser: &mut Browser, address: SocketAddr) {
     browser.set_viewport("light", 1280);
-    browser.go(&format!("http://{address}/"));
+    browser.navigate(&format!("http://{address}/"));
 }
 
 /// Waits until the page says this of a member in the column `Up`.
-fn stands(browser: &mut Browser, id: u64, word: &str) {
+fn wait_for_member_state(browser: &mut Browser, id: u64, word: &str) {
     let rows = "[...document.querySelectorAll('#members tbody tr')]";
-    let is_it = format!("row.cells[0].innerText.startsWith('node {id}')");
+    let is_member = format!("row.cells[0].innerText.startsWith('node {id}')");
     let says = format!("row.cells[1].innerText.includes('{word}')");
-    browser.until(&format!("{rows}.some(row => {is_it} && {says})"));
+    browser.until(&format!("{rows}.some(row => {is_member} && {says})"));
 }
 
 #[test]
@@ -45,19 +45,19 @@ fn each_member_is_up_or_unreachable_since_a_time_or_was_never_heard() {
     };
     let mut cluster = start_ready(Cluster::slow_to_elect(&["sqlite"; 3]));
     let leader = cluster.leader();
-    let [gone, heir] = cluster.others(leader)[..] else {
+    let [down, successor] = cluster.others(leader)[..] else {
         panic!("{:?}", cluster.ids());
     };
     open(&mut browser, cluster.address(leader));
     for id in 1..=3 {
-        stands(&mut browser, id, "up");
+        wait_for_member_state(&mut browser, id, "up");
     }
-    cluster.kill(gone);
-    stands(&mut browser, gone, "unreachable for ");
-    stands(&mut browser, heir, "up");
-    pictures(&mut browser, "unreachable");
+    cluster.kill(down);
+    wait_for_member_state(&mut browser, down, "unreachable for ");
+    wait_for_member_state(&mut browser, successor, "up");
+    take_screenshots(&mut browser, "unreachable");
     // The next leader has never heard of the one that is gone.
-    let body = json!({ "id": heir });
+    let body = json!({ "id": successor });
     until(
         || {
             ask(
@@ -69,15 +69,15 @@ fn each_member_is_up_or_unreachable_since_a_time_or_was_never_heard() {
         },
         |answer| answer.status == 200,
     );
-    open(&mut browser, cluster.address(heir));
-    stands(&mut browser, gone, "not heard by this leader");
-    browser.assert_content();
+    open(&mut browser, cluster.address(successor));
+    wait_for_member_state(&mut browser, down, "not heard by this leader");
+    browser.assert_no_errors();
 }
 
-/// It was said to be unreachable, with the advice to look after it.
+/// Regression: the page showed the member as unreachable, and advised to check it.
 #[test]
 #[cfg(debug_assertions)] // release builds have no slow copies
-fn a_member_that_migrates_is_told_by_the_others_with_the_time_that_is_left() {
+fn the_others_show_a_migrating_member_with_its_remaining_time() {
     let Some(mut browser) = Browser::open() else {
         return;
     };
@@ -88,15 +88,15 @@ fn a_member_that_migrates_is_told_by_the_others_with_the_time_that_is_left() {
     let launch = cluster.launch(one, &cluster.members());
     // It is stopped before it is done.
     let mut node = launch.env("ASPEN_TEST_SLOW_MS_PER_STEP", "5000").start();
-    assert!(node.says(": copy"));
+    assert!(node.wait_for_notification(": copy"));
     for id in cluster.ids() {
         open(&mut browser, cluster.address(id));
-        stands(&mut browser, one, "migrating");
-        stands(&mut browser, one, " left");
-        browser.shows(&["migrates its data, and comes back by itself"]);
+        wait_for_member_state(&mut browser, one, "migrating");
+        wait_for_member_state(&mut browser, one, " left");
+        browser.wait_for_text(&["migrates its data, and comes back by itself"]);
     }
-    pictures(&mut browser, "member-migrates");
-    browser.assert_content();
+    take_screenshots(&mut browser, "member-migrates");
+    browser.assert_no_errors();
     node.stop().with(0);
 }
 
@@ -115,10 +115,10 @@ fn a_member_that_was_removed_is_told_how_to_stop_it_and_how_to_bring_it_back() {
     );
     open(&mut browser, cluster.address(one));
     let add = format!("aspenctl members add {one} HOST:PORT");
-    browser.shows(&["was removed from its cluster", "systemctl disable", &add]);
-    assert!(cluster.says(one, "STATUS=Not a member"));
-    pictures(&mut browser, "removed");
-    browser.assert_content();
+    browser.wait_for_text(&["was removed from its cluster", "systemctl disable", &add]);
+    assert!(cluster.wait_for_notification(one, "STATUS=Not a member"));
+    take_screenshots(&mut browser, "removed");
+    browser.assert_no_errors();
 }
 
 #[test]
@@ -134,15 +134,15 @@ fn a_member_that_comes_back_without_its_data_is_told_why_it_takes_no_part() {
     std::fs::remove_dir_all(cluster.data(one)).unwrap();
     let address = cluster.start(one);
     open(&mut browser, address);
-    browser.shows(&["This node takes no part: ", "aspenctl members "]);
+    browser.wait_for_text(&["This node takes no part: ", "aspenctl members "]);
     // The pages of the others send the operator to `systemctl status`, which said "Ready".
-    assert!(cluster.says(one, "STATUS=Barred from its cluster: "));
-    pictures(&mut browser, "barred");
-    browser.assert_content();
+    assert!(cluster.wait_for_notification(one, "STATUS=Barred from its cluster: "));
+    take_screenshots(&mut browser, "barred");
+    browser.assert_no_errors();
 }
 
 #[test]
-fn requests_that_fail_are_told_as_a_share_of_all() {
+fn failed_requests_are_shown_as_a_share_of_all() {
     let Some(mut browser) = Browser::open() else {
         return;
     };
@@ -153,7 +153,7 @@ fn requests_that_fail_are_told_as_a_share_of_all() {
     let mut node = node.start();
     let address = node.ready();
     open(&mut browser, address);
-    browser.shows(&["Error rate, last 5 min", "no reads or writes"]);
+    browser.wait_for_text(&["Error rate, last 5 min", "no reads or writes"]);
     let body = json!({ "value": "v" });
     for _ in 0..6 {
         let refused = ask(address, "PUT", "/api/kv/key", Some(&body));
@@ -162,8 +162,8 @@ fn requests_that_fail_are_told_as_a_share_of_all() {
     let requests = ask(address, "GET", "/status", None).json()["requests"].take();
     let expected = json!({ "seconds": 300, "total": 6, "failed": 6 });
     assert_eq!(requests, expected);
-    browser.shows(&["100 % of 6", "Many reads and writes fail"]);
-    browser.assert_content();
+    browser.wait_for_text(&["100 % of 6", "Many reads and writes fail"]);
+    browser.assert_no_errors();
     node.stop().with(0);
 }
 
@@ -175,7 +175,8 @@ fn last_backup(address: SocketAddr) -> Option<String> {
     value.map(str::to_owned)
 }
 
-/// The metric was gone until the next backup, and the page said nothing.
+/// Regression: after a restart the metric was missing until the next backup, and the page showed
+/// nothing.
 #[test]
 fn the_age_of_the_last_backup_is_known_after_a_restart() {
     let Some(mut browser) = Browser::open() else {
@@ -185,22 +186,22 @@ fn the_age_of_the_last_backup_is_known_after_a_restart() {
     let mut node = node_on(&dir).start();
     let address = node.ready();
     open(&mut browser, address);
-    browser.shows(&["Last backup", "none known"]);
+    browser.wait_for_text(&["Last backup", "none known"]);
     assert_eq!(last_backup(address), None);
     assert_eq!(ask(address, "POST", "/admin/backup", None).status, 200);
     let kept = last_backup(address);
     assert!(kept.is_some());
-    let is_told = r"/Last backup\s+\S+ \S+ ago/.test(document.getElementById('node').innerText)";
-    browser.until(is_told);
+    let is_shown = r"/Last backup\s+\S+ \S+ ago/.test(document.getElementById('node').innerText)";
+    browser.until(is_shown);
     node.stop().with(0);
     let mut node = node_on(&dir).start();
     let address = node.ready();
     assert_eq!(last_backup(address), kept);
     open(&mut browser, address);
-    // The page went by the browser's clock.
+    // Regression: the page used the browser's clock.
     browser.value("Date.now = () => new Date().getTime() + 3 * 86400e3; refresh()");
     assert!(!browser.text().contains("3 d 0 h"));
-    browser.until(is_told);
-    browser.assert_content();
+    browser.until(is_shown);
+    browser.assert_no_errors();
     node.stop().with(0);
 }

@@ -1,7 +1,7 @@
-//! A thread of a node that serves stands still, as where a disk, a lock or a reader never comes back.
-//! Only its own work waits for it.
+//! One thread of a running node is stopped, as if it waited forever for a disk, a lock or a reader.
+//! Only that thread's own work is blocked.
 //!
-//! At a start, the node ends instead: `hung_starts.rs`.
+//! During a start, the node exits instead: see `hung_starts.rs`.
 
 use std::thread::spawn;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use serde_json::json;
 
-/// All that have work of one kind. The one for signals is left out: the test sends one.
+/// The threads with a single task. The signal thread is left out, because the test sends a signal.
 const THREADS: [&str; 6] = [
     "apply",
     "checkpoint",
@@ -23,12 +23,13 @@ const THREADS: [&str; 6] = [
     "raft-log-file",
     "space",
 ];
-/// For how long each of them stands still: twice the time after which a node says so.
+/// How long each thread is stopped: twice the time after which a node reports a stall.
 const STOPPED: Duration = Duration::from_secs(2);
-/// What counts as frozen: a machine may pause. The probe is stricter, and knows such pauses.
+/// An answer this slow counts as blocked. The limit allows for pauses of the machine. The probe is
+/// stricter, because it detects such pauses.
 const FROZEN: Duration = Duration::from_secs(20);
 
-/// The number of a thread.
+/// The id of the thread `name`.
 fn thread(node: &Node, name: &str) -> Pid {
     let mut found = None;
     eventually(&format!("there is a thread {name}"), || {
@@ -45,7 +46,7 @@ fn thread(node: &Node, name: &str) -> Pid {
 }
 
 #[test]
-fn whichever_thread_stands_still_the_node_tells_how_it_is_and_goes_on_afterwards() {
+fn with_any_one_thread_stopped_the_node_reports_its_status_and_recovers() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
@@ -71,15 +72,15 @@ fn whichever_thread_stands_still_the_node_tells_how_it_is_and_goes_on_afterwards
                 "/metrics",
                 "/api/kv/before?consistency=stale",
             ] {
-                let asked = Instant::now();
+                let started = Instant::now();
                 let status = get(address, path).status;
-                let took = asked.elapsed();
+                let took = started.elapsed();
                 assert!([200, 503].contains(&status), "{name}, {path}: {status}");
                 assert!(took < FROZEN, "{name}, {path}: {took:?}");
             }
         }
         ptrace::detach(thread, None).unwrap();
-        // A machine that pauses may have had it wait for too long.
+        // If the machine pauses, the write may time out.
         let status = write.join().unwrap();
         assert!([200, 503, 504].contains(&status), "{name}: {status}");
         put(address, name, "afterwards");

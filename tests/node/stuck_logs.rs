@@ -1,8 +1,8 @@
-//! A log that nobody takes keeps no node waiting, and what a process says last arrives all the
-//! same where somebody reads.
+//! A blocked log output never blocks the node. If the output is read later, even the last lines
+//! arrive.
 //!
-//! Lines were once written where they were said: a node whose standard error nobody read, or
-//! whose log file lay on a disk that hung, stood still with the next of them. The journal:
+//! Regression: lines were written synchronously. A node blocked on its next line if its standard
+//! error was not read, or if its log file was on a hung disk. For the journal, see
 //! `tests/systemd/unit.rs`.
 
 use std::net::SocketAddr;
@@ -15,14 +15,14 @@ use crate::common::fixture::scratch;
 use crate::common::node::{Node, bare_node, free_address, get, node_on, until_listening};
 use nix::sys::signal::Signal;
 
-/// Reloads after which no output here has room for another line.
+/// Enough reloads to fill the buffer of any log output here.
 const MANY: usize = 100;
 
-/// Has a node say much. What it answers shows that it does not wait for anybody to hear it.
+/// Makes a node log many lines, and asserts that it keeps answering.
 fn reload_many_times(node: &mut Node, address: SocketAddr) {
     for n in 0..MANY {
         node.signal(Signal::SIGHUP);
-        assert!(node.says("RELOADING=1") && node.says("READY=1"));
+        assert!(node.wait_for_notification("RELOADING=1") && node.wait_for_notification("READY=1"));
         put(address, &format!("key-{n}"), "value");
     }
     healthy(address);
@@ -34,22 +34,22 @@ fn reload_many_times(node: &mut Node, address: SocketAddr) {
 #[test]
 fn a_node_whose_log_nobody_reads_serves_reloads_and_stops() {
     let dir = scratch();
-    let mut node = node_on(&dir).unread().start();
+    let mut node = node_on(&dir).with_unread_stderr().start();
     let address = node.ready();
     reload_many_times(&mut node, address);
     node.signal(Signal::SIGTERM);
     let ended = node.end_unread().with(0);
-    // It gave up on those who do not read, with what there was room for.
+    // The node dropped the lines that did not fit into the pipe.
     assert!(!ended.log.contains("Stopped in"), "{ended:?}");
 }
 
 #[test]
-fn whoever_reads_the_log_late_gets_all_of_it_to_the_last_line() {
+fn a_log_that_is_read_late_is_complete_to_the_last_line() {
     let dir = scratch();
-    let mut node = node_on(&dir).unread().start();
+    let mut node = node_on(&dir).with_unread_stderr().start();
     let address = node.ready();
     reload_many_times(&mut node, address);
-    // From here on somebody reads.
+    // From here on the log is read.
     let ended = node.stop().with(0);
     assert_eq!(ended.log.matches("Reloaded: ").count(), MANY, "{ended:?}");
     assert!(ended.log.contains("Stopped in"), "{ended:?}");
@@ -59,11 +59,11 @@ fn whoever_reads_the_log_late_gets_all_of_it_to_the_last_line() {
 fn a_start_that_fails_while_nobody_reads_its_log_ends_and_tells_the_service_manager() {
     let dir = scratch();
     std::fs::write(dir.join("state-machine.db"), "nonsense".repeat(1000)).unwrap();
-    // More than there is room for, before it fails.
-    let launch = node_on(&dir).env("RUST_LOG", "trace").unread();
+    // At trace level the pipe is full before the start fails.
+    let launch = node_on(&dir).env("RUST_LOG", "trace").with_unread_stderr();
     let ended = launch.start().end_unread();
     assert_ne!(ended.code(), Some(0), "{ended:?}");
-    let last = ended.said.last().unwrap();
+    let last = ended.notifications.last().unwrap();
     assert!(last.starts_with("STATUS=Failed: "), "{ended:?}");
 }
 
@@ -77,13 +77,13 @@ fn a_log_file_on_a_disk_that_hangs_keeps_no_node_waiting() {
     let mut node = node_on(&dir).env("ASPEN_LOG__FILE", &log).start();
     let address = node.ready();
     let frozen = disk.freeze();
-    // Each waits for the file for a second.
+    // Each reload waits one second for the file.
     for _ in 0..3 {
         node.signal(Signal::SIGHUP);
-        assert!(node.says("RELOADING=1"));
+        assert!(node.wait_for_notification("RELOADING=1"));
         put(address, "key", "value");
         assert_eq!(get(address, "/livez").status, 200);
-        assert!(node.says("READY=1"));
+        assert!(node.wait_for_notification("READY=1"));
     }
     drop(frozen);
     let ended = node.stop().with(0);
@@ -113,7 +113,7 @@ fn a_node_starts_serves_and_stops_while_its_service_manager_hears_nothing() {
     until_listening(address);
     healthy(address);
     put(address, "key", "value");
-    // Now it is heard again, and hears the one thing that matters.
+    // The service manager reads again, and must still get `READY=1`.
     manager
         .set_read_timeout(Some(Duration::from_secs(60)))
         .unwrap();

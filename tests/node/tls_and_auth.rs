@@ -18,11 +18,11 @@ const TOKEN: &str = "the-token-of-clients";
 const ADMIN: &str = "the-token-of-admins";
 
 /// Writes a new certificate for localhost and its key into `dir`.
-fn certify(dir: &Path) -> CertificateDer<'static> {
-    certify_for(dir, vec!["localhost".to_owned()])
+fn write_certificate(dir: &Path) -> CertificateDer<'static> {
+    write_certificate_for(dir, vec!["localhost".to_owned()])
 }
 
-fn certify_for(dir: &Path, names: Vec<String>) -> CertificateDer<'static> {
+fn write_certificate_for(dir: &Path, names: Vec<String>) -> CertificateDer<'static> {
     let key = KeyPair::generate().unwrap();
     let params = CertificateParams::new(names).unwrap();
     let certificate = params.self_signed(&key).unwrap();
@@ -42,7 +42,7 @@ fn protected(dir: &Path, listen: &str) -> Launch {
         .env("ASPEN_HTTP__ADMIN_TOKEN", ADMIN)
 }
 
-/// What comes back over TLS; none where the certificate is not trusted.
+/// Sends a GET over TLS. Returns `None` if the certificate is not trusted.
 fn ask(
     address: SocketAddr,
     root: &CertificateDer<'static>,
@@ -62,7 +62,7 @@ fn ready(mut node: Node) -> (Node, SocketAddr) {
     (node, address)
 }
 
-/// Where loopback is, for a node that listens everywhere.
+/// The loopback address of a node that listens on all interfaces.
 fn on_loopback(address: SocketAddr) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], address.port()))
 }
@@ -70,13 +70,13 @@ fn on_loopback(address: SocketAddr) -> SocketAddr {
 #[test]
 fn with_tls_and_tokens_a_node_serves_any_address_to_those_who_have_them() {
     let dir = scratch();
-    let root = certify(&dir);
+    let root = write_certificate(&dir);
     let (node, address) = ready(protected(&dir, "0.0.0.0:0").start());
     let address = on_loopback(address);
     let status = |path: &str, token: &str| ask(address, &root, path, token).unwrap().status;
     for token in ["", "wrong", TOKEN, ADMIN] {
         for path in ["/livez", "/readyz", "/health"] {
-            // A disk that is slow for a moment is told as 503.
+            // A briefly slow disk causes a 503.
             assert!([200, 503].contains(&status(path, token)), "{path} {token}");
         }
     }
@@ -93,7 +93,7 @@ fn with_tls_and_tokens_a_node_serves_any_address_to_those_who_have_them() {
     assert_eq!(status("/api/kv/x", ADMIN), 404);
     assert_eq!(status("/admin/nothing", TOKEN), 403);
     assert_eq!(status("/admin/nothing", ADMIN), 404);
-    // Who does not speak TLS gets no answer that looks like one.
+    // A client without TLS gets no HTTP answer.
     let mut plain = TcpStream::connect(address).unwrap();
     plain.write_all(b"GET /livez HTTP/1.1\r\n\r\n").unwrap();
     let mut bytes = Vec::new();
@@ -106,18 +106,18 @@ fn with_tls_and_tokens_a_node_serves_any_address_to_those_who_have_them() {
 #[test]
 fn a_reload_takes_a_new_certificate_and_keeps_the_old_one_for_a_bad_one() {
     let dir = scratch();
-    let old = certify(&dir);
+    let old = write_certificate(&dir);
     let (mut node, address) = ready(protected(&dir, "127.0.0.1:0").start());
     let trusted = |root: &_| ask(address, root, "/livez", "").map(|answer| answer.status);
     assert_eq!(trusted(&old), Some(200));
     let mut reload = || {
         node.signal(Signal::SIGHUP);
-        assert!(node.says("RELOADING=1") && node.says("READY=1"));
+        assert!(node.wait_for_notification("RELOADING=1") && node.wait_for_notification("READY=1"));
     };
     std::fs::write(dir.join("tls.key"), "rubbish").unwrap();
     reload();
     assert_eq!(trusted(&old), Some(200));
-    let new = certify(&dir);
+    let new = write_certificate(&dir);
     assert_eq!(trusted(&new), None);
     reload();
     assert_eq!(trusted(&new), Some(200));
@@ -146,7 +146,7 @@ fn tokens_and_the_limit_change_with_a_reload_and_credentials_give_them() {
     assert_eq!((with(TOKEN), with(ADMIN)), (404, 401));
     std::fs::write(credentials.join("http.token"), ADMIN).unwrap();
     node.signal(Signal::SIGHUP);
-    assert!(node.says("RELOADING=1") && node.says("READY=1"));
+    assert!(node.wait_for_notification("RELOADING=1") && node.wait_for_notification("READY=1"));
     assert_eq!((with(TOKEN), with(ADMIN)), (401, 404));
     node.stop().with(0);
 }
@@ -154,7 +154,7 @@ fn tokens_and_the_limit_change_with_a_reload_and_credentials_give_them() {
 #[test]
 fn an_address_that_others_reach_is_refused_without_protection() {
     let dir = scratch();
-    certify(&dir);
+    write_certificate(&dir);
     let bare = || {
         let launch = crate::common::node::bare_node().env("ASPEN_HTTP_ADDR", "0.0.0.0:0");
         launch.env("ASPEN_DATA_DIR", dir.join("data"))
@@ -185,20 +185,26 @@ fn an_address_that_others_reach_is_refused_without_protection() {
 }
 
 #[test]
-fn a_certificate_that_cannot_be_used_is_told_before_anything_is_touched() {
+fn an_unusable_certificate_is_reported_before_any_file_is_written() {
     let dir = scratch();
-    certify(&dir);
+    write_certificate(&dir);
     std::fs::write(dir.join("tls.crt"), "rubbish").unwrap();
     let ended = protected(&dir, "127.0.0.1:0").start().end().with(78);
     let path: PathBuf = dir.join("tls.crt");
     assert!(ended.log.contains(&*path.to_string_lossy()), "{ended:?}");
     assert!(ended.log.contains("http.tls_certificate"), "{ended:?}");
-    assert!(ended.said.last().unwrap().starts_with("STATUS=Failed: "));
+    assert!(
+        ended
+            .notifications
+            .last()
+            .unwrap()
+            .starts_with("STATUS=Failed: ")
+    );
     assert!(!dir.join("data").exists());
 }
 
 /// Reads until the node closes or resets.
-fn rest(stream: &mut TcpStream) -> Vec<u8> {
+fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
     let mut bytes = Vec::new();
     let _ = stream.read_to_end(&mut bytes);
     bytes
@@ -213,7 +219,7 @@ fn slow_huge_and_malformed_clients_are_ended_while_others_are_served() {
         stream.write_all(text).unwrap();
         stream
     };
-    // Half a head each, held by nobody's patience but the node's ten seconds.
+    // Each client sends half a request head, until the node's timeout of ten seconds closes it.
     let mut slow: Vec<_> = (0..200)
         .map(|_| send(b"GET /livez HTTP/1.1\r\nHos"))
         .collect();
@@ -231,7 +237,7 @@ fn slow_huge_and_malformed_clients_are_ended_while_others_are_served() {
     ] {
         let mut stream = send(text.as_bytes());
         stream.shutdown(std::net::Shutdown::Write).unwrap();
-        let answer = String::from_utf8(rest(&mut stream)).unwrap();
+        let answer = String::from_utf8(read_until_closed(&mut stream)).unwrap();
         assert!(
             answer.starts_with(&format!("HTTP/1.1 {status} ")),
             "{answer}"
@@ -239,21 +245,21 @@ fn slow_huge_and_malformed_clients_are_ended_while_others_are_served() {
         assert_eq!(get(address, "/livez").status, 200);
     }
     for stream in &mut slow {
-        assert_eq!(rest(stream), b"");
+        assert_eq!(read_until_closed(stream), b"");
     }
     assert_eq!(get(address, "/livez").status, 200);
     node.stop().with(0);
 }
 
 #[test]
-fn more_connections_than_allowed_are_told_so_but_for_probes_and_it_is_in_the_log() {
+fn connections_over_the_limit_are_refused_and_logged_but_probes_are_answered() {
     let dir = scratch();
     let launch = node_on(&dir).env("ASPEN_HTTP__MAX_CONNECTIONS", "8");
     let (node, address) = ready(launch.start());
     let mut held: Vec<_> = (0..8)
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();
-    // Who is not told that the node lives would kill it.
+    // Probes are still answered, or a supervisor would kill the node.
     for probe in ["/livez", "/v1/readyz", "/health", "/metrics"] {
         until(|| get(address, probe), |answer| answer.status == 200);
     }
@@ -263,7 +269,7 @@ fn more_connections_than_allowed_are_told_so_but_for_probes_and_it_is_in_the_log
         (503, "too_many_connections".into())
     );
     held.clear();
-    // The node hears of their end when it does.
+    // The node needs a moment to notice the closed connections.
     until(|| get(address, "/status"), |answer| answer.status == 200);
     let ended = node.stop().with(0);
     assert!(
@@ -297,7 +303,7 @@ fn the_operators_client_passes_tls_and_tokens_and_a_node_that_is_down() {
     let dir = scratch();
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     let hosts = [3, 1, 2].map(|id| cluster.peer_address(id).replace(":7000", ""));
-    certify_for(&dir, hosts.to_vec());
+    write_certificate_for(&dir, hosts.to_vec());
     let file = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     cluster.environment = vec![
         ("ASPEN_HTTP__TLS_CERTIFICATE", file("tls.crt")),

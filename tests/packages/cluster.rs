@@ -1,7 +1,7 @@
 //! A cluster whose package is upgraded, one machine after the other.
 
 use crate::common::client::ask;
-use crate::common::retrying::{at_work, clients};
+use crate::common::retrying::{clients, while_counting};
 use crate::made::{self, Kind};
 use crate::rig::Network;
 use crate::rig::cluster::{Cluster, IDS, api};
@@ -27,7 +27,7 @@ fn three_nodes_are_upgraded_and_migrated_one_after_another_and_no_client_notices
         let mut order = IDS;
         order.sort_by_key(|id| *id == leader);
         let mut clients = clients(6, &IDS.map(api));
-        at_work(&mut clients, || {
+        while_counting(&mut clients, || {
             for id in order {
                 cluster.configure_sqlite(id);
                 cluster[id].ok("dpkg -i /root/next 2>&1 </dev/null");
@@ -47,7 +47,7 @@ fn three_nodes_are_upgraded_and_migrated_one_after_another_and_no_client_notices
         let installed = cluster.on_all("dpkg-query -W -f '${Version}' aspen; dpkg --audit");
         let version = format!("{}-1", made::NEXT_VERSION);
         assert!(
-            installed.iter().all(|said| *said == version),
+            installed.iter().all(|found| *found == version),
             "{installed:?}"
         );
     });

@@ -6,8 +6,8 @@ use crate::rig::text;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// What a program printed on both outputs; `None` where there is no such program.
-fn printed(program: &str, arguments: &[&str]) -> Option<String> {
+/// A program's standard output and error; `None` if the program is not installed.
+fn output_of(program: &str, arguments: &[&str]) -> Option<String> {
     let output = has(&[program]).then(|| Command::new(program).args(arguments).output())?;
     let output = output.unwrap();
     Some(text(&output.stdout) + &text(&output.stderr))
@@ -18,8 +18,8 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
     let package = package(kind)?;
     let package = package.to_str().unwrap();
     let listed = match kind {
-        Kind::Deb => printed("dpkg-deb", &["--contents", package])?,
-        Kind::Rpm => printed("rpm", &["-qplv", package])?,
+        Kind::Deb => output_of("dpkg-deb", &["--contents", package])?,
+        Kind::Rpm => output_of("rpm", &["-qplv", package])?,
     };
     let plain = listed.lines().filter(|line| line.starts_with('-'));
     let path = |line: &str| {
@@ -29,7 +29,7 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
     Some(plain.map(path).collect())
 }
 
-/// What both packages bring, under the same names.
+/// The files that both packages install under the same names.
 const COMMON: [&str; 36] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
@@ -70,11 +70,11 @@ const COMMON: [&str; 36] = [
 ];
 
 #[track_caller]
-fn assert_holds(kind: Kind, besides: &[&str]) {
+fn assert_holds(kind: Kind, extra: &[&str]) {
     let Some(files) = files(kind) else { return };
-    let wanted: BTreeSet<_> = COMMON.iter().chain(besides).copied().collect();
+    let wanted: BTreeSet<_> = COMMON.iter().chain(extra).copied().collect();
     let found: BTreeSet<_> = files.iter().map(String::as_str).collect();
-    // Pages of documentation may be added without a word here.
+    // New documentation pages need not be listed here.
     let is_page = |path: &str| path.starts_with("/usr/share/doc/aspen/") && path.ends_with(".md");
     let missing: Vec<_> = wanted.difference(&found).collect();
     let unknown: Vec<_> = found.difference(&wanted).filter(|p| !is_page(p)).collect();
@@ -84,7 +84,7 @@ fn assert_holds(kind: Kind, besides: &[&str]) {
     );
 }
 
-/// Nothing in /etc: dpkg would ask about it one day.
+/// The package has no file in /etc, because dpkg would prompt about it during some upgrade.
 #[test]
 fn the_debian_package_holds_what_it_should_and_no_conffile() {
     assert_holds(
@@ -101,7 +101,7 @@ fn the_debian_package_holds_what_it_should_and_no_conffile() {
     );
 }
 
-/// Nothing in /etc either: rpm would put another file in its place one day, or take it away.
+/// The package has no file in /etc, because rpm would replace or remove it during some upgrade.
 #[test]
 fn the_rpm_holds_what_it_should_and_no_configuration() {
     assert_holds(
@@ -118,13 +118,13 @@ fn the_rpm_holds_what_it_should_and_no_configuration() {
     let Some(package) = package(Kind::Rpm) else {
         return;
     };
-    let Some(config) = printed("rpm", &["-qpc", package.to_str().unwrap()]) else {
+    let Some(config) = output_of("rpm", &["-qpc", package.to_str().unwrap()]) else {
         return;
     };
     assert_eq!(config, "");
 }
 
-/// On an older one the units would fail, or lack a part of their sandbox.
+/// On an older systemd the units would fail, or lack a part of their sandbox.
 #[test]
 fn both_packages_demand_a_systemd_that_knows_all_settings_of_the_units() {
     for (kind, program, options, demand) in [
@@ -140,7 +140,7 @@ fn both_packages_demand_a_systemd_that_knows_all_settings_of_the_units() {
             continue;
         };
         let arguments = [&options[..], &[package.to_str().unwrap()]].concat();
-        let Some(demands) = printed(program, &arguments) else {
+        let Some(demands) = output_of(program, &arguments) else {
             continue;
         };
         assert!(demands.contains(demand), "{demands}");
@@ -159,9 +159,9 @@ fn parts_of_the_standard_library() -> BTreeSet<String> {
         .collect()
 }
 
-/// Whoever passes the programs on passes these on: MIT, ISC, BSD and others ask for it.
+/// MIT, ISC, BSD and other licences require their notices to be distributed with the programs.
 #[test]
-fn the_licences_of_every_linked_crate_are_in_the_packages_and_a_list_of_them_beside() {
+fn the_package_and_the_sbom_list_the_licence_of_every_linked_crate() {
     let Some(package) = package(Kind::Deb) else {
         return;
     };
@@ -170,7 +170,7 @@ fn the_licences_of_every_linked_crate_are_in_the_packages_and_a_list_of_them_bes
         "dpkg-deb --fsys-tarfile '{}' | tar -xO {path}",
         package.display()
     );
-    let Some(copyright) = printed("sh", &["-c", &script]) else {
+    let Some(copyright) = output_of("sh", &["-c", &script]) else {
         return;
     };
     let sbom = package.with_file_name(format!("aspen-{}.cdx.json", env!("CARGO_PKG_VERSION")));
@@ -185,7 +185,7 @@ fn the_licences_of_every_linked_crate_are_in_the_packages_and_a_list_of_them_bes
         assert!(named || name == "sqlite", "{name} {version}");
         assert!(listed.insert(format!("{name}-{version}")), "{name} twice");
     }
-    // Of these, cargo says nothing.
+    // cargo does not list these crates.
     let parts = parts_of_the_standard_library();
     assert!(parts.len() > 3, "{parts:?}");
     assert!(parts.is_subset(&listed), "{parts:?}");
@@ -210,7 +210,7 @@ fn lintian_has_nothing_to_say() {
     };
     let package = package.to_str().unwrap();
     let options = ["--allow-root", "--pedantic", "--display-info", package];
-    let Some(found) = printed("lintian", &options) else {
+    let Some(found) = output_of("lintian", &options) else {
         return;
     };
     assert_eq!(found.trim(), "");
@@ -222,7 +222,7 @@ fn rpmlint_has_nothing_to_say() {
         return;
     };
     let config = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/rpm/rpmlint.toml");
-    let Some(found) = printed("rpmlint", &["-c", config, package.to_str().unwrap()]) else {
+    let Some(found) = output_of("rpmlint", &["-c", config, package.to_str().unwrap()]) else {
         return;
     };
     assert!(found.contains(" 0 errors, 0 warnings"), "{found}");

@@ -5,7 +5,7 @@ use aspen::telemetry::events;
 
 const DATA: &str = "/var/lib/aspen";
 
-/// As docs/installing.md says, literally: the service's own view of its settings.
+/// The command from docs/installing.md that checks the settings as the service sees them.
 fn check() -> &'static str {
     let page = include_str!("../../docs/installing.md");
     let command = "systemd-run ";
@@ -56,8 +56,8 @@ fn nonsense_in_the_environment_is_refused_once_and_named() {
         return;
     };
     host.ok("echo ASPEN_CLUSTER__SQLITE__POOL_SIZE=many >>/etc/default/aspen-node");
-    let said = host.printed("systemctl start aspen-node");
-    assert!(said.contains("failed"), "{said}");
+    let output = host.printed("systemctl start aspen-node");
+    assert!(output.contains("failed"), "{output}");
     assert_eq!(host.property("aspen-node", "ExecMainStatus"), "78");
     assert_eq!(host.property("aspen-node", "ActiveState"), "failed");
     assert_eq!(host.property("aspen-node", "NRestarts"), "0");
@@ -66,7 +66,7 @@ fn nonsense_in_the_environment_is_refused_once_and_named() {
         status.contains("ASPEN_CLUSTER__SQLITE__POOL_SIZE"),
         "{status}"
     );
-    // The advice of the docs finds it before a restart does.
+    // The documented check finds the mistake without a restart.
     let checked = host.run(check());
     assert_eq!(checked.status.code(), Some(78));
     host.ok("sed -i s/many/7/ /etc/default/aspen-node");
@@ -80,8 +80,8 @@ fn nonsense_in_the_environment_is_refused_once_and_named() {
     host.ok(HEALTH);
 }
 
-/// The check ran without the unit's mode and opened the data directory to everybody, also under a
-/// running node; and without its credentials it refused what the service accepts.
+/// Regression test: the check ran without the unit's directory mode and made the data directory
+/// world-readable. It also lacked the unit's credentials, and refused valid settings.
 #[test]
 fn the_check_of_the_settings_sees_the_credentials_and_leaves_the_data_directory_closed() {
     let Some(host) = Host::running() else { return };
@@ -96,10 +96,9 @@ fn the_check_of_the_settings_sees_the_credentials_and_leaves_the_data_directory_
     assert_eq!(before, "750");
 }
 
-/// Without the drop-in's second half, what the sandbox keeps from the node looks like a disk that
-/// is mounted for reading.
+/// Without `ReadWritePaths=`, the sandbox makes the directory look like a read-only file system.
 #[test]
-fn data_elsewhere_that_the_sandbox_keeps_away_is_told_with_the_setting_that_it_needs() {
+fn the_error_for_a_directory_outside_the_sandbox_names_the_required_setting() {
     let Some(host) = Host::installed() else {
         return;
     };
@@ -124,14 +123,15 @@ fn data_elsewhere_that_the_sandbox_keeps_away_is_told_with_the_setting_that_it_n
     host.ok(HEALTH);
 }
 
-/// It ended with 0, and the status read "Ready": the operator believed that the new settings held.
+/// Regression test: the reload exited with 0 and the status read "Ready", so the operator believed
+/// that the new settings applied.
 #[test]
 fn a_reload_of_a_configuration_with_a_mistake_fails_and_the_status_names_the_mistake() {
     let Some(host) = Host::running() else { return };
     let pid = host.property("aspen-node", "MainPID");
     host.configure("#pool_size = 10", "pool_size = many");
-    let said = host.printed("systemctl reload aspen-node || echo failed");
-    assert!(said.ends_with("failed\n"), "{said}");
+    let output = host.printed("systemctl reload aspen-node || echo failed");
+    assert!(output.ends_with("failed\n"), "{output}");
     let status = "systemctl status --full --no-pager aspen-node";
     host.wait_until(&format!(
         "{status} | grep 'Status: \"Ready.*; not reloaded: .*/etc/aspen/config.toml line '"
@@ -143,13 +143,13 @@ fn a_reload_of_a_configuration_with_a_mistake_fails_and_the_status_names_the_mis
     host.wait_until(&format!(
         "{status} | grep 'Status: \"Ready: [^;]*\"'; systemctl is-active aspen-node"
     ));
-    // A check that ends well says nothing.
-    let said = host.ok("journalctl -q -b -u aspen-node -o cat");
-    assert!(!said.contains("pool_size = 11"), "{said}");
+    // A successful check logs nothing.
+    let output = host.ok("journalctl -q -b -u aspen-node -o cat");
+    assert!(!output.contains("pool_size = 11"), "{output}");
 }
 
-/// An editor that moves the file away for a moment, a weekly rotation of the log that reloads just
-/// then: defaults would have taken the place of the file, and its token have been forgotten.
+/// An editor may move the file away for a moment, and log rotation may reload the node just then.
+/// The node must not fall back to the defaults, which have no token.
 #[test]
 fn a_reload_without_the_configuration_file_forgets_no_token() {
     let Some(host) = Host::running() else { return };
@@ -160,8 +160,8 @@ fn a_reload_without_the_configuration_file_forgets_no_token() {
     let status = "curl -s -o /dev/null -w '%{http_code}' http://localhost:8080/status";
     assert_eq!(host.ok(status), "401");
     host.ok("mv /etc/aspen/config.toml /root; systemctl reload aspen-node");
-    let told = format!("journalctl -q MESSAGE_ID={}", events::NOT_RELOADED);
-    host.wait_until(&format!("{told} | grep -q 'no longer exists'"));
+    let journal_query = format!("journalctl -q MESSAGE_ID={}", events::NOT_RELOADED);
+    host.wait_until(&format!("{journal_query} | grep -q 'no longer exists'"));
     assert_eq!(host.ok(status), "401");
     host.ok("mv /root/config.toml /etc/aspen/; systemctl reload aspen-node");
     host.wait_until(&format!(

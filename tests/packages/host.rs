@@ -1,4 +1,4 @@
-//! A machine that packages are installed on, and what tests ask of it.
+//! A test machine on which packages are installed, and helpers to query it.
 
 use crate::common::fixture;
 use crate::made::{self, Kind};
@@ -7,7 +7,7 @@ use crate::rig::{Machine, text};
 use aspen::telemetry::events;
 use std::ops::Deref;
 
-/// Of a node that is alone in its cluster, so that it can serve.
+/// The fixture of a single-node cluster, which can serve without peers.
 const LEGACY_DATA: &str = "alone-redb-2.6-clean";
 /// The health of the legacy data in SQLite.
 pub(crate) const MIGRATED: &str = r#"{"status":"healthy","storage":"sqlite","last_applied":1234}"#;
@@ -40,30 +40,29 @@ impl Host {
         Some(host)
     }
 
-    /// A machine whose node, by this tree's Debian package, runs, is enabled, and is fresh.
+    /// A machine with this tree's Debian package and a new node that is enabled and running.
     pub(crate) fn running() -> Option<Self> {
         let host = Self::installed()?;
         host.ok("systemctl enable -q --now aspen-node");
         Some(host)
     }
 
-    /// Runs dpkg, which must succeed and leave no package half-configured; what it and the scripts
-    /// said.
+    /// Runs dpkg, which must succeed and leave no package half-configured. Returns its output.
     pub(crate) fn dpkg(&self, arguments: &str) -> String {
-        let said = self.ok(&format!("dpkg {arguments} 2>&1"));
-        assert_eq!(self.ok("dpkg --audit"), "", "{said}");
-        said
+        let messages = self.ok(&format!("dpkg {arguments} 2>&1"));
+        assert_eq!(self.ok("dpkg --audit"), "", "{messages}");
+        messages
     }
 
     /// Runs rpm, which must succeed. Its database knows no package of a Debian system, so
     /// dependencies are left out.
     pub(crate) fn rpm(&self, arguments: &str) -> String {
-        let said = self.ok(&format!("rpm --nodeps {arguments} 2>&1"));
-        assert!(!said.contains("scriptlet failed"), "{said}");
-        said
+        let messages = self.ok(&format!("rpm --nodeps {arguments} 2>&1"));
+        assert!(!messages.contains("scriptlet failed"), "{messages}");
+        messages
     }
 
-    /// Two letters: what is wanted of the Debian package, and what it is.
+    /// dpkg's two letters for the package: the desired state and the current state.
     pub(crate) fn state(&self) -> String {
         self.ok("dpkg-query -W -f '${db:Status-Abbrev}' aspen") // trimmed: dpkg's third letter is a blank
     }
@@ -97,7 +96,7 @@ impl Host {
         ))
     }
 
-    /// What the script printed, however it ended.
+    /// The script's output, whatever its exit code.
     pub(crate) fn printed(&self, script: &str) -> String {
         let output = self.run(&format!("{{ {script}; }} 2>&1"));
         text(&output.stdout)

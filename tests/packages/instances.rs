@@ -2,7 +2,7 @@
 
 use crate::host::{HEALTH, Host, MIGRATED};
 
-/// As docs/installing.md says.
+/// Configures an instance as docs/installing.md describes.
 fn instance(host: &Host, name: &str, http: u16) {
     host.ok(&format!(
         "sed -e 's|^#listen = .*|listen = \"127.0.0.1:{http}\"|' \
@@ -32,7 +32,7 @@ fn two_instances_and_the_plain_node_live_side_by_side() {
             "test -s /var/lib/aspen-{name}/state-machine.db; test -s /var/log/aspen-{name}/node.log
              systemctl reload aspen-node@{name}"
         ));
-        // Of the files that the node, root and nobody else made, all are the node's.
+        // The directory and all its files belong to the node's user.
         let owners =
             format!("stat -c '%a %U' /var/lib/aspen-{name} /var/lib/aspen-{name}/* | sort -u");
         assert_eq!(host.ok(&owners), "600 aspen\n750 aspen");
@@ -51,41 +51,38 @@ fn two_instances_and_the_plain_node_live_side_by_side() {
     // A running node is not stopped if the new program refuses its settings.
     host.ok("systemctl start aspen-node@b; cp /etc/aspen/a.toml /root
          echo 'nonsense = 1' >>/etc/aspen/a.toml");
-    let said = host.dpkg("-i /root/this");
+    let out = host.dpkg("-i /root/this");
     let kept = "aspen-node@a.service runs on, with the old program, since the new one refuses its settings";
-    assert!(said.contains(kept), "{said}");
-    assert!(said.contains("/etc/aspen/a.toml line "), "{said}");
+    assert!(out.contains(kept), "{out}");
+    assert!(out.contains("/etc/aspen/a.toml line "), "{out}");
     assert_eq!(host.starts("aspen-node@a"), 2);
     host.ok(&health(8081));
-    // One that served and cannot start any more leaves the others running: they may fail as well.
+    // If a working node fails to restart, the others are left running: they may fail too.
     host.ok("cp /root/a.toml /etc/aspen
          cp /var/lib/aspen/state-machine.redb.backup-* /var/lib/aspen-a/state-machine.redb");
-    let said = host.dpkg("-i /root/next");
+    let out = host.dpkg("-i /root/next");
     assert!(
-        said.contains("aspen-node@a.service has not started, and is down"),
-        "{said}"
+        out.contains("aspen-node@a.service has not started, and is down"),
+        "{out}"
     );
+    assert!(out.contains("/var/lib/aspen-a/state-machine.redb"), "{out}");
     assert!(
-        said.contains("/var/lib/aspen-a/state-machine.redb"),
-        "{said}"
-    );
-    assert!(
-        said.contains("aspen-node@b.service runs on, with the old program"),
-        "{said}"
+        out.contains("aspen-node@b.service runs on, with the old program"),
+        "{out}"
     );
     host.ok(&health(8082));
     host.ok(HEALTH);
 
-    // Whatever operators have made is theirs, but not without a word: it would hold for a new node.
+    // A purge keeps the operator's own files but lists them: a new node would use them.
     let own = "/etc/default/aspen-node@a /etc/credstore/aspen-node@a.http.token \
                /etc/systemd/system/aspen-node@a.service.d";
     host.ok(&format!(
         "mkdir -p /etc/credstore /etc/systemd/system/aspen-node@a.service.d
          touch {own} /etc/systemd/system/aspen-node@a.service.d/own.conf"
     ));
-    let said = host.dpkg("-P aspen");
+    let out = host.dpkg("-P aspen");
     for path in own.split_whitespace() {
-        assert!(said.contains(&format!("rm -r {path}\n")), "{path}: {said}");
+        assert!(out.contains(&format!("rm -r {path}\n")), "{path}: {out}");
         host.ok(&format!("test -e {path}"));
     }
     assert_eq!(host.printed("pgrep -c -x aspen-node"), "0\n");
@@ -96,7 +93,7 @@ fn two_instances_and_the_plain_node_live_side_by_side() {
 }
 
 #[test]
-fn secrets_come_from_the_credential_store_each_nodes_own() {
+fn each_node_reads_its_own_secrets_from_the_credential_store() {
     let Some(host) = Host::installed() else {
         return;
     };

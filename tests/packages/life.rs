@@ -1,5 +1,5 @@
-//! The Debian package from its installation to its end, and what other programs of the system do
-//! to what it installed.
+//! The life cycle of the Debian package, from installation to purge, and how system tools (presets,
+//! needrestart, logrotate) work with it.
 
 use crate::host::{HEALTH, Host};
 use crate::made::{Kind, NEXT_VERSION};
@@ -14,8 +14,11 @@ fn a_first_installation_starts_nothing_and_says_how_to() {
     let Some(host) = Host::boot(Kind::Deb) else {
         return;
     };
-    let said = host.dpkg("-i /root/this");
-    assert!(said.contains("systemctl enable --now aspen-node"), "{said}");
+    let output = host.dpkg("-i /root/this");
+    assert!(
+        output.contains("systemctl enable --now aspen-node"),
+        "{output}"
+    );
     assert_eq!(host.state(), "ii");
     assert_eq!(
         host.printed("systemctl is-enabled aspen-node"),
@@ -30,7 +33,7 @@ fn a_first_installation_starts_nothing_and_says_how_to() {
          750 aspen aspen /var/lib/aspen\n750 aspen aspen /var/log/aspen"
     );
     assert_eq!(host.ok("dpkg-query -W -f '${Conffiles}' aspen"), "");
-    // What it said, done.
+    // Follow the printed advice.
     host.ok("systemctl enable -q --now aspen-node");
     host.ok(HEALTH);
     host.ok("grep -q 'Storage backend initialized: sqlite' /var/log/aspen/node.log");
@@ -40,8 +43,8 @@ fn a_first_installation_starts_nothing_and_says_how_to() {
     assert_eq!(processes, "aspen");
 }
 
-/// The first boot of an image presets all units, which on Debian enables what no preset names. At the end
-/// the node has none: it shows what would happen otherwise.
+/// The first boot of an image applies presets, and Debian enables every unit that no preset names.
+/// The last part removes Aspen's preset to show that it is needed.
 #[test]
 fn in_an_image_the_node_stays_as_its_operator_left_it_at_the_first_boot() {
     let Some(host) = Host::installed() else {
@@ -85,7 +88,8 @@ fn the_nightly_backup_waits_to_be_enabled_and_makes_a_verified_file() {
     assert_eq!(host.ok(modes), "700 aspen\n600 aspen");
 }
 
-/// It read the node's whole configuration, found no secret, and no night had a backup.
+/// Regression test: the backup read the node's whole configuration, lacked the cluster's secret,
+/// and failed every night.
 #[test]
 fn the_nightly_backup_needs_no_secret_of_a_cluster() {
     let Some(host) = Host::running() else { return };
@@ -99,7 +103,7 @@ fn the_nightly_backup_needs_no_secret_of_a_cluster() {
 }
 
 #[test]
-fn removed_and_installed_again_it_is_as_it_was_and_purged_it_leaves_the_data_alone() {
+fn reinstalling_restores_the_node_and_purging_keeps_the_data() {
     let Some(host) = Host::running() else { return };
     host.ok(PUT);
     host.ok(
@@ -114,7 +118,7 @@ fn removed_and_installed_again_it_is_as_it_was_and_purged_it_leaves_the_data_alo
     let after = host.snapshot("/etc/aspen /etc/default/aspen-node /etc/logrotate.d/aspen");
     assert_eq!(after, before);
     host.ok("logrotate --force /etc/logrotate.d/aspen 2>&1");
-    // As the removal of a package by older helpers ends.
+    // Older debhelper scripts mask the unit when a package is removed.
     host.ok(
         "DPKG_MAINTSCRIPT_PACKAGE=aspen deb-systemd-helper mask aspen-node.service
          test -L /etc/systemd/system/aspen-node.service",
@@ -128,10 +132,10 @@ fn removed_and_installed_again_it_is_as_it_was_and_purged_it_leaves_the_data_alo
     let after = host.snapshot("/etc/aspen /etc/default/aspen-node /etc/logrotate.d/aspen");
     assert_eq!(after, before);
 
-    let said = host.dpkg("-P aspen");
+    let output = host.dpkg("-P aspen");
     assert!(
-        said.contains("/var/lib/aspen is kept. If nobody needs it: rm -r /var/lib/aspen"),
-        "{said}"
+        output.contains("/var/lib/aspen is kept. If nobody needs it: rm -r /var/lib/aspen"),
+        "{output}"
     );
     assert_eq!(
         host.printed("dpkg-query -W aspen"),
@@ -152,7 +156,7 @@ fn removed_and_installed_again_it_is_as_it_was_and_purged_it_leaves_the_data_alo
 }
 
 #[test]
-fn the_next_release_may_be_taken_back() {
+fn the_package_can_be_downgraded() {
     let Some(host) = Host::boot(Kind::Deb) else {
         return;
     };
@@ -160,23 +164,23 @@ fn the_next_release_may_be_taken_back() {
     host.ok("systemctl enable -q --now aspen-node");
     host.ok(PUT);
     let before = host.snapshot("/etc");
-    let said = host.dpkg("-i /root/this");
+    let output = host.dpkg("-i /root/this");
     // Debian 12 and 13 say it differently.
     let from = [
         format!("downgrading aspen from {NEXT_VERSION}-1"),
         format!("downgrading aspen ({NEXT_VERSION}-1)"),
     ];
-    assert!(from.iter().any(|from| said.contains(from)), "{said}");
+    assert!(from.iter().any(|from| output.contains(from)), "{output}");
     assert_eq!(host.ok(GET), KEPT);
     assert_eq!(host.starts("aspen-node"), 2);
     assert_eq!(host.snapshot("/etc"), before);
 }
 
-/// The connection of an operator breaks, or a terminal is closed.
+/// This happens when the operator's connection breaks or the terminal is closed.
 #[test]
 fn an_upgrade_that_is_killed_while_it_waits_is_finished_by_dpkg_later() {
     let Some(host) = Host::running() else { return };
-    // Before it is ready, a node takes as long as whoever holds its data.
+    // Keep the node's next start waiting for as long as /run/hold exists.
     host.ok("systemctl stop aspen-node
          mkdir -p /run/systemd/system/aspen-node.service.d
          printf '[Service]\\nExecStartPre=+/usr/bin/sh -c \"while test -e /run/hold; do sleep 0.1; done\"\\n' \
@@ -189,7 +193,7 @@ fn an_upgrade_that_is_killed_while_it_waits_is_finished_by_dpkg_later() {
          pkill -KILL -x systemctl",
     );
     assert_eq!(host.state(), "iF");
-    // The start goes on, and may be a migration of hours: it is not begun again.
+    // The running start may be a migration of hours, so it must not be restarted.
     let start = host.property("aspen-node", "InvocationID");
     host.ok("{ sleep 1; rm /run/hold; } >/dev/null 2>&1 &");
     host.dpkg("--configure -a");
@@ -198,17 +202,17 @@ fn an_upgrade_that_is_killed_while_it_waits_is_finished_by_dpkg_later() {
     host.ok(HEALTH);
 }
 
-/// Debian policy 9.3.3.2: whoever builds images, or has a time for restarts, says no.
+/// Debian policy 9.3.3.2: `policy-rc.d` can forbid restarts, for example while an image is built.
 #[test]
 fn an_upgrade_restarts_nothing_where_that_is_forbidden() {
     let Some(host) = Host::running() else { return };
     host.ok(
         "printf '#!/bin/sh\\nexit 101\\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d",
     );
-    let said = host.dpkg("-i /root/next");
+    let output = host.dpkg("-i /root/next");
     assert!(
-        said.contains("aspen-node.service runs the old program"),
-        "{said}"
+        output.contains("aspen-node.service runs the old program"),
+        "{output}"
     );
     assert_eq!(host.starts("aspen-node"), 1);
     host.ok(HEALTH);
@@ -222,10 +226,10 @@ fn needrestart_restarts_a_node_whose_libraries_were_replaced_like_any_restart() 
         "library=$(ls /lib/*/libgcc_s.so.1); cp $library /run/new; install /run/new $library.new
          mv $library.new $library",
     );
-    let said = host.ok("needrestart -r a -m a 2>&1 </dev/null");
+    let output = host.ok("needrestart -r a -m a 2>&1 </dev/null");
     assert!(
-        said.contains("systemctl restart aspen-node.service"),
-        "{said}"
+        output.contains("systemctl restart aspen-node.service"),
+        "{output}"
     );
     assert_eq!(host.starts("aspen-node"), 2);
     assert_eq!(host.property("aspen-node", "Result"), "success");

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::time::SystemTime;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Of the release that upgrade tests go on to: the same programs under a higher number.
+/// The version that upgrade tests install: the same programs under a higher number.
 pub(crate) const NEXT_VERSION: &str = "99.0.0";
 /// What a package is made from.
 const SOURCES: [&str; 10] = [
@@ -40,8 +40,8 @@ pub(crate) fn target() -> &'static Path {
     Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap()
 }
 
-/// The package of this tree. `None`, and the reason on standard error, where it has not been built
-/// since something that is in it changed, unless `ASPEN_REQUIRE_ALL_TESTS=1` makes that a failure.
+/// The package of this tree. If it is missing or older than its sources, this prints the reason and
+/// returns `None`. With `ASPEN_REQUIRE_ALL_TESTS=1` it panics instead.
 pub(crate) fn package(kind: Kind) -> Option<PathBuf> {
     let (deb, rpm) = match std::env::consts::ARCH {
         "aarch64" => ("arm64", "aarch64"),
@@ -80,8 +80,8 @@ fn newest_source() -> SystemTime {
     newest
 }
 
-/// The release after this one. Its templates differ too, so that an upgrade that put them in the
-/// place of what is configured would show.
+/// The package of the next release. Its templates differ, so a test notices if an upgrade
+/// overwrites the configuration with them.
 pub(crate) fn next(kind: Kind) -> Option<PathBuf> {
     static DEB: OnceLock<PathBuf> = OnceLock::new();
     static RPM: OnceLock<PathBuf> = OnceLock::new();

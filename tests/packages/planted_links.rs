@@ -1,12 +1,12 @@
-//! Whoever gets hold of a node has its user, `aspen`, who may write where root works for the
-//! packages: in the unit's `ExecStartPre=+` line, in logrotate and in the packages' scripts. No link
-//! there may lead root to a file of somebody else.
+//! Symlink attacks. An attacker who controls a node acts as the user `aspen`. That user can write
+//! to directories in which root works: in the unit's `ExecStartPre=+` line, in logrotate and in the
+//! packages' scripts. No link there may lead root to another user's file.
 
 use crate::host::Host;
 use crate::made::Kind;
 
-/// Has names in the node's directories lead to root's files for a moment, again and again. Writes
-/// how often to its output.
+/// Repeatedly replaces names in the node's directories with links to root's files. Prints how
+/// often.
 const PLANTER: &str = r#"
 my @dirs = ('/var/lib/aspen', '/var/log/aspen', '/etc/aspen');
 my @names = ((map { "of-root-$_" } 1 .. 50), 'config.toml', 'config.toml.dpkg-new', 'node.log',
@@ -27,8 +27,8 @@ until ($over) {
 print "$planted\n";
 "#;
 
-/// What root does for the packages, while the links come and go. Some of it fails, since a node does
-/// not start on links; nothing of it may change what they lead to.
+/// Root's work for the packages, run during the attack. Some commands fail, because a node refuses
+/// links. None may change a link's target.
 const ROUND: &str = "systemctl kill --signal=STOP planter
     chown --no-dereference root:root /var/lib/aspen/of-root-*
     systemctl kill --signal=CONT planter
@@ -38,7 +38,7 @@ const ROUND: &str = "systemctl kill --signal=STOP planter
     systemctl reset-failed aspen-node; true";
 
 #[test]
-fn links_that_the_nodes_user_plants_lead_root_nowhere() {
+fn root_follows_no_link_that_the_nodes_user_plants() {
     let Some(host) = Host::running() else { return };
     host.write("/usr/local/share/planter.pl", PLANTER);
     host.ok(
@@ -62,10 +62,10 @@ fn links_that_the_nodes_user_plants_lead_root_nowhere() {
     assert!(planted > 1000, "{planted}");
 }
 
-/// An upgrade by rpm keeps the configuration aside for a while. Root did that in the node's directory,
-/// and could be led to write anywhere.
+/// An upgrade by rpm saves a temporary copy of the configuration. Regression test: root saved it in
+/// the node's directory, where a link could redirect the write.
 #[test]
-fn links_that_the_nodes_user_plants_lead_no_upgrade_by_rpm_anywhere() {
+fn an_upgrade_by_rpm_follows_no_link_that_the_nodes_user_plants() {
     let Some(host) = Host::boot(Kind::Rpm) else {
         return;
     };
@@ -73,7 +73,7 @@ fn links_that_the_nodes_user_plants_lead_no_upgrade_by_rpm_anywhere() {
     host.ok("umask 077; echo only-for-root >/root/secret");
     let as_aspen = "setpriv --reuid=aspen --regid=aspen --clear-groups";
     let before = host.snapshot("/root/secret");
-    // Where a copy may get its name, and then the configuration itself.
+    // First the possible names of the copy, then the configuration itself.
     for (plant, package) in [
         (
             "for name in .config.toml.rpm-kept config.toml.rpm-kept

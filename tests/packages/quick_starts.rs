@@ -1,4 +1,4 @@
-//! README's quick starts, typed as they stand there by root, in a clone in which the packages were built.
+//! Runs README's quick starts verbatim, as root, in a clone in which the packages were built.
 
 use crate::common::client::{ask, until};
 use crate::host::{HEALTH, Host, MIGRATED};
@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 
 const README: &str = include_str!("../../README.md");
 
-/// The block that has `what` in it.
+/// The code block of README that contains `what`.
 fn block(what: &str) -> &'static str {
     let mut blocks = README.split("```").skip(1).step_by(2);
     let block = blocks.find(|block| block.contains(what));
@@ -26,21 +26,26 @@ fn put_package(machine: &Machine) {
     machine.write(&format!("/root/aspen/target/packages/{name}"), content);
 }
 
-/// Types commands in the clone; what they print. The last one must succeed.
-fn typed(machine: &Machine, commands: &str) -> String {
+/// Runs commands in the clone and returns their output. The last one must succeed.
+fn run_in_clone(machine: &Machine, commands: &str) -> String {
     machine.write("/root/typed", commands);
     machine.ok("cd /root/aspen; bash /root/typed")
 }
 
-/// Types the lines of a block that begin with a dollar; each must print what stands below it.
+/// Runs the lines of a block that begin with `$`. Each must print the text below it.
 fn assert_prints(machine: &Machine, block: &str) {
     for part in block.split("$ ").skip(1) {
         let (command, printed) = part.split_once('\n').unwrap();
         if command.contains("/health") {
-            // A disk that was slow for a moment is told, too.
+            // `/health` also reports a disk that was slow for a moment, so wait until it is
+            // healthy.
             machine.ok(HEALTH);
         }
-        assert_eq!(typed(machine, command), printed.trim_end(), "{command}");
+        assert_eq!(
+            run_in_clone(machine, command),
+            printed.trim_end(),
+            "{command}"
+        );
     }
 }
 
@@ -53,13 +58,13 @@ fn a_legacy_node_is_replaced_and_then_migrated() {
     };
     put_package(&host);
     host.ok("mkdir /srv/old; mv /var/lib/aspen/*.redb /srv/old");
-    typed(&host, block("cp /srv/old/"));
+    run_in_clone(&host, block("cp /srv/old/"));
     assert_eq!(host.ok(HEALTH), MIGRATED.replace("sqlite", "redb"));
     assert_prints(&host, block("systemctl restart aspen-node "));
     host.ok("grep -q '^\\[cluster.migrated\\]$' /etc/aspen/config.toml");
 }
 
-/// No package has brought the legacy node: its unit was written by hand, and would hide the new one.
+/// The legacy node was installed without a package. Its hand-written unit would hide the new one.
 #[test]
 fn a_legacy_node_that_was_installed_by_hand_is_replaced_and_migrated_at_once() {
     let Some(host) = Host::boot(Kind::Deb) else {
@@ -76,15 +81,15 @@ fn a_legacy_node_that_was_installed_by_hand_is_replaced_and_migrated_at_once() {
     );
     host.ok("systemctl enable -q --now aspen-node");
     let commands = block("cp /srv/old/");
-    let said = host.printed(&format!("bash -c '{}' || echo stopped", commands.trim()));
-    assert_eq!(said, format!("{unit}\nstopped\n"));
+    let output = host.printed(&format!("bash -c '{}' || echo stopped", commands.trim()));
+    assert_eq!(output, format!("{unit}\nstopped\n"));
     host.ok(&format!("rm {unit}"));
-    typed(&host, commands);
+    run_in_clone(&host, commands);
     assert_eq!(host.ok(HEALTH), MIGRATED);
-    // Typed a second time, the commands stopped the new node and left it down.
+    // Regression test: a second run of the commands stopped the new node and left it down.
     host.ok(&format!("bash -c '{}' || true", commands.trim()));
     assert_eq!(host.ok(HEALTH), MIGRATED);
-    // Who starts it in a shell gets no empty node in place of this one.
+    // A start from a shell must not create an empty node in place of this one.
     host.ok("cd /tmp; if aspen-node; then false; else test $? = 78; fi; test ! -e data");
     host.ok("grep -q '^\\[cluster.migrated\\]$' /etc/aspen/config.toml");
 }
@@ -95,8 +100,8 @@ fn a_new_node_is_installed_and_takes_keys() {
         return;
     };
     put_package(&host);
-    let said = typed(&host, block("aspenctl put greeting"));
-    assert!(said.ends_with("\nhello"), "{said}");
+    let output = run_in_clone(&host, block("aspenctl put greeting"));
+    assert!(output.ends_with("\nhello"), "{output}");
 }
 
 /// Lets root on the first of these machines log in on all, as README demands.
@@ -128,12 +133,12 @@ fn three_machines_become_a_cluster_and_are_restarted_one_by_one() {
         let_root_log_in(&machines);
         let (install, _) = block("aspenctl put greeting").split_once('\n').unwrap();
         for machine in &machines {
-            typed(machine, install);
+            run_in_clone(machine, install);
         }
-        typed(&machines[0], block("openssl rand"));
-        typed(&machines[0], block("scp -p"));
+        run_in_clone(&machines[0], block("openssl rand"));
+        run_in_clone(&machines[0], block("scp -p"));
         for (machine, id) in machines.iter().zip(IDS) {
-            // What has a comment is different on each.
+            // The settings that have a comment in README differ between the machines.
             let config = block("[cluster.initial_members]")
                 .replace("id = 1 ", &format!("id = {id} "))
                 .replace("listen = \"10.0.0.1:", &format!("listen = \"10.0.0.{id}:"));
@@ -142,13 +147,13 @@ fn three_machines_become_a_cluster_and_are_restarted_one_by_one() {
         let start = "systemctl enable --now aspen-node";
         assert!(README.contains(&format!("Then run `{start}` on each, in any order.")));
         for at in [2, 0, 1] {
-            typed(&machines[at], start);
+            run_in_clone(&machines[at], start);
         }
         for id in IDS {
             let may_restart = || ask(api(id), "GET", "/readyz?restart", None);
             until(may_restart, |answer| answer.status == 200);
         }
-        let said = typed(&machines[0], block("aspenctl rolling-restart"));
-        assert!(said.ends_with("All nodes are restarted"), "{said}");
+        let output = run_in_clone(&machines[0], block("aspenctl rolling-restart"));
+        assert!(output.ends_with("All nodes are restarted"), "{output}");
     });
 }

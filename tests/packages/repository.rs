@@ -9,7 +9,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/repository");
-/// apt looks an address up by DNS even if it is localhost, and machines have none.
+/// An IP address, because apt resolves even localhost by DNS, and the test machines have no DNS.
 const SOURCES: &str = "Types: deb\nURIs: http://127.0.0.1/apt\nSuites: ./\n\
                        Signed-By: /etc/apt/keyrings/aspen.asc\n";
 const REPO: &str = "[aspen]\nname=Aspen\nbaseurl=http://127.0.0.1/dnf\ngpgcheck=1\n\
@@ -19,7 +19,7 @@ const REPO: &str = "[aspen]\nname=Aspen\nbaseurl=http://127.0.0.1/dnf\ngpgcheck=
 struct Publisher(TempDir);
 
 impl Publisher {
-    /// `None` where a program is missing that this takes.
+    /// `None` if a required program is missing.
     fn new() -> Option<Self> {
         let programs = ["gpg", "apt-ftparchive", "createrepo_c", "rpmsign"];
         if !has(&programs) {
@@ -56,7 +56,7 @@ impl Publisher {
     }
 }
 
-/// Puts a repository where the machine's web server, which is started if need be, finds it.
+/// Serves a repository from the machine's web server, and starts that server if needed.
 fn serve(host: &Host, repository: &[u8]) {
     host.write("/root/repository.tar", repository);
     host.ok("rm -rf /srv/*; tar -C /srv -xf /root/repository.tar
@@ -96,26 +96,30 @@ fn apt_installs_and_upgrades_from_a_signed_repository_and_refuses_what_was_chang
     );
 
     host.ok("cp -a /srv/apt /root/apt; sed -i 's/^Label: .*/Label: Other/' /srv/apt/InRelease");
-    let said = host.printed("apt-get update || echo refused");
+    let printed = host.printed("apt-get update || echo refused");
     // By gpgv, or by sqv on Debian 13.
-    let is_found = said.contains("BADSIG") || said.contains("Message has been manipulated");
-    assert!(is_found, "{said}");
-    assert!(said.ends_with("refused\n"), "{said}");
+    let is_found = printed.contains("BADSIG") || printed.contains("Message has been manipulated");
+    assert!(is_found, "{printed}");
+    assert!(printed.ends_with("refused\n"), "{printed}");
     host.ok("cp /root/apt/InRelease /srv/apt; apt-get update; echo >>/srv/apt/0.deb");
-    let said = host.printed("apt-get install -y aspen || echo refused");
-    assert!(said.contains("unexpected size"), "{said}");
-    assert!(said.ends_with("refused\n"), "{said}");
+    let printed = host.printed("apt-get install -y aspen || echo refused");
+    assert!(printed.contains("unexpected size"), "{printed}");
+    assert!(printed.ends_with("refused\n"), "{printed}");
 
     host.ok("cp /root/apt/0.deb /srv/apt; apt-get install -y aspen");
     host.ok("systemctl enable -q --now aspen-node");
     serve(&host, &publisher.publish(Kind::Deb, &[&this, &next]));
-    let said = host.ok("apt-get update; apt-get upgrade -y 2>&1");
-    assert!(said.contains("Restarting aspen-node.service."), "{said}");
+    let printed = host.ok("apt-get update; apt-get upgrade -y 2>&1");
+    assert!(
+        printed.contains("Restarting aspen-node.service."),
+        "{printed}"
+    );
     let version = host.ok("dpkg-query -W -f '${Version}' aspen");
     assert_eq!(version, format!("{NEXT_VERSION}-1"));
 }
 
-/// A package that stands for all of the machine's own, which rpm does not know.
+/// Installs a dummy RPM that provides the dependencies, because rpm does not know Debian's
+/// packages.
 const SYSTEM: &str = r"
     { printf 'Name: system\nVersion: 1\nRelease: 1\nSummary: t\nLicense: t\nBuildArch: noarch\n'
       rpm -qp --requires /root/this /root/next | grep -v '^rpmlib' | sort -u | sed 's/^/Provides: /; s/>=/=/'
@@ -138,19 +142,22 @@ fn dnf_installs_and_upgrades_from_a_signed_repository_and_refuses_what_was_chang
     host.write("/etc/yum.repos.d/aspen.repo", REPO);
 
     host.ok("cp -a /srv/dnf /root/dnf; echo >>/srv/dnf/repodata/repomd.xml");
-    let said = host.printed("dnf -y install aspen || echo refused");
-    assert!(said.contains("Bad GPG signature"), "{said}");
-    assert!(said.ends_with("refused\n"), "{said}");
+    let printed = host.printed("dnf -y install aspen || echo refused");
+    assert!(printed.contains("Bad GPG signature"), "{printed}");
+    assert!(printed.ends_with("refused\n"), "{printed}");
     host.ok("cp /root/dnf/repodata/repomd.xml /srv/dnf/repodata; echo >>/srv/dnf/0.rpm");
-    let said = host.printed("dnf -y install aspen || echo refused");
-    assert!(said.contains("Inconsistent server data"), "{said}");
-    assert!(said.ends_with("refused\n"), "{said}");
+    let printed = host.printed("dnf -y install aspen || echo refused");
+    assert!(printed.contains("Inconsistent server data"), "{printed}");
+    assert!(printed.ends_with("refused\n"), "{printed}");
 
     host.ok("cp /root/dnf/0.rpm /srv/dnf; dnf -y install aspen");
     host.ok("systemctl enable -q --now aspen-node");
     serve(&host, &publisher.publish(Kind::Rpm, &[&this, &next]));
-    let said = host.ok("dnf -y --refresh upgrade 2>&1");
-    assert!(said.contains("Restarting aspen-node.service."), "{said}");
+    let printed = host.ok("dnf -y --refresh upgrade 2>&1");
+    assert!(
+        printed.contains("Restarting aspen-node.service."),
+        "{printed}"
+    );
     let version = host.ok("rpm -q --qf '%{VERSION}' aspen");
     assert_eq!(version, NEXT_VERSION);
 }

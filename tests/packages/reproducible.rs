@@ -1,8 +1,7 @@
-//! Packages that are made of the same programs are the same, byte for byte, whoever makes them, where and
-//! when. They had the names of hosts and the time in them.
+//! The same programs give byte-identical packages, for any user, directory and time. Regression
+//! test: the packages contained host names and the build time.
 //!
-//! Whether the programs are the same, too, only a second compilation shows: docs/installing.md says how to
-//! compare whole builds.
+//! These tests do not compile twice. docs/installing.md explains how to compare whole builds.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,8 +11,8 @@ use crate::common::has;
 use crate::made::{self, Kind};
 use crate::rig::text;
 
-/// Makes the packages in a copy of the tree. Rust's programs hang where the clock is a false one: they have
-/// the true one.
+/// Builds the packages in a copy of the tree. cargo and rustc hang under faketime, so wrappers give
+/// them the real clock.
 const MAKE: &str = r#"
     mkdir -p "$DIR/tools"
     cp -a "$TREE"/{CHANGELOG.md,Cargo.toml,LICENSE,README.md,docs,packaging,systemd} "$DIR"
@@ -24,7 +23,7 @@ const MAKE: &str = r#"
     export PATH="$DIR/tools:$PATH" CARGO="$DIR/tools/cargo" CARGO_TARGET_DIR="$DIR/target"
     build() { "$@" "$DIR/packaging/build" --profile dev --compiled "$COMPILED"; }
 "#;
-/// Of two packages, the files, modes and times in which they differ.
+/// Prints the files, modes and times in which two packages differ.
 const DIFFERENCES: &str = r#"
     for side in one two; do
       mkdir $side; cd $side
@@ -46,7 +45,7 @@ fn bash(script: &str, variables: &[(&str, &Path)]) -> String {
     text(&output.stdout)
 }
 
-/// Makes the packages in `dir`; all that was made, by name.
+/// Builds the packages in `dir`. Returns the resulting files by name.
 fn make(dir: &Path, how: &str) -> BTreeMap<String, PathBuf> {
     bash(
         &format!("{MAKE}{how}"),
@@ -64,7 +63,7 @@ fn make(dir: &Path, how: &str) -> BTreeMap<String, PathBuf> {
 
 #[test]
 fn the_same_programs_make_the_same_packages_byte_for_byte_anywhere_and_at_any_time() {
-    // They were made of the programs that are taken here.
+    // If the packages are up to date, so are the programs that this test uses.
     let [Some(_), Some(_)] = [Kind::Deb, Kind::Rpm].map(made::package) else {
         return;
     };

@@ -4,12 +4,15 @@ use crate::host::{HEALTH, Host, MIGRATED};
 use crate::made::Kind;
 
 #[test]
-fn installed_upgraded_and_erased_it_starts_nothing_restarts_once_and_leaves_what_is_not_its() {
+fn installing_starts_nothing_upgrading_restarts_once_and_erasing_keeps_the_data() {
     let Some(host) = Host::boot(Kind::Rpm) else {
         return;
     };
-    let said = host.rpm("-i /root/this");
-    assert!(said.contains("systemctl enable --now aspen-node"), "{said}");
+    let output = host.rpm("-i /root/this");
+    assert!(
+        output.contains("systemctl enable --now aspen-node"),
+        "{output}"
+    );
     assert_eq!(host.printed("systemctl is-active aspen-node"), "inactive\n");
     assert_eq!(
         host.printed("systemctl is-enabled aspen-node"),
@@ -17,7 +20,7 @@ fn installed_upgraded_and_erased_it_starts_nothing_restarts_once_and_leaves_what
     );
     let owner = "stat -c '%a %U %G' /etc/aspen/config.toml";
     assert_eq!(host.ok(owner), "640 aspen aspen");
-    // Nothing that is packaged is other than packaged.
+    // No installed file differs from the package.
     assert_eq!(host.ok("rpm --verify --nodeps aspen"), "");
     host.put_legacy_data();
     host.ok("systemctl enable -q --now aspen-node");
@@ -25,8 +28,11 @@ fn installed_upgraded_and_erased_it_starts_nothing_restarts_once_and_leaves_what
 
     host.ok("echo '# By hand.' >>/etc/default/aspen-node");
     let before = host.snapshot("/etc/aspen /etc/default/aspen-node");
-    let said = host.rpm("-U /root/next");
-    assert!(said.contains("Restarting aspen-node.service."), "{said}");
+    let output = host.rpm("-U /root/next");
+    assert!(
+        output.contains("Restarting aspen-node.service."),
+        "{output}"
+    );
     assert_eq!(host.ok(HEALTH), MIGRATED);
     assert_eq!(host.starts("aspen-node"), 2);
     assert_eq!(host.snapshot("/etc/aspen /etc/default/aspen-node"), before);
@@ -39,7 +45,8 @@ fn installed_upgraded_and_erased_it_starts_nothing_restarts_once_and_leaves_what
     host.rpm("-U /root/next");
     assert_eq!(host.printed("systemctl is-active aspen-node"), "inactive\n");
 
-    // Installed again it would otherwise be another node, on an empty store.
+    // Erasing keeps the configuration. Otherwise a reinstallation would start a different, empty
+    // node.
     host.ok("systemctl start aspen-node; systemctl enable -q aspen-node@a");
     let before = host.snapshot("/etc/aspen /etc/default/aspen-node /etc/logrotate.d/aspen");
     host.rpm("-e aspen");
@@ -72,8 +79,8 @@ fn legacy(scriptlets: &str) -> Option<Host> {
     Some(host)
 }
 
-/// rpm removes an unchanged %config file of the package that is replaced, and renames a changed one.
-/// Before, the environment's file was one of ours.
+/// rpm removes an unchanged %config file of the replaced package, and renames a changed one. The
+/// legacy package owns the environment file too.
 #[test]
 fn a_configuration_that_a_legacy_package_owned_outlives_it() {
     for edit in ["true", "echo '# By hand.' >>/etc/aspen/config.toml"] {
@@ -89,10 +96,10 @@ fn a_configuration_that_a_legacy_package_owned_outlives_it() {
     }
 }
 
-/// The template had taken its place, and asked for a migration.
+/// Regression test: the template replaced the configuration, and that caused a migration.
 #[test]
 fn a_configuration_that_a_legacy_package_owned_outlives_an_upgrade_that_breaks_off() {
-    // Once the old package's files are gone.
+    // Kills rpm after it has removed the old package's files.
     let kill = "%postun\ntest -e /root/broken || { touch /root/broken; kill -KILL $PPID; }\n";
     let Some(host) = legacy(kill) else { return };
     let before = host.ok("cat /etc/aspen/config.toml");
@@ -114,13 +121,16 @@ fn a_migration_that_fails_fails_no_transaction_and_says_what_to_do() {
     host.ok("systemctl enable -q --now aspen-node; systemctl stop aspen-node; rm /var/lib/aspen/*.db* /var/lib/aspen/raft-log.redb");
     host.put_legacy_data();
     host.ok("truncate -s 100000 /var/lib/aspen/state-machine.redb; ! systemctl start aspen-node");
-    // A failed node gets another chance by the new release.
-    let said = host.rpm("-U /root/next");
+    // An upgrade tries to start a failed node again.
+    let output = host.rpm("-U /root/next");
     assert!(
-        said.contains("aspen-node.service has not started, and is down"),
-        "{said}"
+        output.contains("aspen-node.service has not started, and is down"),
+        "{output}"
     );
-    assert!(said.contains("/var/lib/aspen/state-machine.redb"), "{said}");
+    assert!(
+        output.contains("/var/lib/aspen/state-machine.redb"),
+        "{output}"
+    );
     assert_eq!(host.property("aspen-node", "ActiveState"), "failed");
     assert_eq!(
         host.ok("rpm -q aspen | cut -d- -f2"),

@@ -2,7 +2,7 @@
 
 use crate::host::Host;
 
-/// A unit's settings without comments, and with lines that go on joined.
+/// A unit's settings without comments, and with continuation lines joined.
 fn settings(unit: &str) -> Vec<String> {
     let unit = unit.replace("\\\n", " ");
     let lines = unit
@@ -14,7 +14,7 @@ fn settings(unit: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_unit_for_several_nodes_differs_from_the_other_by_the_names_of_its_node_alone() {
+fn the_template_unit_differs_from_the_plain_unit_only_by_instance_names() {
     let one = settings(include_str!("../../systemd/aspen-node.service"));
     let several = settings(include_str!("../../systemd/aspen-node@.service"));
     let mut expected = Vec::new();
@@ -43,7 +43,7 @@ fn the_unit_for_several_nodes_differs_from_the_other_by_the_names_of_its_node_al
 }
 
 #[test]
-fn both_are_free_of_mistakes_and_exposed_by_no_more_than_one_point_three() {
+fn both_units_pass_verification_with_an_exposure_of_at_most_1_3() {
     let Some(host) = Host::installed() else {
         return;
     };

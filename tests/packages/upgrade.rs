@@ -4,15 +4,14 @@ use crate::host::{HEALTH, Host, MIGRATED, SERVES};
 use crate::made::Kind;
 use aspen::telemetry::events;
 
-/// As a legacy package had it: a conffile.
+/// The configuration of the legacy package, where it is a conffile.
 const LEGACY_CONFIG: &str = "# The node.\n[cluster]\nstorage_backend = \"redb\"\n";
-/// The drop-in of a unit that a test makes slow, or otherwise its own.
+/// The drop-in with which tests change the unit.
 const DROP_IN: &str = "/etc/systemd/system/aspen-node.service.d/test.conf";
 const SOURCE: &str = "/var/lib/aspen/state-machine.redb";
 
-/// Makes and installs a package of the legacy kind whose node runs: its configuration is a
-/// conffile, its data is in redb. The program only stands for the legacy one: nothing is asked of
-/// it but to be stopped.
+/// Builds and installs a legacy package, and starts its node. The configuration is a conffile and
+/// the data is in redb. The program is a stub that only has to run until it is stopped.
 pub(crate) fn legacy() -> Option<Host> {
     let host = Host::boot(Kind::Deb)?;
     host.write("/root/old/etc/aspen/config.toml", LEGACY_CONFIG);
@@ -48,7 +47,7 @@ pub(crate) fn legacy() -> Option<Host> {
 #[test]
 fn a_legacy_package_is_replaced_without_a_question_and_its_node_restarted_once() {
     let cases = [
-        // As the package brought it: root's, on redb.
+        // Unchanged: owned by root, on redb.
         ("true", "redb", LEGACY_CONFIG.to_owned()),
         // By hand, still on redb.
         (
@@ -66,23 +65,23 @@ fn a_legacy_package_is_replaced_without_a_question_and_its_node_restarted_once()
     for (edit, storage, kept) in cases {
         let Some(host) = legacy() else { return };
         host.ok(edit);
-        let said = host.dpkg("-i /root/this");
-        assert_eq!(host.state(), "ii", "{said}");
+        let output = host.dpkg("-i /root/this");
+        assert_eq!(host.state(), "ii", "{output}");
         // No waiting: dpkg has waited.
         host.ok(SERVES);
         assert_eq!(
             host.ok(HEALTH),
             MIGRATED.replace("sqlite", storage),
-            "{said}"
+            "{output}"
         );
-        assert_eq!(host.starts("aspen-node"), 1, "{said}");
+        assert_eq!(host.starts("aspen-node"), 1, "{output}");
         assert_eq!(host.property("aspen-node", "NRestarts"), "0");
         assert_eq!(host.printed("systemctl is-enabled aspen-node"), "enabled\n");
         let config = host.ok("cat /etc/aspen/config.toml");
         assert!(config.starts_with(kept.trim()), "{config}");
         let migrated = config.contains("[cluster.migrated]");
         assert_eq!(migrated, storage == "sqlite", "{config}");
-        // From here on it is one restart, whatever package it came from.
+        // After the upgrade, a migration takes only one restart.
         if storage == "redb" {
             host.configure("\"redb\"", "\"sqlite\"");
             host.ok("systemctl restart aspen-node");
@@ -106,8 +105,8 @@ fn a_migration_that_fails_leaves_the_package_installed_the_data_alone_and_says_w
         "cp -a {SOURCE} /root/good; perl -pi -e 's/value 1014 /value 1015 /g' {SOURCE}"
     ));
     let before = host.snapshot("/var/lib/aspen /etc/aspen | grep -v ' /etc/aspen'");
-    let said = host.dpkg("-i /root/this");
-    assert_eq!(host.state(), "ii", "{said}");
+    let output = host.dpkg("-i /root/this");
+    assert_eq!(host.state(), "ii", "{output}");
     for part in [
         "aspen-node.service has not started, and is down",
         SOURCE,
@@ -115,7 +114,7 @@ fn a_migration_that_fails_leaves_the_package_installed_the_data_alone_and_says_w
         "A migration that fails leaves data and configuration as they were",
         "journalctl -x -u aspen-node.service",
     ] {
-        assert!(said.contains(part), "{part} is not in: {said}");
+        assert!(output.contains(part), "{part} is not in: {output}");
     }
     assert_eq!(
         host.snapshot("/var/lib/aspen /etc/aspen | grep -v ' /etc/aspen'"),
@@ -129,7 +128,7 @@ fn a_migration_that_fails_leaves_the_package_installed_the_data_alone_and_says_w
         status.contains(SOURCE) && status.contains("restore"),
         "{status}"
     );
-    // The other packages of the same run are not held up, and the next one tries again.
+    // The failure does not block dpkg, and the next upgrade tries again.
     host.ok(&format!("cp -a /root/good {SOURCE}"));
     host.dpkg("-i /root/next");
     assert_eq!(host.ok(HEALTH), MIGRATED);
@@ -139,7 +138,7 @@ fn a_migration_that_fails_leaves_the_package_installed_the_data_alone_and_says_w
 fn a_migration_during_an_upgrade_takes_its_time_and_dpkg_waits() {
     let Some(host) = legacy() else { return };
     host.configure("\"redb\"", "\"sqlite\"");
-    // It takes 61 steps of this, and every step is progress.
+    // The migration takes 61 such steps, and each step extends the start timeout.
     host.write(
         DROP_IN,
         "[Service]\nTimeoutStartSec=8s\nEnvironment=ASPEN_TEST_SLOW_MS_PER_STEP=200\n",
@@ -152,21 +151,22 @@ fn a_migration_during_an_upgrade_takes_its_time_and_dpkg_waits() {
     assert_eq!(host.starts("aspen-node"), 1);
 }
 
-/// Where the data was, only the old package's unit said. The node came back as an empty one.
+/// Regression test: only the old package's unit named the data directory, so the node restarted
+/// empty.
 #[test]
 fn a_running_node_is_not_restarted_where_it_would_find_no_data() {
     let Some(host) = legacy() else { return };
     host.ok("cd /var/lib/aspen; mkdir -p data/node-1; mv *.redb data/node-1");
     let pid = host.property("aspen-node", "MainPID");
     for package in ["this", "next"] {
-        let said = host.dpkg(&format!("-i /root/{package}"));
+        let output = host.dpkg(&format!("-i /root/{package}"));
         assert!(
-            said.contains("would begin with nothing, since /var/lib/aspen holds no data"),
-            "{said}"
+            output.contains("would begin with nothing, since /var/lib/aspen holds no data"),
+            "{output}"
         );
         assert_eq!(host.property("aspen-node", "MainPID"), pid);
     }
-    // As it said.
+    // Follow the printed advice.
     host.ok(
         "systemctl stop aspen-node; cd /var/lib/aspen; mv data/node-1/* .
          systemctl start aspen-node",
@@ -174,20 +174,21 @@ fn a_running_node_is_not_restarted_where_it_would_find_no_data() {
     assert_eq!(host.ok(HEALTH), MIGRATED.replace("sqlite", "redb"));
 }
 
-/// systemd leaves such a node down (66). The upgrade started it on an empty directory.
+/// systemd does not restart such a node (exit code 66). Regression test: the upgrade started it on
+/// an empty directory.
 #[test]
 fn a_node_whose_data_was_taken_away_stays_down() {
     let Some(host) = Host::running() else { return };
     host.ok("mkdir /root/away; mv /var/lib/aspen/* /root/away");
     host.wait_until("test \"$(systemctl is-active aspen-node)\" = failed");
-    let said = host.dpkg("-i /root/next");
-    assert!(said.contains("aspen-node.service stays down"), "{said}");
+    let output = host.dpkg("-i /root/next");
+    assert!(output.contains("aspen-node.service stays down"), "{output}");
     assert_eq!(host.starts("aspen-node"), 1);
     assert_eq!(host.ok("ls /var/lib/aspen"), "");
 }
 
 #[test]
-fn the_next_release_asks_nothing_and_restarts_once_what_ran() {
+fn an_upgrade_does_not_prompt_and_restarts_a_running_node_once() {
     for edit in [
         "true",
         "for file in /etc/aspen/config.toml /etc/default/aspen-node /etc/logrotate.d/aspen
@@ -229,83 +230,84 @@ fn what_is_stopped_stays_stopped_whether_enabled_disabled_or_masked() {
     }
 }
 
-/// It was said to be down, because its restart failed.
+/// Regression test: the running node was reported as down, because its restart failed.
 #[test]
-fn a_node_that_runs_while_its_unit_is_masked_runs_on_and_is_told_of() {
+fn a_running_node_with_a_masked_unit_keeps_running_and_is_reported() {
     let Some(host) = Host::running() else { return };
     host.ok("systemctl mask -q aspen-node");
-    let said = host.dpkg("-i /root/next");
+    let output = host.dpkg("-i /root/next");
     assert!(
-        said.contains("aspen-node.service is masked and runs on, with the old program"),
-        "{said}"
+        output.contains("aspen-node.service is masked and runs on, with the old program"),
+        "{output}"
     );
-    assert!(!said.contains("is down"), "{said}");
+    assert!(!output.contains("is down"), "{output}");
     assert_eq!(host.starts("aspen-node"), 1);
     host.ok(HEALTH);
-    // As it said.
-    let command = said
+    // Follow the printed advice.
+    let command = output
         .lines()
         .find_map(|line| line.trim().strip_prefix("systemctl unmask"));
     host.ok(&format!("systemctl unmask {}", command.unwrap()));
     assert_eq!(host.starts("aspen-node"), 2);
 }
 
-/// systemd starts no service whose StateDirectory= is a link, and tried again for ever (238).
+/// systemd starts no service whose StateDirectory= is a link (exit code 238). Regression test: it
+/// retried forever.
 #[test]
-fn a_data_directory_that_is_a_link_is_told_with_the_cure_and_keeps_no_node_from_running() {
+fn a_linked_data_directory_is_reported_with_a_fix_and_stops_no_running_node() {
     let Some(host) = Host::boot(Kind::Deb) else {
         return;
     };
     let link = "umount /var/lib/aspen; rmdir /var/lib/aspen; mkdir -p /srv/disk
                 ln -s /srv/disk /var/lib/aspen";
     host.ok(link);
-    let told = "/var/lib/aspen is a symbolic link, and systemd starts no node";
-    let said = host.dpkg("-i /root/this");
-    assert!(said.contains(told), "{said}");
+    let warning = "/var/lib/aspen is a symbolic link, and systemd starts no node";
+    let output = host.dpkg("-i /root/this");
+    assert!(output.contains(warning), "{output}");
     host.ok("chown aspen:aspen /srv/disk; ! systemctl start aspen-node");
     assert_eq!(host.property("aspen-node", "ExecMainStatus"), "238");
     assert_eq!(host.property("aspen-node", "ActiveState"), "failed");
     assert_eq!(host.property("aspen-node", "NRestarts"), "0");
-    // The cure, as it was said.
-    let cure: Vec<_> = said
+    // Follow the printed advice.
+    let advice: Vec<_> = output
         .lines()
         .filter(|line| line.starts_with("    "))
         .collect();
-    host.ok(&cure.join("\n"));
+    host.ok(&advice.join("\n"));
     host.ok("systemctl reset-failed aspen-node; systemctl start aspen-node");
     host.ok("test -s /srv/disk/state-machine.db");
 
-    // A node that somebody got to run all the same is not brought down by an upgrade.
+    // An upgrade does not stop a node that runs in spite of the link.
     host.write(DROP_IN, "[Service]\nStateDirectory=\nReadWritePaths=/srv/disk\nEnvironment=ASPEN_DATA_DIR=/srv/disk\n");
     host.ok("systemctl daemon-reload; systemctl restart aspen-node
          umount /var/lib/aspen; rmdir /var/lib/aspen; ln -s /srv/disk /var/lib/aspen");
     host.ok(&format!("rm {DROP_IN}"));
-    let said = host.dpkg("-i /root/next");
-    assert!(said.contains(told), "{said}");
+    let output = host.dpkg("-i /root/next");
+    assert!(output.contains(warning), "{output}");
     assert!(
-        said.contains("aspen-node.service is not restarted"),
-        "{said}"
+        output.contains("aspen-node.service is not restarted"),
+        "{output}"
     );
     host.ok(HEALTH);
 }
 
-/// A person of that name would have had all nodes run in their account without a word.
+/// Otherwise all nodes would silently run in the account of a person called `aspen`.
 #[test]
-fn a_user_who_was_there_and_may_log_in_is_pointed_out() {
+fn an_existing_aspen_user_who_can_log_in_is_reported() {
     let Some(host) = Host::boot(Kind::Deb) else {
         return;
     };
     host.ok("useradd --create-home --shell /bin/bash aspen");
-    let said = host.dpkg("-i /root/this");
+    let output = host.dpkg("-i /root/this");
     assert!(
-        said.contains("The user aspen was there before and may log in (/bin/bash)"),
-        "{said}"
+        output.contains("The user aspen was there before and may log in (/bin/bash)"),
+        "{output}"
     );
     host.ok("systemctl start aspen-node");
     host.ok(HEALTH);
     host.ok("usermod --shell /usr/sbin/nologin aspen");
-    let said = host.dpkg("-i /root/next");
-    assert!(!said.contains("was there before"), "{said}");
+    let output = host.dpkg("-i /root/next");
+    assert!(!output.contains("was there before"), "{output}");
 }
 
 /// A unit that an installation by hand has left in /etc hides the packaged one.
@@ -316,9 +318,9 @@ fn a_unit_that_hides_the_packaged_one_is_pointed_out() {
     };
     let unit = "/etc/systemd/system/aspen-node.service";
     host.write(unit, include_str!("../../systemd/aspen-node.service"));
-    let said = host.dpkg("-i /root/this");
+    let output = host.dpkg("-i /root/this");
     assert!(
-        said.contains(&format!("{unit} hides the packaged unit")),
-        "{said}"
+        output.contains(&format!("{unit} hides the packaged unit")),
+        "{output}"
     );
 }

@@ -2,7 +2,7 @@
 
 use clap::{Command, CommandFactory as _};
 
-/// The paths that a command, or one below it, takes whatever they are.
+/// The path arguments of a command and its subcommands that accept any value.
 fn unchecked(command: &Command) -> Vec<String> {
     let own = command.get_arguments().filter(|argument| {
         let parser = format!("{:?}", argument.get_value_parser());
@@ -15,7 +15,7 @@ fn unchecked(command: &Command) -> Vec<String> {
 
 /// A path with a carriage return at its end leads to another file than the one that was meant.
 #[test]
-fn every_path_is_checked_for_characters_that_nobody_sees() {
+fn every_path_is_checked_for_invisible_characters() {
     assert_eq!(unchecked(&aspen::offline::Arguments::command()), [""; 0]);
     assert_eq!(unchecked(&aspen::ctl::Arguments::command()), [""; 0]);
     // That of the configuration is checked with all that is in it (src/config/tests/invisible_characters.rs).

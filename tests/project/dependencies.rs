@@ -20,8 +20,8 @@ fn crates() -> Vec<Value> {
         "metadata --locked --offline --format-version 1 --filter-platform x86_64-unknown-linux-gnu";
     let output = Command::new(cargo).args(arguments.split(' ')).output();
     let output = output.unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
     let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
     let resolved = metadata["resolve"]["nodes"].as_array().unwrap();
     let resolved: BTreeSet<_> = resolved
@@ -91,7 +91,7 @@ fn a_crate_is_there_twice_only_where_the_rules_say_why() {
     assert!(unused.is_empty(), "there once only: {unused:?}");
 }
 
-/// A promise that a dependency breaks shows only on the machine of whoever believes it.
+/// A dependency that needs a newer compiler would fail only for users of the promised one.
 #[test]
 fn the_compiler_that_is_promised_is_new_enough_for_every_crate() {
     let number = |version: &str| -> Vec<u32> {
@@ -143,7 +143,7 @@ fn imports() -> BTreeMap<Module, Vec<String>> {
     found
 }
 
-/// The paths that `code` imports, or passes on.
+/// The paths that `code` imports or re-exports.
 fn imports_of(code: &str) -> Vec<String> {
     let uses = code.match_indices('\n').filter_map(|(at, _)| {
         let line = &code[at + 1..];
@@ -198,27 +198,27 @@ fn module_of(path: &str, module: &[String], all: &BTreeMap<Module, Vec<String>>)
     (!at.is_empty()).then_some(at)
 }
 
-/// The module that has what `path` names. It may be within the one that passes it on.
+/// The module that defines what `path` names, following re-exports into submodules.
 fn owner_of(path: &str, module: &[String], all: &BTreeMap<Module, Vec<String>>) -> Option<Module> {
     let mut at = module_of(path, module, all)?;
     let name = format!("::{}", path.rsplit("::").next()?);
     loop {
-        let passed_on = all[&at]
+        let re_exported = all[&at]
             .iter()
             .filter(|import| import.starts_with("self::") && import.ends_with(&name))
             .filter_map(|import| module_of(import, &at, all))
             .find(|within| within.len() > at.len());
-        match passed_on {
+        match re_exported {
             Some(within) => at = within,
             None => return Some(at),
         }
     }
 }
 
-/// Whoever reads one part of a circle has to read all. `part_of` tells the part that a module
-/// belongs to. A part and those within it are one thing.
+/// Fails if parts import each other in a cycle: none of them could be read alone. `part_of` maps a
+/// module to its part. Imports between a part and its subparts do not count.
 #[track_caller]
-fn assert_no_circle(all: &BTreeMap<Module, Vec<String>>, part_of: impl Fn(&[String]) -> Module) {
+fn assert_no_cycle(all: &BTreeMap<Module, Vec<String>>, part_of: impl Fn(&[String]) -> Module) {
     let mut imports = BTreeMap::<Module, BTreeSet<Module>>::new();
     for (module, paths) in all {
         let part = part_of(module);
@@ -233,7 +233,7 @@ fn assert_no_circle(all: &BTreeMap<Module, Vec<String>>, part_of: impl Fn(&[Stri
         imports.values().any(|others| others.len() > 5),
         "{imports:?}"
     );
-    // Whoever imports nobody that is left is in no circle.
+    // Repeatedly remove the parts that import no remaining part: they are in no cycle.
     while let Some(free) = imports.iter().find(|(_, others)| others.is_empty()) {
         let free = free.0.clone();
         imports.remove(&free);
@@ -248,20 +248,20 @@ fn assert_no_circle(all: &BTreeMap<Module, Vec<String>>, part_of: impl Fn(&[Stri
 }
 
 #[test]
-fn no_files_import_each_other_in_a_circle() {
-    assert_no_circle(&imports(), <[String]>::to_vec);
+fn no_files_import_each_other_in_a_cycle() {
+    assert_no_cycle(&imports(), <[String]>::to_vec);
 }
 
 /// Such as `raft/network` and `raft/server`, whichever of their files it is.
 #[test]
-fn no_directories_import_each_other_in_a_circle() {
+fn no_directories_import_each_other_in_a_cycle() {
     let all = imports();
     let directories: BTreeSet<_> = all
         .keys()
         .filter_map(|module| module.split_last())
         .map(|(_, directory)| directory)
         .collect();
-    assert_no_circle(&all, |module| {
+    assert_no_cycle(&all, |module| {
         let mut part = module;
         while part.len() > 1 && !directories.contains(part) {
             part = &part[..part.len() - 1];

@@ -51,8 +51,8 @@ const FOREIGN: &[&str] = &[
     "--wait",
     "--without-plain",
 ];
-/// Names in capitals that begin with `ASPEN_` and are no key: what stands for any, the file,
-/// and what tests look at.
+/// Names that begin with `ASPEN_` and are no configuration key: the path of the file, the
+/// placeholder for any key, and variables of tests.
 const VARIABLES: &[&str] = &[
     "ASPEN_CONFIG",
     "ASPEN_SECTION__KEY",
@@ -150,10 +150,10 @@ fn every_relative_link_leads_somewhere() {
     }
 }
 
-/// A command and all below it.
-fn with_its_own(command: clap::Command) -> Vec<clap::Command> {
+/// A command and all its subcommands.
+fn with_subcommands(command: clap::Command) -> Vec<clap::Command> {
     let own = command.get_subcommands().cloned();
-    let own = own.flat_map(with_its_own).collect::<Vec<_>>();
+    let own = own.flat_map(with_subcommands).collect::<Vec<_>>();
     std::iter::once(command).chain(own).collect()
 }
 
@@ -166,7 +166,7 @@ fn every_option_belongs_to_one_of_the_programs() {
     ];
     let known: BTreeSet<_> = commands
         .into_iter()
-        .flat_map(with_its_own)
+        .flat_map(with_subcommands)
         .flat_map(|mut command| {
             command.build();
             let options: Vec<_> = command
@@ -351,7 +351,7 @@ fn every_file_that_is_named_is_in_the_tree_or_in_the_data_directory() {
             // state-machine.db-wal is named as state-machine.db is, with what SQLite adds.
             let stem = ["state-machine", "raft-log", "aspen.", "migrations."];
             if stem.iter().any(|stem| word.starts_with(stem)) {
-                let name = strip(word);
+                let name = base_name(word);
                 assert!(
                     layout.contains(&format!("\"{name}\"")),
                     "{}: {word}",
@@ -363,7 +363,7 @@ fn every_file_that_is_named_is_in_the_tree_or_in_the_data_directory() {
 }
 
 /// The file that `name` lies beside: without what SQLite, a backup or a half-made file adds.
-fn strip(name: &str) -> &str {
+fn base_name(name: &str) -> &str {
     let added = [
         ".aspen-tmp",
         ".aspen-retired",

@@ -1,19 +1,19 @@
-//! What keeps the tree readable: imports point one way, one module changes
-//! files, one names bincode, and nothing outgrows its reader.
+//! Rules that keep the tree readable: imports point one way, one module changes files, one uses
+//! bincode, and files and functions stay short.
 //!
-//! The order of the modules is the list at the top of `src/lib.rs`; this file
-//! reads it there, so that list and code cannot disagree.
+//! The order of the modules is the list at the top of `src/lib.rs`; this file reads it there, so
+//! that list and code cannot disagree.
 
 use std::path::{Path, PathBuf};
 
 /// Most lines of a file.
-const MOST_LINES: usize = 500;
+const MAX_LINES: usize = 500;
 /// Most lines of a function: what fits a tall screen.
-const MOST_FUNCTION_LINES: usize = 80;
+const MAX_FUNCTION_LINES: usize = 80;
 /// Most lines of a program in `src/bin`.
-const MOST_PROGRAM_LINES: usize = 60;
+const MAX_PROGRAM_LINES: usize = 60;
 
-/// What changes files for good, or opens them past the lint of `clippy.toml`.
+/// Calls that change files durably, or open them in a way that `clippy.toml` does not catch.
 const CHANGES_FILES: [&str; 14] = [
     "fs::rename",
     "fs::remove_file",
@@ -208,7 +208,7 @@ fn imports_point_up_the_list_of_the_crate() {
                 wrong.push(format!("{} imports {name}", source.path.display()));
             }
         }
-        // The root is called by its name, or the check above would miss it.
+        // The root must be written as `crate::`, or the check above would miss the import.
         let to_root = "super::".repeat(source.depth());
         if source.code.contains(&to_root) {
             wrong.push(format!("{} climbs to the root", source.path.display()));
@@ -217,9 +217,9 @@ fn imports_point_up_the_list_of_the_crate() {
     assert_none(&wrong, "against the order");
 }
 
-/// Laws beside the order: who may name what.
+/// Which modules may use which library.
 #[test]
-fn what_is_to_stay_behind_one_module_stays_there() {
+fn libraries_are_used_only_by_their_modules() {
     let only = [
         ("bincode", ["format"].as_slice()),
         ("openraft", &["raft"]),
@@ -273,7 +273,7 @@ fn the_offline_tool_is_for_its_program_alone() {
 }
 
 #[test]
-fn deciding_does_no_input_or_output() {
+fn the_migration_plan_does_no_input_or_output() {
     let text = std::fs::read_to_string("src/migration/plan.rs").unwrap();
     let code = code(&text);
     let mut uses: Vec<_> = code
@@ -316,8 +316,8 @@ fn one_module_changes_files() {
     assert_none(&wrong, "only src/fs may");
 }
 
-/// The standard library's short ways panic where no thread can be had, and whoever
-/// waits for it waits for ever.
+/// The standard library's `spawn` panics if no thread can be created, and the code that waits for
+/// that thread then waits forever.
 #[test]
 fn one_module_starts_threads() {
     let ways = ["thread::spawn(", "thread::Builder", "scope.spawn("];
@@ -340,7 +340,7 @@ fn changes(code: &str) -> Vec<String> {
 }
 
 #[test]
-fn nothing_is_left_to_be_done() {
+fn the_source_has_no_marks_of_unfinished_work() {
     let marks = ["todo!(", "unimplemented!(", "dbg!(", "TODO", "FIXME", "XXX"];
     let mut wrong = Vec::new();
     for source in sources("src") {
@@ -354,20 +354,20 @@ fn nothing_is_left_to_be_done() {
 }
 
 #[test]
-fn files_and_functions_do_not_outgrow_their_reader() {
+fn files_and_functions_stay_within_their_line_limits() {
     let mut wrong = Vec::new();
     for source in sources("src").into_iter().chain(sources("tests")) {
         let path = source.path.display();
         let lines = source.text.lines().count();
         let most = match source.path.starts_with("src/bin") {
-            true => MOST_PROGRAM_LINES,
-            false => MOST_LINES,
+            true => MAX_PROGRAM_LINES,
+            false => MAX_LINES,
         };
         if lines > most {
             wrong.push(format!("{path}: {lines} lines"));
         }
         for (name, lines) in functions(&source.text) {
-            if lines > MOST_FUNCTION_LINES {
+            if lines > MAX_FUNCTION_LINES {
                 wrong.push(format!("{path}: {name}: {lines} lines"));
             }
         }
@@ -396,8 +396,8 @@ fn functions(text: &str) -> Vec<(String, usize)> {
     found
 }
 
-/// Whoever is warned looks the warning up: `journalctl -x` explains what has a
-/// `MESSAGE_ID`. The one exception says that there is no journal.
+/// `journalctl -x` explains only messages that have a `MESSAGE_ID`. The one exception is the
+/// message that the journal cannot be reached.
 #[test]
 fn every_warning_and_error_is_an_event_that_the_catalog_explains() {
     let mut wrong = Vec::new();
@@ -427,7 +427,7 @@ fn calls<'a>(code: &'a str, macros: &[&str]) -> Vec<&'a str> {
     found
 }
 
-// The tests above are worth what they notice.
+// Tests of the scanner that the tests above rely on.
 
 #[test]
 fn the_scanner_sees_imports_in_every_form() {
@@ -443,7 +443,7 @@ fn the_scanner_looks_at_code_and_not_at_comments_or_tests() {
 }
 
 #[test]
-fn the_scanner_notices_whoever_changes_files() {
+fn the_scanner_notices_calls_that_change_files() {
     for text in [
         "std::fs::rename(a, b)",
         "use std::fs::{self, remove_file};",

@@ -12,7 +12,7 @@ use std::ops::Index;
 /// was behind when it was killed.
 const DATA: [&str; 3] = ["three-1-redb-2.6-clean", LEADER, "three-3-redb-2.6-unclean"];
 
-/// What the leader keeps: all that was ever answered.
+/// The leader's fixture, which has every acknowledged write.
 pub(crate) const LEADER: &str = "three-2-redb-2.6-clean";
 
 /// The guide's edit.
@@ -127,7 +127,7 @@ impl Cluster {
     }
 
     /// Makes `migrate` a command of each machine: the edit and a restart.
-    pub(crate) fn teach_to_migrate(&self) {
+    pub(crate) fn install_migrate_command(&self) {
         let script = format!("#!/bin/sh -e\n{CONFIGURE_SQLITE}\nsystemctl restart aspen-node\n");
         for id in IDS {
             self[id].write("/usr/bin/migrate", &script);
@@ -150,7 +150,7 @@ impl Cluster {
         ask(api(id), "GET", "/status", None).json()
     }
 
-    /// Who leads, once the node knows.
+    /// Waits until node `id` knows the leader, and returns the leader's id.
     pub(crate) fn leader(&self, id: u64) -> u64 {
         let knows = |answer: &crate::common::node::Answer| answer.json()["leader"].is_u64();
         let answer = until(|| ask(api(id), "GET", "/status", None), knows);

@@ -19,7 +19,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/rig/rig.sh");
 /// The name of a machine that is the only one.
 const NAME: &str = "node";
 
-/// The right to have machines: one test at a time, in whatever process.
+/// The lock that lets one test at a time boot machines, across all processes.
 struct MachineLock {
     _lock: File,
     cleaner: Child,
@@ -34,14 +34,14 @@ impl MachineLock {
             skip(&format!("a real systemd: {}", text(&need.stdout).trim()));
             return None;
         }
-        // Now, while there is a way to a mirror: a network of its own has none.
+        // Build the root now: a test's own network namespace cannot reach a mirror.
         ok(&mut rig(&["root"]));
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("rig.lock");
         let lock = File::create(&path).unwrap();
         lock.lock().unwrap();
-        // What the test before has left, if even its cleaner was killed.
+        // Remove machines of an earlier test whose cleaner was killed too.
         ok(&mut rig(&["clean"]));
-        // Whoever else can lock the file knows that this test is dead and its machines nobody's.
+        // The cleaner gets the lock only if this test dies, and then removes its machines.
         let clean = rig(&["clean"]);
         let cleaner = Command::new("flock")
             .args(["--shared".as_ref(), path.as_os_str(), clean.get_program()])
@@ -77,14 +77,14 @@ pub(crate) struct Network(Arc<MachineLock>);
 impl Network {
     /// Runs a test in a network of its own; not at all where there can be no machines.
     pub(crate) fn run(test: impl FnOnce(&Self) + Send) {
-        let Some(turn) = MachineLock::take() else {
+        let Some(lock) = MachineLock::take() else {
             return;
         };
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| {
                 unshare(CloneFlags::CLONE_NEWNET).unwrap();
                 ok(&mut rig(&["bridge"]));
-                test(&Self(turn));
+                test(&Self(lock));
             });
             if let Err(panic) = inside.join() {
                 std::panic::resume_unwind(panic);
@@ -102,7 +102,7 @@ impl Network {
 pub(crate) struct Machine {
     name: String,
     arguments: Vec<String>,
-    _turn: Arc<MachineLock>,
+    _lock: Arc<MachineLock>,
 }
 
 impl Machine {
@@ -116,7 +116,7 @@ impl Machine {
         name: &str,
         address: Option<Ipv4Addr>,
         programs: &[&str],
-        turn: Arc<MachineLock>,
+        lock: Arc<MachineLock>,
     ) -> Self {
         let bind = |program: &&str| {
             let name = Path::new(program).file_name().unwrap().to_str().unwrap();
@@ -129,7 +129,7 @@ impl Machine {
                 .into_iter()
                 .chain(programs.iter().map(bind))
                 .collect(),
-            _turn: turn,
+            _lock: lock,
         };
         machine.start();
         machine
@@ -153,7 +153,7 @@ impl Machine {
 
     /// Runs a shell script that goes on for ever, and cuts the power when it has
     /// printed so many lines; boots again, and returns all lines that it printed.
-    pub(crate) fn cut_power_under(&self, script: &str, lines: usize) -> Vec<String> {
+    pub(crate) fn cut_power_during(&self, script: &str, lines: usize) -> Vec<String> {
         let mut command = self.command(script);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let printed = BufReader::new(child.stdout.take().unwrap());
@@ -210,7 +210,7 @@ impl Machine {
 
     /// The journal's entries that match, oldest first, each one JSON object.
     pub(crate) fn journal(&self, matches: &str) -> Vec<serde_json::Value> {
-        // All that was said before is in it then.
+        // `--sync` waits until all earlier messages are in the journal.
         let lines = self.ok(&format!(
             "journalctl --sync; journalctl -q -b -o json {matches}"
         ));
@@ -229,8 +229,8 @@ impl Drop for Machine {
     }
 }
 
-/// How a shell on the host runs a command in a machine; its name comes next.
-pub(crate) fn exec_words() -> String {
+/// The shell command that runs a command in a machine. The machine's name must follow it.
+pub(crate) fn exec_prefix() -> String {
     format!("CARGO_TARGET_DIR='{}' '{SCRIPT}' exec", target().display())
 }
 

@@ -22,8 +22,8 @@ const LEGACY: &str = "alone-redb-2.6-clean";
 
 /// The legacy state machine.
 pub(crate) const SOURCE: &str = "/var/lib/aspen/state-machine.redb";
-/// Asks for the node's health until it is good: a disk that was slow for a moment is told, too. Fails
-/// where nobody answers.
+/// Polls `/health` until the node is healthy, because it reports even a briefly slow disk. Fails if
+/// the node does not answer.
 pub(crate) const HEALTH: &str = "curl -sf --retry 60 --retry-delay 1 http://localhost:8080/health";
 /// Succeeds where the node has opened its storage and serves.
 pub(crate) const SERVES: &str =

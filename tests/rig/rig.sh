@@ -23,10 +23,10 @@
 # files, whoever died before; and two machines cannot mix up their processes.
 #
 # Its network is a loopback interface and, with an address, a cable to the bridge
-# in the network namespace of whoever boots it. That namespace has no name and is
-# gone with the last process in it, and the bridge and the cables with it. What
-# does have a name for all the host (cgroups, nspawn's machines) has it by the
-# directory of the machine, so that those of other target directories differ.
+# in the caller's network namespace. That namespace has no name and ends with its
+# last process, together with the bridge and the cables. Host-wide names (cgroups,
+# nspawn's machines) are derived from the machine's directory, so that those of
+# other target directories differ.
 set -euo pipefail
 
 top=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -80,7 +80,7 @@ root() {
   mv "$new" "$base"
 }
 
-# What tells the machine from all others of this host.
+# A number that is unique to the machine on this host.
 unique() { printf %s "$rig/$1" | cksum | cut -d' ' -f1; }
 
 # The machine's cgroups: cgroup2 first, then, on a hybrid host, systemd's own v1
@@ -92,7 +92,7 @@ cgroups() {
 cgroup_dirs() { cgroups | sed "s|\$|/aspen-rig-$(unique "$1")|"; }
 cgroup2() { cgroup_dirs "$1" | head -n 1; }
 
-# Dead is: nobody in the cgroup, and the disk unmounted, so that it can be mounted again.
+# A machine is dead when its cgroup is empty and its disk is unmounted, ready to be mounted again.
 alive() { grep -qs 'populated 1' "$(cgroup2 "$1")/cgroup.events"; }
 dead()  { ! alive "$1" && [ -z "$(losetup -j "$rig/$1/disk.img")" ]; }
 
@@ -139,7 +139,7 @@ booted() {
 inside() {
   local name=$1 d=$rig/$1 boot=$2 address=$3 c; shift 3
   for c in $(cgroup_dirs "$name"); do echo $$ >"$c/cgroup.procs"; done
-  # The machine itself may not: nspawn leaves a network that it has not made to its maker.
+  # The machine cannot do this itself: nspawn does not let it configure a network made outside.
   ip link set lo up
   [ -z "$address" ] || plug "$name" "$boot" "$address"
   mount -o loop "$d/disk.img" "$d/disk"
@@ -155,9 +155,9 @@ inside() {
 # plug NAME PID ADDRESS: a cable from this network namespace to the bridge in that of process PID.
 plug() {
   local there=(nsenter -t "$2" -n --)
-  # Its machine may have died just now: the kernel takes a while to forget it.
+  # The interface of the previous boot may still exist: the kernel removes it with a delay.
   "${there[@]}" ip link delete "$1" 2>/dev/null || true
-  # An address of the link that a reboot does not change: nobody has to find out.
+  # A fixed MAC address, so that the peers' ARP caches stay valid after a reboot.
   # shellcheck disable=SC2086
   ip link add host0 address "$(printf '02:00:%02x:%02x:%02x:%02x' ${3//./ })" type veth peer name "$1" netns "$2"
   "${there[@]}" ip link set "$1" master machines up

@@ -1,9 +1,8 @@
-//! Chance that repeats itself.
+//! Deterministic randomness.
 //!
-//! The standard library, tokio and every crate that draws numbers draw the first of them
-//! from the system, by way of `getrandom`. Here that is ours, and gives the same numbers
-//! for the same seed, to the simulation's own thread. Others, which checkpoint, begin to draw
-//! when the system has them run; what they draw changes nothing.
+//! The standard library, tokio and other crates seed their generators with `getrandom`. This module
+//! replaces that function: on the simulation's thread, it returns numbers that follow from the
+//! seed. Other threads, which only checkpoint, get real random numbers. They do not affect the run.
 
 use std::cell::RefCell;
 
@@ -11,13 +10,12 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 thread_local! {
-    static DICE: RefCell<Option<StdRng>> = const { RefCell::new(None) };
+    static RNG: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
-/// Has everything that this thread draws from now on follow from `seed`. To be called first
-/// of all, on a thread that has drawn nothing.
-pub(crate) fn follow(seed: u64) {
-    DICE.set(Some(StdRng::seed_from_u64(seed)));
+/// Makes all randomness of this thread follow from `seed`. Call it before the thread uses any.
+pub(crate) fn set_seed(seed: u64) {
+    RNG.set(Some(StdRng::seed_from_u64(seed)));
 }
 
 /// The C library's function of that name, for this program.
@@ -26,10 +24,10 @@ pub(crate) fn follow(seed: u64) {
 /// `to` has room for `length` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(to: *mut u8, length: usize, flags: u32) -> isize {
-    let is_drawn = DICE.with_borrow_mut(|dice| {
-        dice.as_mut().is_some_and(|dice| {
+    let is_drawn = RNG.with_borrow_mut(|rng| {
+        rng.as_mut().is_some_and(|rng| {
             // SAFETY: the caller's promise.
-            dice.fill_bytes(unsafe { std::slice::from_raw_parts_mut(to, length) });
+            rng.fill_bytes(unsafe { std::slice::from_raw_parts_mut(to, length) });
             true
         })
     });

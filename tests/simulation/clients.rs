@@ -1,4 +1,4 @@
-//! Clients: each asks for one thing at a time, of any node, and writes down what it hears.
+//! Simulated clients. Each sends one request at a time to any node, and records the answer.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::sleep;
 
-use crate::common::history::{Fate, History};
+use crate::common::history::{BatchResult, History};
 use crate::common::linearizable::{Action, Operation, Outcome, Value};
 
 /// Clients in all.
 const CLIENTS: u64 = 8;
-/// Keys that are written again and again, at a time; and for how long, in nanoseconds.
+/// How many contended keys are in use at a time, and for how many nanoseconds.
 const KEYS: u32 = 4;
-const KEYS_LAST: u64 = 2_000_000_000;
-/// What keys begin with that are written once.
-const KEPT: &str = "kept/";
+const KEYS_LIFETIME_NS: u64 = 2_000_000_000;
+/// The prefix of keys that are written once.
+const WRITE_ONCE: &str = "kept/";
 /// Most milliseconds between an answer and the next request.
-const THINKS: u64 = 150;
+const MAX_THINK_MS: u64 = 150;
 /// Milliseconds that a read with a bound may be behind.
 const LAGS: std::ops::Range<u64> = 0..1500;
 
@@ -32,7 +32,7 @@ pub(crate) struct Clients {
     pub(crate) history: History,
     /// Whether reads that may be old are passed off as linearizable.
     stale: bool,
-    /// Those that nobody serves at the moment.
+    /// The clients that have no request in progress.
     waiting: Mutex<VecDeque<Client>>,
     /// What was last seen of keys.
     seen: Mutex<BTreeMap<u32, Option<Value>>>,
@@ -42,29 +42,29 @@ pub(crate) struct Clients {
 }
 
 struct Client {
-    dice: StdRng,
-    /// What it has asked for and does not know the end of.
-    asked: Option<Asked>,
-    /// When it goes on.
+    rng: StdRng,
+    /// Its write whose outcome is still unknown.
+    pending: Option<PendingWrite>,
+    /// When it sends its next request.
     at: u64,
 }
 
 /// A write.
 #[derive(Clone)]
-struct Asked {
-    what: What,
+struct PendingWrite {
+    kind: WriteKind,
     change: Plain,
-    /// The name under which it is repeated until its end is known.
-    once: Option<String>,
+    /// The idempotency key with which it is retried until its outcome is known.
+    idempotency_key: Option<String>,
     invoked: u64,
     /// Whether it may have happened.
-    maybe: bool,
+    maybe_applied: bool,
 }
 
 #[derive(Clone, Copy)]
-enum What {
+enum WriteKind {
     Operation(u32, Action),
-    Keep(Value),
+    Batch(Value),
 }
 
 /// Nanoseconds on the clock of the simulation; on a host only.
@@ -82,10 +82,10 @@ fn number(value: &str) -> Value {
 }
 
 impl Clients {
-    pub(crate) fn new(dice: &mut StdRng, stale: bool) -> Arc<Self> {
+    pub(crate) fn new(rng: &mut StdRng, stale: bool) -> Arc<Self> {
         let client = |_| Client {
-            dice: StdRng::seed_from_u64(dice.random()),
-            asked: None,
+            rng: StdRng::seed_from_u64(rng.random()),
+            pending: None,
             at: 0,
         };
         Arc::new(Self {
@@ -98,39 +98,39 @@ impl Clients {
         })
     }
 
-    /// Has one client after the other use the node that there is.
-    pub(crate) async fn use_while(self: Arc<Self>, node: impl Fn() -> Option<Node>) {
+    /// Sends the requests of one client after another to the node, as long as that runs.
+    pub(crate) async fn send_requests(self: Arc<Self>, node: impl Fn() -> Option<Node>) {
         while let Some(node) = node()
             && !self.stop.load(Ordering::Relaxed)
         {
-            let turn = self.next();
-            if let Some(mut turn) = turn {
-                turn.ask(&node).await;
+            let active = self.next();
+            if let Some(mut active) = active {
+                active.ask(&node).await;
             }
             sleep(Duration::from_millis(1)).await;
         }
     }
 
-    fn next(self: &Arc<Self>) -> Option<Turn> {
+    fn next(self: &Arc<Self>) -> Option<ActiveClient> {
         let (mut waiting, now) = (self.waiting.lock(), now());
         let at = waiting.iter().position(|client| client.at <= now)?;
-        Some(Turn {
+        Some(ActiveClient {
             clients: Arc::clone(self),
             client: waiting.remove(at),
-            under_way: false,
+            in_flight: false,
         })
     }
 
-    /// Whether every client knows what it ever will.
-    pub(crate) fn rest(&self) -> bool {
+    /// Whether no request is in progress.
+    pub(crate) fn are_idle(&self) -> bool {
         self.waiting.lock().len() as u64 == CLIENTS
     }
 
-    /// What was never answered is written down.
-    pub(crate) fn give_up(&self) {
+    /// Records the writes that were never answered.
+    pub(crate) fn record_unanswered(&self) {
         for client in self.waiting.lock().iter_mut() {
-            if let Some(asked) = client.asked.take() {
-                self.record_unknown(&asked);
+            if let Some(pending) = client.pending.take() {
+                self.record_unknown(&pending);
             }
         }
     }
@@ -139,29 +139,35 @@ impl Clients {
         self.seen.lock().insert(key, value);
     }
 
-    fn record_unknown(&self, asked: &Asked) {
-        match (asked.what, asked.maybe) {
-            (What::Keep(number), true) => self.history.kept(number, Fate::Unknown),
-            (What::Keep(number), false) => self.history.kept(number, Fate::Refused),
-            (What::Operation(..), false) => {}
-            (What::Operation(key, action), true) => {
+    fn record_unknown(&self, pending: &PendingWrite) {
+        match (pending.kind, pending.maybe_applied) {
+            (WriteKind::Batch(number), true) => {
+                self.history.record_batch(number, BatchResult::Unknown)
+            }
+            (WriteKind::Batch(number), false) => {
+                self.history.record_batch(number, BatchResult::Refused)
+            }
+            (WriteKind::Operation(..), false) => {}
+            (WriteKind::Operation(key, action), true) => {
                 let operation = Operation {
                     action,
                     outcome: Outcome::Unknown,
-                    invoked: asked.invoked,
+                    invoked: pending.invoked,
                     completed: u64::MAX,
                 };
-                self.history.operation(key, operation);
+                self.history.record_operation(key, operation);
             }
         }
     }
 
-    fn record_done(&self, asked: &Asked, written: &Written) {
-        let (invoked, completed) = (asked.invoked, now());
-        self.history.placed(invoked, completed, written.index);
-        let (key, action) = match asked.what {
-            What::Keep(number) => return self.history.kept(number, Fate::Acknowledged),
-            What::Operation(key, action) => (key, action),
+    fn record_done(&self, pending: &PendingWrite, written: &Written) {
+        let (invoked, completed) = (pending.invoked, now());
+        self.history.record_index(invoked, completed, written.index);
+        let (key, action) = match pending.kind {
+            WriteKind::Batch(number) => {
+                return self.history.record_batch(number, BatchResult::Acknowledged);
+            }
+            WriteKind::Operation(key, action) => (key, action),
         };
         let outcome = match (&written.outcome, action) {
             (Applied::Done { deleted: 0 }, Action::Delete) => Outcome::Missing,
@@ -182,18 +188,18 @@ impl Clients {
             invoked,
             completed,
         };
-        self.history.operation(key, operation);
+        self.history.record_operation(key, operation);
     }
 
     /// Reads a key, and writes down what it holds.
-    async fn read(&self, node: &Node, number_: u32, consistency: Consistency) -> bool {
+    async fn read(&self, node: &Node, key_number: u32, consistency: Consistency) -> bool {
         let invoked = now();
-        let read = node.get(key(number_), consistency).await;
+        let read = node.get(key(key_number), consistency).await;
         let Ok(value) = read else {
             return false;
         };
         let value = value.as_deref().map(number);
-        self.saw(number_, value);
+        self.saw(key_number, value);
         // A read with a bound sees what there was at some moment since then.
         let behind = match consistency {
             Consistency::Bounded(most) => u64::try_from(most.as_nanos()).unwrap(),
@@ -205,7 +211,7 @@ impl Clients {
             invoked: invoked.saturating_sub(behind),
             completed: now(),
         };
-        self.history.operation(number_, operation);
+        self.history.record_operation(key_number, operation);
         true
     }
 
@@ -218,11 +224,11 @@ impl Clients {
         }
     }
 
-    /// Of all that was to be written once: how many of the two keys `node` has.
-    pub(crate) async fn kept(node: &Node) -> BTreeMap<u32, usize> {
-        let mut kept = BTreeMap::new();
+    /// For each write-once batch, how many of its two keys `node` has.
+    pub(crate) async fn batches(node: &Node) -> BTreeMap<u32, usize> {
+        let mut batches = BTreeMap::new();
         let mut range = Range {
-            prefix: KEPT.into(),
+            prefix: WRITE_ONCE.into(),
             after: None,
             limit: 1000,
             max_bytes: 1 << 20,
@@ -230,33 +236,33 @@ impl Clients {
         loop {
             let page = node.scan(range.clone(), Consistency::Stale).await.unwrap();
             for (key, value) in &page.pairs {
-                let written = key.strip_prefix(KEPT).unwrap().split('/').next();
+                let written = key.strip_prefix(WRITE_ONCE).unwrap().split('/').next();
                 assert_eq!(written.map(number), Some(number(value)), "{key}");
-                *kept.entry(number(value)).or_default() += 1;
+                *batches.entry(number(value)).or_default() += 1;
             }
             range.after = page.pairs.last().map(|(key, _)| key.clone());
             if !page.more {
-                return kept;
+                return batches;
             }
         }
     }
 }
 
-/// A client that is served.
-struct Turn {
+/// A client with a request in progress. Dropping it returns the client to the queue.
+struct ActiveClient {
     clients: Arc<Clients>,
     client: Option<Client>,
-    /// Whether what it has asked for may be on its way.
-    under_way: bool,
+    /// Whether its write may have been sent.
+    in_flight: bool,
 }
 
-impl Turn {
+impl ActiveClient {
     async fn ask(&mut self, node: &Node) {
         let Some(client) = &mut self.client else {
             return;
         };
-        let pause = client.dice.random_range(1..THINKS) * 1_000_000;
-        match client.asked.is_some() || client.dice.random_ratio(6, 10) {
+        let pause = client.rng.random_range(1..MAX_THINK_MS) * 1_000_000;
+        match client.pending.is_some() || client.rng.random_ratio(6, 10) {
             true => self.write(node).await,
             false => {
                 let key = self.some_key();
@@ -269,36 +275,36 @@ impl Turn {
         }
     }
 
-    fn dice(&mut self) -> &mut StdRng {
-        &mut self.client.as_mut().unwrap().dice
+    fn rng(&mut self) -> &mut StdRng {
+        &mut self.client.as_mut().unwrap().rng
     }
 
     fn some_key(&mut self) -> u32 {
-        let round = u32::try_from(now() / KEYS_LAST).unwrap();
-        round * KEYS + self.dice().random_range(0..KEYS)
+        let round = u32::try_from(now() / KEYS_LIFETIME_NS).unwrap();
+        round * KEYS + self.rng().random_range(0..KEYS)
     }
 
     fn consistency(&mut self) -> Consistency {
-        match self.dice().random_range(0..4) {
+        match self.rng().random_range(0..4) {
             _ if self.clients.stale => Consistency::Stale,
-            0 => Consistency::Bounded(Duration::from_millis(self.dice().random_range(LAGS))),
+            0 => Consistency::Bounded(Duration::from_millis(self.rng().random_range(LAGS))),
             1 | 2 => Consistency::Lease,
             _ => Consistency::Linearizable,
         }
     }
 
-    fn new_write(&mut self) -> Asked {
-        let number_ = self.some_key();
-        let value = self.clients.history.value();
-        let seen = self.clients.seen.lock().get(&number_).copied().flatten();
-        let key = key(number_);
-        let (what, change) = match self.dice().random_range(0..10) {
+    fn new_write(&mut self) -> PendingWrite {
+        let key_number = self.some_key();
+        let value = self.clients.history.next_value();
+        let seen = self.clients.seen.lock().get(&key_number).copied().flatten();
+        let key = key(key_number);
+        let (kind, change) = match self.rng().random_range(0..10) {
             0..4 => {
                 let set = Change::Set {
                     key,
                     value: value.to_string(),
                 };
-                (What::Operation(number_, Action::Put(value)), set)
+                (WriteKind::Operation(key_number, Action::Put(value)), set)
             }
             4..7 => {
                 let set = Change::CompareAndSet {
@@ -306,75 +312,82 @@ impl Turn {
                     expect: seen.map(|seen| seen.to_string()),
                     value: value.to_string(),
                 };
-                (What::Operation(number_, Action::Compare(seen, value)), set)
+                (
+                    WriteKind::Operation(key_number, Action::Compare(seen, value)),
+                    set,
+                )
             }
             7 => (
-                What::Operation(number_, Action::Delete),
+                WriteKind::Operation(key_number, Action::Delete),
                 Change::Delete { key },
             ),
             _ => {
-                let half = |half| (format!("{KEPT}{value}/{half}"), value.to_string());
+                let half = |half| (format!("{WRITE_ONCE}{value}/{half}"), value.to_string());
                 let set = vec![half("a"), half("b")];
                 let delete = Vec::new();
-                (What::Keep(value), Change::Batch { set, delete })
+                (WriteKind::Batch(value), Change::Batch { set, delete })
             }
         };
-        let named: bool = self.dice().random();
-        Asked {
-            what,
+        let named: bool = self.rng().random();
+        PendingWrite {
+            kind,
             change,
-            once: named.then(|| format!("write {value}")),
+            idempotency_key: named.then(|| format!("write {value}")),
             invoked: now(),
-            maybe: false,
+            maybe_applied: false,
         }
     }
 
     async fn write(&mut self, node: &Node) {
-        let asked = match self.client.as_mut().and_then(|client| client.asked.take()) {
-            Some(asked) => asked,
+        let pending = match self
+            .client
+            .as_mut()
+            .and_then(|client| client.pending.take())
+        {
+            Some(pending) => pending,
             None => self.new_write(),
         };
-        let request: Request = match &asked.once {
+        let request: Request = match &pending.idempotency_key {
             Some(name) => {
-                let once = Idempotent::new(name.clone(), asked.change.clone()).unwrap();
-                Change::Idempotent(Box::new(once))
+                let write = Idempotent::new(name.clone(), pending.change.clone()).unwrap();
+                Change::Idempotent(Box::new(write))
             }
-            None => asked.change.clone().into(),
+            None => pending.change.clone().into(),
         };
-        self.client.as_mut().unwrap().asked = Some(asked);
-        self.under_way = true;
+        self.client.as_mut().unwrap().pending = Some(pending);
+        self.in_flight = true;
         let written = node.write(request).await;
-        self.under_way = false;
-        self.heard(written);
+        self.in_flight = false;
+        self.record_result(written);
     }
 
-    fn heard(&mut self, written: Result<Written, RequestError>) {
+    fn record_result(&mut self, written: Result<Written, RequestError>) {
         let client = self.client.as_mut().unwrap();
-        let Some(mut asked) = client.asked.take() else {
+        let Some(mut pending) = client.pending.take() else {
             return;
         };
         match written {
-            Ok(written) => return self.clients.record_done(&asked, &written),
+            Ok(written) => return self.clients.record_done(&pending, &written),
             Err(RequestError::KeyReused) => panic!("a name was taken for another's"),
             Err(
                 error @ (RequestError::NoLeader
                 | RequestError::NoMember(_)
                 | RequestError::DiskFull(_)),
-            ) => self.clients.history.refused(&error.to_string()),
-            Err(_) => asked.maybe = true,
+            ) => self.clients.history.record_refusal(&error.to_string()),
+            Err(_) => pending.maybe_applied = true,
         }
-        match asked.once {
-            Some(_) => client.asked = Some(asked),
-            None => self.clients.record_unknown(&asked),
+        match pending.idempotency_key {
+            Some(_) => client.pending = Some(pending),
+            None => self.clients.record_unknown(&pending),
         }
     }
 }
 
-impl Drop for Turn {
+impl Drop for ActiveClient {
     fn drop(&mut self) {
-        if self.under_way {
+        if self.in_flight {
             // Its node was killed.
-            self.heard(Err(RequestError::Unconfirmed));
+            self.record_result(Err(RequestError::Unconfirmed));
         }
         if let Some(mut client) = self.client.take() {
             client.at = client.at.max(self.clients.clock.load(Ordering::Relaxed));

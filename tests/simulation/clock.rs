@@ -1,8 +1,8 @@
-//! The time as the simulation has it.
+//! The simulated system clock.
 //!
-//! tokio's clock is turmoil's, but some look at the system's own: h2 remembers for one
-//! second of it which streams were reset. To the simulation's own thread that is ours, too.
-//! Nobody there waits for it: all that waits does so by tokio's clock.
+//! turmoil controls tokio's clock, but some crates read the system clock: h2 remembers reset
+//! streams for one second of it. This module replaces that clock on the simulation's thread. No
+//! code there sleeps on it: all timers use tokio's clock.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -13,7 +13,7 @@ thread_local! {
     static NOW: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
-/// Has it be that long after the beginning, to this thread.
+/// Sets this thread's clock to `elapsed` since the start of the simulation.
 pub(crate) fn set(elapsed: Duration) {
     NOW.set(Some(elapsed));
 }
@@ -33,6 +33,6 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, to: *mut libc::timesp
         return 0;
     }
     // SAFETY: the caller's promise; the arguments are those of the system call.
-    let told = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, to) };
-    libc::c_int::try_from(told).unwrap_or(-1)
+    let result = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, to) };
+    libc::c_int::try_from(result).unwrap_or(-1)
 }

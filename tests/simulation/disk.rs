@@ -1,5 +1,5 @@
-//! A disk for a Raft log that takes its time, and that forgets at a power cut what was
-//! not synced: each write since is there as a whole, in part or not at all.
+//! A simulated disk for the Raft log. Writes take time, and a power cut loses unsynced data: each
+//! write since the last sync survives completely, partly or not at all.
 
 use std::io;
 use std::ops::Range;
@@ -21,27 +21,27 @@ const SECTOR: usize = 512;
 /// Milliseconds from a request to write until it is durable, mostly.
 pub(crate) const QUICK: Range<u64> = 0..4;
 
-/// How often whoever waits for a disk that hangs looks whether it still does.
-const HANGS: Duration = Duration::from_millis(5);
+/// How often a blocked write checks whether the disk still hangs.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug)]
 pub(crate) struct SimulatedDisk(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
-    dice: StdRng,
+    rng: StdRng,
     /// Milliseconds that a write takes.
-    takes: Range<u64>,
-    /// Says that it has synced, and has not.
+    latency: Range<u64>,
+    /// Reports a sync as done without doing it.
     lies: bool,
     /// Does not answer.
     hangs: bool,
-    /// Counts the starts of its machine: what was opened before has no power any more.
-    power: u64,
+    /// Counts the starts of its machine. Files that an earlier start opened no longer work.
+    generation: u64,
     on: bool,
     /// The log and its journal.
     files: Vec<Arc<FileBackend>>,
-    /// Whether somebody is about to write.
+    /// Whether a writer task is running.
     writing: bool,
     /// Since the last sync, in order.
     unsynced: Vec<Write>,
@@ -55,22 +55,22 @@ struct Write {
     after: Vec<u8>,
 }
 
-/// What redb sees of it, while there is power.
+/// The backend that redb uses. It fails after a kill or a power cut.
 #[derive(Debug)]
 struct Attached {
     disk: SimulatedDisk,
     file: Arc<FileBackend>,
-    power: u64,
+    generation: u64,
 }
 
 impl SimulatedDisk {
     pub(crate) fn new(seed: u64, lies: bool) -> Self {
         Self(Arc::new(Mutex::new(State {
-            dice: StdRng::seed_from_u64(seed),
-            takes: QUICK,
+            rng: StdRng::seed_from_u64(seed),
+            latency: QUICK,
             lies,
             hangs: false,
-            power: 0,
+            generation: 0,
             on: true,
             files: Vec::new(),
             writing: false,
@@ -83,12 +83,12 @@ impl SimulatedDisk {
     }
 
     /// How long a write takes from now on, in milliseconds.
-    pub(crate) fn takes(&self, milliseconds: Range<u64>) {
-        self.state().takes = milliseconds;
+    pub(crate) fn set_latency(&self, milliseconds: Range<u64>) {
+        self.state().latency = milliseconds;
     }
 
-    /// Whether it answers nobody from now on.
-    pub(crate) fn hangs(&self, hangs: bool) {
+    /// Makes the disk hang, or ends the hang.
+    pub(crate) fn set_hung(&self, hangs: bool) {
         self.state().hangs = hangs;
     }
 
@@ -112,12 +112,12 @@ impl SimulatedDisk {
         }
         for write in &writes {
             let sectors = write.after.len().div_ceil(SECTOR);
-            let written = match state.dice.random_range(0..3) {
+            let written = match state.rng.random_range(0..3) {
                 0 => 0..0,
                 1 => 0..sectors,
                 _ => {
-                    let first = state.dice.random_range(0..=sectors);
-                    first..state.dice.random_range(first..=sectors)
+                    let first = state.rng.random_range(0..=sectors);
+                    first..state.rng.random_range(first..=sectors)
                 }
             };
             let (from, to) = (written.start * SECTOR, written.end * SECTOR);
@@ -127,25 +127,25 @@ impl SimulatedDisk {
         }
     }
 
-    /// Another one takes its place, with nothing on it.
+    /// Replaces the disk with an empty one.
     pub(crate) fn replace(&self) {
         self.state().unsynced.clear();
     }
 
-    async fn write_with(self, writer: ManualWriter, power: u64) {
+    async fn write_with(self, writer: ManualWriter, generation: u64) {
         loop {
             let pause = {
                 let mut state = self.state();
-                let takes = state.takes.clone();
-                Duration::from_millis(state.dice.random_range(takes))
+                let latency = state.latency.clone();
+                Duration::from_millis(state.rng.random_range(latency))
             };
             sleep(pause).await;
             while self.state().hangs {
-                sleep(HANGS).await;
+                sleep(POLL_INTERVAL).await;
             }
             let there = writer.write();
             let mut state = self.state();
-            if state.power != power {
+            if state.generation != generation {
                 return;
             }
             if !there {
@@ -161,16 +161,16 @@ impl Disk for SimulatedDisk {
         let file = Arc::new(file);
         let mut state = self.state();
         if part == DiskFile::Log {
-            state.power += 1;
+            state.generation += 1;
             (state.on, state.writing) = (true, false);
             state.files.clear();
         }
-        // What the process before had written and not synced is in the system's cache.
+        // Unsynced writes of the previous process stay: they are in the page cache.
         state.files.push(Arc::clone(&file));
         Box::new(Attached {
             disk: self.clone(),
             file,
-            power: state.power,
+            generation: state.generation,
         })
     }
 
@@ -182,7 +182,7 @@ impl Disk for SimulatedDisk {
         };
         if state.on && !state.writing {
             state.writing = true;
-            runtime.spawn(self.clone().write_with(writer, state.power));
+            runtime.spawn(self.clone().write_with(writer, state.generation));
         }
     }
 }
@@ -191,7 +191,7 @@ impl Attached {
     /// Fails once the power is gone.
     fn powered(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.disk.state();
-        match state.on && state.power == self.power {
+        match state.on && state.generation == self.generation {
             true => Ok(state),
             false => Err(io::Error::other("there is no power")),
         }

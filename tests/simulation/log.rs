@@ -1,4 +1,4 @@
-//! What the nodes say, with the moments of the simulation.
+//! The nodes' text log, with simulated timestamps.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ impl FormatTime for Simulated {
 }
 
 /// Writes it on standard error, if `ASPEN_TEST_LOG` names a level.
-pub(crate) fn write() {
+pub(crate) fn init() {
     let level = std::env::var("ASPEN_TEST_LOG").ok();
     if let Some(level) = level.and_then(|level| level.parse::<Level>().ok()) {
         let log = tracing_subscriber::fmt().with_max_level(level);

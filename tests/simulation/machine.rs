@@ -1,5 +1,4 @@
-//! A machine with a node on it, as the simulation runs it: killed, it begins again with
-//! what is on its disk.
+//! A simulated machine that runs one node. After a kill, it restarts from its disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,31 +27,31 @@ const PORT: u16 = 7000;
 pub(crate) const ELECTION: Duration = Duration::from_secs(1);
 /// Clients that a node serves at a time.
 const SERVED: usize = 4;
-/// How often a machine looks what it is told to do.
+/// How often a machine checks for new commands.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Reads of each client that are timed.
 const TIMED_READS: u32 = 20;
 /// Between two tries.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Bytes of applied entries that stay in a log: so few that who is away for some seconds
-/// needs a snapshot.
+/// Bytes of applied entries that stay in a log. So few that a node needs a snapshot after some
+/// seconds of downtime.
 const LOG_KEEP: u64 = 32 << 10;
 
 /// What a machine is told to do.
-pub(crate) enum Order {
-    /// Hand leadership on to whoever comes next.
+pub(crate) enum Command {
+    /// Transfer leadership to any other node.
     Transfer,
-    /// Have a node be a voter.
+    /// Add a node as a voter.
     Add(u64),
-    /// Have a node be no member.
+    /// Remove a member.
     Remove(u64),
-    /// Stop in order.
+    /// Shut down cleanly.
     Stop,
     /// Read every key.
     ReadAll,
-    /// Tell what the node holds.
+    /// Compute the digests of the node's data.
     Digest,
-    /// Have so many clients read all the time, and tell how long that takes.
+    /// Measure the latency of reads, with this many concurrent clients.
     TimeReads(u64),
 }
 
@@ -70,7 +69,7 @@ pub(crate) struct Machine {
 #[derive(Default)]
 struct State {
     node: Option<Node>,
-    orders: VecDeque<Order>,
+    commands: VecDeque<Command>,
     /// How many orders were carried out.
     done: u64,
     contents: Option<StateDigests>,
@@ -113,11 +112,11 @@ impl Machine {
         self.state().node.clone()
     }
 
-    /// Tells it to do something; the number by which [`Self::has_done`] knows it.
-    pub(crate) fn order(&self, order: Order) -> u64 {
+    /// Queues a command, and returns its number for [`Self::has_done`].
+    pub(crate) fn enqueue(&self, command: Command) -> u64 {
         let mut state = self.state();
-        state.orders.push_back(order);
-        state.done + state.orders.len() as u64
+        state.commands.push_back(command);
+        state.done + state.commands.len() as u64
     }
 
     pub(crate) fn has_done(&self, number: u64) -> bool {
@@ -139,32 +138,32 @@ impl Machine {
         self.state().times.clone()
     }
 
-    /// It is off: nobody is served, and what it was told to do is not done.
+    /// Marks the machine as off: it serves no clients, and its queued commands are dropped.
     pub(crate) fn off(&self) {
         let mut state = self.state();
         state.node = None;
-        state.done += std::mem::take(&mut state.orders).len() as u64;
+        state.done += std::mem::take(&mut state.commands).len() as u64;
     }
 
     /// What a machine does from its start on.
-    pub(crate) async fn live(self: Arc<Self>) -> turmoil::Result {
+    pub(crate) async fn run(self: Arc<Self>) -> turmoil::Result {
         let dir = DataDir::new(self.dir.lock().path());
         let (_locked, state_machine) = self.open(&dir);
         let node = Node::start(&dir, state_machine, self.options()).await?;
         self.state().node = Some(node.clone());
         for _ in 0..SERVED {
             let (machine, clients) = (Arc::clone(&self), Arc::clone(&self.clients));
-            tokio::spawn(async move { clients.use_while(|| machine.node()).await });
+            tokio::spawn(async move { clients.send_requests(|| machine.node()).await });
         }
         let failing = node.clone();
         tokio::spawn(async move { panic!("a node failed: {}", failing.failed().await) });
         loop {
-            let order = self.state().orders.pop_front();
-            match order {
+            let command = self.state().commands.pop_front();
+            match command {
                 None => sleep(POLL_INTERVAL).await,
-                Some(Order::Stop) => break,
-                Some(order) => {
-                    self.carry_out(&node, order).await;
+                Some(Command::Stop) => break,
+                Some(command) => {
+                    self.carry_out(&node, command).await;
                     self.state().done += 1;
                 }
             }
@@ -215,34 +214,34 @@ impl Machine {
         }
     }
 
-    async fn carry_out(&self, node: &Node, order: Order) {
-        match order {
-            Order::Transfer => drop(node.transfer_leadership(None).await),
-            // Asked again, both go on where they were.
-            Order::Add(id) => {
+    async fn carry_out(&self, node: &Node, command: Command) {
+        match command {
+            Command::Transfer => drop(node.transfer_leadership(None).await),
+            // Both changes of membership continue where they stopped when they are retried.
+            Command::Add(id) => {
                 while let Err(error) = node.set_member(id, peer(id), true).await {
                     tracing::info!("Node {id} is no voter yet: {error}");
                     sleep(PAUSE).await;
                 }
             }
-            Order::Remove(id) => {
+            Command::Remove(id) => {
                 while let Err(error) = node.remove_member(id).await {
                     tracing::info!("Node {id} may still be a member: {error}");
-                    // It is none since the answer before this one got lost.
+                    // An earlier attempt succeeded, and its answer was lost.
                     if matches!(error, CommandError::NoMember(_)) {
                         break;
                     }
                     sleep(PAUSE).await;
                 }
             }
-            Order::ReadAll => self.clients.read_all(node).await,
-            Order::Digest => self.state().contents = node.digest().await.ok(),
-            Order::TimeReads(clients) => {
+            Command::ReadAll => self.clients.read_all(node).await,
+            Command::Digest => self.state().contents = node.digest().await.ok(),
+            Command::TimeReads(clients) => {
                 let clients = (0..clients).map(|client| time_reads(node, client));
                 let times = join_all(clients).await.concat();
                 self.state().times = times;
             }
-            Order::Stop => {}
+            Command::Stop => {}
         }
     }
 }

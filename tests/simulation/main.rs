@@ -1,21 +1,19 @@
-//! Hours of fault in minutes: a cluster in one thread, where the network, the disks of
-//! the Raft log and the time are simulated, and everything else is what a node is.
+//! Deterministic simulation: hours of faults in minutes. A cluster runs in one thread, with a
+//! simulated network, clock and disks for the Raft log. Everything else is real.
 //!
-//! The nodes are [`aspen::raft::Node`], with their engines, their Raft log in redb and all
-//! that they say to each other; below that lies turmoil's network instead of TCP, and a
-//! disk that loses at a power cut what was not synced. Nothing in a run depends on the
-//! real time or on another thread, so a run is repeated to the last moment by its seed,
-//! which is printed:
+//! The nodes are [`aspen::raft::Node`], with their engines, their Raft log in redb and their peer
+//! protocol. turmoil's network replaces TCP, and the disk loses unsynced data at a power cut.
+//! Nothing in a run depends on real time or on another thread, so the printed seed repeats a run
+//! exactly:
 //!
 //! ```text
-//! ASPEN_TEST_SEED=N cargo test --test simulation whatever -- --nocapture
-//! ASPEN_TEST_LOG=debug                      with what the nodes say, on standard error
+//! ASPEN_TEST_SEED=N cargo test --test simulation random_faults -- --nocapture
+//! ASPEN_TEST_LOG=debug                      with the nodes' logs, on standard error
 //! ASPEN_TEST_SOAK_MINUTES=M                 new seeds for so many minutes, instead of a few
 //! ```
 //!
-//! What is asked of the answers is the same as of real processes in
-//! `tests/linearizability`: an order of all operations on a key explains them, nothing that
-//! was acknowledged is lost, and in the end all nodes hold the same.
+//! The checks are those of `tests/linearizability`: each key's history is linearizable, no
+//! acknowledged write is lost, and in the end all nodes hold the same data.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod chance;
@@ -35,13 +33,13 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use machine::ELECTION;
-use run::{Gone, Run, complaint_of_slow_disks, gaps, read_times, run};
+use run::{LeaderFailure, Run, complaint_of_slow_disks, read_times, run, write_outages};
 
-/// Tells a test that it is a process of its own for one seed.
+/// Set for a child process, which runs this one seed.
 const CHILD: &str = "ASPEN_TEST_SIMULATED_SEED";
 /// Runs at a time.
 const AT_ONCE: usize = 2;
-/// Seeds by default, and where everything is tried.
+/// How many seeds run: by default, and with `ASPEN_TEST_EXHAUSTIVE=1`.
 const SEEDS: (u64, u64) = (2, 4);
 /// Seconds that a run may take: many times what it needs.
 const LIMIT: &str = "900";
@@ -50,8 +48,8 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// The same test in a process of its own, which is where a run repeats itself: what a
-/// process has drawn before counts.
+/// Runs a test in a new process. Only there is a run repeatable: it depends on the random numbers
+/// that the process has used before.
 fn child(test: &str, seed: u64) -> Output {
     // Work that takes no simulated time would go on for ever.
     let mut command = Command::new("timeout");
@@ -65,7 +63,7 @@ fn printed(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// The last words of a run: what happened in it, and a digest of every moment of it.
+/// The summary line of a run: its faults, and a digest of its whole history.
 fn summary(output: &Output) -> Option<String> {
     let lines = printed(output);
     let line = lines.lines().find(|line| line.starts_with("seed "));
@@ -73,8 +71,8 @@ fn summary(output: &Output) -> Option<String> {
 }
 
 #[test]
-fn whatever_happens_to_a_cluster_it_answers_as_one() {
-    const NAME: &str = "whatever_happens_to_a_cluster_it_answers_as_one";
+fn a_cluster_under_random_faults_is_linearizable() {
+    const NAME: &str = "a_cluster_under_random_faults_is_linearizable";
     if let Some(seed) = number(CHILD).or(number("ASPEN_TEST_SEED")) {
         return run(seed, Run::default());
     }
@@ -110,8 +108,8 @@ fn whatever_happens_to_a_cluster_it_answers_as_one() {
 }
 
 #[test]
-fn a_seed_has_the_same_happen_in_the_same_moments() {
-    const NAME: &str = "a_seed_has_the_same_happen_in_the_same_moments";
+fn a_seed_repeats_a_run_exactly() {
+    const NAME: &str = "a_seed_repeats_a_run_exactly";
     let short = Run {
         seconds: 20,
         ..Run::default()
@@ -129,36 +127,48 @@ fn a_seed_has_the_same_happen_in_the_same_moments() {
     assert_ne!(summary(&child(NAME, seed + 1)), Some(first));
 }
 
-/// Of simulated time a test may say how much: it is always the same. Writes went on being
-/// sent to a leader that was off until the attempt to connect was given up, for two seconds.
+/// Simulated time is repeatable, so this test can assert on durations. Regression: writes were sent
+/// to a leader that was off until the attempt to connect timed out, after two seconds.
 #[test]
-fn a_leader_that_is_gone_is_replaced_and_nobody_waits_for_it() {
+fn writes_resume_soon_after_the_leader_fails() {
     const TIMES: usize = 5;
-    for gone in [Gone::Off, Gone::Unplugged, Gone::Hung] {
-        let mut all: Vec<_> = (1..=2).flat_map(|seed| gaps(seed, TIMES, gone)).collect();
+    for failure in [
+        LeaderFailure::Off,
+        LeaderFailure::Unplugged,
+        LeaderFailure::Hung,
+    ] {
+        let mut all: Vec<_> = (1..=2)
+            .flat_map(|seed| write_outages(seed, TIMES, failure))
+            .collect();
         all.sort_unstable();
-        println!("{gone:?}: {all:?}");
+        println!("{failure:?}: {all:?}");
         assert_eq!(all.len(), 2 * TIMES);
         // A round of votes in which nobody wins is rare, and takes as long again.
         let median = all[all.len() / 2];
-        assert!(median < most_mostly(gone), "{gone:?}: {all:?}");
-        // Whose write was on its way to the leader waits until that connection is found to be
-        // broken. Once in a while that is every client which another node serves.
+        assert!(median < median_limit(failure), "{failure:?}: {all:?}");
+        // A client whose write was in flight to the leader waits until that connection is found
+        // broken. Occasionally this happens to every client of the other nodes.
         let long = all.iter().filter(|gap| **gap >= ELECTION * 3);
-        assert!(long.count() <= 1, "{gone:?}: {all:?}");
+        assert!(long.count() <= 1, "{failure:?}: {all:?}");
     }
 }
 
-/// Every vote came too late, and all nodes called themselves healthy.
+/// Regression: every vote came too late, and all nodes reported that they were healthy.
 #[test]
-fn nodes_whose_syncs_are_too_slow_for_an_election_say_so_and_name_the_cure() {
-    let said = complaint_of_slow_disks(1, 700..800);
-    assert!(said.contains("too slow for an election"), "{said}");
-    assert!(said.contains("raft.election_timeout_ms = "), "{said}");
+fn nodes_whose_syncs_are_too_slow_for_an_election_name_the_setting_to_change() {
+    let complaint = complaint_of_slow_disks(1, 700..800);
+    assert!(
+        complaint.contains("too slow for an election"),
+        "{complaint}"
+    );
+    assert!(
+        complaint.contains("raft.election_timeout_ms = "),
+        "{complaint}"
+    );
 }
 
-/// A read that came while a heartbeat was on its way waited for that one and for the next. On a
-/// follower, it waited for the way to the leader and for the leader's heartbeat.
+/// Regression: a read that arrived while a heartbeat was in flight waited for that heartbeat and
+/// the next. On a follower, it waited for the trip to the leader and for the leader's heartbeat.
 #[test]
 fn reads_of_distant_nodes_take_little_more_than_one_round_trip() {
     const ONE_WAY: Duration = Duration::from_millis(10);
@@ -170,44 +180,44 @@ fn reads_of_distant_nodes_take_little_more_than_one_round_trip() {
     }
 }
 
-/// Half of the times it takes no longer than this.
-fn most_mostly(gone: Gone) -> Duration {
-    match gone {
-        Gone::Off | Gone::Unplugged => ELECTION * 3 / 2,
+/// The limit for the median time without acknowledged writes.
+fn median_limit(failure: LeaderFailure) -> Duration {
+    match failure {
+        LeaderFailure::Off | LeaderFailure::Unplugged => ELECTION * 3 / 2,
         // It is noticed after an election timeout, and hands over then.
-        Gone::Hung => ELECTION * 2,
+        LeaderFailure::Hung => ELECTION * 2,
     }
 }
 
-/// The proof of the proof: disks that say that they have synced, and have not.
+/// Tests the test: a run must fail if disks report syncs that they have not done.
 #[test]
-fn disks_that_lie_are_found_out() {
+fn disks_that_skip_syncs_are_detected() {
     let lying = Run {
         lying_disks: true,
         ..Run::default()
     };
-    is_found_out("disks_that_lie_are_found_out", lying, "Raft log");
+    assert_detected("disks_that_skip_syncs_are_detected", lying, "Raft log");
 }
 
-/// The same of reads that may be old, passed off as linearizable.
+/// The same for stale reads that are recorded as linearizable.
 #[test]
-fn stale_reads_that_pose_as_linearizable_are_found_out() {
+fn stale_reads_recorded_as_linearizable_are_detected() {
     let lying = Run {
         stale_reads: true,
         ..Run::default()
     };
-    let name = "stale_reads_that_pose_as_linearizable_are_found_out";
-    is_found_out(name, lying, "no order of its");
+    let name = "stale_reads_recorded_as_linearizable_are_detected";
+    assert_detected(name, lying, "no order of its");
 }
 
-/// Fails unless one of some runs fails, and says `why`.
-fn is_found_out(test: &str, lying: Run, why: &str) {
+/// Fails unless one of eight seeds fails with `why` in its output.
+fn assert_detected(test: &str, lying: Run, why: &str) {
     if let Some(seed) = number(CHILD) {
         return run(seed, lying);
     }
-    let found_out = (1..=8).find(|seed| {
+    let detected_by = (1..=8).find(|seed| {
         let output = child(test, *seed);
         !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(why)
     });
-    println!("found out by seed {}", found_out.expect("nobody noticed"));
+    println!("found out by seed {}", detected_by.expect("nobody noticed"));
 }

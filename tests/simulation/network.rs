@@ -25,7 +25,7 @@ impl Transport for Simulated {
 
     fn listen(&self, on: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         async move {
-            // A host has one address, and takes any other for a mistake.
+            // A turmoil host has one address, and refuses to bind any other.
             let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, on.port())).await?;
             Ok(Box::new(Listening(listener)) as Box<dyn Listener>)
         }

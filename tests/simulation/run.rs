@@ -1,4 +1,4 @@
-//! A run: a cluster, clients, one fault after the other, and then the judgement.
+//! One simulated run: a cluster, clients, a series of faults, and the final checks.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,22 +19,22 @@ use crate::clock;
 use crate::disk::{QUICK, SimulatedDisk};
 use crate::faults::{FAULTS, Fault, each_pair, off};
 use crate::log;
-use crate::machine::{Machine, Order, address, peer};
+use crate::machine::{Command, Machine, address, peer};
 
-/// What passes at once; messages take at least as long.
+/// One step of simulated time. A message takes at least this long.
 pub(crate) const TICK: Duration = Duration::from_millis(1);
 /// How long a message takes at most, mostly.
 pub(crate) const LATENCY: Duration = Duration::from_millis(12);
-/// How long something may take that always happens in the end.
+/// The limit for anything that must happen eventually.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// What is simulated.
 pub(crate) struct Run {
-    /// For how long there is fault.
+    /// For how long faults are injected.
     pub(crate) seconds: u64,
     pub(crate) lying_disks: bool,
     pub(crate) stale_reads: bool,
-    /// Three or five, as it happens, if it is not said.
+    /// The size of the cluster. `None` picks three or five at random.
     pub(crate) nodes: Option<u64>,
 }
 
@@ -52,97 +52,97 @@ impl Default for Run {
 /// The cluster and what is between its nodes.
 pub(crate) struct World {
     pub(crate) sim: Sim<'static>,
-    /// Those that have a node which is or was or will be a member.
+    /// The machines of current and future members.
     pub(crate) machines: BTreeMap<u64, Arc<Machine>>,
-    pub(crate) dice: StdRng,
+    pub(crate) rng: StdRng,
     clients: Arc<Clients>,
     next_id: u64,
     lying_disks: bool,
 }
 
-/// Has a cluster live in this process, in which everything follows from `seed`.
-fn simulate(seed: u64, run: Run, live: impl FnOnce(&mut World) + Send + 'static) {
-    // A thread of its own has drawn nothing yet.
+/// Runs `body` on a simulated cluster in this process. Everything follows from `seed`.
+fn simulate(seed: u64, run: Run, body: impl FnOnce(&mut World) + Send + 'static) {
+    // A new thread has not seeded any random generator yet.
     let running = std::thread::spawn(move || {
-        chance::follow(seed);
+        chance::set_seed(seed);
         clock::set(Duration::ZERO);
-        log::write();
+        log::init();
         let mut world = World::new(seed, &run);
         world.form(run.nodes);
-        live(&mut world);
+        body(&mut world);
     });
     if running.join().is_err() {
         panic!("ASPEN_TEST_SEED={seed} fails");
     }
 }
 
-/// One fault after the other, and then the judgement.
+/// Injects one fault after another, then runs the final checks.
 pub(crate) fn run(seed: u64, run: Run) {
     let time = Duration::from_secs(run.seconds);
     simulate(seed, run, move |world| {
-        let struck = world.fault(time);
-        world.judge();
+        let injected = world.inject_faults(time);
+        world.final_checks();
         let seconds = world.sim.elapsed().as_secs();
         let history = &world.clients.history;
         println!(
-            "\nseed {seed}: {seconds} s, {struck:?}; {}; digest {:016x}",
+            "\nseed {seed}: {seconds} s, {injected:?}; {}; digest {:016x}",
             history.summary(),
             xxh3_64(history.text().as_bytes())
         );
     });
 }
 
-/// How a leader goes.
+/// How a leader fails.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Gone {
+pub(crate) enum LeaderFailure {
     /// Its power is cut: connections end, and new ones are not refused either.
     Off,
-    /// Nothing comes through to it any more, which its connections do not tell.
+    /// The network drops its packets, and its connections stay open.
     Unplugged,
     /// It is there, and its disk does not answer.
     Hung,
 }
 
-/// How long no write is answered when the leader is gone, `times` times.
-pub(crate) fn gaps(seed: u64, times: usize, gone: Gone) -> Vec<Duration> {
-    let (tell, told) = mpsc::channel();
+/// Fails the leader `times` times, and returns for how long no write was acknowledged each time.
+pub(crate) fn write_outages(seed: u64, times: usize, failure: LeaderFailure) -> Vec<Duration> {
+    let (sender, receiver) = mpsc::channel();
     simulate(seed, Run::default(), move |world| {
         for _ in 0..times {
             world.until("there is no leader", |world| world.leader().is_some());
             let leader = world.leader().unwrap();
             let began = world.sim.elapsed();
             let others: Vec<_> = world.ids().into_iter().filter(|id| *id != leader).collect();
-            match gone {
-                Gone::Off => off(world, leader, true),
-                Gone::Unplugged => each_pair(&[leader], &others, |a, b| {
+            match failure {
+                LeaderFailure::Off => off(world, leader, true),
+                LeaderFailure::Unplugged => each_pair(&[leader], &others, |a, b| {
                     world.sim.partition(address(a), address(b));
                 }),
-                Gone::Hung => world.machines[&leader].disk.hangs(true),
+                LeaderFailure::Hung => world.machines[&leader].disk.set_hung(true),
             }
-            // What it has answered is still on its way.
+            // Its last answers are still in flight.
             world.pass(4 * LATENCY);
             let before = world.clients.history.acknowledged();
             world.until("no write is acknowledged", |world| {
                 world.clients.history.acknowledged() > before
             });
-            tell.send(world.sim.elapsed() - began).unwrap();
-            match gone {
-                Gone::Off => world.sim.bounce(address(leader)),
-                Gone::Unplugged => each_pair(&[leader], &others, |a, b| {
+            sender.send(world.sim.elapsed() - began).unwrap();
+            match failure {
+                LeaderFailure::Off => world.sim.bounce(address(leader)),
+                LeaderFailure::Unplugged => each_pair(&[leader], &others, |a, b| {
                     world.sim.repair(address(a), address(b));
                 }),
-                Gone::Hung => world.machines[&leader].disk.hangs(false),
+                LeaderFailure::Hung => world.machines[&leader].disk.set_hung(false),
             }
             world.pass(Duration::from_secs(8));
         }
     });
-    told.iter().collect()
+    receiver.iter().collect()
 }
 
 /// What a node says of its disk when the leader's power is cut, and every sync of every node takes
 /// `sync` milliseconds. Fails unless the cluster recovers with the disks.
 pub(crate) fn complaint_of_slow_disks(seed: u64, sync: Range<u64>) -> String {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     simulate(seed, Run::default(), move |world| {
         let complaint = |world: &World| {
             let nodes = world.machines.values().filter_map(|machine| machine.node());
@@ -151,25 +151,25 @@ pub(crate) fn complaint_of_slow_disks(seed: u64, sync: Range<u64>) -> String {
         world.pass(Duration::from_secs(2));
         let leader = world.leader().unwrap();
         for machine in world.machines.values() {
-            machine.disk.takes(sync.clone());
+            machine.disk.set_latency(sync.clone());
         }
         off(world, leader, true);
         world.until("nobody complains", |world| complaint(world).is_some());
-        tell.send(complaint(world).unwrap()).unwrap();
+        sender.send(complaint(world).unwrap()).unwrap();
         for machine in world.machines.values() {
-            machine.disk.takes(QUICK);
+            machine.disk.set_latency(QUICK);
         }
         world.sim.bounce(address(leader));
-        world.judge();
+        world.final_checks();
         world.until("a complaint stays", |world| complaint(world).is_none());
     });
-    told.recv().unwrap()
+    receiver.recv().unwrap()
 }
 
-/// How long linearizable reads take in the median, if it is `one_way` from each of three nodes to each
-/// other one: on the leader alone, there with 64 at a time, and on a follower.
+/// The median latency of linearizable reads on three nodes that are `one_way` apart: with one
+/// client on the leader, with 64 on the leader, and with one on a follower.
 pub(crate) fn read_times(seed: u64, one_way: Duration) -> [Duration; 3] {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let three = Run {
         nodes: Some(3),
         ..Run::default()
@@ -178,7 +178,7 @@ pub(crate) fn read_times(seed: u64, one_way: Duration) -> [Duration; 3] {
         // Only what is timed goes on.
         world.clients.stop.store(true, Ordering::Relaxed);
         let clients = Arc::clone(&world.clients);
-        world.until("a request is never answered", |_| clients.rest());
+        world.until("a request is never answered", |_| clients.are_idle());
         let ids = world.ids();
         for (at, a) in ids.iter().enumerate() {
             for b in &ids[at + 1..] {
@@ -186,26 +186,26 @@ pub(crate) fn read_times(seed: u64, one_way: Duration) -> [Duration; 3] {
                 world.sim.set_link_latency(a, b, one_way);
             }
         }
-        // What was on its way before is over.
+        // Let messages in flight arrive.
         world.pass(Duration::from_secs(3));
         world.until("there is no leader", |world| world.leader().is_some());
         let leader = world.leader().unwrap();
         let follower = ids.into_iter().find(|id| *id != leader).unwrap();
         for (id, clients) in [(leader, 1), (leader, 64), (follower, 1)] {
-            world.have(id, Order::TimeReads(clients), "a read is never answered");
+            world.execute(id, Command::TimeReads(clients), "a read is never answered");
             let mut times = world.machines[&id].times();
             times.sort_unstable();
-            tell.send(times[times.len() / 2]).unwrap();
+            sender.send(times[times.len() / 2]).unwrap();
         }
     });
-    let times: Vec<_> = told.iter().collect();
+    let times: Vec<_> = receiver.iter().collect();
     times.try_into().unwrap()
 }
 
-/// Fails if a task has had a thread do something: when that is done is not simulated.
-fn assert_alone() {
+/// Fails if a task has started a blocking thread: its timing would not be simulated.
+fn assert_no_blocking_threads() {
     for thread in std::fs::read_dir("/proc/self/task").unwrap() {
-        // One that ends meanwhile is a checkpointing one, for which nobody waits.
+        // A thread that exits meanwhile is a checkpointer, and no task waits for those.
         let name = std::fs::read_to_string(thread.unwrap().path().join("comm"));
         let name = name.unwrap_or_default();
         assert!(!name.starts_with("tokio"), "{name:?} works for a task");
@@ -214,7 +214,7 @@ fn assert_alone() {
 
 impl World {
     fn new(seed: u64, run: &Run) -> Self {
-        let mut dice = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut builder = turmoil::Builder::new();
         builder
             .rng_seed(seed)
@@ -224,11 +224,11 @@ impl World {
             .simulation_duration(Duration::MAX)
             .tcp_capacity(4096)
             .enable_random_order();
-        let clients = Clients::new(&mut dice, run.stale_reads);
+        let clients = Clients::new(&mut rng, run.stale_reads);
         Self {
             sim: builder.build(),
             machines: BTreeMap::new(),
-            dice,
+            rng,
             clients,
             next_id: 1,
             lying_disks: run.lying_disks,
@@ -237,7 +237,7 @@ impl World {
 
     /// So many nodes, of any engines.
     fn form(&mut self, nodes: Option<u64>) {
-        let any = if self.dice.random_ratio(1, 4) { 5 } else { 3 };
+        let any = if self.rng.random_ratio(1, 4) { 5 } else { 3 };
         let count = nodes.unwrap_or(any);
         let members: BTreeMap<_, _> = (1..=count).map(|id| (id, peer(id))).collect();
         for _ in 0..count {
@@ -246,19 +246,19 @@ impl World {
         self.until("there is no leader", |world| world.leader().is_some());
     }
 
-    /// A machine that was never there; its node joins if there are no members.
+    /// Adds a new machine. Its node joins the cluster if `members` is empty.
     pub(crate) fn add(&mut self, members: BTreeMap<u64, String>) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
-        let backend = match self.dice.random_range(0..4) {
+        let backend = match self.rng.random_range(0..4) {
             0 => Backend::Redb,
             1 => Backend::Memory,
             _ => Backend::Sqlite,
         };
-        let disk = SimulatedDisk::new(self.dice.random(), self.lying_disks);
+        let disk = SimulatedDisk::new(self.rng.random(), self.lying_disks);
         let machine = Machine::new(id, backend, disk, members, &self.clients);
         let host = Arc::clone(&machine);
-        self.sim.host(address(id), move || Arc::clone(&host).live());
+        self.sim.host(address(id), move || Arc::clone(&host).run());
         self.machines.insert(id, machine);
         id
     }
@@ -267,7 +267,7 @@ impl World {
         self.machines.keys().copied().collect()
     }
 
-    /// Who leads, as far as those that run agree.
+    /// The leader, if all running nodes agree on one.
     pub(crate) fn leader(&self) -> Option<u64> {
         let nodes = self.machines.values().filter_map(|machine| machine.node());
         let mut leaders: Vec<_> = nodes.map(|node| node.status().leader).collect();
@@ -296,39 +296,42 @@ impl World {
     }
 
     /// Goes on until `reached`.
-    pub(crate) fn until(&mut self, missing: &str, mut reached: impl FnMut(&Self) -> bool) {
+    pub(crate) fn until(&mut self, timeout_message: &str, mut reached: impl FnMut(&Self) -> bool) {
         let end = self.sim.elapsed() + TIMEOUT;
         while !reached(self) {
-            assert!(self.sim.elapsed() < end, "{missing} after {TIMEOUT:?}");
+            assert!(
+                self.sim.elapsed() < end,
+                "{timeout_message} after {TIMEOUT:?}"
+            );
             self.pass(10 * TICK);
         }
     }
 
-    /// Has a machine do something, and waits for it.
-    pub(crate) fn have(&mut self, id: u64, order: Order, missing: &str) {
+    /// Sends a command to a machine, and waits until it is done.
+    pub(crate) fn execute(&mut self, id: u64, command: Command, timeout_message: &str) {
         let machine = Arc::clone(&self.machines[&id]);
-        let number = machine.order(order);
-        self.until(missing, |_| machine.has_done(number));
+        let number = machine.enqueue(command);
+        self.until(timeout_message, |_| machine.has_done(number));
     }
 
-    fn fault(&mut self, time: Duration) -> BTreeMap<&'static str, u32> {
-        let mut struck = BTreeMap::new();
+    fn inject_faults(&mut self, time: Duration) -> BTreeMap<&'static str, u32> {
+        let mut injected = BTreeMap::new();
         let end = self.sim.elapsed() + time;
         while self.sim.elapsed() < end {
-            let Fault { name, strike } = FAULTS[self.dice.random_range(0..FAULTS.len())];
+            let Fault { name, inject } = FAULTS[self.rng.random_range(0..FAULTS.len())];
             tracing::info!("Fault at {:?}: {name}", self.sim.elapsed());
-            strike(self);
-            assert_alone();
-            *struck.entry(name).or_default() += 1;
-            let calm = self.dice.random_range(0..3000);
+            inject(self);
+            assert_no_blocking_threads();
+            *injected.entry(name).or_default() += 1;
+            let calm = self.rng.random_range(0..3000);
             self.pass(Duration::from_millis(calm));
         }
-        struck
+        injected
     }
 
     /// Every key's history must be linearizable, what was acknowledged must be there and what
     /// was refused must not, and all nodes must hold the same.
-    fn judge(&mut self) {
+    fn final_checks(&mut self) {
         self.until("there is no leader", |world| world.leader().is_some());
         let before = self.clients.history.acknowledged();
         self.until("no write is acknowledged", |world| {
@@ -336,30 +339,30 @@ impl World {
         });
         self.clients.stop.store(true, Ordering::Relaxed);
         let clients = Arc::clone(&self.clients);
-        self.until("a request is never answered", |_| clients.rest());
-        clients.give_up();
+        self.until("a request is never answered", |_| clients.are_idle());
+        clients.record_unanswered();
         for id in self.ids() {
-            self.have(id, Order::ReadAll, "a read is never answered");
+            self.execute(id, Command::ReadAll, "a read is never answered");
         }
         let mut contents = Vec::new();
         for id in self.ids() {
-            self.have(id, Order::Digest, "a digest is never made");
+            self.execute(id, Command::Digest, "a digest is never made");
             contents.push(self.machines[&id].contents().unwrap());
         }
         contents.dedup_by_key(|contents| (contents.pairs, contents.idempotency));
         assert_eq!(contents.len(), 1, "nodes hold different data: {contents:?}");
-        // They have compared themselves all along, and found the same.
+        // The members' own periodic comparisons have found no difference either.
         for node in self.machines.values().filter_map(|machine| machine.node()) {
             assert_eq!(node.status().difference, None);
         }
         let node = self.machines.values().find_map(|machine| machine.node());
         let node = node.unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().build();
-        let kept = runtime.unwrap().block_on(Clients::kept(&node));
-        clients.history.check_kept(&kept);
+        let batches = runtime.unwrap().block_on(Clients::batches(&node));
+        clients.history.check_batches(&batches);
         if let Err(why) = clients.history.is_linearizable() {
             panic!("{why}");
         }
-        clients.history.check_places();
+        clients.history.check_log_order();
     }
 }

@@ -1,5 +1,5 @@
-//! `docs/journal.md` typed into a machine: every query there is run on the
-//! journal of a node to which all of it has happened, and finds it.
+//! Runs every query of `docs/journal.md` on a real journal. The node has gone through all the
+//! events first, so each query must find something.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::rig::node::{HEALTH, Node, SOURCE};
 use aspen::telemetry::events;
 
 /// What the output of every query under a heading must contain.
-const FOUND: &[(&str, &[&str])] = &[
+const EXPECTED: &[(&str, &[&str])] = &[
     ("Looking", &["aspen-node"]),
     (
         "What was migrated when, from what, how long did it take?",
@@ -72,7 +72,7 @@ fn queries() -> BTreeMap<String, Vec<String>> {
 }
 
 /// A start that is refused, a migration, a full disk, a checkpoint, a backup, a restart.
-fn live_through_everything(node: &Node) {
+fn cause_all_events(node: &Node) {
     node.configure_sqlite();
     node.ok("cd /var/lib/aspen; sqlite3 state-machine.db \"
              CREATE TABLE state_machine_kv (key TEXT PRIMARY KEY, value TEXT NOT NULL);
@@ -86,13 +86,14 @@ fn live_through_everything(node: &Node) {
 
     let put = "curl -s -o /dev/null -w '%{http_code}' -X PUT -H 'Content-Type: application/json' \
                -d '{\"value\":\"v\"}' http://localhost:8080/api/kv/key";
-    // Less than the node keeps back, and enough for what was let in before it looked.
+    // Leave less than the node's reserve, but enough for the writes that it accepts before its next
+    // check.
     node.ok("avail=$(df --output=avail -B1 /var/lib/aspen | tail -n 1)
          fallocate -l $((avail - 16 * 1024 * 1024)) /var/lib/aspen/filler");
     node.wait_until(&format!("test \"$({put})\" = 507"));
     node.ok("rm /var/lib/aspen/filler");
     node.wait_until(&format!("test \"$({put})\" = 200"));
-    // Each look at the disk may be the one that tells it.
+    // Any disk check may log the recovery, so keep asking for health.
     let recovered = format!(
         "journalctl -q MESSAGE_ID={} | grep -q .",
         events::DISK_RECOVERED
@@ -112,14 +113,14 @@ fn live_through_everything(node: &Node) {
 #[test]
 fn every_query_of_the_page_finds_what_it_asks_for() {
     let queries = queries();
-    let known: BTreeMap<_, _> = FOUND.iter().copied().collect();
+    let known: BTreeMap<_, _> = EXPECTED.iter().copied().collect();
     let headings = |keys: Vec<&str>| keys.join("\n");
     assert_eq!(
         headings(queries.keys().map(String::as_str).collect()),
         headings(known.keys().copied().collect())
     );
     let Some(node) = Node::legacy() else { return };
-    live_through_everything(&node);
+    cause_all_events(&node);
     node.ok("journalctl --sync");
     for (heading, queries) in &queries {
         let mut all = String::new();
@@ -137,14 +138,14 @@ fn every_query_of_the_page_finds_what_it_asks_for() {
     assert_eq!(priority(events::START_REFUSED), "3");
     assert_eq!(priority(events::DISK_FULL), "3");
     assert_eq!(priority(events::MIGRATION_COMPLETED), "6");
-    // What a reader of the explanations sees is complete.
+    // The catalog's explanations have no unfilled placeholder.
     let explained = node.ok("journalctl -q -b -x -t aspen-node");
     assert!(!explained.contains("@ASPEN"), "{explained}");
 }
 
-/// They were lost without a word.
+/// Regression: such lines were lost silently.
 #[test]
-fn lines_that_came_while_there_was_no_journal_are_counted_and_told_once_there_is_one() {
+fn lines_lost_without_a_journal_are_counted_and_reported_when_it_is_back() {
     const SOCKET: &str = "/run/systemd/journal/socket";
     let Some(node) = Node::legacy() else { return };
     node.ok("systemctl start aspen-node");
@@ -152,6 +153,6 @@ fn lines_that_came_while_there_was_no_journal_are_counted_and_told_once_there_is
     let lost = "grep -q '^aspen_logging_lost_lines_total [1-9]'";
     node.wait_until(&format!("curl -sf http://localhost:8080/metrics | {lost}"));
     node.ok(&format!("mv {SOCKET}.away {SOCKET}; pkill -HUP aspen-node"));
-    let told = format!("journalctl -q MESSAGE_ID={}", events::LOG_LINES_LOST);
-    node.wait_until(&format!("{told} | grep -q 'lost because the journal'"));
+    let query = format!("journalctl -q MESSAGE_ID={}", events::LOG_LINES_LOST);
+    node.wait_until(&format!("{query} | grep -q 'lost because the journal'"));
 }

@@ -6,7 +6,7 @@ use crate::common::retrying::clients;
 use crate::rig::Network;
 use crate::rig::cluster::{Cluster, IDS, api};
 
-/// The commands that an operator finds: the block that holds `what`.
+/// The shell block of docs/operations.md that contains `what`.
 fn commands(what: &str) -> String {
     let page = include_str!("../../docs/operations.md");
     let block = page.split("```").find(|block| block.contains(what));
@@ -29,7 +29,7 @@ fn a_cluster_of_which_one_disk_is_left_begins_anew_with_what_is_on_it() {
         }
         let mut clients = clients(3, &IDS.map(api));
         for client in &mut clients {
-            client.count_on();
+            client.increment();
         }
         for id in IDS {
             cluster.wait_until_caught_up(id);

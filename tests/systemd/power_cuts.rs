@@ -2,7 +2,7 @@
 //! once: what was acknowledged on any node is there on every node afterwards.
 
 use crate::common::client::put;
-use crate::common::load::{Writer, times, under_load, wait_up_to, writers};
+use crate::common::load::{Writer, sleep_up_to, times, under_load, writers};
 use crate::rig::Network;
 use crate::rig::cluster::{Cluster, IDS, api};
 
@@ -21,12 +21,12 @@ fn cluster(network: &Network) -> Cluster {
     cluster
 }
 
-/// Writes so often that the writers beside it have had answers, too.
+/// Writes for long enough that the concurrent writers get answers too.
 fn write_for_a_while() {
     for n in 0..20 {
         put(api(1), "beside", &n.to_string());
     }
-    wait_up_to(1000);
+    sleep_up_to(1000);
 }
 
 /// Two writers on each node, while `disturb` runs.

@@ -5,13 +5,13 @@ use std::process::Command;
 
 use crate::common::client::{ask, until};
 use crate::common::read::{Table, rows_sha256};
-use crate::common::retrying::{Retrying, at_work, clients, pairs};
+use crate::common::retrying::{Retrying, clients, pairs, while_counting};
 use crate::common::{finished, fixture};
 use crate::rig::cluster::{Cluster, IDS, LEADER, api};
-use crate::rig::{Network, exec_words};
+use crate::rig::{Network, exec_prefix};
 use serde_json::json;
 
-/// A disk that does not answer for a second is told as well, and passes.
+/// Retries, because a disk that stalls for a second makes a node unhealthy for a moment.
 fn assert_healthy(id: u64, storage: &str) {
     let answer = until(
         || ask(api(id), "GET", "/health", None),
@@ -29,8 +29,8 @@ fn assert_healthy(id: u64, storage: &str) {
 fn assert_migrated(cluster: &Cluster, id: u64) {
     assert_healthy(id, "sqlite");
     let node = &cluster[id];
-    // The redb backend had brought the legacy file to format 3, beside a backup as well.
-    // The log has a journal once it was written to for a while.
+    // The redb backend upgraded the legacy file to format 3, and kept a backup too.
+    // `raft-log.journal` appears only after some writes, so it is ignored.
     let names =
         "ls /var/lib/aspen | sed -E 's/[0-9]{8}-[0-9]{6}$/TIME/; /^raft-log.journal$/d' | uniq";
     let names = node.ok(names);
@@ -56,13 +56,13 @@ fn assert_migrated(cluster: &Cluster, id: u64) {
     assert_eq!(cluster.status(id)["migration"]["to"], "sqlite");
 }
 
-/// All that the clients were promised is on every node, and nothing else differs.
+/// Asserts that every node has all acknowledged writes, and that all digests are equal.
 fn assert_equal(cluster: &Cluster, clients: &[Retrying]) {
     for id in IDS {
         cluster.wait_until_caught_up(id);
     }
     let digest = |id| ask(api(id), "GET", "/admin/digest", None);
-    // The last commit may not have been told to all yet.
+    // The last commit may not have reached all nodes yet.
     until(
         || digest(1),
         |first| {
@@ -103,23 +103,26 @@ fn a_cluster_is_migrated_one_by_one_and_a_node_goes_back_and_no_client_notices()
             assert_healthy(id, "redb");
         }
         let mut clients = clients(6, &IDS.map(api));
-        at_work(&mut clients, || {
+        while_counting(&mut clients, || {
             let mut order = IDS.to_vec();
             order.sort_by_key(|id| *id == leader);
             for id in order {
-                // Another one may have been elected meanwhile, and hand over to this one.
+                // Another node may have been elected meanwhile, and may hand over to this one.
                 if id == leader {
-                    assert!((0..20).any(|_| lead(json!({})) != id), "{id} leads on");
+                    assert!(
+                        (0..20).any(|_| transfer_leadership(json!({})) != id),
+                        "{id} leads on"
+                    );
                 }
                 cluster.configure_sqlite(id);
                 cluster.systemctl("restart", id);
                 cluster.wait_until_caught_up(id);
                 assert_migrated(&cluster, id);
             }
-            go_back(&cluster, leader);
-            // Forward again, as the leader of a cluster of both kinds, and nobody has asked it
-            // to hand leadership over first.
-            assert_eq!(lead(json!({ "id": leader })), leader);
+            roll_back(&cluster, leader);
+            // Migrate again, this time as the leader of a mixed cluster and without a handover
+            // first.
+            assert_eq!(transfer_leadership(json!({ "id": leader })), leader);
             cluster.configure_sqlite(leader);
             cluster.systemctl("restart", leader);
             cluster.wait_until_caught_up(leader);
@@ -132,8 +135,8 @@ fn a_cluster_is_migrated_one_by_one_and_a_node_goes_back_and_no_client_notices()
     });
 }
 
-/// The procedure as a program: it goes by what the nodes say, and refuses to go on
-/// where the cluster would not.
+/// The same procedure with `aspenctl rolling-restart`. It follows the nodes' status, and stops if a
+/// restart would make the cluster unavailable.
 #[test]
 fn a_cluster_is_migrated_by_the_script_that_restarts_it_and_no_client_notices() {
     Network::run(|network| {
@@ -151,14 +154,17 @@ fn a_cluster_is_migrated_by_the_script_that_restarts_it_and_no_client_notices() 
             finished(&command.output().unwrap())
         };
         // In the place of ssh: a node at 10.0.0.N is on the machine node-N.
-        cluster.teach_to_migrate();
-        let restart = format!("host={{host}}; {} node-${{host##*.}} migrate", exec_words());
+        cluster.install_migrate_command();
+        let restart = format!(
+            "host={{host}}; {} node-${{host##*.}} migrate",
+            exec_prefix()
+        );
         let mut clients = clients(6, &IDS.map(api));
-        at_work(&mut clients, || {
+        while_counting(&mut clients, || {
             let run = script(&restart);
             assert_eq!(run.code, 0, "{run:?}");
             assert!(run.out.ends_with("All nodes are restarted\n"), "{run:?}");
-            // None leads that is restarted, whoever was elected meanwhile.
+            // Each leader hands over before its restart, whichever node was elected meanwhile.
             let leaders = run.out.matches("(leader)\n").count();
             let handed_over = run.out.matches("leadership handed over").count();
             assert_eq!(handed_over, leaders, "{run:?}");
@@ -169,27 +175,27 @@ fn a_cluster_is_migrated_by_the_script_that_restarts_it_and_no_client_notices() 
         assert_equal(&cluster, &clients);
         assert_legacy_rows();
 
-        let away = if leader == 1 { 2 } else { 1 };
-        cluster.systemctl("stop", away);
+        let down = if leader == 1 { 2 } else { 1 };
+        cluster.systemctl("stop", down);
         let run = script("echo not reached");
         assert_eq!(run.code, 69, "{run:?}");
         assert!(!run.out.contains("not reached\n"), "{run:?}");
     });
 }
 
-/// What the guide calls to trigger a leader election; who leads then. On a busy machine another may
-/// be elected first, and the answer is to ask again.
-fn lead(who: serde_json::Value) -> u64 {
+/// The guide's step that triggers a leader election. Returns the new leader. On a busy machine
+/// another node may be elected first, and the request is then retried.
+fn transfer_leadership(body: serde_json::Value) -> u64 {
     let answer = until(
-        || ask(api(1), "POST", "/admin/leader", Some(&who)),
+        || ask(api(1), "POST", "/admin/leader", Some(&body)),
         |answer| answer.status != 503,
     );
     assert_eq!(answer.status, 200, "{answer:?}");
     answer.json()["leader"].as_u64().unwrap()
 }
 
-/// The guide's rollback, to the backup of which the configuration tells.
-fn go_back(cluster: &Cluster, id: u64) {
+/// The guide's rollback, to the backup that the configuration names.
+fn roll_back(cluster: &Cluster, id: u64) {
     let node = &cluster[id];
     cluster.systemctl("stop", id);
     node.ok(r#"cd /var/lib/aspen
@@ -205,7 +211,7 @@ fn go_back(cluster: &Cluster, id: u64) {
 fn a_cluster_is_shut_down_and_migrated_by_hand_all_at_once_and_started_again() {
     Network::run(|network| {
         let cluster = Cluster::legacy(network);
-        // The machines run the legacy release up to here, as far as their data tells.
+        // The data is still as the legacy release left it.
         let said = cluster.on_all(
             "cd /var/lib/aspen
              aspen-migrate --source state-machine.redb --target state-machine.db --verify",
@@ -223,7 +229,7 @@ fn a_cluster_is_shut_down_and_migrated_by_hand_all_at_once_and_started_again() {
         }
         let mut clients = clients(3, &IDS.map(api));
         for client in &mut clients {
-            client.count_on();
+            client.increment();
         }
         assert_equal(&cluster, &clients);
         assert_legacy_rows();

@@ -61,7 +61,7 @@ fn a_node_that_runs_on_redb_is_moved_by_one_restart() {
     node.assert_properties([("NRestarts", "0"), ("SubState", "running")]);
 }
 
-/// Root's files would be out of the node's reach; the unit hands them over.
+/// The node could not access root's files, so the unit changes their owner.
 #[test]
 fn the_guide_can_be_followed_by_hand_as_root_and_back() {
     let Some(node) = Node::legacy() else { return };
@@ -84,7 +84,7 @@ fn the_guide_can_be_followed_by_hand_as_root_and_back() {
 }
 
 #[test]
-fn the_journal_tells_a_migration_once_in_fields_of_its_own() {
+fn the_journal_records_a_migration_once_with_structured_fields() {
     let Some(node) = Node::legacy() else { return };
     node.configure_sqlite();
     node.ok("systemctl restart aspen-node");
@@ -129,7 +129,7 @@ fn the_journal_tells_a_migration_once_in_fields_of_its_own() {
 }
 
 #[test]
-fn the_environment_may_say_it_instead_of_the_file() {
+fn the_environment_can_set_the_backend_instead_of_the_file() {
     for (place, content) in [
         ("/etc/default/aspen-node", "ASPEN_STORAGE_BACKEND=sqlite\n"),
         (
@@ -213,7 +213,7 @@ fn a_migration_that_was_killed_is_done_again_by_the_next_start() {
     node.configure_sqlite();
     node.start_slowly();
     node.ok("systemctl kill -s KILL aspen-node");
-    // Such a failure is worth a restart, so nobody needs to do anything.
+    // systemd restarts the node after such a failure, without an operator.
     node.wait_until_active();
     assert_eq!(node.property("NRestarts"), "1");
     node.assert_migrated();
@@ -243,8 +243,8 @@ fn assert_refused(node: &Node, named: &[&str]) {
 #[test]
 fn damaged_data_fails_the_unit_once_and_says_what_is_wrong() {
     let Some(node) = Node::legacy() else { return };
-    // One bit of one value; in the dead copies of its page as well, because which one is alive
-    // only redb knows.
+    // Flip one bit of one value, also in the stale copies of its page: only redb knows which copy
+    // is live.
     node.ok(&format!(
         "perl -pi -e 's/value 1014 /value 1015 /g' {SOURCE}"
     ));
@@ -307,7 +307,7 @@ fn a_power_cut_during_a_migration_loses_nothing() {
     node.cut_power();
     node.wait_until_active();
     node.assert_migrated();
-    // What was half-made is not what is used now: the second start migrated.
+    // The second start migrated again, and did not use the partial copy.
     assert_eq!(node.events(events::MIGRATION_COMPLETED).len(), 1);
 }
 
@@ -337,7 +337,7 @@ fn every_write_that_was_acknowledged_before_a_power_cut_is_there_after_it() {
         )
     };
     for round in 0..3 {
-        let acknowledged = node.cut_power_under(&writes(round), 20 + 30 * round as usize);
+        let acknowledged = node.cut_power_during(&writes(round), 20 + 30 * round as usize);
         node.wait_until_active();
         let page =
             format!("curl -sf 'http://localhost:8080/api/kv?prefix=cut/{round}/&limit=1000'");
@@ -402,8 +402,9 @@ fn a_node_that_hangs_is_found_by_the_watchdog_and_restarted() {
     node.wait_until(HEALTH);
 }
 
-/// `daemon-reload`, which every package upgrade runs, has systemd forget how a start was extended:
-/// a migration older than the unit's limit was killed.
+/// Regression: `daemon-reload`, which every package upgrade runs, makes systemd forget the
+/// extensions of the start timeout. A migration that had run longer than the unit's limit was
+/// killed.
 #[test]
 fn reloading_systemd_does_not_end_a_migration_however_old_it_is() {
     let Some(node) = Node::legacy() else { return };
@@ -438,14 +439,14 @@ fn a_start_that_hangs_ends_names_its_step_and_is_tried_again() {
     node.assert_migrated();
 }
 
-/// The event loop waited for the journal with the next line that it wrote.
+/// Regression: the event loop blocked on the journal when it wrote its next line.
 #[test]
 fn a_journal_that_stands_still_stops_neither_the_node_nor_its_next_start() {
     let Some(node) = Node::legacy() else { return };
     node.drop_in("WatchdogSec=8s\n");
     node.configure_sqlite();
     node.ok("systemctl restart aspen-node");
-    // Many sockets, because the kernel bounds what one of them may have on its way.
+    // Use many sockets, because the kernel limits the queued data of each one.
     node.ok(r#"pkill -STOP systemd-journal
         perl -MSocket -MFcntl -e 'for (1..100) { socket($s[$_], AF_UNIX, SOCK_DGRAM, 0);
           fcntl($s[$_], F_SETFL, O_NONBLOCK);

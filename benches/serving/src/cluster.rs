@@ -1,5 +1,5 @@
-//! Three nodes on the loopback, beside three of etcd's: rates through leader
-//! and follower, and how long nobody is answered when leadership moves.
+//! A cluster of three nodes on the loopback, compared with etcd: throughput through the leader and
+//! a follower, and the time without responses when the leader changes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,17 +19,17 @@ use crate::{Bench, table};
 const NODES: u64 = 3;
 const CONNECTIONS: u64 = 64;
 /// How often leadership is handed over.
-const HAND_OVERS: usize = 5;
-/// Before leadership moves.
+const TRANSFERS: usize = 5;
+/// How long the load runs before the leader changes.
 const BEFORE: Duration = Duration::from_secs(2);
-/// For the effects to be seen: longer than any election should take.
+/// How long the load runs afterwards: longer than any election should take.
 const AFTER: Duration = Duration::from_secs(6);
-/// A cluster that has no leader by then never has.
+/// The timeout for the election of a leader.
 const LEADER_WITHIN: Duration = Duration::from_secs(30);
-/// What nodes are started with: Aspen's `raft.election_timeout_ms`, by default.
+/// The default of `raft.election_timeout_ms`, which the nodes use.
 const ELECTION: Duration = Duration::from_secs(1);
 /// The longest time without an acknowledgement when leadership is handed over.
-const HAND_OVER_GAP: Duration = Duration::from_millis(200);
+const MAX_TRANSFER_GAP: Duration = Duration::from_millis(200);
 
 /// Running nodes, by id from 1.
 pub(crate) struct Cluster(pub(crate) BTreeMap<u64, Server>);
@@ -59,13 +59,13 @@ impl Cluster {
                         .leads()
                         .await
                 };
-                // One that is not there yet leads nobody.
+                // A node that is not reachable yet is not the leader.
                 if leads.await.unwrap_or(false) {
                     return Ok(*id);
                 }
             }
             if began.elapsed() > LEADER_WITHIN {
-                return Err(self.all()[0].blame("nobody leads").into());
+                return Err(self.all()[0].with_output("nobody leads").into());
             }
             sleep(Duration::from_millis(20)).await;
         }
@@ -88,7 +88,7 @@ pub(crate) fn start_node(bench: &Bench, peer: Peer, place: &Place) -> Result<Ser
     Server::start_at(&bench.programs, peer, &dir, &Wrapping::default(), place)
 }
 
-/// What one peer showed.
+/// The measurements of one peer in one round.
 pub(crate) struct Sample {
     pub(crate) through_leader: Outcome,
     pub(crate) through_follower: Outcome,
@@ -96,9 +96,9 @@ pub(crate) struct Sample {
     memory: f64,
 }
 
-/// What happened when leadership moved, so many times.
+/// The measurements of several changes of the leader.
 #[derive(Default)]
-struct Moves {
+struct LeaderChanges {
     gaps: Runs,
     puts: Latencies,
 }
@@ -137,7 +137,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         "| | times | puts | failed | longest put | longest time without an answer | to reach |"
     );
     println!("|---|---|---|---|---|---|---|");
-    print_moves("handed over", &handed_over, HAND_OVER_GAP, true);
+    print_moves("handed over", &handed_over, MAX_TRANSFER_GAP, true);
     print_moves(
         "leader killed, puts through the others",
         &killed,
@@ -147,7 +147,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     Ok(())
 }
 
-/// What three nodes do, which encrypt what they say to each other or not.
+/// Measures the throughput of three nodes, with or without encryption between them.
 pub(crate) async fn rates(
     bench: &Bench,
     peer: Peer,
@@ -169,8 +169,8 @@ pub(crate) async fn rates(
     let leader = &cluster.0[&leader];
     fill(leader, shape).await?;
     let time = Duration::from_secs(seconds);
-    let one = async |what: &str, asked: &[&Server], request| {
-        let outcome = measure(asked, &all, shape, request, CONNECTIONS, time).await?;
+    let one = async |what: &str, targets: &[&Server], request| {
+        let outcome = measure(targets, &all, shape, request, CONNECTIONS, time).await?;
         eprintln!(
             "  {what}: {} a second, p99 {}, failed {}; servers {:.2}, driver {:.2} cores",
             table::rate(outcome.rate()),
@@ -196,32 +196,32 @@ pub(crate) async fn rates(
 }
 
 /// Hands leadership over and then kills leaders, while puts go on.
-async fn moves(bench: &Bench, shape: Shape) -> Result<(Moves, Moves)> {
+async fn moves(bench: &Bench, shape: Shape) -> Result<(LeaderChanges, LeaderChanges)> {
     drop(bench.empty_dir("cluster")?);
     let places = Place::of(NODES)?;
     let mut cluster = Cluster::start(bench, Peer::Sqlite, &places)?;
     let leader = cluster.leader().await?;
     fill(&cluster.0[&leader], shape).await?;
-    let mut handed_over = Moves::default();
-    for _ in 0..if bench.quick { 2 } else { HAND_OVERS } {
+    let mut handed_over = LeaderChanges::default();
+    for _ in 0..if bench.quick { 2 } else { TRANSFERS } {
         let leader = cluster.leader().await?;
         let next = leader % NODES + 1;
         let port = cluster.0[&leader].port;
-        let asked = cluster.all();
+        let targets = cluster.all();
         let moving = async {
             let mut client = aspen::Client::connect(port).await?;
-            client.hand_over(next).await
+            client.transfer_leadership(next).await
         };
-        let (gap, puts) = one_move(&asked, shape, moving).await?;
+        let (gap, puts) = one_move(&targets, shape, moving).await?;
         handed_over.add("handed over", gap, puts);
     }
-    let mut killed = Moves::default();
+    let mut killed = LeaderChanges::default();
     for _ in 0..if bench.quick { 1 } else { 3 } {
         let leader = cluster.leader().await?;
         let server = cluster.0.remove(&leader).ok_or("no such node")?;
-        let asked = cluster.all();
+        let targets = cluster.all();
         let moving = async { server.kill().map_err(|error| error.to_string().into()) };
-        let (gap, puts) = one_move(&asked, shape, moving).await?;
+        let (gap, puts) = one_move(&targets, shape, moving).await?;
         killed.add("killed", gap, puts);
         let place = places.iter().find(|place| place.id == leader);
         let place = place.ok_or("no such place")?;
@@ -229,7 +229,7 @@ async fn moves(bench: &Bench, shape: Shape) -> Result<(Moves, Moves)> {
         drop(
             Client::connect_when_ready(back.peer, back.port)
                 .await
-                .map_err(|e| back.blame(e))?,
+                .map_err(|e| back.with_output(e))?,
         );
         cluster.0.insert(leader, back);
     }
@@ -237,48 +237,49 @@ async fn moves(bench: &Bench, shape: Shape) -> Result<(Moves, Moves)> {
     Ok((handed_over, killed))
 }
 
-impl Moves {
+impl LeaderChanges {
     fn add(&mut self, what: &str, gap: Duration, puts: Latencies) {
         eprintln!(
             "  {what}: nobody was answered for {}",
             table::time(gap.as_secs_f64())
         );
-        puts.complain(what);
+        puts.report_failures(what);
         self.gaps.0.push(gap.as_secs_f64());
         self.puts.add(puts);
     }
 }
 
-/// Puts before, while and after something is done: how long nobody was answered.
+/// Runs puts before, during and after `moving`. Returns the longest time without a response, and
+/// the latencies.
 async fn one_move(
-    asked: &[&Server],
+    targets: &[&Server],
     shape: Shape,
     moving: impl Future<Output = std::result::Result<(), crate::client::Failure>>,
 ) -> Result<(Duration, Latencies)> {
     let windows = Arc::new(Windows::new(2));
     let shared = Arc::clone(&windows);
-    let mut load = Load::start(asked, shape, Request::Put, CONNECTIONS, shared).await?;
+    let mut load = Load::start(targets, shape, Request::Put, CONNECTIONS, shared).await?;
     sleep(BEFORE).await;
     windows.switch_to(1);
     let moved = moving.await;
     sleep(AFTER).await;
     let gap = windows.gap();
     windows.end();
-    let mut all = load.join(asked[0]).await?;
-    moved.map_err(|error| asked[0].blame(error))?;
+    let mut all = load.join(targets[0]).await?;
+    moved.map_err(|error| targets[0].with_output(error))?;
     Ok((gap, all.swap_remove(1)))
 }
 
 fn print(samples: &BTreeMap<Peer, Vec<Sample>>) {
     println!("| | aspen, SQLite | etcd | ratio | to reach |");
     println!("|---|---|---|---|---|");
-    let row = |what: &str, tell: fn(f64) -> String, least: f64, of: &dyn Fn(&Sample) -> f64| {
+    let row = |what: &str, show: fn(f64) -> String, least: f64, of: &dyn Fn(&Sample) -> f64| {
         let figure = |peer| {
             let runs = samples.get(&peer)?.iter().map(of).collect();
             Some(Runs(runs).median())
         };
         let [ours, theirs] = [Peer::Sqlite, Peer::Etcd].map(figure);
-        let cell = |figure: Option<f64>| figure.map_or_else(String::new, tell);
+        let cell = |figure: Option<f64>| figure.map_or_else(String::new, show);
         let ratio = ours.zip(theirs).map(|(ours, theirs)| ours / theirs);
         let reached = match ratio {
             _ if least == 0.0 => String::new(),
@@ -325,7 +326,7 @@ fn print(samples: &BTreeMap<Peer, Vec<Sample>>) {
     });
 }
 
-fn print_moves(what: &str, moves: &Moves, most: Duration, none_fails: bool) {
+fn print_moves(what: &str, moves: &LeaderChanges, most: Duration, none_fails: bool) {
     let gap = moves.gaps.most();
     let reached = gap <= most.as_secs_f64() && !(none_fails && moves.puts.failures > 0);
     let bound = match none_fails {

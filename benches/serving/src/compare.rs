@@ -1,6 +1,5 @@
-//! The peers side by side: each round loads, writes and reads each of them,
-//! one after the other, and rounds repeat, so that a disk that changes its
-//! speed changes it for all.
+//! Compares the peers. Each round loads, writes and reads each peer in turn. Rounds repeat, so that
+//! changes in the disk's speed affect all peers alike.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,14 +20,14 @@ struct Phase {
     quick_seconds: u64,
     /// In a fresh process, on what the phases before have written.
     restarted: bool,
-    /// The least that requests a second may be, of etcd's.
+    /// The target: the request rate is at least this multiple of etcd's.
     rate: Option<f64>,
-    /// The most that the 99th percentile may be, of etcd's.
+    /// The target: p99 is at most this multiple of etcd's.
     p99: Option<f64>,
 }
 
-/// etcd 3.4 copies with each read a buffer as large as its last burst of writes
-/// made it, until it is restarted. The bound is on what it does without that.
+/// Until it is restarted, etcd 3.4 copies a buffer for each read, and its last burst of writes sets
+/// the size of that buffer. So the target for gets applies after a restart.
 const PHASES: [Phase; 4] = [
     Phase {
         what: "durable puts, 64 connections",
@@ -72,12 +71,12 @@ const PHASES: [Phase; 4] = [
     },
 ];
 
-/// The most memory that ours may have, in MiB.
-const MEMORY: f64 = 256.0;
+/// The target for Aspen's peak memory, in MiB.
+const MAX_MEMORY_MIB: f64 = 256.0;
 
-/// What one peer showed in one round.
+/// The measurements of one peer in one round.
 struct Sample {
-    /// What the disk did just before.
+    /// The disk's fdatasync rate just before the measurement.
     fdatasync_rate: f64,
     load_rate: f64,
     phases: Vec<Outcome>,
@@ -101,7 +100,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         for &peer in &bench.peers {
             settle();
             eprintln!("round {round}: {}", peer.name());
-            let sample = one(bench, peer, shape).await?;
+            let sample = measure_peer(bench, peer, shape).await?;
             disk.0.push(sample.fdatasync_rate);
             samples.entry(peer).or_default().push(sample);
         }
@@ -118,7 +117,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     Ok(())
 }
 
-async fn one(bench: &Bench, peer: Peer, shape: Shape) -> Result<Sample> {
+async fn measure_peer(bench: &Bench, peer: Peer, shape: Shape) -> Result<Sample> {
     let dir = bench.empty_dir("compare")?;
     let fdatasync_rate = fdatasync_rate(&dir)?;
     let mut server = Server::start(&bench.programs, peer, &dir)?;
@@ -167,42 +166,42 @@ async fn one(bench: &Bench, peer: Peer, shape: Shape) -> Result<Sample> {
     })
 }
 
-/// What is to be reached.
-enum Reach {
-    /// At least so many times what etcd shows.
-    Over(f64),
-    /// At most so many times what etcd shows.
-    Under(f64),
-    /// At most so much, whatever etcd shows.
-    Within(f64),
+/// The target of a row.
+enum Target {
+    /// At least this multiple of etcd's figure.
+    MinRatio(f64),
+    /// At most this multiple of etcd's figure.
+    MaxRatio(f64),
+    /// At most this absolute value.
+    Max(f64),
 }
 
 /// One row of the table.
 struct Row<'a> {
     what: String,
     of: &'a dyn Fn(&Sample) -> f64,
-    tell: fn(f64) -> String,
-    reach: Option<Reach>,
-    /// Least and most too.
+    show: fn(f64) -> String,
+    target: Option<Target>,
+    /// Also show the minimum and the maximum.
     spread: bool,
     /// The worst round in place of the median.
     worst: bool,
 }
 
 impl<'a> Row<'a> {
-    fn new(what: &str, tell: fn(f64) -> String, of: &'a dyn Fn(&Sample) -> f64) -> Self {
+    fn new(what: &str, show: fn(f64) -> String, of: &'a dyn Fn(&Sample) -> f64) -> Self {
         Self {
             what: what.to_owned(),
             of,
-            tell,
-            reach: None,
+            show,
+            target: None,
             spread: false,
             worst: false,
         }
     }
 
-    fn reaching(mut self, reach: Option<Reach>) -> Self {
-        self.reach = reach;
+    fn with_target(mut self, target: Option<Target>) -> Self {
+        self.target = target;
         self
     }
 
@@ -230,10 +229,10 @@ impl<'a> Row<'a> {
             let (least, most) = runs.spread();
             match self.spread && runs.0.len() > 1 {
                 true => {
-                    let tell = self.tell;
-                    format!("{} ({} to {})", tell(figure), tell(least), tell(most))
+                    let show = self.show;
+                    format!("{} ({} to {})", show(figure), show(least), show(most))
                 }
-                false => (self.tell)(figure),
+                false => (self.show)(figure),
             }
         };
         let etcd = figure(Peer::Etcd).map(|(figure, _)| figure);
@@ -241,26 +240,26 @@ impl<'a> Row<'a> {
             let (figure, _) = figure(peer)?;
             Some(figure / etcd?)
         };
-        let told = |peer| match ratio(peer) {
+        let ratio_cell = |peer| match ratio(peer) {
             Some(ratio) if !ratio.is_nan() => format!("{ratio:.2}"),
             _ => String::new(),
         };
         let ours = figure(Peer::Sqlite).map(|(figure, _)| figure);
-        let reached = match &self.reach {
-            Some(Reach::Over(bound)) => reaches(
+        let reached = match &self.target {
+            Some(Target::MinRatio(bound)) => verdict(
                 ratio(Peer::Sqlite),
                 |r| r >= *bound,
                 format!("at least {bound} ×"),
             ),
-            Some(Reach::Under(bound)) => reaches(
+            Some(Target::MaxRatio(bound)) => verdict(
                 ratio(Peer::Sqlite),
                 |r| r <= *bound,
                 format!("at most {bound} ×"),
             ),
-            Some(Reach::Within(bound)) => reaches(
+            Some(Target::Max(bound)) => verdict(
                 ours,
                 |figure| figure <= *bound,
-                format!("at most {}", (self.tell)(*bound)),
+                format!("at most {}", (self.show)(*bound)),
             ),
             None => String::new(),
         };
@@ -270,13 +269,13 @@ impl<'a> Row<'a> {
             cell(Peer::Sqlite),
             cell(Peer::Redb),
             cell(Peer::Etcd),
-            told(Peer::Sqlite),
-            told(Peer::Redb),
+            ratio_cell(Peer::Sqlite),
+            ratio_cell(Peer::Redb),
         );
     }
 }
 
-fn reaches(figure: Option<f64>, reached: impl Fn(f64) -> bool, bound: String) -> String {
+fn verdict(figure: Option<f64>, reached: impl Fn(f64) -> bool, bound: String) -> String {
     match figure.map(reached) {
         Some(true) => bound,
         Some(false) => format!("{bound}: **not reached**"),
@@ -290,14 +289,14 @@ fn print(samples: &Samples) {
     for (at, phase) in PHASES.iter().enumerate() {
         let rate = |sample: &Sample| sample.phases[at].rate();
         Row::new(&format!("**{}**, a second", phase.what), table::rate, &rate)
-            .reaching(phase.rate.map(Reach::Over))
+            .with_target(phase.rate.map(Target::MinRatio))
             .with_spread()
             .print(samples);
         for (name, percent) in [("p50", 50.0), ("p99", 99.0), ("p99.9", 99.9)] {
             let of = |sample: &Sample| sample.phases[at].latencies.percentile(percent);
-            let reach = phase.p99.filter(|_| percent == 99.0);
+            let target = phase.p99.filter(|_| percent == 99.0);
             Row::new(name, table::time, &of)
-                .reaching(reach.map(Reach::Under))
+                .with_target(target.map(Target::MaxRatio))
                 .print(samples);
         }
         let most = |sample: &Sample| sample.phases[at].latencies.percentile(100.0);
@@ -338,7 +337,7 @@ fn print(samples: &Samples) {
     Row::new("peak memory (VmHWM)", table::mib, &|sample| {
         sample.memory.peak
     })
-    .reaching(Some(Reach::Within(MEMORY)))
+    .with_target(Some(Target::Max(MAX_MEMORY_MIB)))
     .worst()
     .print(samples);
     let anonymous = |sample: &Sample| sample.memory.anonymous;

@@ -1,5 +1,5 @@
-//! Keys and values. A value says which put of which key it is and the rest of
-//! it follows from that, so whoever reads it can tell whether it is right.
+//! Keys and values. A value begins with the numbers of its key and its put, and the rest is derived
+//! from those. So a reader can verify any value.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::client::Failure;
 
-/// Digits of a key's number and of the number of a put, with what stands between.
+/// The digits of a key's number and of a put's number.
 const KEY_DIGITS: usize = 7;
 const PUT_DIGITS: usize = 16;
 /// The shortest value.

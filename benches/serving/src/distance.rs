@@ -1,5 +1,5 @@
-//! Three nodes with a distance between them, beside three of etcd's: how long a get and a put
-//! take. All that nodes say to each other is held back on its way; clients are near.
+//! The latency of gets and puts on three distant nodes, compared with etcd. Relays delay all
+//! traffic between the nodes. Clients have no delay.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,11 +19,11 @@ use crate::server::{Peer, Place};
 use crate::{Bench, table};
 
 const NODES: u64 = 3;
-/// From one node to another; the way back takes as long.
+/// The delay between two nodes, in each direction.
 const ONE_WAY: Duration = Duration::from_millis(10);
 
-/// What is asked for: of the leader or of a follower, by so many connections, and the median that
-/// is to be reached, in round trips.
+/// The rows of the table: title, request, whether it goes to the leader, connections, and the
+/// target median in round trips (0 for none).
 const ROWS: [(&str, Request, bool, u64, f64); 6] = [
     ("get from the leader", Request::Get, true, 1, 1.2),
     ("the same, 64 connections", Request::Get, true, 64, 1.8),
@@ -42,7 +42,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
             eprintln!("round {round}: {}", peer.name());
             let all = medians.entry(peer);
             let all = all.or_insert_with(|| ROWS.iter().map(|_| Runs::default()).collect());
-            for (runs, median) in all.iter_mut().zip(rates(bench, peer).await?) {
+            for (runs, median) in all.iter_mut().zip(median_latencies(bench, peer).await?) {
                 runs.0.push(median);
             }
         }
@@ -76,47 +76,47 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     moves(bench).await
 }
 
-/// How long a third node needs that gets all data, and how long it takes to hand leadership over.
+/// Measures how long a new third node needs to catch up, and how long a leadership transfer takes.
 async fn moves(bench: &Bench) -> Result<()> {
     drop(bench.empty_dir("cluster")?);
     let shape = Shape {
         keys: if bench.quick { 20_000 } else { 1_000_000 },
         value_bytes: 1_000,
     };
-    let places = Place::apart(NODES, relay)?;
+    let places = Place::with_relays(NODES, relay)?;
     let mut cluster = Cluster::start(bench, Peer::Sqlite, &places[..2])?;
     fill(&cluster.0[&cluster.leader().await?], shape).await?;
     let began = Instant::now();
     let third = start_node(bench, Peer::Sqlite, &places[2])?;
     let ready = Client::connect_when_ready(third.peer, third.port).await;
-    drop(ready.map_err(|error| third.blame(error))?);
+    drop(ready.map_err(|error| third.with_output(error))?);
     let joined = began.elapsed();
     cluster.0.insert(NODES, third);
-    let mut hand_overs = Runs::default();
+    let mut transfers = Runs::default();
     for _ in 0..5 {
         let leader = cluster.leader().await?;
         let server = &cluster.0[&leader];
         let client = aspen::Client::connect(server.port).await;
-        let mut client = client.map_err(|error| server.blame(error))?;
+        let mut client = client.map_err(|error| server.with_output(error))?;
         let began = Instant::now();
-        let handed = client.hand_over(leader % NODES + 1).await;
-        handed.map_err(|error| server.blame(error))?;
-        hand_overs.0.push(began.elapsed().as_secs_f64());
+        let handed = client.transfer_leadership(leader % NODES + 1).await;
+        handed.map_err(|error| server.with_output(error))?;
+        transfers.0.push(began.elapsed().as_secs_f64());
     }
     cluster.stop()?;
     println!(
         "\nA third node that gets {} bytes serves after {}; a hand-over of leadership takes {}.",
         table::thousands(shape.bytes()),
         table::time(joined.as_secs_f64()),
-        table::time(hand_overs.median()),
+        table::time(transfers.median()),
     );
     Ok(())
 }
 
 /// The median latency of each row, in seconds.
-async fn rates(bench: &Bench, peer: Peer) -> Result<Vec<f64>> {
+async fn median_latencies(bench: &Bench, peer: Peer) -> Result<Vec<f64>> {
     drop(bench.empty_dir("cluster")?);
-    let cluster = Cluster::start(bench, peer, &Place::apart(NODES, relay)?)?;
+    let cluster = Cluster::start(bench, peer, &Place::with_relays(NODES, relay)?)?;
     let shape = Shape {
         keys: bench.keys.unwrap_or(10_000),
         value_bytes: bench.value_bytes.unwrap_or(100),
@@ -127,9 +127,9 @@ async fn rates(bench: &Bench, peer: Peer) -> Result<Vec<f64>> {
     let time = Duration::from_secs(if bench.quick { 2 } else { 5 });
     let mut medians = Vec::new();
     for (what, request, of_leader, connections, _) in ROWS {
-        let asked = &cluster.0[if of_leader { &leader } else { &follower }];
+        let target = &cluster.0[if of_leader { &leader } else { &follower }];
         let all = cluster.all();
-        let outcome = measure(&[asked], &all, shape, request, connections, time).await?;
+        let outcome = measure(&[target], &all, shape, request, connections, time).await?;
         let median = outcome.latencies.percentile(50.0);
         eprintln!(
             "  {what}: {}, failed {}",
@@ -142,7 +142,7 @@ async fn rates(bench: &Bench, peer: Peer) -> Result<Vec<f64>> {
     Ok(medians)
 }
 
-/// The port at which whoever listens at `to` is reached from a distance.
+/// Starts a relay that delays the traffic to and from port `to`. Returns the relay's port.
 fn relay(to: u16) -> Result<u16> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     listener.set_nonblocking(true)?;
@@ -155,15 +155,15 @@ fn relay(to: u16) -> Result<u16> {
             };
             let _ = (near.set_nodelay(true), far.set_nodelay(true));
             let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
-            tokio::spawn(carry(near_in, far_out));
-            tokio::spawn(carry(far_in, near_out));
+            tokio::spawn(forward_delayed(near_in, far_out));
+            tokio::spawn(forward_delayed(far_in, near_out));
         }
     });
     Ok(port)
 }
 
-/// Carries what it reads, each piece as long as the way takes.
-async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
+/// Forwards the data, and delays each piece by `ONE_WAY`.
+async fn forward_delayed(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
     let (sender, mut on_the_way) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
     tokio::spawn(async move {
         let mut piece = vec![0; 64 << 10];

@@ -1,6 +1,6 @@
-//! What a snapshot, a hot backup, a checkpoint and a digest do to puts: one closed loop
-//! goes on all the time, first quiet, then while each is under way. A put
-//! counts for a disturbance if the two overlap at all.
+//! How a snapshot, a hot backup, a checkpoint and a digest affect puts. One closed-loop load runs
+//! all the time: first alone, then during each of these. A put counts for a disturbance if the two
+//! overlap at all.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,11 +17,11 @@ use crate::setting::{describe, fdatasync_rate};
 use crate::{Bench, table};
 
 const CONNECTIONS: u64 = 64;
-/// Each disturbance is made so often, with puts alone before each.
+/// How often each disturbance runs. Before each run, the puts are undisturbed for a while.
 const TIMES: usize = 5;
 const BETWEEN: Duration = Duration::from_secs(3);
-/// The most that p99 may be, of the quiet one.
-const REACH: f64 = 3.0;
+/// The target: p99 is at most this multiple of the quiet p99.
+const MAX_P99_RATIO: f64 = 3.0;
 
 /// A request that disturbs.
 struct Disturbance {
@@ -65,7 +65,7 @@ const BETWEEN_WINDOW: u8 = 0;
 const QUIET: u8 = 1;
 const FIRST: u8 = 2;
 
-/// How long each lasted and how much it answered.
+/// The durations of a disturbance and the size of its response.
 #[derive(Default)]
 struct Done {
     seconds: Runs,
@@ -91,9 +91,11 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     let shared = Arc::clone(&windows);
     let mut load = Load::start(&[&server], shape, Request::Put, CONNECTIONS, shared).await?;
     let (port, quick) = (server.port, bench.quick);
-    // On a thread of its own: a backup that is taken in must not keep the puts waiting.
+    // On a separate thread, so that receiving a backup does not delay the puts.
     let disturbing = tokio::task::spawn_blocking(move || disturb(port, quick, &windows));
-    let done = disturbing.await?.map_err(|error| server.blame(error))?;
+    let done = disturbing
+        .await?
+        .map_err(|error| server.with_output(error))?;
     let latencies = load.join(&server).await?;
     let memory = server.memory()?;
     server.stop()?;
@@ -130,7 +132,7 @@ fn disturb(port: u16, quick: bool, windows: &Windows) -> std::result::Result<Vec
             let mut done = Done::default();
             for _ in 0..TIMES {
                 sleep(BETWEEN).await;
-                // A node does not wait for long for the first request of a connection.
+                // Connect only now: a node closes a connection whose first request comes late.
                 let mut client = aspen::Client::connect(port).await?;
                 windows.switch_to(window);
                 let began = Instant::now();
@@ -173,8 +175,8 @@ fn print(latencies: &[Latencies], done: &[Done]) {
         let ratio = latencies.percentile(99.0) / quiet;
         let reached = match done {
             None => String::new(),
-            Some(_) if ratio <= REACH => format!("at most {REACH} ×"),
-            Some(_) => format!("at most {REACH} ×: **not reached**"),
+            Some(_) if ratio <= MAX_P99_RATIO => format!("at most {MAX_P99_RATIO} ×"),
+            Some(_) => format!("at most {MAX_P99_RATIO} ×: **not reached**"),
         };
         println!(
             "| {what} | {lasted} | {answered} | {} | {} | {} | {} | {} | {ratio:.2} × | {reached} |",
@@ -184,7 +186,7 @@ fn print(latencies: &[Latencies], done: &[Done]) {
             table::time(latencies.percentile(99.9)),
             table::time(latencies.percentile(100.0)),
         );
-        latencies.complain(what);
+        latencies.report_failures(what);
     };
     row("quiet", &latencies[usize::from(QUIET)], None);
     for ((disturbance, done), latencies) in DISTURBANCES

@@ -1,4 +1,4 @@
-//! What it costs that three nodes encrypt what they say to each other, beside three of etcd's.
+//! The cost of encrypting the traffic between three nodes, compared with etcd.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! A third node that comes to two full ones while they are written to: it gets
-//! a snapshot, since the log no longer reaches back.
+//! A third node joins two loaded nodes during writes. It needs a snapshot, because the log has been
+//! purged.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +16,14 @@ use crate::setting::{describe, fdatasync_rate};
 use crate::{Bench, table};
 
 const CONNECTIONS: u64 = 64;
-/// Puts with nothing beside them, before.
+/// How long puts are measured before the third node starts.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 const QUIET: u8 = 1;
 const JOINING: u8 = 2;
-/// The most that p99 may be, of the quiet one.
-const REACH: f64 = 3.0;
+/// The target: p99 is at most this multiple of the quiet p99.
+const MAX_P99_RATIO: f64 = 3.0;
 /// The most memory of a node, in MiB.
-const MEMORY: f64 = 256.0;
+const MAX_MEMORY_MIB: f64 = 256.0;
 
 /// Measures and prints the table.
 pub(crate) async fn run(bench: &Bench) -> Result<()> {
@@ -52,12 +52,12 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     windows.switch_to(JOINING);
     let began = Instant::now();
     let third = start_node(bench, Peer::Sqlite, &places[2])?;
-    // It is ready when it can confirm a read: with all that was written before.
+    // The node is ready when it can serve a linearizable read, so it has all earlier writes.
     let ready = Client::connect_when_ready(third.peer, third.port).await;
     let took = began.elapsed();
     windows.end();
     let latencies = load.join(asked[0]).await?;
-    drop(ready.map_err(|error| third.blame(error))?);
+    drop(ready.map_err(|error| third.with_output(error))?);
     let of_leader = asked[0].memory()?.peak;
     let of_third = third.memory()?.peak;
     cluster.0.insert(3, third);
@@ -81,8 +81,8 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
             "while the third comes",
             joining,
             format!(
-                "p99 at most {REACH} ×: {ratio:.2} ×{}",
-                reached(ratio <= REACH)
+                "p99 at most {MAX_P99_RATIO} ×: {ratio:.2} ×{}",
+                reached(ratio <= MAX_P99_RATIO)
             ),
         ),
     ] {
@@ -94,15 +94,15 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
             table::time(latencies.percentile(100.0)),
             latencies.failures,
         );
-        latencies.complain(what);
+        latencies.report_failures(what);
     }
     println!(
         "\nThe third node was ready after {}. Peak memory: leader {}, third node {}; at most {}{}.",
         table::time(took.as_secs_f64()),
         table::mib(of_leader),
         table::mib(of_third),
-        table::mib(MEMORY),
-        reached(of_leader.max(of_third) <= MEMORY),
+        table::mib(MAX_MEMORY_MIB),
+        reached(of_leader.max(of_third) <= MAX_MEMORY_MIB),
     );
     Ok(())
 }

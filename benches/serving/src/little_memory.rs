@@ -1,6 +1,6 @@
-//! What reads all of a state machine that is larger than memory, beside reading its file in
-//! sequence. Each node has a control group of its own, and each measurement begins with an empty
-//! page cache. Puts go on meanwhile.
+//! Operations that read a whole state machine that is larger than memory, compared with a
+//! sequential read of its file. Each node has its own control group, and each measurement begins
+//! with an empty page cache. Puts run at the same time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::server::{Peer, Place, Server, Wrapping};
 use crate::{Bench, table};
 
 const MEMORY_BYTES: u64 = 512 << 20;
-/// Few: with many, the puts would keep the disk busy, and be what is measured.
+/// Only one: more puts would keep the disk busy and dominate the measurement.
 const CONNECTIONS: u64 = 1;
 const QUIET_TIME: Duration = Duration::from_secs(3);
 /// The order in which keys are loaded, by the step from one to the next. The second is a prime.
@@ -68,7 +68,7 @@ async fn measure(bench: &Bench, shape: Shape, step: u64) -> Result<()> {
     let third = async || {
         let third = start(2).map_err(|error| error.to_string())?;
         let ready = Client::connect_when_ready(third.peer, third.port).await;
-        ready.map_err(|error| third.blame(error))?;
+        ready.map_err(|error| third.with_output(error))?;
         Ok(third)
     };
     let quiet = async {
@@ -110,11 +110,11 @@ impl Rows<'_> {
         read_through(&dir_of(self.bench, 1).join("data/state-machine.db"))?;
         let in_sequence = began.elapsed().as_secs_f64();
         drop_caches()?;
-        let (windows, asked) = (Arc::new(Windows::new(1)), [self.leader]);
+        let (windows, targets) = (Arc::new(Windows::new(1)), [self.leader]);
         let shared = Arc::clone(&windows);
-        let mut load = Load::start(&asked, self.shape, Request::Put, CONNECTIONS, shared).await?;
+        let mut load = Load::start(&targets, self.shape, Request::Put, CONNECTIONS, shared).await?;
         let began = Instant::now();
-        let done = work.await.map_err(|error| self.leader.blame(error))?;
+        let done = work.await.map_err(|error| self.leader.with_output(error))?;
         let took = began.elapsed().as_secs_f64();
         windows.end();
         let puts = load.join(self.leader).await?.swap_remove(0);
@@ -126,7 +126,7 @@ impl Rows<'_> {
             table::time(puts.percentile(99.0)),
             puts.failures,
         );
-        puts.complain(what);
+        puts.report_failures(what);
         Ok(done)
     }
 }

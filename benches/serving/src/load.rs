@@ -1,4 +1,4 @@
-//! Closed loops: so many connections, each with one request at a time.
+//! Closed-loop load: a fixed number of connections, each with one request at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -13,15 +13,15 @@ use crate::common::Result;
 use crate::data::{Pair, Random, Shape};
 use crate::server::{Peer, Server, cpu, machine_cpu};
 
-/// Before measuring, until connections are warm and queues are as they stay.
+/// How long the load runs before a measurement, to reach a steady state.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// After this a request that is still under way will never be answered.
+/// The timeout for a request that is still in flight.
 const STALLED: Duration = Duration::from_secs(60);
 /// Keys in one request of the bulk load: etcd's default `--max-txn-ops`.
 const BATCH: u64 = 128;
 /// Connections that load.
 const LOADERS: u64 = 8;
-/// A server that refuses is not asked in a tight loop.
+/// The pause after a failed request, to avoid a busy loop.
 const AFTER_FAILURE: Duration = Duration::from_millis(10);
 /// Puts that a connection can make before its numbers meet those of the next.
 const PUTS_OF_A_CONNECTION: u64 = 1_000_000_000;
@@ -60,7 +60,7 @@ impl Latencies {
         match result {
             Ok(()) => {
                 let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-                // It grows with what it is given, and 64 bits fit.
+                // This cannot fail: the histogram resizes itself, and takes any 64-bit value.
                 let _ = self.nanos.record(nanos);
             }
             Err(error) => {
@@ -70,13 +70,13 @@ impl Latencies {
         }
     }
 
-    /// Takes the others in.
+    /// Merges the latencies and failures of `other`.
     pub(crate) fn add(&mut self, other: Self) {
         self.nanos += &other.nanos;
         self.add_failures(other);
     }
 
-    /// Takes in what failed; of the rest nothing.
+    /// Merges only the failures of `other`.
     fn add_failures(&mut self, other: Self) {
         self.failures += other.failures;
         self.first_failure = self.first_failure.take().or(other.first_failure);
@@ -95,8 +95,8 @@ impl Latencies {
         }
     }
 
-    /// Tells the failures, if any, where people see them.
-    pub(crate) fn complain(&self, of: &str) {
+    /// Prints the failures, if any, to standard error.
+    pub(crate) fn report_failures(&self, of: &str) {
         if let Some(first) = &self.first_failure {
             eprintln!(
                 "{of}: {} requests failed, the first: {first}",
@@ -114,7 +114,7 @@ pub(crate) struct Outcome {
     /// Processors that the server and the driver kept busy, of those there are.
     pub(crate) server_cores: f64,
     pub(crate) driver_cores: f64,
-    /// And everything else on the machine: what a quiet one has little of.
+    /// Processors that all other programs kept busy. On a quiet machine this is near zero.
     pub(crate) other_cores: f64,
 }
 
@@ -134,7 +134,7 @@ pub(crate) async fn fill(server: &Server, shape: Shape) -> Result<f64> {
 /// have no divisor in common.
 pub(crate) async fn fill_by_steps(server: &Server, shape: Shape, step: u64) -> Result<f64> {
     let client = Client::connect_when_ready(server.peer, server.port).await;
-    drop(client.map_err(|error| server.blame(error))?);
+    drop(client.map_err(|error| server.with_output(error))?);
     let began = Instant::now();
     let next = Arc::new(AtomicU64::new(0));
     let mut loaders = JoinSet::new();
@@ -155,15 +155,15 @@ pub(crate) async fn fill_by_steps(server: &Server, shape: Shape, step: u64) -> R
         });
     }
     while let Some(loader) = loaders.join_next().await {
-        loader?.map_err(|error| server.blame(format!("bulk load: {error}")))?;
+        loader?.map_err(|error| server.with_output(format!("bulk load: {error}")))?;
     }
     Ok(shape.keys as f64 / began.elapsed().as_secs_f64())
 }
 
-/// Measures for `time` what happens when `connections`, spread over the servers
-/// `asked`, ask for random keys. `all` are those of the cluster.
+/// Requests random keys for `time`, on `connections` that are spread over `targets`. The processor
+/// time is that of `all` servers of the cluster.
 pub(crate) async fn measure(
-    asked: &[&Server],
+    targets: &[&Server],
     all: &[&Server],
     shape: Shape,
     request: Request,
@@ -172,7 +172,7 @@ pub(crate) async fn measure(
 ) -> Result<Outcome> {
     // Nothing is kept of the warm-up.
     let window = Arc::new(Windows::new(2));
-    let mut load = Load::start(asked, shape, request, connections, Arc::clone(&window)).await?;
+    let mut load = Load::start(targets, shape, request, connections, Arc::clone(&window)).await?;
     sleep(WARM_UP).await;
     let began = Instant::now();
     let used = || {
@@ -186,10 +186,10 @@ pub(crate) async fn measure(
     let elapsed = began.elapsed().as_secs_f64();
     let cores = |of: usize| (after[of] - before[of]) / elapsed;
     window.end();
-    let mut windows = load.join(asked[0]).await?;
+    let mut windows = load.join(targets[0]).await?;
     let mut latencies = windows.swap_remove(1);
     latencies.add_failures(windows.swap_remove(0));
-    latencies.complain(&format!("{}, {request:?}", asked[0].peer.name()));
+    latencies.report_failures(&format!("{}, {request:?}", targets[0].peer.name()));
     Ok(Outcome {
         latencies,
         seconds: elapsed,
@@ -204,8 +204,8 @@ pub(crate) struct Windows {
     now: AtomicU8,
     count: u8,
     began: Instant,
-    /// When anything was acknowledged last, and the longest time between two
-    /// such moments since the last switch; nanoseconds.
+    /// The time of the last acknowledgement, and the longest gap between two since the last switch.
+    /// Both are in nanoseconds.
     acknowledged: AtomicU64,
     gap: AtomicU64,
 }
@@ -213,7 +213,7 @@ pub(crate) struct Windows {
 impl Windows {
     const ENDED: u8 = u8::MAX;
 
-    /// `count` of them; the first is open.
+    /// Creates `count` windows. Window 0 is the current one.
     pub(crate) fn new(count: u8) -> Self {
         Self {
             now: AtomicU8::new(0),
@@ -233,7 +233,7 @@ impl Windows {
     /// The longest time since the last switch in which nothing was
     /// acknowledged, to anybody.
     pub(crate) fn gap(&self) -> Duration {
-        // One that has not ended yet counts too.
+        // The current gap counts too.
         let acknowledged = self.acknowledged.load(Ordering::SeqCst);
         let waiting = self.now_nanos().saturating_sub(acknowledged);
         Duration::from_nanos(self.gap.load(Ordering::SeqCst).max(waiting))
@@ -276,7 +276,7 @@ impl Load {
         for (number, server) in (0..connections).zip(servers.iter().cycle()) {
             let client = Client::connect_when_ready(server.peer, server.port).await;
             let connection = Connection {
-                client: client.map_err(|error| server.blame(error))?,
+                client: client.map_err(|error| server.with_output(error))?,
                 peer: server.peer,
                 port: server.port,
                 number,
@@ -303,8 +303,8 @@ impl Load {
         };
         match timeout(STALLED, join).await {
             Ok(Ok(())) => Ok(all),
-            Ok(Err(error)) => Err(server.blame(error).into()),
-            Err(_) => Err(server.blame("leaves requests unanswered").into()),
+            Ok(Err(error)) => Err(server.with_output(error).into()),
+            Err(_) => Err(server.with_output("leaves requests unanswered").into()),
         }
     }
 }
@@ -319,8 +319,8 @@ struct Connection {
 }
 
 impl Connection {
-    /// A request counts where it began, and where it ended too if that is
-    /// another window: what a disturbance makes wait is seen in it.
+    /// A request counts in the window in which it began, and also in the one in which it ended. So
+    /// a disturbance's window includes every request that the disturbance delayed.
     async fn run(mut self, windows: Arc<Windows>) -> std::result::Result<Vec<Latencies>, Failure> {
         let mut all = vec![Latencies::default(); windows.count.into()];
         let mut random = Random(self.number);
@@ -338,7 +338,7 @@ impl Connection {
                 windows.acknowledge();
             }
             let then = windows.now();
-            // The warm-up and what lies between disturbances keep no tails.
+            // Window 0 (warm-up, or between disturbances) counts no requests from other windows.
             if then != window && then != 0 && then != Windows::ENDED && !failed {
                 all[usize::from(then)].record(took, Ok(()));
             }

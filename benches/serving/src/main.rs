@@ -83,7 +83,7 @@ struct Arguments {
     /// Where the servers' data lies.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Threads that drive the servers; what they use, the servers lack.
+    /// Threads that generate the load. They compete with the servers for processors.
     #[arg(long, default_value_t = 1)]
     driver_threads: usize,
 }
@@ -115,7 +115,7 @@ impl Bench {
 }
 
 fn main() -> ExitCode {
-    // As text: it holds lines of a server's output.
+    // Print with `Display`: the error contains lines of a server's output.
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -1,5 +1,4 @@
-//! The servers under test: real processes on the loopback, each with a fresh
-//! directory unless told otherwise, gone when dropped.
+//! The servers under test: real processes on the loopback, which are killed when dropped.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,12 +15,12 @@ use crate::common::Result;
 
 /// How long a server may take to end.
 const END_WITHIN: Duration = Duration::from_secs(120);
-/// What the kernel counts processor time in, for every program.
+/// The unit of processor times in `/proc` (`USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
 /// Bytes of a server's output that are shown when it fails.
-const LAST_WORDS: usize = 2_000;
+const OUTPUT_TAIL_BYTES: usize = 2_000;
 
-/// What is measured.
+/// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Peer {
     Sqlite,
@@ -49,8 +48,12 @@ impl Peer {
         let config = dir.join("config.toml");
         let data = dir.join("data");
         let members = place.members.iter().map(|(id, ports)| {
-            let Ports { client, way, .. } = ports;
-            format!("{id} = {{ peer = \"127.0.0.1:{way}\", http = \"127.0.0.1:{client}\" }}\n")
+            let Ports {
+                client, advertised, ..
+            } = ports;
+            format!(
+                "{id} = {{ peer = \"127.0.0.1:{advertised}\", http = \"127.0.0.1:{client}\" }}\n"
+            )
         });
         let Ports { client, peer, .. } = place.own()?;
         let text = format!(
@@ -81,20 +84,20 @@ fn etcd(programs: &Programs, dir: &Path, place: &Place) -> Result<Vec<OsString>>
     };
     let own = place.own()?;
     let client = format!("http://127.0.0.1:{}", own.client);
-    let (peer, way) = (url(own.peer), url(own.way));
+    let (peer, advertised) = (url(own.peer), url(own.advertised));
     let mut command: Vec<OsString> = vec![
         programs.etcd.clone().ok_or("etcd is not installed")?.into(),
         "--data-dir".into(),
         dir.join("data").into(),
     ];
     let members = place.members.iter();
-    let members = members.map(|(id, ports)| format!("node-{id}={}", url(ports.way)));
+    let members = members.map(|(id, ports)| format!("node-{id}={}", url(ports.advertised)));
     let options = [
         ["--name", &format!("node-{}", place.id)],
         ["--listen-client-urls", &client],
         ["--advertise-client-urls", &client],
         ["--listen-peer-urls", &peer],
-        ["--initial-advertise-peer-urls", &way],
+        ["--initial-advertise-peer-urls", &advertised],
         ["--initial-cluster", &members.collect::<Vec<_>>().join(",")],
     ];
     command.extend(options.as_flattened().iter().map(OsString::from));
@@ -109,8 +112,8 @@ fn etcd(programs: &Programs, dir: &Path, place: &Place) -> Result<Vec<OsString>>
 pub(crate) struct Ports {
     client: u16,
     peer: u16,
-    /// Where the other nodes reach it: `peer`, unless something is in between.
-    way: u16,
+    /// The port to which the other nodes connect: `peer`, or that of a relay.
+    advertised: u16,
 }
 
 /// One node's place in its cluster.
@@ -118,28 +121,35 @@ pub(crate) struct Ports {
 pub(crate) struct Place {
     pub(crate) id: u64,
     members: BTreeMap<u64, Ports>,
-    /// Whether nodes encrypt what they say to each other.
+    /// Whether the traffic between the nodes is encrypted.
     pub(crate) encrypted: bool,
 }
 
 impl Place {
-    /// The places of a cluster of so many.
+    /// The places of a cluster of `count` nodes.
     pub(crate) fn of(count: u64) -> Result<Vec<Self>> {
         let mut members = BTreeMap::new();
         for id in 1..=count {
             let (client, peer) = (free_port()?, free_port()?);
-            let way = peer;
-            members.insert(id, Ports { client, peer, way });
+            let advertised = peer;
+            members.insert(
+                id,
+                Ports {
+                    client,
+                    peer,
+                    advertised,
+                },
+            );
         }
         Ok(Self::all(&members))
     }
 
-    /// The places of a cluster whose nodes reach each other at other ports: `way` makes one for
-    /// each port at which a node listens.
-    pub(crate) fn apart(count: u64, way: impl Fn(u16) -> Result<u16>) -> Result<Vec<Self>> {
+    /// The places of a cluster whose nodes connect through relays. `relay` starts one for a node's
+    /// peer port, and returns the relay's port.
+    pub(crate) fn with_relays(count: u64, relay: impl Fn(u16) -> Result<u16>) -> Result<Vec<Self>> {
         let mut members = Self::of(count)?.swap_remove(0).members;
         for ports in members.values_mut() {
-            ports.way = way(ports.peer)?;
+            ports.advertised = relay(ports.peer)?;
         }
         Ok(Self::all(&members))
     }
@@ -168,26 +178,26 @@ pub(crate) struct Programs {
 /// Memory of a process in MiB.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Memory {
-    /// The most it ever had, mapped files included.
+    /// The peak resident memory, including mapped files.
     pub(crate) peak: f64,
-    /// What it has now of its own, mapped files not included.
+    /// The current anonymous memory, without mapped files.
     pub(crate) anonymous: f64,
 }
 
 impl Memory {
-    /// The more of what two processes of a server had.
+    /// Keeps the maximum of two processes of the same server.
     pub(crate) fn add(&mut self, other: Self) {
         self.peak = self.peak.max(other.peak);
         self.anonymous = self.anonymous.max(other.anonymous);
     }
 }
 
-/// How a server is started beyond the ordinary.
+/// Optional additions to a server's command.
 #[derive(Default)]
 pub(crate) struct Wrapping {
     /// A program and its arguments that runs the server in its own process.
     pub(crate) prefix: Vec<OsString>,
-    /// The socket that is told when it is ready.
+    /// The `NOTIFY_SOCKET` that receives `READY=1`.
     pub(crate) notify: Option<PathBuf>,
 }
 
@@ -205,7 +215,7 @@ impl Server {
         Self::start_wrapped(programs, peer, dir, &Wrapping::default())
     }
 
-    /// The same, differently.
+    /// Like `start`, with a `Wrapping`.
     pub(crate) fn start_wrapped(
         programs: &Programs,
         peer: Peer,
@@ -231,7 +241,7 @@ impl Server {
         let file = File::options().create(true).append(true).open(&output)?;
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).current_dir(dir);
-        // What the caller's environment says is for other nodes.
+        // The caller's settings must not affect the server.
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
             if text.starts_with("ASPEN_") || text.starts_with("ETCD_") || text == "NOTIFY_SOCKET" {
@@ -271,7 +281,7 @@ impl Server {
         cpu(&self.proc("stat"))
     }
 
-    /// Ends it as an operator would.
+    /// Stops the server with SIGTERM.
     pub(crate) fn stop(mut self) -> Result<()> {
         self.signal(Signal::SIGTERM)?;
         let status = self.wait()?;
@@ -287,26 +297,26 @@ impl Server {
         .into())
     }
 
-    /// Ends it without a chance to write anything.
+    /// Kills the server with SIGKILL.
     pub(crate) fn kill(mut self) -> Result<()> {
         self.signal(Signal::SIGKILL)?;
         self.wait().map(drop)
     }
 
-    /// Adds to an error what the server said last.
-    pub(crate) fn blame(&self, error: impl std::fmt::Display) -> String {
+    /// Formats an error with the end of the server's output.
+    pub(crate) fn with_output(&self, error: impl std::fmt::Display) -> String {
         format!("{}: {error}\n{}", self.peer.name(), self.output())
     }
 
     fn output(&self) -> String {
         let text = std::fs::read(&self.output).unwrap_or_default();
-        let last = &text[text.len().saturating_sub(LAST_WORDS)..];
+        let last = &text[text.len().saturating_sub(OUTPUT_TAIL_BYTES)..];
         String::from_utf8_lossy(last).into_owned()
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
         let pid = Pid::from_raw(i32::try_from(self.child.id())?);
-        kill(pid, signal).map_err(|error| self.blame(format!("is gone: {error}")).into())
+        kill(pid, signal).map_err(|error| self.with_output(format!("is gone: {error}")).into())
     }
 
     fn wait(&mut self) -> Result<ExitStatus> {
@@ -317,7 +327,7 @@ impl Server {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
-        Err(self.blame("does not end").into())
+        Err(self.with_output("does not end").into())
     }
 
     fn proc(&self, file: &str) -> PathBuf {
@@ -332,7 +342,7 @@ impl Drop for Server {
     }
 }
 
-/// Processor time that a `stat` of `/proc` tells, in seconds.
+/// The processor time in a `stat` file of `/proc`, in seconds.
 pub(crate) fn cpu(stat: &Path) -> Result<f64> {
     let stat = std::fs::read_to_string(stat)?;
     let after_name = stat.rsplit(')').next().unwrap_or_default();
@@ -341,14 +351,13 @@ pub(crate) fn cpu(stat: &Path) -> Result<f64> {
     Ok(ticks / TICKS_PER_SECOND)
 }
 
-/// Processor time of the whole machine that was not idle, in seconds; what its
-/// host took away counts as used.
+/// The machine's processor time that was not idle, in seconds. Steal time counts as used.
 pub(crate) fn machine_cpu() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/stat")?;
     let fields = stat.lines().next().unwrap_or_default().split_whitespace();
     let ticks: Vec<f64> = fields.filter_map(|field| field.parse().ok()).collect();
     match ticks[..] {
-        // What guests use is part of what users do.
+        // Guest time is included in user time.
         [user, nice, system, _idle, _io, irq, soft, stolen, ..] => {
             Ok((user + nice + system + irq + soft + stolen) / TICKS_PER_SECOND)
         }
@@ -356,7 +365,7 @@ pub(crate) fn machine_cpu() -> Result<f64> {
     }
 }
 
-/// A port of the loopback that nobody uses, most likely for some time yet.
+/// A loopback port that is free now, and will probably stay free for a while.
 fn free_port() -> Result<u16> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }

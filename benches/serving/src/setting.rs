@@ -1,4 +1,4 @@
-//! On what a run was made: figures without it say little.
+//! Describes the machine and the programs of a run, which readers need to judge its figures.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -11,7 +11,7 @@ use crate::server::Programs;
 
 /// How long each measurement of the disk takes.
 const DISK_TIME: Duration = Duration::from_secs(2);
-/// What is written before each fdatasync, and where in turn.
+/// The block that is written before each fdatasync, and the number of blocks in the file.
 const BLOCK: [u8; 4096] = [b'x'; 4096];
 const BLOCKS: u64 = 1024;
 
@@ -27,7 +27,7 @@ pub(crate) fn file_system(dir: &Path) -> Result<String> {
         Some((fields.next()?, fields.next()?))
     });
     let holding = mounts.filter(|(mount, _)| dir.starts_with(mount));
-    // The last of equals lies on top.
+    // Of several mounts at the same path, the last one is visible.
     let nearest = holding.max_by_key(|(mount, _)| mount.len());
     let (mount, kind) = nearest.ok_or("no file system is mounted")?;
     if ["tmpfs", "ramfs"].contains(&kind) {
@@ -36,7 +36,7 @@ pub(crate) fn file_system(dir: &Path) -> Result<String> {
     Ok(kind.to_owned())
 }
 
-/// How often a block of a file that is there already reaches the disk, each second.
+/// How many times a second a block of an existing file can be overwritten and synced.
 pub(crate) fn fdatasync_rate(dir: &Path) -> Result<f64> {
     let path = dir.join("fdatasync");
     let file = File::create(&path)?;

@@ -1,10 +1,9 @@
-//! From exec to `READY=1`, as systemd sees it, beside little data and beside
-//! much, after a clean end and after a kill in the middle of puts.
+//! The time from exec to `READY=1`, as systemd sees it: with little and with much data, after a
+//! clean stop and after a kill during puts.
 //!
-//! After a kill the log is read through, page by page, however much the state
-//! machine holds. So for these starts both logs are filled with single puts, of
-//! which they have most pages; for those after a clean end they are as the bulk
-//! load left them.
+//! After a kill, the node reads every page of the Raft log, whatever the size of the state machine.
+//! So before those starts both logs are filled with single puts, which gives the most pages. The
+//! starts after a clean stop use the logs of the bulk load.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -20,22 +19,22 @@ use crate::server::{Peer, Server, Wrapping};
 use crate::setting::{describe, fdatasync_rate};
 use crate::{Bench, table};
 
-/// Starts of each store after a clean end: milliseconds each, of which anything
-/// else on the machine takes its part, so that there have to be many.
+/// Starts of each store after a clean stop. Each takes milliseconds and is noisy, so many are
+/// needed.
 const CLEAN_STARTS: usize = 25;
-/// Starts of each store after a kill, for which there has to be a load.
+/// Starts of each store after a kill. Each needs a load first.
 const KILLED_STARTS: usize = 5;
 /// Keys of the small state machine: with their values, 1 MB.
 const FEW: u64 = 1_000;
-/// Puts before a kill.
-const BUSY: Duration = Duration::from_secs(2);
+/// How long puts run before a kill.
+const LOAD_TIME: Duration = Duration::from_secs(2);
 const CONNECTIONS: u64 = 64;
-/// Put before the kills: what a log holds at most before it is shortened to `raft.log_keep`.
+/// Bytes to put before the kills: the most that a log holds before it is purged to `raft.log_keep`.
 const LOG_BYTES: u64 = 320 << 20;
-/// After this a log is as short as `raft.log_keep` has it: the node looks every two seconds.
-const SHORTENED: Duration = Duration::from_secs(5);
-/// How much longer the large one may take.
-const REACH: f64 = 1.5;
+/// After this time the log is purged to `raft.log_keep`: the node checks every two seconds.
+const PURGE_WAIT: Duration = Duration::from_secs(5);
+/// The target: the large store takes at most this multiple of the small store's time.
+const MAX_RATIO: f64 = 1.5;
 /// A start that takes longer has failed.
 const READY_WITHIN: Duration = Duration::from_secs(120);
 
@@ -86,7 +85,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         if end == End::Kill {
             for (shape, dir) in &stores {
                 let bytes = LOG_BYTES.min(many * value_bytes as u64);
-                lengthen(bench, *shape, dir, bytes).await?;
+                fill_log(bench, *shape, dir, bytes).await?;
             }
         }
         let mut runs = [Runs::default(), Runs::default()];
@@ -112,29 +111,35 @@ fn print_row(what: &str, runs: &[Runs; 2]) {
         format!("{median} ({} to {})", table::time(least), table::time(most))
     };
     let ratio = many / few;
-    let reached = if ratio <= REACH {
+    let reached = if ratio <= MAX_RATIO {
         ""
     } else {
         ": **not reached**"
     };
     println!(
-        "| {what} | {} | {} | {ratio:.2} | at most {REACH} ×{reached} |",
+        "| {what} | {} | {} | {ratio:.2} | at most {MAX_RATIO} ×{reached} |",
         cell(&runs[0]),
         cell(&runs[1]),
     );
 }
 
-/// Puts one key at a time until the log holds nothing else, and waits until it is
-/// no longer than it is to be.
-async fn lengthen(bench: &Bench, shape: Shape, dir: &Path, bytes: u64) -> Result<()> {
+/// Fills the log with single puts, and waits until it has been purged.
+async fn fill_log(bench: &Bench, shape: Shape, dir: &Path, bytes: u64) -> Result<()> {
     let server = Server::start(&bench.programs, Peer::Sqlite, dir)?;
     let servers = [&server];
     let mut put = 0;
     while put < bytes {
-        let load = measure(&servers, &servers, shape, Request::Put, CONNECTIONS, BUSY);
+        let load = measure(
+            &servers,
+            &servers,
+            shape,
+            Request::Put,
+            CONNECTIONS,
+            LOAD_TIME,
+        );
         put += load.await?.latencies.count() * shape.value_bytes as u64;
     }
-    sleep(SHORTENED).await;
+    sleep(PURGE_WAIT).await;
     server.stop()
 }
 
@@ -147,7 +152,7 @@ async fn end_once(bench: &Bench, shape: Shape, dir: &Path, end: End) -> Result<(
     let windows = Arc::new(Windows::new(1));
     let shared = Arc::clone(&windows);
     let load = Load::start(&[&server], shape, Request::Put, CONNECTIONS, shared).await?;
-    sleep(BUSY).await;
+    sleep(LOAD_TIME).await;
     server.kill()?;
     drop(load);
     Ok(())
@@ -162,7 +167,9 @@ fn start_once(bench: &Bench, dir: &Path) -> Result<f64> {
     };
     let began = Instant::now();
     let server = Server::start_wrapped(&bench.programs, Peer::Sqlite, dir, &wrapping)?;
-    let ready = socket.ready(began).map_err(|error| server.blame(error))?;
+    let ready = socket
+        .ready(began)
+        .map_err(|error| server.with_output(error))?;
     server.stop()?;
     Ok(ready)
 }
@@ -174,7 +181,7 @@ struct Socket {
 }
 
 impl Socket {
-    /// Where the path is short enough for a socket.
+    /// Binds in the temporary directory, whose path is short enough for a socket.
     fn bind() -> Result<Self> {
         let path = std::env::temp_dir().join(format!("serving-{}.notify", std::process::id()));
         let _ = std::fs::remove_file(&path);

@@ -1,6 +1,5 @@
-//! That an acknowledged put is on disk: the system calls of a node between a
-//! put that arrives and the answer that leaves. In between, an fdatasync of the
-//! Raft log must begin and return.
+//! Checks that an acknowledged put is on disk, by tracing a node's system calls. An fdatasync of
+//! the Raft log must begin and return between the request and its response.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,12 +10,12 @@ use crate::data::Shape;
 use crate::server::{Peer, Server, Wrapping};
 use crate::{Bench, find};
 
-/// Single puts that are traced; each must hold.
+/// The number of traced puts. Each must pass the check.
 const PUTS: u64 = 20;
 /// What is traced: how requests arrive, how answers leave, and what changes files.
 const CALLS: &str = "trace=read,recvfrom,write,writev,sendto,sendmsg,pwrite64,pwritev,fsync,fdatasync,msync,sync_file_range";
-/// The journal of the Raft log and the log itself, as the data directory names them: the
-/// first puts of a node, before it has a journal, go to the log at once.
+/// The Raft log's write-ahead log and its file. A node's first puts go directly to the file, before
+/// the write-ahead log exists.
 const RAFT_LOG: [&str; 2] = ["raft-log.journal", "raft-log.redb"];
 /// Characters of a line that are shown.
 const WIDTH: usize = 140;
@@ -33,7 +32,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     for peer in [Peer::Sqlite, Peer::Redb] {
         let dir = bench.empty_dir("trace")?;
         let trace = dir.join("trace");
-        // -D: the node is our child, strace looks on.
+        // With -D, the node stays our child, and strace runs beside it.
         let prefix = [
             strace.as_os_str(),
             "-D".as_ref(),
@@ -54,23 +53,23 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
         let server = Server::start_wrapped(&bench.programs, peer, &dir, &wrapping)?;
         let mut client = Client::connect_when_ready(peer, server.port)
             .await
-            .map_err(|error| server.blame(error))?;
+            .map_err(|error| server.with_output(error))?;
         let shape = Shape {
             keys: PUTS,
             value_bytes: bench.value_bytes.unwrap_or(100),
         };
         for id in 0..PUTS {
             let put = client.put(&shape.pair(id, 0)).await;
-            put.map_err(|error| server.blame(error))?;
+            put.map_err(|error| server.with_output(error))?;
         }
         drop(client);
         server.stop()?;
-        let text = complete(&trace)?;
+        let text = wait_for_trace(&trace)?;
         let lines: Vec<&str> = text.lines().collect();
         let mut last = &lines[..0];
         for id in 0..PUTS {
             last = exchange(&lines, &shape.key(id))?;
-            durable(last).map_err(|error| format!("{}: {error}", last.join("\n")))?;
+            check_durable(last).map_err(|error| format!("{}: {error}", last.join("\n")))?;
         }
         print(peer, last);
         std::fs::remove_dir_all(dir)?;
@@ -79,7 +78,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
 }
 
 /// The trace, once strace has written its last line.
-fn complete(trace: &Path) -> Result<String> {
+fn wait_for_trace(trace: &Path) -> Result<String> {
     let began = Instant::now();
     loop {
         // Values may be cut in the middle of a character.
@@ -107,14 +106,14 @@ fn exchange<'a>(lines: &'a [&'a str], key: &str) -> Result<&'a [&'a str]> {
     Ok(&lines[arrived..=arrived + answered])
 }
 
-/// That an fdatasync of the log or its journal began and returned 0 within these lines,
-/// after something was written to the same of them.
-fn durable(lines: &[&str]) -> Result<()> {
+/// Checks that these lines have a write to the log or its write-ahead log, and then a successful
+/// fdatasync of the same file.
+fn check_durable(lines: &[&str]) -> Result<()> {
     let [journal, log] = RAFT_LOG;
-    durable_in(journal, lines).or_else(|_| durable_in(log, lines))
+    check_durable_in(journal, lines).or_else(|_| check_durable_in(log, lines))
 }
 
-fn durable_in(name: &str, lines: &[&str]) -> Result<()> {
+fn check_durable_in(name: &str, lines: &[&str]) -> Result<()> {
     let thread = |line: &str| line.split_whitespace().next().map(str::to_owned);
     let of_log = |line: &str, calls: &[&str]| {
         line.contains(name) && calls.iter().any(|call| line.contains(&format!(" {call}(")))
@@ -146,10 +145,10 @@ fn print(peer: Peer, lines: &[&str]) {
          before the answer is written. The last, as `strace -f -tt -yy` shows it (thread, time, call):\n\n```text",
         peer.name()
     );
-    // One thread waking another tells nothing either.
+    // Skip the calls with which one thread wakes another.
     for line in lines.iter().filter(|line| !line.contains("[eventfd]")) {
         let mut line: String = line.to_string();
-        // The directory says nothing.
+        // Remove the directory from paths.
         while let (Some(open), Some(name)) = (line.find("</"), line.find("/data/")) {
             if open >= name {
                 break;
@@ -173,8 +172,8 @@ mod tests {
 
     #[test]
     fn a_put_is_durable_once_the_log_is_written_and_synced() {
-        durable(&[WRITE, SYNC]).unwrap();
-        durable(&[WRITE, BEGUN, RETURNED]).unwrap();
+        check_durable(&[WRITE, SYNC]).unwrap();
+        check_durable(&[WRITE, BEGUN, RETURNED]).unwrap();
     }
 
     #[test]
@@ -198,7 +197,7 @@ mod tests {
                 "7 10:00:00.2 fdatasync(9</d/data/state-machine.db>) = 0",
             ],
         ] {
-            durable(&lines).unwrap_err();
+            check_durable(&lines).unwrap_err();
         }
     }
 }

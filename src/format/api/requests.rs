@@ -88,7 +88,7 @@ pub(crate) struct Lead {
 }
 
 /// The node that is to become a member.
-#[derive(Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 // The schema has another name: a generated Go client has a constructor `NewMember` for `Member`.
 #[schema(as = SetMember)]
@@ -104,7 +104,7 @@ pub(crate) struct NewMember {
 }
 
 /// Whether a member votes.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
     Learner,

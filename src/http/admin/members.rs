@@ -69,11 +69,9 @@ pub(crate) async fn set(
     request: Request,
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;
-    let (parts, body) = request.into_parts();
-    let member = input::member(&json_body(&shared, &parts, body).await?.bytes)?;
-    let members = node
-        .set_member(member.id, member.peer, member.voter)
-        .await?;
+    let member = input::member(&json_body(&shared, request).await?.bytes)?;
+    let is_voter = member.role == requests::Role::Voter;
+    let members = node.set_member(member.id, member.peer, is_voter).await?;
     Ok(members_answer(&shared, node, members).await)
 }
 

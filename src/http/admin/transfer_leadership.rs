@@ -20,8 +20,7 @@ pub(crate) async fn transfer(
     request: Request,
 ) -> Result<Response, ApiError> {
     let node = shared.node()?;
-    let (parts, body) = request.into_parts();
-    let to = input::next_leader(&json_body(&shared, &parts, body).await?.bytes)?;
+    let to = input::next_leader(&json_body(&shared, request).await?.bytes)?;
     let elected = node.transfer_leadership(to).await?;
     let (leader, term) = (elected.leader, elected.term);
     Ok(answer::json(StatusCode::OK, &Leader { leader, term }))

@@ -2,8 +2,9 @@
 //! one of Prometheus, which tools such as `promtool check metrics` read. They
 //! differ in how a counter and an info are announced, and in the last line.
 
-use axum::http::HeaderValue;
-use axum::http::header::GetAll;
+use axum::http::{HeaderMap, HeaderValue};
+
+use crate::http::input;
 
 pub(super) const OPEN_METRICS: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
@@ -11,12 +12,8 @@ pub(super) const TEXT: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 /// Whether the `Accept` header names OpenMetrics, as that of Prometheus does.
-pub(super) fn wants_open_metrics(accept: GetAll<'_, HeaderValue>) -> bool {
-    let named = |value: &HeaderValue| {
-        let value = value.to_str().unwrap_or_default().to_ascii_lowercase();
-        value.contains("application/openmetrics-text")
-    };
-    accept.iter().any(named)
+pub(super) fn wants_open_metrics(headers: &HeaderMap) -> bool {
+    input::accepts(headers, "application/openmetrics-text")
 }
 
 /// Converts OpenMetrics to the text format of Prometheus.
@@ -35,10 +32,8 @@ pub(super) fn to_text(open: &str) -> String {
                 "info" => ("_info", "gauge"),
                 kind => ("", kind),
             };
-            for word in ["HELP", "TYPE"] {
-                let description = if word == "HELP" { help } else { kind };
-                text.extend(["# ", word, " ", name, suffix, " ", description, "\n"]);
-            }
+            text.extend(["# HELP ", name, suffix, " ", help, "\n"]);
+            text.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
         } else if !line.starts_with('#') {
             text.extend([line, "\n"]);
         }
@@ -50,7 +45,7 @@ pub(super) fn to_text(open: &str) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use axum::http::{HeaderMap, header};
+    use axum::http::header;
 
     #[test]
     fn a_counter_and_an_info_are_announced_by_the_names_of_their_samples() {
@@ -71,15 +66,13 @@ mod tests {
         let wants = |accept: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().unwrap());
-            wants_open_metrics(headers.get_all(header::ACCEPT))
+            wants_open_metrics(&headers)
         };
         assert!(wants(
             "application/openmetrics-text;version=1.0.0;q=0.8,text/plain;version=0.0.4;q=0.5,*/*;q=0.1"
         ));
         assert!(!wants("*/*"));
         assert!(!wants("text/plain;version=0.0.4"));
-        assert!(!wants_open_metrics(
-            HeaderMap::new().get_all(header::ACCEPT)
-        ));
+        assert!(!wants_open_metrics(&HeaderMap::new()));
     }
 }

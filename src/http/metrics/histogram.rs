@@ -2,7 +2,6 @@
 
 use std::fmt::{Debug, Error};
 use std::ops::Deref;
-use std::sync::Arc;
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::{MetricType, TypedMetric};
@@ -10,14 +9,8 @@ use prometheus_client::metrics::{MetricType, TypedMetric};
 use crate::telemetry::counters::DurationHistogram;
 
 /// Exports an owned or borrowed `DurationHistogram` in seconds.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct HistogramMetric<T>(pub(super) T);
-
-impl Default for HistogramMetric<Arc<DurationHistogram>> {
-    fn default() -> Self {
-        Self(Arc::default())
-    }
-}
 
 impl<T: Deref<Target = DurationHistogram> + Debug> EncodeMetric for HistogramMetric<T> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), Error> {

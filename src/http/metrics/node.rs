@@ -72,31 +72,21 @@ fn migrated(aspen: &mut Registry, record: &Record) {
     let last = aspen.sub_registry_with_prefix("last_migration");
     let keys = ConstGauge::new(record.keys);
     last.register("keys", "Keys that the last migration copied", keys);
-    let (name, help) = ("duration", "Duration of the last migration");
-    last.register_with_unit(
-        name,
-        help,
-        Unit::Seconds,
-        ConstGauge::new(record.seconds.total),
-    );
+    let seconds = ConstGauge::new(record.seconds.total);
+    let help = "Duration of the last migration";
+    last.register_with_unit("duration", help, Unit::Seconds, seconds);
     if let Ok(end) = OffsetDateTime::parse(&record.completed_at, &Rfc3339) {
         let end = ConstGauge::new(end.unix_timestamp());
-        let (name, help) = (
-            "completed_timestamp",
-            "When the last migration ended, in seconds since 1970",
-        );
-        last.register_with_unit(name, help, Unit::Seconds, end);
+        let help = "When the last migration ended, in seconds since 1970";
+        last.register_with_unit("completed_timestamp", help, Unit::Seconds, end);
     }
     let info = Info::new([
         ("from", record.from.clone()),
         ("to", record.to.clone()),
         ("program", record.program.clone()),
     ]);
-    aspen.register(
-        "last_migration",
-        "The migration that made the state machine",
-        info,
-    );
+    let help = "The migration that made the state machine";
+    aspen.register("last_migration", help, info);
 }
 
 /// Consensus.
@@ -145,18 +135,13 @@ fn members(raft: &mut Registry, status: &Status) {
             .set(count);
     }
     raft.register("members", "Members of the cluster", kinds);
-    for member in &status.members {
-        if let Some(lag) = member.lag {
-            let gauge = lags.get_or_create_owned(&[("member", member.id.to_string())]);
-            gauge.set(i64::try_from(lag).unwrap_or(i64::MAX));
-        }
-    }
-    let help =
-        "Entries in the leader's Raft log that a member does not have yet; only the leader knows";
-    raft.register("member_lag_entries", help, lags);
     let (reachable, heard) = (Labelled::default(), Seconds::default());
     for member in &status.members {
         let label = [("member", member.id.to_string())];
+        if let Some(lag) = member.lag {
+            let gauge = lags.get_or_create_owned(&label);
+            gauge.set(i64::try_from(lag).unwrap_or(i64::MAX));
+        }
         if let Some(is_reachable) = member.reachable {
             let gauge = reachable.get_or_create_owned(&label);
             gauge.set(is_reachable.into());
@@ -167,6 +152,9 @@ fn members(raft: &mut Registry, status: &Status) {
             heard.get_or_create_owned(&label).set(seconds);
         }
     }
+    let help =
+        "Entries in the leader's Raft log that a member does not have yet; only the leader knows";
+    raft.register("member_lag_entries", help, lags);
     let help = "Whether a member answers the leader; only the leader knows";
     raft.register("member_reachable", help, reachable);
     let help = "Time since a member last answered the leader; only the leader knows";

@@ -36,14 +36,15 @@ struct RequestLabels {
     route: Arc<str>,
 }
 
-type Seconds = Family<RequestLabels, HistogramMetric<Arc<DurationHistogram>>>;
+type Histogram = HistogramMetric<Arc<DurationHistogram>>;
+type Seconds = Family<RequestLabels, Histogram>;
 
 /// All request metrics.
 pub(in crate::http) struct Metrics {
     pub(super) registry: Registry,
     requests: Family<AnswerLabels, Counter>,
     seconds: Seconds,
-    write_seconds: HistogramMetric<Arc<DurationHistogram>>,
+    write_seconds: Histogram,
     pub(super) in_flight: Gauge,
     /// Recent requests to routes under [`KEYS`].
     recent: Arc<RequestWindow>,
@@ -54,7 +55,7 @@ impl Metrics {
     pub(in crate::http) fn new(version: &'static str, started: f64) -> Self {
         let requests = Family::<AnswerLabels, Counter>::default();
         let seconds = Seconds::default();
-        let (write_seconds, in_flight) = (HistogramMetric::default(), Gauge::default());
+        let (write_seconds, in_flight) = (Histogram::default(), Gauge::default());
         let mut registry = Registry::default();
         let help = "When the process started, in seconds since 1970";
         let name = "process_start_time";
@@ -122,7 +123,7 @@ struct MethodSeries {
     requests: Family<AnswerLabels, Counter>,
     seconds_family: Seconds,
     counters: Box<[OnceLock<Counter>]>,
-    seconds: OnceLock<HistogramMetric<Arc<DurationHistogram>>>,
+    seconds: OnceLock<Histogram>,
 }
 
 impl Series {

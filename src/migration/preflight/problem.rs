@@ -23,9 +23,21 @@ impl std::fmt::Display for Problems {
 }
 
 /// One problem.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
     /// Not enough free space.
+    #[error(
+        "not enough disk space in {}: {needed} bytes are needed, {found} are {}{}",
+        dir.display(),
+        match by_quota {
+            true => "left of this user's quota; free some space, or raise the quota",
+            false => "free; free some space (df -h)",
+        },
+        match backup {
+            Some(BackupKind::Copy) => ", or set migration.backup = \"link\"",
+            _ => "",
+        }
+    )]
     Space {
         /// Where.
         dir: PathBuf,
@@ -39,6 +51,10 @@ pub enum Problem {
         backup: Option<BackupKind>,
     },
     /// Not enough inodes.
+    #[error(
+        "not enough inodes in {}: {needed} are needed, {found} are free; remove some files (df -i)",
+        dir.display()
+    )]
     Inodes {
         /// Where.
         dir: PathBuf,
@@ -48,17 +64,29 @@ pub enum Problem {
         found: u64,
     },
     /// This user may not write to the directory.
+    #[error("this user may not write to {}; make this user the owner (chown)", .0.display())]
     NotWritable(PathBuf),
     /// The directory's file system is read-only.
+    #[error(
+        "the file system of {} is read-only; mount it for writing, or list the directory in \
+         ReadWritePaths= of the service",
+        .0.display()
+    )]
     ReadOnly(PathBuf),
     /// A file cannot be renamed or removed as planned, because of the file itself or of its directory.
-    Fixed {
+    #[error("{} can be neither renamed nor removed: {}", path.display(), reason(*why))]
+    Immovable {
         /// The file or directory.
         path: PathBuf,
         /// Why.
         why: Obstacle,
     },
     /// The backup must be a hard link, but the file cannot be linked.
+    #[error(
+        "cannot create a hard link to {} ({why}), but migration.backup = \"link\" needs one; \
+         set migration.backup to \"auto\" or \"copy\"",
+        path.display()
+    )]
     NoLink {
         /// The file.
         path: PathBuf,
@@ -66,96 +94,37 @@ pub enum Problem {
         why: String,
     },
     /// The directory's file system cannot map a file into several processes.
+    #[error(
+        "the file system of {} cannot map files into the memory of several processes, which \
+         SQLite needs; move the data directory to a local one, such as ext4 or XFS",
+        .0.display()
+    )]
     NoSharedMemory(PathBuf),
     /// The process may start no more threads.
+    #[error(
+        "this process may start too few threads; raise TasksMax= and LimitNPROC= of the \
+         service (systemctl edit), or `ulimit -u` of the shell"
+    )]
     NoThread,
     /// A SQLite companion file exists where the copy's companion would be.
+    #[error(
+        "{} belongs to a database that is not there, and SQLite would replay it into the copy; \
+         if that database is of no use any more: {}",
+        .0.display(),
+        shell::remove(std::slice::from_ref(.0))
+    )]
     InTheWay(PathBuf),
     /// A row is larger than SQLite accepts.
+    #[error(
+        "row {number} (counted in key order) has {bytes} bytes, but SQLite accepts at most \
+         {MAX_ROW_BYTES}; delete its key with the old version, then try again"
+    )]
     HugeRow {
         /// Its position in key order, from 1.
         number: u64,
         /// Bytes of key and value.
         bytes: u64,
     },
-}
-
-impl std::fmt::Display for Problem {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Space {
-                dir,
-                needed,
-                found,
-                by_quota,
-                backup,
-            } => write!(
-                f,
-                "not enough disk space in {}: {needed} bytes are needed, {found} are {}{}",
-                dir.display(),
-                match by_quota {
-                    true => "left of this user's quota; free some space, or raise the quota",
-                    false => "free; free some space (df -h)",
-                },
-                match backup {
-                    Some(BackupKind::Copy) => ", or set migration.backup = \"link\"",
-                    _ => "",
-                }
-            ),
-            Self::Inodes { dir, needed, found } => write!(
-                f,
-                "not enough inodes in {}: {needed} are needed, {found} are free; remove some files \
-                 (df -i)",
-                dir.display()
-            ),
-            Self::NotWritable(dir) => write!(
-                f,
-                "this user may not write to {}; make this user the owner (chown)",
-                dir.display()
-            ),
-            Self::ReadOnly(dir) => write!(
-                f,
-                "the file system of {} is read-only; mount it for writing, or list the directory in \
-                 ReadWritePaths= of the service",
-                dir.display()
-            ),
-            Self::Fixed { path, why } => write!(
-                f,
-                "{} can be neither renamed nor removed: {}",
-                path.display(),
-                reason(*why)
-            ),
-            Self::NoLink { path, why } => write!(
-                f,
-                "cannot create a hard link to {} ({why}), but migration.backup = \"link\" needs one; \
-                 set migration.backup to \"auto\" or \"copy\"",
-                path.display()
-            ),
-            Self::NoSharedMemory(dir) => write!(
-                f,
-                "the file system of {} cannot map files into the memory of several processes, which \
-                 SQLite needs; move the data directory to a local one, such as ext4 or XFS",
-                dir.display()
-            ),
-            Self::NoThread => write!(
-                f,
-                "this process may start too few threads; raise TasksMax= and LimitNPROC= of the \
-                 service (systemctl edit), or `ulimit -u` of the shell"
-            ),
-            Self::InTheWay(path) => write!(
-                f,
-                "{} belongs to a database that is not there, and SQLite would replay it into the copy; \
-                 if that database is of no use any more: {}",
-                path.display(),
-                shell::remove(std::slice::from_ref(path))
-            ),
-            Self::HugeRow { number, bytes } => write!(
-                f,
-                "row {number} (counted in key order) has {bytes} bytes, but SQLite accepts at most \
-                 {MAX_ROW_BYTES}; delete its key with the old version, then try again"
-            ),
-        }
-    }
 }
 
 /// Why a file cannot be renamed or removed, and what to do about it.
@@ -194,7 +163,7 @@ impl Problem {
         match self {
             Self::Space { .. } | Self::Inodes { .. } | Self::NoThread => Exit::Io,
             Self::NotWritable(_) | Self::ReadOnly(_) => Exit::Permission,
-            Self::Fixed { .. } | Self::NoLink { .. } | Self::NoSharedMemory(_) => Exit::Config,
+            Self::Immovable { .. } | Self::NoLink { .. } | Self::NoSharedMemory(_) => Exit::Config,
             Self::InTheWay(_) | Self::HugeRow { .. } => Exit::Data,
         }
     }
@@ -239,7 +208,7 @@ mod tests {
             (Obstacle::Refused, "chown"),
         ] {
             let path = "/data/file".into();
-            let message = Problem::Fixed { path, why }.to_string();
+            let message = Problem::Immovable { path, why }.to_string();
             assert!(message.contains(cure), "{message}");
         }
     }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::{KnownLeader, LeaderClient};
 use crate::format::peer::{Answer, Call, Command, CommandOutcome, Refusal};
-use crate::raft::{CommandError, leadership_transfer, members};
+use crate::raft::{CommandError, Leadership, leadership_transfer, members};
 use crate::telemetry::Chain;
 
 /// Timeout for a forwarded command: longer than any command takes on the leader.
@@ -55,12 +55,10 @@ impl LeaderClient {
     ) -> Result<CommandOutcome, Refusal> {
         match command {
             Command::Lead(to) => {
-                let led = leadership_transfer::transfer(&self.raft, &self.peers, to, self.election)
-                    .await?;
-                Ok(CommandOutcome::Leadership {
-                    leader: led.leader,
-                    term: led.term,
-                })
+                let Leadership { leader, term } =
+                    leadership_transfer::transfer(&self.raft, &self.peers, to, self.election)
+                        .await?;
+                Ok(CommandOutcome::Leadership { leader, term })
             }
             Command::Members => self.members(),
             Command::SetMember { id, peer, voter } => {
@@ -131,18 +129,11 @@ impl LeaderClient {
         address: &str,
         command: Command,
     ) -> Result<CommandOutcome, Refusal> {
-        let Some(link) = self.connect_to_leader(id, address).await else {
-            return Err(Refusal::NotLeader);
-        };
-        let asked = async { link?.call(&Call::Command(command), COMMAND_TIME).await };
-        match asked.await {
-            Ok(Answer::Commanded(done)) => done,
-            Ok(Answer::NoMember(at)) => {
-                self.peers.local().record_removal(at);
-                Err(Refusal::NotLeader)
-            }
-            Ok(_) => Err(Refusal::Unconfirmed),
-            Err(error) if error.had_no_effect() => Err(Refusal::NotLeader),
+        let call = Call::Command(command);
+        match self.forward(id, address, call, COMMAND_TIME).await {
+            Ok(Some(Answer::Commanded(done))) => done,
+            Ok(Some(_)) => Err(Refusal::Unconfirmed),
+            Ok(None) => Err(Refusal::NotLeader),
             Err(error) => {
                 tracing::debug!("A command is unconfirmed: {error}");
                 Err(Refusal::Unconfirmed)

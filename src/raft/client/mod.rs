@@ -34,11 +34,11 @@ use tokio::time::{Instant, timeout};
 use self::write_batcher::PendingWrite;
 use super::Raft;
 use super::leadership_transfer::is_established_leader;
-use super::network::{CONNECT_TIME, Link, PeerError, Peers};
+use super::network::{CONNECT_TIME, PeerError, Peers};
 use super::types::from_log_id;
 use super::{Consistency, REQUEST_TIME, RequestError, WriteGate, Written};
 use crate::format::entry::Request;
-use crate::format::peer::Answer;
+use crate::format::peer::{Answer, Call};
 use crate::format::record::LogId;
 use crate::format::write_result::WriteResult;
 
@@ -57,8 +57,8 @@ pub(super) enum Confirmation {
 /// Sends requests to the leader; a cheap handle.
 #[derive(Clone)]
 pub(super) struct LeaderClient {
-    raft: Raft,
-    peers: Peers,
+    pub(super) raft: Raft,
+    pub(super) peers: Peers,
     gate: Arc<WriteGate>,
     /// Bounded by the number of requests that the API lets in.
     queue: mpsc::UnboundedSender<PendingWrite>,
@@ -89,18 +89,18 @@ impl LeaderClient {
             gate,
             queue,
             election,
-            forwarded_writes: Arc::new(watch::channel(()).0),
+            forwarded_writes: Arc::default(),
             membership_change: Arc::default(),
             last_confirmed_round: Arc::default(),
             round_trip: Arc::default(),
         };
         // The task ends when the last handle is dropped, so its own handle must not keep the queue
         // open.
-        let sending = Self {
+        let batcher = Self {
             queue: mpsc::unbounded_channel().0,
             ..leader.clone()
         };
-        tokio::spawn(sending.run_batches(waiting));
+        tokio::spawn(batcher.run_batches(waiting));
         leader
     }
 
@@ -119,26 +119,25 @@ impl LeaderClient {
         loop {
             let result = match self.write_refusal() {
                 // Refused at once: the writes before it in the queue may wait for the disk.
-                Some(result) => Ok(result),
+                Some(result) => result,
                 // Cloning the request for each attempt would keep the event loop busy during the
                 // election.
                 None if matches!(self.known_leader(), KnownLeader::Unknown) => {
-                    Ok(WriteResult::NotLeader)
+                    WriteResult::NotLeader
                 }
                 None => {
                     let (result, reply) = oneshot::channel();
                     let request = request.clone();
                     match self.queue.send(PendingWrite { request, result }) {
-                        Ok(()) => {
-                            let reply = timeout(remaining(REQUEST_TIME), reply).await;
-                            reply.map(|reply| reply.unwrap_or(WriteResult::Unconfirmed))
-                        }
+                        Ok(()) => match timeout(remaining(REQUEST_TIME), reply).await {
+                            Ok(Ok(result)) => result,
+                            Ok(Err(_)) | Err(_) => WriteResult::Unconfirmed,
+                        },
                         Err(_) if unconfirmed => return Err(RequestError::Unconfirmed),
                         Err(_) => return Err(RequestError::Stopping),
                     }
                 }
             };
-            let result = result.unwrap_or(WriteResult::Unconfirmed);
             unconfirmed |= result == WriteResult::Unconfirmed;
             let rest = match result {
                 WriteResult::Written { index, outcome } => return Written::of(index, outcome),
@@ -244,19 +243,18 @@ impl LeaderClient {
     /// The state of this node's disk, as reported to peers. A node that is about to stop reports
     /// that it can neither write nor lead.
     pub(super) fn disk_state(&self) -> Answer {
-        let stays = !self.gate.condition.is_about_to_stop();
+        let keeps_running = !self.gate.condition.is_about_to_stop();
         Answer::Disk {
-            writes: stays && self.gate.can_follow(),
-            leads: stays && self.gate.can_lead(),
+            writes: keeps_running && self.gate.can_follow(),
+            leads: keeps_running && self.gate.can_lead(),
         }
     }
 
     /// Returns once another node leads and the local disk hangs. Writes that this node accepted may
     /// still be committed, but this node will not learn of that soon.
     async fn until_deposed_and_stalled(&self) {
-        let id = self.gate.id;
-        self.until_deposed(id).await;
-        self.gate.condition.hangs().await;
+        self.until_deposed(self.gate.id).await;
+        self.gate.condition.until_hung().await;
     }
 
     /// Returns once no forwarded writes are under way here.
@@ -281,8 +279,8 @@ impl LeaderClient {
             None => KnownLeader::Unknown,
             Some(id) if id == metrics.id => KnownLeader::Me,
             Some(id) => {
-                let members = metrics.membership_config.membership();
-                let stored = members.get_node(&id).map_or("", |node| &node.addr);
+                let node = metrics.membership_config.get_node(&id);
+                let stored = node.map_or("", |node| &node.addr);
                 match self.peers.address(id, stored) {
                     // A joining node hears of a leader before it has the members' addresses.
                     unknown if unknown.is_empty() => KnownLeader::Unknown,
@@ -302,7 +300,7 @@ impl LeaderClient {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             let stored = &metrics.membership_config;
-            let known = stored.membership().get_node(&metrics.id).is_some();
+            let known = stored.get_node(&metrics.id).is_some();
             (stored.log_id().is_some(), known)
         };
         let why = match (joined, known && !local.is_removed()) {
@@ -331,13 +329,28 @@ impl LeaderClient {
         }
     }
 
-    /// A connection to node `id`; `None` if that node loses leadership before it is connected. Then
-    /// nothing was sent, and the next leader can be asked.
-    async fn connect_to_leader(&self, id: u64, address: &str) -> Option<Result<Link, PeerError>> {
-        tokio::select! {
+    /// Sends a call to node `id`, the leader. Returns `None` if the call certainly had no effect, so
+    /// that the next leader can be asked. After an error, the call may have taken effect.
+    async fn forward(
+        &self,
+        id: u64,
+        address: &str,
+        call: Call,
+        time_limit: Duration,
+    ) -> Result<Option<Answer>, PeerError> {
+        let link = tokio::select! {
             biased;
-            link = self.peers.link(id, address, CONNECT_TIME) => Some(link),
-            () = self.until_deposed(id) => None,
+            link = self.peers.link(id, address, CONNECT_TIME) => link,
+            () = self.until_deposed(id) => return Ok(None),
+        };
+        let answered = async { link?.call(&call, time_limit).await };
+        match answered.await {
+            Ok(Answer::NoMember(at)) => {
+                self.peers.local().record_removal(at);
+                Ok(None)
+            }
+            Err(error) if error.had_no_effect() => Ok(None),
+            answered => answered.map(Some),
         }
     }
 

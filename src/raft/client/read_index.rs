@@ -124,8 +124,8 @@ impl LeaderClient {
 
     /// The read index, confirmed by votes; `None` if no majority answers that it knows no later leader.
     async fn confirm_by_votes(&self) -> Option<LogId> {
-        let is_near = *self.round_trip.lock() < HEAD_START;
-        if is_near {
+        let was_fast = *self.round_trip.lock() < HEAD_START;
+        if was_fast {
             sleep(HEAD_START).await;
         }
         let leader_view = self.leader_view().await?;

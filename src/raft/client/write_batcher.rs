@@ -136,9 +136,9 @@ impl LeaderClient {
             }
             let mut bytes = 0;
             let fits = |waiting: &PendingWrite| {
-                let has_space = bytes < BATCH_BYTES;
+                let is_below_limit = bytes < BATCH_BYTES;
                 bytes += waiting.request.bytes();
-                has_space
+                is_below_limit
             };
             let count = queued.iter().map(fits).take_while(|fits| *fits).count();
             let batch: Vec<_> = queued.drain(..count).collect();
@@ -167,7 +167,7 @@ impl LeaderClient {
                         // The old leader may answer late or never. Later writes must not wait for
                         // that, and idempotent ones can be sent to the next leader.
                         drop(permit);
-                        for responder in responders.iter_mut().filter(|responder| responder.idempotent) {
+                        for responder in responders.iter_mut().filter(|it| it.idempotent) {
                             responder.respond(WriteResult::Unconfirmed);
                         }
                         forwarded.await
@@ -188,18 +188,11 @@ impl LeaderClient {
         requests: Vec<Request>,
     ) -> Vec<WriteResult> {
         let count = requests.len();
-        let Some(link) = self.connect_to_leader(id, address).await else {
-            return vec![WriteResult::NotLeader; count];
-        };
-        let answered = async { link?.call(&Call::Write(requests), REQUEST_TIME).await };
-        match answered.await {
-            Ok(Answer::Written(results)) if results.len() == count => results,
-            Ok(Answer::NoMember(at)) => {
-                self.peers.local().record_removal(at);
-                vec![WriteResult::NotLeader; count]
-            }
-            Ok(_) => vec![WriteResult::Unconfirmed; count],
-            Err(error) if error.had_no_effect() => vec![WriteResult::NotLeader; count],
+        let call = Call::Write(requests);
+        match self.forward(id, address, call, REQUEST_TIME).await {
+            Ok(Some(Answer::Written(results))) if results.len() == count => results,
+            Ok(Some(_)) => vec![WriteResult::Unconfirmed; count],
+            Ok(None) => vec![WriteResult::NotLeader; count],
             Err(error) => {
                 tracing::debug!("Forwarded writes are unconfirmed: {}", Chain(&error));
                 vec![WriteResult::Unconfirmed; count]

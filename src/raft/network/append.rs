@@ -30,7 +30,8 @@ use crate::raft::types::{
     Id, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
 };
 
-type Results<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
+pub(in crate::raft) type Results<'s> =
+    BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
 
 /// The peer's answers.
 enum Answers {
@@ -116,7 +117,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             let window_open = !waiting || self.bytes < WINDOW_BYTES;
             tokio::select! {
                 biased;
-                answer = self.answers.next(&self.link) => match self.handle_answer(answer) {
+                answer = self.answers.next(&self.link) => match self.handle_answer(answer).transpose() {
                     Some(Ok(Ok(upto))) if self.is_repeated(upto.as_ref()) => {}
                     reply => return reply,
                 },
@@ -173,45 +174,40 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
     fn handle_answer(
         &mut self,
         answer: Result<Option<Bytes>, PeerError>,
-    ) -> Option<Result<StreamAppendResult<Types>, PeerError>> {
-        let answer = match answer {
-            Ok(Some(answer)) => answer,
-            Ok(None) if self.pending.is_empty() && self.input.is_none() => return None,
-            Ok(None) => {
-                let status = Status::unavailable("the stream of appends ended");
-                return Some(Err(self.link.lost(status)));
+    ) -> Result<Option<StreamAppendResult<Types>>, PeerError> {
+        let Some(answer) = answer? else {
+            if self.pending.is_empty() && self.input.is_none() {
+                return Ok(None);
             }
-            Err(error) => return Some(Err(error)),
+            let status = Status::unavailable("the stream of appends ended");
+            return Err(self.link.lost(status));
         };
-        let answer = match decode::<Appended>(&answer) {
-            Ok(answer) => answer,
-            Err(error) => return Some(Err(self.link.invalid_answer(&error))),
-        };
+        let answer: Appended = decode(&answer).map_err(|error| self.link.invalid_answer(&error))?;
         let Some(pending) = self.pending.pop_front() else {
-            return Some(Err(self.link.invalid_answer(&"no append is pending")));
+            return Err(self.link.invalid_answer(&"no append is pending"));
         };
         self.bytes -= pending.bytes;
         self.last_progress = Instant::now();
-        Some(match answer {
+        let id = self.link.id();
+        Ok(Some(match answer {
             Appended::Upto(upto) if upto == pending.last => {
                 if let Some(upto) = upto {
-                    self.peers
-                        .record_confirmed(self.link.id(), pending.vote, upto);
+                    self.peers.record_confirmed(id, pending.vote, upto);
                 }
-                Ok(Ok(upto.map(from_log_id)))
+                Ok(upto.map(from_log_id))
             }
             Appended::Conflict(at) if Some(at) == pending.prev => {
-                let checked = self.peers.check_conflict(self.link.id(), pending.vote, at);
-                // openraft assumes that this never happens, and would go on with the next entries
-                // for ever.
-                checked.map(|()| Err(StreamAppendError::Conflict(from_log_id(at))))
+                // openraft assumes that a follower never loses confirmed entries, and would go on
+                // with the next entries for ever.
+                self.peers.check_conflict(id, pending.vote, at)?;
+                Err(StreamAppendError::Conflict(from_log_id(at)))
             }
             Appended::HigherVote(vote) => {
                 let vote = from_vote(adoptable_vote(vote, pending.vote));
-                Ok(Err(StreamAppendError::HigherVote(vote)))
+                Err(StreamAppendError::HigherVote(vote))
             }
-            other => Err(self.link.invalid_answer(&format!("{other:?}"))),
-        })
+            other => return Err(self.link.invalid_answer(&format!("{other:?}"))),
+        }))
     }
 }
 
@@ -235,11 +231,8 @@ pub(in crate::raft) fn receive(
     let refusal_slot = Arc::clone(&refusal_reason);
     let (owned_raft, local) = (raft.clone(), Arc::clone(local));
     let appends = stream::unfold(messages, move |mut messages| {
-        let (refusal_slot, raft, local) = (
-            Arc::clone(&refusal_slot),
-            owned_raft.clone(),
-            Arc::clone(&local),
-        );
+        let (raft, local) = (owned_raft.clone(), Arc::clone(&local));
+        let refusal_slot = Arc::clone(&refusal_slot);
         async move {
             // A broken connection ends the stream in the same way as a closed one.
             let message = messages.message().await.ok()??;

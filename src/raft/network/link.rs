@@ -99,11 +99,8 @@ impl Link {
         if grpc::was_not_processed(&status) {
             return PeerError::Closing { id: self.id };
         }
-        let source = Box::new(status);
-        PeerError::Lost {
-            id: self.id,
-            source,
-        }
+        let (id, source) = (self.id, Box::new(status));
+        PeerError::Lost { id, source }
     }
 
     pub(super) fn invalid_answer(&self, what: &dyn std::fmt::Display) -> PeerError {
@@ -180,10 +177,7 @@ impl Peers {
             return Err(self.unreached(id, stored, HandshakeError::Rejected(why)));
         }
         let address = self.address(id, stored);
-        let slot = {
-            let mut slots = self.0.slots.lock();
-            Arc::clone(slots.entry(id).or_default())
-        };
+        let slot = Arc::clone(self.0.slots.lock().entry(id).or_default());
         if let Ok(slot) = slot.try_lock()
             && let Some(link) = slot.usable(&address)
         {
@@ -201,24 +195,29 @@ impl Peers {
                 return Err(error.clone());
             }
             let connected = peers.connect(id, &address).await;
-            slot.open = None;
-            match connected {
-                Ok(open) => {
-                    let link = open.link.clone();
-                    slot.open = Some(open);
-                    Ok(link)
-                }
-                Err(error) => {
-                    slot.failed = Some((Instant::now(), error.clone()));
-                    Err(error)
-                }
+            slot.open = connected.as_ref().ok().cloned();
+            if let Err(error) = &connected {
+                slot.failed = Some((Instant::now(), error.clone()));
             }
+            connected.map(|open| open.link)
         });
         match timeout(time_limit, connecting).await {
             Ok(Ok(connected)) => connected,
             Ok(Err(_)) => Err(self.unreached(id, stored, stopping().into())),
             Err(_) => Err(self.unreached(id, stored, timed_out().into())),
         }
+    }
+
+    /// Connects if necessary, and sends a request. `time_limit` applies to each of the two steps.
+    pub(in crate::raft) async fn call(
+        &self,
+        id: u64,
+        stored: &str,
+        call: &Call,
+        time_limit: Duration,
+    ) -> Result<Answer, PeerError> {
+        let link = self.link(id, stored, time_limit).await?;
+        link.call(call, time_limit).await
     }
 
     /// The connection to a node, if there is one.
@@ -305,11 +304,9 @@ impl Peers {
         if !self.local().has_met(id) {
             return Ok(false);
         }
-        let asked = timeout(
-            CONNECT_TIME,
-            self.connect_and_handshake(id, address, Purpose::Identify),
-        );
-        let (_, _, agreed) = asked.await.map_err(|_| timed_out())??;
+        let asked = self.connect_and_handshake(id, address, Purpose::Identify);
+        let asked = timeout(CONNECT_TIME, asked).await;
+        let (_, _, agreed) = asked.map_err(|_| timed_out())??;
         Ok(self.local().classify(id, agreed.process, &[]) == ProcessClass::OtherData)
     }
 
@@ -401,11 +398,9 @@ impl Peers {
         let connected = http.handshake(TokioIo::new(stream)).await;
         let (sender, connection) = connected.map_err(io::Error::other)?;
         let closed = Arc::new(AtomicBool::new(false));
-        let (until_rejected, closed_flag) = (
-            self.local()
-                .until_rejected(id, agreed.process.session, certificates),
-            Arc::clone(&closed),
-        );
+        let session = agreed.process.session;
+        let until_rejected = self.local().until_rejected(id, session, certificates);
+        let closed_flag = Arc::clone(&closed);
         // The connection ends when it breaks, or when the last sender is dropped.
         tokio::spawn(async move {
             let mut connection = pin!(connection);

@@ -401,10 +401,9 @@ impl Local {
         if is_new {
             self.record_incarnation(id).await?;
         }
-        if let Some((log, _)) = self
-            .log_and_path
-            .as_ref()
-            .filter(|_| current != Some(process.session) && self.has_met(id))
+        if let Some((log, _)) = &self.log_and_path
+            && current != Some(process.session)
+            && self.has_met(id)
         {
             identity_records::save_last_met(log, &self.state.read().identities.last());
         }
@@ -460,13 +459,7 @@ impl Local {
             until_distrusted.map(|(tls, certificates)| tls.until_distrusted(certificates));
         async move {
             let rejected = async {
-                loop {
-                    {
-                        let state = local.state.read();
-                        if state.barred.is_some() || !state.identities.is_accepted(id, session) {
-                            return;
-                        }
-                    }
+                while local.accepts(id, session) {
                     // The sender lives as long as `local`.
                     let _ = changes.changed().await;
                 }
@@ -481,6 +474,11 @@ impl Local {
         }
     }
 
+    fn accepts(&self, id: u64, session: u128) -> bool {
+        let state = self.state.read();
+        state.barred.is_none() && state.identities.is_accepted(id, session)
+    }
+
     async fn record(
         &self,
         write: impl FnOnce(&Log, &std::path::Path) -> Result<(), StartError> + Send + 'static,
@@ -488,8 +486,7 @@ impl Local {
         let Some((log, path)) = self.log_and_path.clone() else {
             return Ok(());
         };
-        let written = blocking(move || write(&log, &path)).await;
-        match written {
+        match blocking(move || write(&log, &path)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(Chain(&error).to_string()),
             Err(_) => Err("the node is stopping".into()),

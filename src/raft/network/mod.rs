@@ -55,13 +55,12 @@ pub(super) mod tls;
 
 use std::time::Duration;
 
-pub(super) use self::append::stream as stream_append;
 pub(super) use self::link::{Link, Peers};
 pub(super) use self::local_node::Local;
 pub(super) use self::peer_error::{PeerError, rpc_error};
+pub(super) use self::snapshot::Receiver;
 #[cfg(test)]
 pub(super) use self::snapshot::send_as as send_snapshot_as;
-pub(super) use self::snapshot::{Receiver, send as send_snapshot};
 
 use crate::config::settings::Protection;
 use crate::telemetry::events;

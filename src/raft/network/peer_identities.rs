@@ -108,11 +108,8 @@ impl PeerIdentities {
         let Some(identity) = self.0.get(&id) else {
             return ProcessClass::Known;
         };
-        let Process {
-            incarnation,
-            session,
-            ..
-        } = process;
+        let (incarnation, session) = (process.incarnation, process.session);
+        let is_older_than = |last: Process| !continues_from(process, history, last);
         match identity.sessions.last() {
             // The id is not a member's, so neither side has promised anything under it.
             _ if identity.incarnation != incarnation && !identity.recorded => ProcessClass::Known,
@@ -120,12 +117,7 @@ impl PeerIdentities {
             _ if identity.duplicates.contains(&session) => ProcessClass::Duplicate,
             Some(current) if *current == session => ProcessClass::Known,
             Some(_) if identity.sessions.contains(&session) => ProcessClass::Replaced,
-            _ if identity
-                .last
-                .is_some_and(|last| !continues_from(process, history, last)) =>
-            {
-                ProcessClass::OlderCopy
-            }
+            _ if identity.last.is_some_and(is_older_than) => ProcessClass::OlderCopy,
             None => ProcessClass::Known,
             Some(_) => ProcessClass::Restarted,
         }

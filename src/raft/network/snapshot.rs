@@ -44,8 +44,8 @@ use crate::format::entry::Vote;
 use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
 use crate::fs::durable;
 use crate::raft::Raft;
-use crate::raft::state_machine::SnapshotData;
-use crate::raft::types::{Meta, from_log_id, from_stored, from_vote, to_log_id, to_vote};
+use crate::raft::state_machine::{SnapshotData, meta};
+use crate::raft::types::{from_vote, to_log_id, to_vote};
 use crate::storage::{self, Applied};
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
@@ -113,8 +113,8 @@ impl Receiver {
             });
             Ok::<_, durable::DurableError>(guard)
         });
-        let guard = created.await.map_err(|error| internal_error(&error))?;
-        Ok((guard.map_err(|error| internal_error(&error))?, 0))
+        let guard = created.await.map_err(internal_error)?;
+        Ok((guard.map_err(internal_error)?, 0))
     }
 
     async fn discard_partial(&self, mut guard: PartialGuard) {
@@ -129,8 +129,8 @@ impl Receiver {
     }
 }
 
-fn internal_error(error: &(dyn std::error::Error + 'static)) -> Status {
-    Status::internal(Chain(error).to_string())
+fn internal_error(error: impl std::error::Error + 'static) -> Status {
+    Status::internal(Chain(&error).to_string())
 }
 
 /// The receiving end: handles the snapshot stream from node `from`, and returns the answers.
@@ -202,7 +202,7 @@ async fn next(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
 }
 
 async fn send_answer(answers: &Answers, answer: SnapshotAnswer) -> Result<(), Status> {
-    let answer = encode(&answer).map_err(|error| internal_error(&error))?;
+    let answer = encode(&answer).map_err(internal_error)?;
     let gone = |_| Status::cancelled("the sender is gone");
     answers.send(Ok(answer.into())).await.map_err(gone)
 }
@@ -264,12 +264,10 @@ impl Partial {
             if at / WRITEBACK_BYTES != (at + length) / WRITEBACK_BYTES {
                 durable::start_writeback(&file, 0, 0);
             }
-            Ok(())
+            Ok::<_, std::io::Error>(())
         });
-        let written = written
-            .await
-            .unwrap_or_else(|error| Err(std::io::Error::other(error)));
-        written.map_err(|error| internal_error(&error))?;
+        let written = written.await.map_err(internal_error)?;
+        written.map_err(internal_error)?;
         self.received += length;
         Ok(())
     }
@@ -297,22 +295,18 @@ async fn install(
     let checked = {
         let path = path.clone();
         blocking(move || {
-            durable::fsync(&file, &path).map_err(|error| internal_error(&error))?;
-            storage::inspect_snapshot(&path).map_err(|error| internal_error(&error))
+            durable::fsync(&file, &path).map_err(internal_error)?;
+            storage::inspect_snapshot(&path).map_err(internal_error)
         })
     };
-    let found = checked.await.map_err(|error| internal_error(&error))??;
+    let found = checked.await.map_err(internal_error)??;
     if found != offered {
         return Err(Status::invalid_argument(
             "the snapshot does not hold the state that was offered",
         ));
     }
     let snapshot = Snapshot {
-        meta: Meta {
-            last_log_id: found.last_applied.map(from_log_id),
-            last_membership: from_stored(&found.membership)
-                .map_err(|error| internal_error(&error))?,
-        },
+        meta: meta(&found).map_err(internal_error)?,
         snapshot: SnapshotData::Received(path),
     };
     tracing::info!("Installing a snapshot of {} bytes", partial.bytes);

@@ -168,12 +168,10 @@ impl Tls {
         let mut current = self.current.subscribe();
         async move {
             let refuses = |now: &Arc<Current>| match &*certificates.chain {
-                [own, intermediates @ ..] => {
-                    let verified =
-                        now.verifier
-                            .verify_client_cert(own, intermediates, certificates.at);
-                    verified.is_err()
-                }
+                [own, rest @ ..] => now
+                    .verifier
+                    .verify_client_cert(own, rest, certificates.at)
+                    .is_err(),
                 [] => true,
             };
             if current.wait_for(refuses).await.is_err() {
@@ -194,13 +192,6 @@ fn is_for_node(certificate: &CertificateDer<'_>, id: u64) -> bool {
     named().is_some() && certificate::allows_server_and_client_auth(certificate)
 }
 
-/// This node's certificate, and the verifiers for the certificates of peers.
-struct Material {
-    own: OwnCertificate,
-    servers: Arc<WebPkiServerVerifier>,
-    clients: Arc<dyn ClientCertVerifier>,
-}
-
 /// Loads the secret or the certificates of node `id`, as a start or a reload would. Returns
 /// warnings about them, one sentence each.
 ///
@@ -211,12 +202,12 @@ pub fn check_protection(id: u64, protection: &Protection) -> Result<Vec<String>,
 }
 
 fn read(id: u64, protection: &Protection) -> Result<(Current, Vec<String>), TlsError> {
-    let material = match protection {
+    let (own, verifiers) = match protection {
         Protection::Secret { own, second } => from_secret(id, own, second.as_ref())?,
         Protection::Certificates(files) => from_files(id, files)?,
     };
-    let (expiry, warnings) = (material.own.expiry, material.own.warnings.clone());
-    let current = configure(material).map_err(|source| match protection {
+    let (expiry, warnings) = (own.expiry, own.warnings.clone());
+    let current = configure(own, verifiers).map_err(|source| match protection {
         Protection::Certificates(files) => TlsError::Unusable {
             certificate: files.certificate.clone(),
             key: files.key.clone(),
@@ -228,7 +219,7 @@ fn read(id: u64, protection: &Protection) -> Result<(Current, Vec<String>), TlsE
     Ok((current, warnings))
 }
 
-fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
+fn from_files(id: u64, files: &PeerFiles) -> Result<(OwnCertificate, Verifiers), TlsError> {
     let mut own = certificate::read_own(&files.certificate, &files.key, NAMES, SystemTime::now())?;
     if !own.chain.first().is_some_and(|own| is_for_node(own, id)) {
         return Err(TlsError::NotThisNode {
@@ -244,11 +235,10 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
             source,
         })?;
     }
-    let revoked = files
-        .crl
-        .as_ref()
-        .map(|path| certificate::read_all(path, REVOKED));
-    let revoked = revoked.transpose()?.unwrap_or_default();
+    let revoked = match &files.crl {
+        Some(path) => certificate::read_all(path, REVOKED)?,
+        None => Vec::new(),
+    };
     let path = || files.crl.clone().unwrap_or_default();
     if certificate::share_an_issuer(&revoked) {
         return Err(TlsError::RevokedTwice(path()));
@@ -284,33 +274,29 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<Material, TlsError> {
             files.certificate.display()
         ));
     }
-    Ok(Material {
-        own,
-        servers,
-        clients,
-    })
+    Ok((own, (servers, clients)))
 }
 
 /// Derives the certificates from the secrets. Like a secret, they do not expire.
-fn from_secret(id: u64, secret: &Secret, second: Option<&Secret>) -> Result<Material, TlsError> {
+fn from_secret(
+    id: u64,
+    secret: &Secret,
+    second: Option<&Secret>,
+) -> Result<(OwnCertificate, Verifiers), TlsError> {
     let mut authorities = RootCertStore::empty();
     let own = certificate_from_secret::make(&name_of(id), id, secret, second, &mut authorities);
-    let own = own.map_err(|error| derivation_error(&error))?;
-    let (servers, clients) =
-        verifiers(authorities, Vec::new()).map_err(|error| derivation_error(&error))?;
-    Ok(Material {
-        own,
-        servers,
-        clients,
-    })
+    let own = own.map_err(derivation_error)?;
+    let verifiers = verifiers(authorities, Vec::new()).map_err(derivation_error)?;
+    Ok((own, verifiers))
 }
 
 /// Wraps an error from deriving the certificates. This cannot happen with a secret that the
 /// configuration accepts.
-fn derivation_error(error: &dyn std::fmt::Display) -> TlsError {
+fn derivation_error(error: impl std::fmt::Display) -> TlsError {
     TlsError::Derived(rustls::Error::General(error.to_string()))
 }
 
+/// Verifies the certificates of peers that listen, and of peers that connect.
 type Verifiers = (Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>);
 
 /// A revocation list covers one authority. An authority without a list has no revoked certificates.
@@ -330,12 +316,8 @@ fn verifiers(
     Ok((servers, clients))
 }
 
-fn configure(material: Material) -> Result<Current, rustls::Error> {
-    let Material {
-        own,
-        servers,
-        clients,
-    } = material;
+fn configure(own: OwnCertificate, verifiers: Verifiers) -> Result<Current, rustls::Error> {
+    let (servers, clients) = verifiers;
     let provider = Arc::new(ring::default_provider());
     let mut server = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])?

@@ -36,7 +36,7 @@ impl Node {
     /// Refreshes the disk figures that [`status`](Self::status) reports. Does not wait for a disk
     /// that hangs.
     pub async fn refresh_disk_usage(&self) {
-        self.0.disk_usage.ask().await;
+        self.0.service.disk_usage.refresh().await;
     }
 
     /// Transfers leadership to `to`, or else to the voter with the most entries. Returns once it leads.
@@ -84,20 +84,12 @@ impl Node {
                 let condition = self.0.service.condition().await;
                 return Some((member.id, MemberReport::Runs(condition)));
             }
-            let link = self
-                .0
-                .peers
-                .link(member.id, &member.address, CONDITION_TIME);
-            let link = match link.await {
-                Ok(link) => link,
-                Err(error) => {
-                    let progress = error.migration()?;
-                    return Some((member.id, MemberReport::Migrates(progress)));
-                }
-            };
-            match link.call(&Call::Condition, CONDITION_TIME).await {
+            let (peers, call) = (&self.0.peers, Call::Condition);
+            let asked = peers.call(member.id, &member.address, &call, CONDITION_TIME);
+            match asked.await {
                 Ok(Answer::Condition(it)) => Some((member.id, MemberReport::Runs(it))),
-                _ => None,
+                Ok(_) => None,
+                Err(error) => Some((member.id, MemberReport::Migrates(error.migration()?))),
             }
         });
         join_all(asked).await.into_iter().flatten().collect()
@@ -127,8 +119,7 @@ impl Node {
         peer: String,
         voter: bool,
     ) -> Result<Members, CommandError> {
-        let command = Command::SetMember { id, peer, voter };
-        self.change(command).await
+        self.change(Command::SetMember { id, peer, voter }).await
     }
 
     /// Removes node `id` from the cluster.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
+use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::{Inner, Node};
-use crate::blocking::blocking;
+use super::{Node, blocking_step};
 use crate::format::peer::Refusal;
 use crate::raft::leadership_transfer;
 use crate::raft::start::StartError;
@@ -26,27 +26,20 @@ impl Node {
     /// Requests are still served. Returns once writes that others forwarded here
     /// are answered, after some seconds at most. The node never asks for votes again.
     pub async fn prepare_to_stop(&self) {
-        let Inner {
-            raft,
-            leader,
-            peers,
-            options,
-            stall_monitor,
-            gate,
-            ..
-        } = &*self.0;
-        gate.condition.prepare_to_stop();
-        stall_monitor.end().await;
+        let node = &self.0;
+        let (raft, election) = (&node.raft, node.options.election_timeout);
+        node.gate.condition.prepare_to_stop();
+        node.stall_monitor.end().await;
         raft.runtime_config().elect(false);
-        // Votes that it asked for before may still come in.
-        let waiting = raft.wait(Some(options.election_timeout));
+        // An election that this node has already started may still make it the leader.
+        let waiting = raft.wait(Some(election));
         let decided = waiting.metrics(
             |metrics| metrics.state != ServerState::Candidate,
             "no candidate any more",
         );
         // A candidate that gets no answers cannot win.
         let _ = decided.await;
-        match leadership_transfer::transfer(raft, peers, None, options.election_timeout).await {
+        match leadership_transfer::transfer(raft, &node.peers, None, election).await {
             Ok(_) | Err(Refusal::NotLeader) => {}
             Err(Refusal::Refused(why)) => tracing::info!("Leadership is not handed over: {why}"),
             Err(refusal) => tracing::warn!(
@@ -56,10 +49,8 @@ impl Node {
             ),
         }
         // This node may have been the leader until a moment ago.
-        if timeout(ANSWER_TIME, leader.until_forwarded_writes_end())
-            .await
-            .is_err()
-        {
+        let answered = node.leader.until_forwarded_writes_end();
+        if timeout(ANSWER_TIME, answered).await.is_err() {
             tracing::warn!(
                 MESSAGE_ID = events::REQUESTS_CUT_OFF,
                 "Writes that other nodes forwarded were still under way after {ANSWER_TIME:?}"
@@ -73,9 +64,7 @@ impl Node {
     /// When a file cannot be closed; nothing durable is lost by it.
     pub async fn stop(&self) -> Result<(), StartError> {
         let node = &self.0;
-        node.compaction_task.abort();
-        node.comparison_task.abort();
-        node.membership_watcher.abort();
+        node.maintenance_tasks.iter().for_each(AbortHandle::abort);
         node.service.leave().await;
         node.peer_server.abort();
         node.change_reporter.abort();
@@ -107,13 +96,11 @@ impl Node {
             );
         }
         let (log, machine) = (node.gate.log.clone(), Arc::clone(&node.state_machine));
-        let closed = blocking(move || {
+        let closed = blocking_step(move || {
             let log = log.close();
             machine.close()?;
             Ok(log?)
         });
-        closed
-            .await
-            .unwrap_or_else(|_| Err(StartError::Raft("a thread ended unexpectedly".into())))
+        closed.await
     }
 }

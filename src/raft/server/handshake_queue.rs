@@ -84,21 +84,15 @@ impl HandshakeQueue {
     }
 
     fn evict_one(&mut self) {
-        let from: Vec<_> = self
-            .pending_peers
-            .iter()
-            .map(|pending| pending.from)
-            .collect();
+        let from: Vec<_> = self.pending_peers.iter().map(|it| it.from).collect();
         let Some(at) = index_to_evict(&from) else {
             return;
         };
         let PendingPeer { from, task } = self.pending_peers.remove(at);
         task.abort();
         let why = "it did not identify itself while many other connections were waiting";
-        log_refusal(
-            from,
-            self.service.local().refusals.line_for_unknown_peer(why),
-        );
+        let refusals = &self.service.local().refusals;
+        log_refusal(from, refusals.line_for_unknown_peer(why));
     }
 }
 

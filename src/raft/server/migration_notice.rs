@@ -1,8 +1,8 @@
 //! Reports the progress of this node's migration to other nodes, which would otherwise only find a
 //! closed port. They show the progress on their pages and in their logs.
 //!
-//! The data is not open yet, so nothing can be said about it: every [`Hello`] gets the same answer,
-//! and no connection stays open. With TLS, only nodes of the cluster get the answer.
+//! The data is not open yet, so the node cannot check a peer against it. Every [`Hello`] gets the
+//! same answer, and no connection stays open. With TLS, only nodes of the cluster get the answer.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -84,8 +84,7 @@ async fn listen(options: &Options) -> Result<(Arc<Local>, Box<dyn Listener>), St
         }
         Ok::<_, StartError>(local)
     });
-    let protected = protected.await;
-    let local = protected.map_err(|error| StartError::Raft(error.to_string()))??;
+    let local = protected.await.map_err(StartError::raft)??;
     let listener = local.listen(options.peer_listen).await?;
     Ok((Arc::new(local), listener))
 }

@@ -70,8 +70,7 @@ async fn listen_when_peers_exist(
     let mut metrics = service.raft.server_metrics();
     loop {
         let members = metrics.borrow_watched().membership_config.clone();
-        let members = members.membership().nodes().map(|(id, _)| *id);
-        if has_others(&members.collect::<Vec<_>>(), service.local().id()) {
+        if has_others(members.nodes().map(|(id, _)| id), service.local().id()) {
             break;
         }
         metrics.changed().await.ok()?;
@@ -120,18 +119,13 @@ async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
 }
 
 async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
-    let IdentifiedPeer {
-        id: from,
-        process,
-        stream,
-        certificates,
-    } = peer;
+    let (from, session) = (peer.id, peer.process.session);
     // Held until the connection ends: a stop waits for that.
     let _open = service.leaving.subscribe();
     let until_stopping = service.until_stopping();
     let until_rejected = service
         .local()
-        .until_rejected(from, process.session, certificates);
+        .until_rejected(from, session, peer.certificates);
     let (closing, is_closing) = watch::channel(false);
     let leaving = async {
         tokio::select! {
@@ -151,7 +145,7 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
         .max_concurrent_streams(MAX_STREAMS)
         .auto_date_header(false);
     let mut serving =
-        pin!(http.serve_connection(TokioIo::new(LingeringClose::new(stream)), answer));
+        pin!(http.serve_connection(TokioIo::new(LingeringClose::new(peer.stream)), answer));
     let served = tokio::select! {
         served = &mut serving => served,
         () = leaving => {

@@ -46,7 +46,7 @@ pub(in crate::raft) struct Service {
     pub(in crate::raft) vote_lease: VoteLease,
     pub(in crate::raft) votes: Votes,
     pub(in crate::raft) comparison: ComparisonState,
-    pub(in crate::raft) disk_usage: Arc<DiskUsageReader>,
+    pub(in crate::raft) disk_usage: DiskUsageReader,
     /// Turns true when the node stops; has a receiver for each connection.
     pub(in crate::raft) leaving: watch::Sender<bool>,
 }
@@ -79,26 +79,21 @@ impl StreamingService<Bytes> for Rpc {
             }
             let closing = async move { drop(closing.wait_for(|closing| *closing).await) };
             let answers = match path.as_str() {
-                CALL => service.call(from, messages).await?,
+                CALL => return Ok(tonic::Response::new(service.call(from, messages).await?)),
                 APPEND => append::receive(&service.raft, service.local(), from, messages),
                 SNAPSHOT => snapshot::receive(&service.receiver, from, messages),
                 _ => return Err(Status::unimplemented("no such request")),
             };
-            // Streams end with the connection: else they last for as long as the other node sends.
-            let answers: Messages = match path.as_str() {
-                CALL => answers,
-                _ => {
-                    let votes = service.votes.clone();
-                    let answers = answers.then(move |answer| {
-                        let votes = votes.clone();
-                        async move {
-                            votes.durable().await;
-                            answer
-                        }
-                    });
-                    answers.take_until(Box::pin(closing)).boxed()
+            let votes = service.votes.clone();
+            let answers = answers.then(move |answer| {
+                let votes = votes.clone();
+                async move {
+                    votes.durable().await;
+                    answer
                 }
-            };
+            });
+            // The stream must end with the connection, even if the other node keeps sending.
+            let answers: Messages = answers.take_until(Box::pin(closing)).boxed();
             Ok(tonic::Response::new(answers))
         })
     }
@@ -130,9 +125,8 @@ impl Service {
         request: Request<Incoming>,
     ) -> Result<Response<Body>, Infallible> {
         let path = request.uri().path().to_owned();
-        let service = self;
         let rpc = Rpc {
-            service,
+            service: self,
             from,
             closing,
             path,
@@ -248,7 +242,7 @@ impl Service {
             Call::Disk => Ok(self.leader.disk_state()),
             Call::Hold(at) => Ok(Answer::Held(self.comparison.at(at))),
             Call::Compared(found) => {
-                self.comparison.note(found);
+                self.comparison.record_result(found);
                 Ok(Answer::Noted)
             }
             Call::Condition => Ok(Answer::Condition(self.condition().await)),
@@ -258,17 +252,12 @@ impl Service {
 
     /// This node's condition, as reported to other members.
     pub(in crate::raft) async fn condition(&self) -> MemberCondition {
-        self.disk_usage.ask().await;
-        let metrics = self.raft.metrics();
-        let applied = metrics
-            .borrow_watched()
-            .last_applied
-            .as_ref()
-            .map(to_log_id);
+        self.disk_usage.refresh().await;
+        let applied = self.raft.metrics().borrow_watched().last_applied;
         MemberCondition {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             backend: self.disk_usage.backend().to_owned(),
-            applied: applied.map(|id| id.index),
+            applied: applied.map(|id| id.index()),
             free_bytes: self.disk_usage.last().free.map(|free| free.free),
             last_backup: Some(counters::LAST_BACKUP.get()).filter(|at| *at > 0),
         }
@@ -292,10 +281,8 @@ impl Service {
         if let Some(what) = implausible(&self.raft, &candidacy.vote, candidacy.last_log_id) {
             return Err(self.refused(from, what));
         }
-        let mut request = VoteRequest::new(
-            from_vote(candidacy.vote),
-            candidacy.last_log_id.map(from_log_id),
-        );
+        let last = candidacy.last_log_id.map(from_log_id);
+        let mut request = VoteRequest::new(from_vote(candidacy.vote), last);
         request.leadership_transfer = candidacy.transfer;
         Ok(request)
     }

@@ -178,7 +178,7 @@ async fn a_node_alone_whose_first_start_was_cut_short_writes_its_id_at_the_next(
         ids.insert(cluster.id().await);
         cluster.stop(1).await;
         let machine = fresh(&dir, Backend::Sqlite);
-        ids.insert(machine.applied().unwrap().cluster.unwrap());
+        ids.insert(machine.applied().cluster.unwrap());
         in_a_test(move || machine.close()).unwrap();
     }
     assert_eq!(ids.len(), 1, "{ids:?}");

@@ -186,7 +186,7 @@ pub enum Unsortable {
 
 impl SourceError {
     /// Adds the file to an I/O error.
-    pub(super) fn read(path: &Path) -> impl Fn(io::Error) -> Self + Copy {
+    pub(crate) fn read(path: &Path) -> impl Fn(io::Error) -> Self + Copy {
         move |source| Self::Read {
             path: path.to_owned(),
             source,

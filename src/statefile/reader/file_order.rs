@@ -129,7 +129,7 @@ impl Source {
         let ahead = |at, length| durable::read_ahead(&self.file, at, length);
         let leaves =
             redb_tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read, &ahead)?;
-        if leaves.has_longer() {
+        if leaves.has_oversized() {
             return Err(Unsortable::LongRow);
         }
         require_room(dir, leaves.bytes())?;

@@ -35,14 +35,10 @@ impl Metadata {
     /// When one is damaged.
     pub fn new(mut records: BTreeMap<String, Vec<u8>>) -> Result<Self, RecordError> {
         let backup = backup::take_contents(&mut records);
-        let last_applied = match records.get(record::LAST_APPLIED) {
-            Some(bytes) => record::last_applied(bytes)?,
-            None => None,
-        };
-        let membership = match records.get(record::LAST_MEMBERSHIP) {
-            Some(bytes) => Some(record::membership(bytes)?),
-            None => None,
-        };
+        let applied = records.get(record::LAST_APPLIED);
+        let last_applied = applied.map_or(Ok(None), |bytes| record::last_applied(bytes))?;
+        let members = records.get(record::LAST_MEMBERSHIP);
+        let membership = members.map(|bytes| record::membership(bytes)).transpose()?;
         let cluster = records.get(record::CLUSTER);
         let cluster = cluster.map(|bytes| record::cluster(bytes)).transpose()?;
         let level = records.get(record::FEATURE_LEVEL);

@@ -132,7 +132,7 @@ macro_rules! engine {
             fn check_integrity(&mut self) -> Result<bool, EngineError> {
                 let database = &mut self.database;
                 let result = contained(|| database.check_integrity().map_err(redb_error));
-                self.panicked.set(matches!(result, Err(EngineError::Panic(_))));
+                *self.panicked.get_mut() |= matches!(result, Err(EngineError::Panic(_)));
                 result
             }
 

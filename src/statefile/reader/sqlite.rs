@@ -17,9 +17,10 @@ use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rusqlite::config::DbConfig;
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, OpenFlags};
+use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::{IdempotentSink, RowSink, StopScan};
 use crate::exit::Exit;
@@ -145,12 +146,7 @@ impl SqliteReader {
         if let Some(rows) = self.rows.get() {
             return Ok(rows);
         }
-        let count = self
-            .connection
-            .query_row("SELECT count(*) FROM state_machine_kv", [], |row| {
-                row.get::<_, i64>(0)
-            });
-        let rows = self.context(count)?.unsigned_abs();
+        let rows = self.context(sqlite::count_pairs(&self.connection))?;
         self.rows.set(Some(rows));
         Ok(rows)
     }
@@ -161,7 +157,13 @@ impl SqliteReader {
 
     /// The newest migration record, if this file has one.
     pub(crate) fn newest_record(&self) -> Result<Option<String>, SqliteError> {
-        self.context(newest_record(&self.connection))
+        const NEWEST: &str =
+            "SELECT record FROM aspen_migrations ORDER BY completed_at DESC, id DESC LIMIT 1";
+        if !self.context(sqlite::has_table(&self.connection, sqlite::MIGRATIONS))? {
+            return Ok(None);
+        }
+        let newest = self.connection.query_row(NEWEST, [], |row| row.get(0));
+        self.context(newest.optional())
     }
 
     /// Hands every row to `sink`, in key order. This may access the file at random.
@@ -186,38 +188,23 @@ impl SqliteReader {
     }
 
     fn select(&self, select: &str, sink: TableSink<'_>) -> Result<(), SqliteError> {
-        let mut invalid_row = None;
-        let scanned = (|| {
-            let mut select = self.connection.prepare(select)?;
-            let mut rows = select.query([])?;
-            while let Some(row) = rows.next()? {
-                let (key, value) = (text(row.get_ref(0)?), text(row.get_ref(1)?));
-                let (key, value) = match (key, value) {
-                    (Ok(key), Ok(value)) => (key, value),
-                    (Err(found), _) => {
-                        invalid_row = Some((row.get(2)?, "key", found));
-                        break;
-                    }
-                    (_, Err(found)) => {
-                        invalid_row = Some((row.get(2)?, "value", found));
-                        break;
-                    }
-                };
-                if sink(row.get(2)?, key, value).is_err() {
-                    break;
-                }
+        let mut select = self.context(self.connection.prepare(select))?;
+        let mut rows = self.context(select.query([]))?;
+        while let Some(row) = self.context(rows.next())? {
+            let row_id: i64 = self.context(row.get(2))?;
+            let text_in = |index: usize, column: &'static str| {
+                text(self.context(row.get_ref(index))?).map_err(|found| SqliteError::Row {
+                    path: self.path.clone(),
+                    row: row_id,
+                    column,
+                    found,
+                })
+            };
+            if sink(row_id, text_in(0, "key")?, text_in(1, "value")?).is_err() {
+                break;
             }
-            Ok(())
-        })();
-        self.context(scanned)?;
-        invalid_row.map_or(Ok(()), |(row, column, found)| {
-            Err(SqliteError::Row {
-                path: self.path.clone(),
-                row,
-                column,
-                found,
-            })
-        })
+        }
+        Ok(())
     }
 
     pub(crate) fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SqliteError> {
@@ -225,16 +212,7 @@ impl SqliteReader {
     }
 
     pub(crate) fn get(&self, key: &str) -> Result<Option<String>, SqliteError> {
-        use rusqlite::OptionalExtension as _;
-        let value = self
-            .connection
-            .query_row(
-                "SELECT value FROM state_machine_kv WHERE key = ?1",
-                [key],
-                |row| row.get(0),
-            )
-            .optional();
-        self.context(value)
+        self.context(sqlite::value_of(&self.connection, key))
     }
 
     pub(crate) fn interrupter(&self) -> rusqlite::InterruptHandle {
@@ -317,11 +295,8 @@ pub(crate) fn hot_journal(path: &Path) -> io::Result<Option<PathBuf>> {
 /// The path, with the symbolic links in its directory resolved. The last component is not followed:
 /// it was checked before.
 fn resolved(path: &Path) -> PathBuf {
-    let (dir, name) = (
-        durable::resolved_dir(durable::parent(path)),
-        path.file_name(),
-    );
-    match (dir, name) {
+    let dir = durable::resolved_dir(durable::parent(path));
+    match (dir, path.file_name()) {
         (Ok(dir), Some(name)) => dir.join(name),
         _ => path.to_owned(),
     }
@@ -340,31 +315,10 @@ fn text(column: ValueRef<'_>) -> Result<&str, &'static str> {
 /// `path` as a URI (<https://sqlite.org/uri.html>) that declares the file immutable.
 fn immutable_uri(path: &Path) -> String {
     use std::os::unix::ffi::OsStrExt as _;
-    let mut uri = "file:".to_owned();
-    for &byte in resolved(path).as_os_str().as_bytes() {
-        match byte {
-            b'/' | b'.' | b'-' | b'_' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => {
-                uri.push(char::from(byte));
-            }
-            _ => uri.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    uri + "?immutable=1"
-}
-
-/// The newest migration record of a database, if it has the table and a row in it.
-pub(crate) fn newest_record(connection: &Connection) -> rusqlite::Result<Option<String>> {
-    use rusqlite::OptionalExtension as _;
-    if !sqlite::has_table(connection, sqlite::MIGRATIONS)? {
-        return Ok(None);
-    }
-    connection
-        .query_row(
-            "SELECT record FROM aspen_migrations ORDER BY completed_at DESC, id DESC LIMIT 1",
-            [],
-            |row| row.get(0),
-        )
-        .optional()
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/');
+    let path = resolved(path);
+    let escaped = percent_encode(path.as_os_str().as_bytes(), ESCAPED);
+    format!("file:{escaped}?immutable=1")
 }
 
 #[cfg(test)]

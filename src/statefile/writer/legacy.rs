@@ -64,10 +64,7 @@ pub(crate) fn verify(
     let found = read_back(path, &database, wanted.rows, control)?;
     expected.compare_count(found.rows, control)?;
     expected.compare_rows(found)?;
-    control.observer.verified(VerifiedPart::Rows {
-        sampled: None,
-        of: found.rows,
-    });
+    expected.report_rows(None, control);
     let records = with_context("read the metadata of", path, || {
         read_records(&database.begin_read()?, META)
     })?;

@@ -48,6 +48,14 @@ impl Expected<'_> {
         Ok(())
     }
 
+    /// Reports that all rows match, or the rows of `sample`. Their number was compared before.
+    fn report_rows(&self, sample: Option<&[SampledRow]>, control: &CopyControl<'_>) {
+        control.observer.verified(VerifiedPart::Rows {
+            sampled: sample.map(|sample| sample.len() as u64),
+            of: self.read.rows_digest.rows,
+        });
+    }
+
     fn compare_idempotency(&self, found: Digest) -> Result<(), TargetError> {
         if found != self.read.idempotency_digest {
             let (wanted, found) = (self.read.idempotency_digest.to_string(), found.to_string());

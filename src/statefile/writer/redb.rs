@@ -93,15 +93,9 @@ pub(crate) fn verify(
                 })
             })?;
         }
-        None => {
-            let of = expected.read.rows_digest.rows;
-            expected.compare_rows(read_back(path, &database, of, control)?)?;
-        }
+        None => expected.compare_rows(read_back(path, &database, rows, control)?)?,
     }
-    let sampled = sample.map(|sample| sample.len() as u64);
-    control
-        .observer
-        .verified(VerifiedPart::Rows { sampled, of: rows });
+    expected.report_rows(sample, control);
     let found = with_context("read the metadata of", path, || {
         read_records(&database.begin_read()?, META)
     })?;

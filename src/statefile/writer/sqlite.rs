@@ -27,7 +27,7 @@ use crate::statefile::reader::Metadata;
 /// is needed again. A cache that is larger than the processor's own makes writing slower.
 const BUILD_CACHE_KIB: i64 = 2 * 1024;
 /// Bytes at the end of the file where SQLite may still have pages to write.
-const UNSETTLED_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
+const DIRTY_TAIL_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
 /// SQLite instructions between two checks of the stop flag: about a millisecond.
 const INSTRUCTIONS_PER_STOP_CHECK: c_int = 100_000;
 
@@ -110,7 +110,7 @@ fn fill(
     metadata: &Metadata,
     path: &Path,
 ) -> rusqlite::Result<()> {
-    let feed_back = virtual_table::create(connection, feed, durable::open(path).ok())?;
+    let take_feed = virtual_table::create(connection, feed, durable::open(path).ok())?;
     connection.execute_batch("BEGIN")?;
     connection.execute_batch(
         "INSERT INTO state_machine_kv(key, value) SELECT key, value FROM aspen_feed",
@@ -119,7 +119,7 @@ fn fill(
     for (key, value) in &metadata.records {
         insert.execute((key, value))?;
     }
-    if let Some(mut feed) = feed_back() {
+    if let Some(mut feed) = take_feed() {
         let mut insert = connection.prepare("INSERT INTO aspen_idempotency VALUES (?1, ?2, ?3)")?;
         while let Some((index, key, record)) = feed.next_idempotent() {
             insert.execute((sqlite::log_index(index), Text(key), record))?;

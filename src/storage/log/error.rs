@@ -8,7 +8,6 @@ use crate::exit::Exit;
 use crate::format::record::RecordError;
 use crate::fs::durable::{self, DurableError};
 use crate::resources::{self, Exhausted};
-use crate::storage::error::is_full_redb;
 use crate::storage::redb::in_place;
 
 /// What an operator can do about a damaged log. A single node continues from its state machine,
@@ -134,7 +133,7 @@ pub enum LogError {
 
 impl LogError {
     /// The error of a failed redb operation.
-    pub(super) fn of(operation: &'static str, path: &std::path::Path, source: redb::Error) -> Self {
+    pub(super) fn of(operation: &'static str, path: &Path, source: redb::Error) -> Self {
         let (path, full) = (path.to_owned(), is_full_redb(&source));
         let source = Arc::new(source);
         match full {
@@ -179,12 +178,20 @@ impl LogError {
     }
 }
 
+impl From<DurableError> for LogError {
+    fn from(error: DurableError) -> Self {
+        Self::Create(Arc::new(error))
+    }
+}
+
+/// Whether redb failed for lack of space.
+fn is_full_redb(error: &redb::Error) -> bool {
+    in_place::io_error(error).is_some_and(durable::is_full)
+}
+
 fn cure_of(error: &redb::Error) -> &'static str {
     let otherwise = Exhausted::Disk.cure();
-    match error {
-        redb::Error::Io(error) => resources::cure(error, otherwise),
-        _ => otherwise,
-    }
+    in_place::io_error(error).map_or(otherwise, |error| resources::cure(error, otherwise))
 }
 
 /// A `Done` callback expects an I/O error.
@@ -194,10 +201,9 @@ impl From<LogError> for io::Error {
             LogError::Create(source) => source.io().kind(),
             LogError::Open { source, .. }
             | LogError::Redb { source, .. }
-            | LogError::Full { source, .. } => match &**source {
-                redb::Error::Io(source) => source.kind(),
-                _ => io::ErrorKind::Other,
-            },
+            | LogError::Full { source, .. } => {
+                in_place::io_error(source).map_or(io::ErrorKind::Other, io::Error::kind)
+            }
             LogError::Order { .. } => io::ErrorKind::InvalidInput,
             LogError::Closed => io::ErrorKind::BrokenPipe,
             _ => io::ErrorKind::InvalidData,

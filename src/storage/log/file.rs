@@ -104,11 +104,10 @@ impl LogFile {
             wal::require_flushed(path, found.bounds.last, found.flushed.as_deref())?;
         }
         // The file has no mark now, so nothing in the WAL counts.
-        let removed = durable::remove_spare(&names::raft_log_wal(path));
-        removed.map_err(|error| LogError::Create(Arc::new(error)))?;
+        durable::remove_spare(&names::raft_log_wal(path))?;
         contained(|| commit_empty(&database))
             .map_err(|error| LogError::of("write", path, error))?;
-        durable::watch(path).map_err(|error| LogError::Create(Arc::new(error)))?;
+        durable::watch(path)?;
         let file = Self {
             path: path.to_owned(),
             enospc_retry,
@@ -206,10 +205,8 @@ impl LogFile {
 /// Writes the WAL's content into the file, which then holds the whole log.
 fn flush_wal(database: &Database, unflushed: &Unflushed) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
-    let (mut entries, mut meta) = (
-        transaction.open_table(ENTRIES)?,
-        transaction.open_table(META)?,
-    );
+    let mut entries = transaction.open_table(ENTRIES)?;
+    let mut meta = transaction.open_table(META)?;
     for (index, entry) in &unflushed.entries {
         entries.insert(index, &**entry)?;
     }
@@ -265,10 +262,9 @@ fn save_term(meta: &mut Meta<'_>, position: LogId) -> Result<(), redb::Error> {
 
 /// Creates an empty log. The file gets its final name once it is complete and durable.
 fn create(path: &Path, begins_after: Option<LogId>) -> Result<File, LogError> {
-    let failed = |error| LogError::Create(Arc::new(error));
     let temporary = names::temporary(path);
-    durable::remove(&temporary).map_err(failed)?;
-    let file = durable::create_new(&temporary).map_err(failed)?;
+    durable::remove(&temporary)?;
+    let file = durable::create_new(&temporary)?;
     let made = contained(|| {
         let backend = FileBackend::new(file)?;
         let database = Builder::new()
@@ -290,9 +286,9 @@ fn create(path: &Path, begins_after: Option<LogId>) -> Result<File, LogError> {
         .and_then(|()| {
             let open = durable::open_to_write(&temporary);
             let file = open.map_err(|error| cannot_open(path, error.into()))?;
-            durable::fsync(&file, &temporary).map_err(failed)?;
-            durable::rename_new(&temporary, path).map_err(failed)?;
-            durable::fsync_parent(path).map_err(failed)?;
+            durable::fsync(&file, &temporary)?;
+            durable::rename_new(&temporary, path)?;
+            durable::fsync_parent(path)?;
             Ok(file)
         });
     if published.is_err() {

@@ -5,10 +5,7 @@ use std::collections::btree_map::Entry as MapEntry;
 use std::path::Path;
 use std::sync::Arc;
 
-use redb::{
-    Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _,
-    TableHandle as _,
-};
+use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _};
 
 use super::error::{cannot_open, damaged, missing};
 use super::recent_entries::ENTRY_OVERHEAD;
@@ -18,7 +15,7 @@ use super::{Bounds, LogError};
 use crate::format::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
 use crate::format::record::{self, LogId, RecordError};
 use crate::format::tables;
-use crate::storage::redb::in_place::contained;
+use crate::storage::redb::in_place::{contained, missing_table};
 
 /// Entries that are read when the log is opened, to check them and to estimate the size of all. A
 /// power of two.
@@ -51,10 +48,7 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
     let failed = |error| cannot_open(path, error);
     let read = contained(|| {
         let read = database.begin_read()?;
-        let present: Vec<_> = read.list_tables()?.map(|t| t.name().to_owned()).collect();
-        let missing = [tables::RAFT_LOG, tables::RAFT_META]
-            .into_iter()
-            .find(|table| !present.iter().any(|name| name == table));
+        let missing = missing_table(&read, [tables::RAFT_LOG, tables::RAFT_META])?;
         Ok((read, missing))
     });
     let (read, missing) = read.map_err(failed)?;

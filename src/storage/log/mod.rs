@@ -123,14 +123,9 @@ impl Log {
         let recent = RecentEntries::new(found.bounds, found.begin, found.bytes, recent_bytes);
         let shared = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
         let writer = Writer::new(Arc::clone(&shared), disk);
-        let thread = threads::start("raft-log", move || writer.run());
-        let thread = thread.map_err(|error| {
-            LogError::of(
-                "start the writer of",
-                path,
-                std::io::Error::from(error).into(),
-            )
-        })?;
+        let thread = threads::start("raft-log", move || writer.run())
+            .map_err(std::io::Error::from)
+            .map_err(|error| LogError::of("start the writer of", path, error.into()))?;
         Ok(Self(Arc::new(Handle {
             shared,
             mode: WriterMode::Thread(Mutex::new(Some(thread))),
@@ -378,14 +373,11 @@ impl Log {
                 Err(RecvTimeoutError::Timeout) => {}
             }
         };
+        let path = &self.shared().file.path;
         match result.map_err(|error| error.downcast::<LogError>()) {
             Ok(()) => Ok(true),
             Err(Ok(error)) => Err(error),
-            Err(Err(error)) => Err(LogError::of(
-                "write to",
-                &self.shared().file.path,
-                error.into(),
-            )),
+            Err(Err(error)) => Err(LogError::of("write to", path, error.into())),
         }
     }
 
@@ -476,10 +468,7 @@ impl Handle {
     fn write_group(&self) -> bool {
         match &self.mode {
             WriterMode::Thread(_) => false,
-            WriterMode::Manual(_, writer) => {
-                let mut writer = writer.lock();
-                writer.write_group()
-            }
+            WriterMode::Manual(_, writer) => writer.lock().write_group(),
         }
     }
 }

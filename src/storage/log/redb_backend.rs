@@ -1,4 +1,4 @@
-//! The log's file as redb sees it: a write that finds no room is repeated (`enospc_retry`), and syncs
+//! The log's file as redb sees it: a write that finds no space is repeated (`enospc_retry`), and syncs
 //! are counted.
 
 use std::io;
@@ -8,7 +8,6 @@ use std::time::Instant;
 
 use redb::StorageBackend;
 
-use crate::fs::durable;
 use crate::resources::Exhausted;
 use crate::storage::enospc_retry::EnospcRetry;
 use crate::storage::redb::in_place::forward_close_and_locks;
@@ -54,5 +53,5 @@ impl StorageBackend for Backend {
 
 /// The exhausted resource, if a write failed for lack of space.
 fn exhausted(error: &io::Error) -> Option<Exhausted> {
-    durable::is_full(error).then(|| Exhausted::of(error).unwrap_or(Exhausted::Disk))
+    Exhausted::of(error).filter(|resource| resource.is_space())
 }

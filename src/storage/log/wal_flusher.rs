@@ -198,16 +198,14 @@ fn purge_step(tables: &mut Tables<'_>, upto: LogId) -> Result<bool, redb::Error>
     let last = first.map(|first| first.saturating_add(PURGE_STEP - 1));
     // The record needs the id of the last entry of the piece. If that entry cannot be read,
     // everything up to `upto` is removed at once.
-    let position = match last.filter(|last| *last < upto.index) {
-        Some(last) => match tables.entries.get(last)? {
-            Some(bytes) => match Entry::decode(bytes.value()) {
-                Ok(entry) if entry.log_id.index == last => entry.log_id,
-                _ => upto,
-            },
-            None => upto,
-        },
-        None => upto,
-    };
+    let mut position = upto;
+    if let Some(last) = last.filter(|last| *last < upto.index)
+        && let Some(bytes) = tables.entries.get(last)?
+        && let Ok(entry) = Entry::decode(bytes.value())
+        && entry.log_id.index == last
+    {
+        position = entry.log_id;
+    }
     tables.entries.retain_in(..=position.index, |_, _| false)?;
     save_position(&mut tables.meta, LAST_PURGED, position)?;
     Ok(position.index >= upto.index)

@@ -134,8 +134,7 @@ impl Writer {
         let committed = self.unflushed_committed();
         let wal_state = std::mem::replace(&mut self.wal_state, WalState::Absent(None));
         if committed.is_some() || matches!(wal_state, WalState::Active(_)) {
-            let upto = self.upto;
-            self.write_to_file(Vec::new(), upto, committed)?;
+            self.write_to_file(Vec::new(), self.upto, committed)?;
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use redb::{Builder, Database, StorageBackend};
+use redb::{Builder, Database, ReadTransaction, StorageBackend, TableHandle as _};
 
 use crate::exit::Exit;
 use crate::format::header::{HEADER_BYTES, Header, HeaderError};
@@ -119,6 +119,24 @@ pub(in crate::storage) fn contained<T>(
     // If `work` stops halfway, redb makes none of its unfinished changes durable.
     panics::contained(work)
         .unwrap_or_else(|reason| Err(redb::Error::Corrupted(format!("redb panicked: {reason}"))))
+}
+
+/// The first of `tables` that the database lacks, if any.
+pub(in crate::storage) fn missing_table(
+    read: &ReadTransaction,
+    tables: [&'static str; 2],
+) -> Result<Option<&'static str>, redb::Error> {
+    let present: Vec<_> = read.list_tables()?.map(|t| t.name().to_owned()).collect();
+    let is_missing = |table: &&str| !present.iter().any(|name| name.as_str() == *table);
+    Ok(tables.into_iter().find(is_missing))
+}
+
+/// The operating system's error behind an error of redb, if there is one.
+pub(in crate::storage) fn io_error(error: &redb::Error) -> Option<&io::Error> {
+    match error {
+        redb::Error::Io(error) => Some(error),
+        _ => None,
+    }
 }
 
 /// The exit code that fits an error of redb.

@@ -23,17 +23,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use redb::backends::FileBackend;
-use redb::{Database, ReadableDatabase as _, TableDefinition, TableHandle as _};
+use redb::{Database, ReadableDatabase as _, TableDefinition};
 
-use self::in_place::{Opened, commit_empty, contained};
+use self::in_place::{Opened, commit_empty, contained, missing_table};
 use self::scan::{Row, each_row, records};
 use self::write::RedbRows;
 use super::apply::{self, MetadataChange};
 use super::digest::Digesting;
 use super::page::{self, Collector};
 use super::{
-    Applied, Checkpoint, Page, Range, Sizes, StateDigests, StateMachine, StorageError,
-    disk_reserve, snapshot_file,
+    Applied, Page, Range, Sizes, StateDigests, StateMachine, StorageError, disk_reserve,
+    snapshot_file,
 };
 use crate::blocking::assert_may_wait;
 use crate::format::entry::{Entry, Outcome, Payload};
@@ -97,11 +97,8 @@ impl Redb {
             durable::read_again(path);
         }
         let (database, file) = open(path)?;
-        contained(|| commit_empty(&database)).map_err(|source| StorageError::Redb {
-            operation: "write",
-            path: path.to_owned(),
-            source: Box::new(source),
-        })?;
+        contained(|| commit_empty(&database))
+            .map_err(|source| StorageError::redb("write", path, source))?;
         let applied = read_applied(&database, path)?;
         durable::watch(path)?;
         Ok(Self {
@@ -142,11 +139,7 @@ impl Redb {
     }
 
     fn failed(&self, operation: &'static str, source: redb::Error) -> StorageError {
-        StorageError::Redb {
-            operation,
-            path: self.path.clone(),
-            source: Box::new(source),
-        }
+        StorageError::redb(operation, &self.path, source)
     }
 
     fn mark_failed(&self) {
@@ -162,7 +155,8 @@ impl Redb {
             return Err(StorageError::Closed);
         }
         if matches!(*state, State::Failed) {
-            if !self.is_in_place()? {
+            let is_in_place = self.file.lock().is_at(&self.path);
+            if !is_in_place.map_err(|source| StorageError::file(&self.path, source))? {
                 return Err(StorageError::Replaced(self.path.clone()));
             }
             // The page cache may still hold a commit whose sync has failed.
@@ -173,15 +167,6 @@ impl Redb {
             *state = State::Open(database);
         }
         Ok(())
-    }
-
-    /// Whether the file still has its name.
-    fn is_in_place(&self) -> Result<bool, StorageError> {
-        let found = self.file.lock().is_at(&self.path);
-        found.map_err(|source| StorageError::File {
-            path: self.path.clone(),
-            source,
-        })
     }
 
     fn set_applied(&self, applied: Applied) {
@@ -231,19 +216,9 @@ fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
     if !is_same {
         return Err(StorageError::Replaced(path.to_owned()));
     }
-    let names = contained(|| {
-        let read = database.begin_read()?;
-        let tables = read.list_tables()?;
-        Ok(tables
-            .map(|table| table.name().to_owned())
-            .collect::<Vec<_>>())
-    });
-    let names = names.map_err(failed)?;
     // A repair can lose all tables of a damaged file. That must not count as an empty state machine.
-    match [tables::KV, tables::META]
-        .into_iter()
-        .find(|table| !names.iter().any(|name| name == table))
-    {
+    let missing = contained(|| missing_table(&database.begin_read()?, [tables::KV, tables::META]));
+    match missing.map_err(failed)? {
         Some(table) => Err(StorageError::NoTable {
             path: path.to_owned(),
             table,
@@ -254,11 +229,7 @@ fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
 
 fn read_applied(database: &Database, path: &Path) -> Result<Applied, StorageError> {
     let records = contained(|| records(&database.begin_read()?));
-    let records = records.map_err(|source| StorageError::Redb {
-        operation: "read",
-        path: path.to_owned(),
-        source: Box::new(source),
-    })?;
+    let records = records.map_err(|source| StorageError::redb("read", path, source))?;
     Ok(Applied::from(&Metadata::new(records)?))
 }
 
@@ -292,8 +263,8 @@ impl StateMachine for Redb {
         })
     }
 
-    fn applied(&self) -> Result<Applied, StorageError> {
-        Ok(self.applied.read().clone())
+    fn applied(&self) -> Applied {
+        self.applied.read().clone()
     }
 
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
@@ -328,11 +299,7 @@ impl StateMachine for Redb {
             // applied twice. Reopen the file, if possible, to find out.
             let is_committed =
                 self.open_again().is_ok() && self.last_applied() == Some(metadata_change.last());
-            return if is_committed {
-                Ok(outcomes)
-            } else {
-                Err(error)
-            };
+            return is_committed.then_some(outcomes).ok_or(error);
         }
         let mut applied = self.applied.write();
         metadata_change.update(&mut applied);
@@ -421,10 +388,6 @@ impl StateMachine for Redb {
         durable::remove(from)?;
         durable::fsync_parent(&self.path)?;
         Ok(Applied::from(&metadata))
-    }
-
-    fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
-        Ok(None)
     }
 
     fn sizes(&self) -> Sizes {

@@ -57,9 +57,7 @@ impl apply::Rows for RedbRows<'_> {
     fn delete(&mut self, key: &str) -> Result<bool, redb::Error> {
         Ok(self.pairs.remove(key)?.is_some())
     }
-}
 
-impl apply::IdempotencyRecords for RedbRows<'_> {
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
         let tables = self.idempotent()?;
         let index = tables.by_key.get(key)?.map(|index| index.value());

@@ -143,35 +143,37 @@ impl Done {
 }
 
 impl Database {
-    fn run(
+    /// One checkpoint, in the two steps that the module describes. `last_step` is the statement of
+    /// step 2. With `paced`, the pages of the first pass are written with pauses.
+    fn run_checkpoint(
         &self,
-        files: &Checkpointer,
-        last: &'static str,
-        gently: bool,
+        checkpointer: &Checkpointer,
+        last_step: &'static str,
+        paced: bool,
     ) -> Result<Done, StorageError> {
         // SQLite first writes to the index of the log, which is memory-mapped.
-        durable::wait_for_disk(&files.database);
+        durable::wait_for_disk(&checkpointer.database);
         let checkpoint = |mode| {
-            files.expected.check_file()?;
-            let pass = files
+            checkpointer.expected.check_file()?;
+            let pass = checkpointer
                 .pass(mode)
                 .map_err(|source| self.checkpoint_failed(source))?;
             // Again, so that the next check knows the count that this pass has brought.
-            files.expected.check_file().map(|()| pass)
+            checkpointer.expected.check_file().map(|()| pass)
         };
         let (began, before) = (Instant::now(), self.sizes());
         let rest_pages = REST_BYTES / self.wal_monitor.page_bytes().max(1);
         // Syncs the database as well, which SQLite leaves to the last step.
-        let round = |gently| {
+        let round = |paced| {
             let pass = checkpoint(PASSIVE)?;
-            if gently {
-                self.write_gently(&files.database);
+            if paced {
+                self.write_paced(&checkpointer.database);
             }
-            self.sync(&files.database, &self.path);
+            self.sync(&checkpointer.database, &self.path);
             Ok::<_, StorageError>(pass)
         };
-        let mut pass = round(gently)?;
-        let (mut left, mut paused) = (pass.pages, gently);
+        let mut pass = round(paced)?;
+        let (mut left, mut paused) = (pass.pages, paced);
         while left > rest_pages {
             let next = round(false)?;
             let added = next.pages.saturating_sub(pass.copied);
@@ -190,7 +192,7 @@ impl Database {
             if let Some(_no_snapshot) = self.snapshots.try_write() {
                 let writer = self.writer.lock();
                 let holding = Instant::now();
-                let end = checkpoint(last)?;
+                let end = checkpoint(last_step)?;
                 complete = !end.blocked;
                 if complete {
                     self.wal_monitor.restarted();
@@ -218,12 +220,12 @@ impl Database {
 
     /// A manual checkpoint.
     pub(super) fn checkpoint(&self) -> Result<Checkpoint, StorageError> {
-        let (began, files) = (Instant::now(), self.checkpointer.lock());
-        let files = files.as_ref().ok_or(StorageError::Closed)?;
+        let (began, checkpointer) = (Instant::now(), self.checkpointer.lock());
+        let checkpointer = checkpointer.as_ref().ok_or(StorageError::Closed)?;
         let before = self.sizes();
-        let mut done = self.complete(files, RESTART, true, began)?;
+        let mut done = self.run_until_complete(checkpointer, RESTART, true, began)?;
         // Freeing the log's blocks takes tens of milliseconds: writers wait only for that.
-        let emptied = self.complete(files, TRUNCATE, false, began)?;
+        let emptied = self.run_until_complete(checkpointer, TRUNCATE, false, began)?;
         done.after = emptied.after;
         done.took += emptied.took;
         done.count();
@@ -253,23 +255,23 @@ impl Database {
     }
 
     /// Retries until the checkpoint is complete, or [`MANUAL_WAIT`] has passed since `began`.
-    fn complete(
+    fn run_until_complete(
         &self,
-        files: &Checkpointer,
-        last: &'static str,
-        gently: bool,
+        checkpointer: &Checkpointer,
+        last_step: &'static str,
+        paced: bool,
         began: Instant,
     ) -> Result<Done, StorageError> {
-        let least = Instant::now() + MIN_MANUAL_WAIT;
+        let earliest_end = Instant::now() + MIN_MANUAL_WAIT;
         loop {
-            let done = self.run(files, last, gently)?;
+            let done = self.run_checkpoint(checkpointer, last_step, paced)?;
             if done.complete {
                 return Ok(done);
             }
             if self.wal_monitor.stopped() {
                 return Err(StorageError::Closed);
             }
-            if Instant::now() >= least.max(began + MANUAL_WAIT) {
+            if Instant::now() >= earliest_end.max(began + MANUAL_WAIT) {
                 return Err(self.pinned());
             }
             std::thread::sleep(MANUAL_PAUSE);
@@ -294,7 +296,7 @@ impl Database {
 
     /// Writes the database pages that a pass has copied to the disk, and pauses after each piece
     /// for as long as that piece took.
-    fn write_gently(&self, database: &File) {
+    fn write_paced(&self, database: &File) {
         let length = database.metadata().map_or(0, |metadata| metadata.len());
         let piece = length.div_ceil(PIECES).next_multiple_of(1 << 16);
         for at in (0..PIECES).map(|n| n * piece).take_while(|at| *at < length) {
@@ -310,7 +312,7 @@ impl Database {
     }
 
     /// The loop of the checkpointing thread; runs until it is stopped.
-    pub(super) fn keep_short(&self) {
+    pub(super) fn checkpoint_loop(&self) {
         let mut report = Report::default();
         let (mut commits, mut quiet_since) = (self.wal_monitor.commits(), Instant::now());
         let (mut pinned, mut written_back) = (None, 0);
@@ -327,11 +329,12 @@ impl Database {
                 written_back = self.write_back(written_back);
                 continue;
             }
-            let files = self.checkpointer.lock();
-            let Some(files) = files.as_ref() else {
+            let checkpointer = self.checkpointer.lock();
+            let Some(checkpointer) = checkpointer.as_ref() else {
                 continue;
             };
-            let done = self.run(files, if idle { TRUNCATE } else { RESTART }, false);
+            let done =
+                self.run_checkpoint(checkpointer, if idle { TRUNCATE } else { RESTART }, false);
             let (shortest, longest) = PINNED_PAUSES;
             pinned = match &done {
                 Ok(done) if done.complete => None,
@@ -340,8 +343,11 @@ impl Database {
             if let Ok(done) = &done {
                 done.count();
             }
-            report.take(done, &self.path);
-            report.warn_of_others(schema::check(&files.connection, &self.path), &self.path);
+            report.record(done, &self.path);
+            report.warn_of_foreign_schema(
+                schema::check(&checkpointer.connection, &self.path),
+                &self.path,
+            );
         }
     }
 }
@@ -377,7 +383,7 @@ impl Default for Report {
 
 impl Report {
     /// Warns once, while the node still serves, that the next start will refuse the database.
-    fn warn_of_others(&mut self, checked: Result<(), OpenError>, path: &Path) {
+    fn warn_of_foreign_schema(&mut self, checked: Result<(), OpenError>, path: &Path) {
         if let Err(error @ OpenError::Foreign { .. }) = checked
             && !std::mem::replace(&mut self.altered, true)
         {
@@ -390,7 +396,7 @@ impl Report {
         }
     }
 
-    fn take(&mut self, done: Result<Done, StorageError>, path: &Path) {
+    fn record(&mut self, done: Result<Done, StorageError>, path: &Path) {
         let done = match done {
             Ok(done) => done,
             Err(error) => {

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::snapshot::Copying;
 use super::{Database, read_applied};
 use crate::format::sqlite::{self, Access};
+use crate::statefile::reader::SourceError;
 use crate::statefile::reader::sqlite::SqliteReader;
-use crate::statefile::reader::{SourceError, StopScan};
 use crate::storage::digest::Digesting;
 use crate::storage::{StateDigests, StorageError};
 use crate::telemetry::Chain;
@@ -48,13 +48,9 @@ fn read<'a>(
     let mut digesting = Digesting::new(stops);
     match sorted_pairs(reader, stops) {
         Some(sorted) => digesting = sorted,
-        None => reader.scan(&mut |key, value| digesting.pair(key, value).map_err(|_| StopScan))?,
+        None => reader.scan(&mut |key, value| digesting.pair(key, value))?,
     }
-    reader.scan_idempotency(&mut |index, key, record| {
-        digesting
-            .idempotent(index, key, record)
-            .map_err(|_| StopScan)
-    })?;
+    reader.scan_idempotency(&mut |index, key, record| digesting.idempotent(index, key, record))?;
     Ok(digesting)
 }
 
@@ -65,7 +61,7 @@ fn sorted_pairs<'a>(reader: &SqliteReader, stops: [&'a AtomicBool; 2]) -> Option
     }
     let mut digesting = Digesting::new(stops);
     let stopped = || stops.iter().any(|stop| stop.load(Ordering::Relaxed));
-    let mut take = |key: &str, value: &str| digesting.pair(key, value).map_err(|_| StopScan);
+    let mut take = |key: &str, value: &str| digesting.pair(key, value);
     match reader.scan_sorted(&stopped, &mut take) {
         Err(why) if !stopped() => {
             tracing::info!(

@@ -67,7 +67,7 @@ const WRITER_WAIT: Duration = Duration::from_millis(100);
 /// An open database.
 pub(super) struct Sqlite {
     shared: Arc<Database>,
-    checkpoints: Mutex<Option<JoinHandle<()>>>,
+    checkpoint_thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 struct Database {
@@ -111,26 +111,19 @@ impl Sqlite {
             threshold,
             stop: Arc::default(),
         });
-        let checkpointed = Arc::clone(&shared);
-        let thread = threads::start("checkpoint", move || checkpointed.keep_short());
-        let thread = thread.map_err(|error| StorageError::File {
-            path: path.to_owned(),
-            source: error.into(),
-        })?;
+        let database = Arc::clone(&shared);
+        let thread = threads::start("checkpoint", move || database.checkpoint_loop());
+        let thread = thread.map_err(|error| StorageError::file(path, error.into()))?;
         Ok(Self {
             shared,
-            checkpoints: Mutex::new(Some(thread)),
+            checkpoint_thread: Mutex::new(Some(thread)),
         })
     }
 }
 
 impl Database {
     fn failed(&self, operation: &'static str, source: rusqlite::Error) -> StorageError {
-        StorageError::Sqlite {
-            operation,
-            path: self.path.clone(),
-            source,
-        }
+        StorageError::sqlite(operation, &self.path, source)
     }
 
     /// The error for a write-ahead log that a copy of this node, or another process, keeps pinned.
@@ -152,10 +145,6 @@ impl Database {
             database: bytes(&self.path),
             wal: Some(bytes(&log)),
         }
-    }
-
-    fn applied(&self) -> Applied {
-        self.applied.read().clone()
     }
 
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
@@ -192,7 +181,7 @@ impl Database {
     }
 
     fn persist(&self) -> Result<Option<LogId>, StorageError> {
-        let last = self.applied().last_applied;
+        let last = self.applied.read().last_applied;
         let [log, ..] = names::sqlite_companions(&self.path);
         match durable::open(&log) {
             Ok(file) => self.sync(&file, &log),
@@ -236,9 +225,9 @@ impl Database {
     }
 
     /// Closes everything, and waits for the thread that checkpoints.
-    fn close_with(&self, checkpoints: Option<JoinHandle<()>>) -> Result<(), StorageError> {
+    fn close_and_join(&self, thread: Option<JoinHandle<()>>) -> Result<(), StorageError> {
         let closed = self.close();
-        if let Some(thread) = checkpoints {
+        if let Some(thread) = thread {
             // A panic in it was reported when it happened.
             let _ = thread.join();
         }
@@ -322,8 +311,8 @@ impl StateMachine for Sqlite {
         })
     }
 
-    fn applied(&self) -> Result<Applied, StorageError> {
-        Ok(self.shared.applied())
+    fn applied(&self) -> Applied {
+        self.shared.applied.read().clone()
     }
 
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
@@ -381,17 +370,17 @@ impl StateMachine for Sqlite {
     }
 
     fn close(&self) -> Result<(), StorageError> {
-        let thread = self.checkpoints.lock().take();
-        self.shared.close_with(thread)
+        let thread = self.checkpoint_thread.lock().take();
+        self.shared.close_and_join(thread)
     }
 }
 
 impl Drop for Sqlite {
     fn drop(&mut self) {
         let shared = Arc::clone(&self.shared);
-        let thread = self.checkpoints.get_mut().take();
+        let thread = self.checkpoint_thread.get_mut().take();
         // An error is reported only by `close`.
-        in_background(move || drop(shared.close_with(thread)));
+        in_background(move || drop(shared.close_and_join(thread)));
     }
 }
 

@@ -61,11 +61,7 @@ impl Pool {
         let connection = self.take()?;
         let result = work(&connection);
         self.give_back(Some(connection));
-        result.map_err(|source| StorageError::Sqlite {
-            operation: "read",
-            path: self.path.clone(),
-            source,
-        })
+        result.map_err(|source| StorageError::sqlite("read", &self.path, source))
     }
 
     fn take(&self) -> Result<Connection, StorageError> {

@@ -25,7 +25,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::MutexGuard;
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
@@ -57,11 +56,8 @@ impl Database {
         let applied = read_applied(&source).map_err(failed)??;
         let kept = memory::total() / 4;
         let mut write_behind = durable::open(to).ok().map(|to| WriteBehind::new(to, kept));
-        let target = snapshot_file::open_exclusive(to).and_then(|target| {
-            sqlite::without_journal(&target)?;
-            Ok(target)
-        });
-        let mut target = target.map_err(failed)?;
+        let mut target = snapshot_file::open_exclusive(to).map_err(failed)?;
+        sqlite::without_journal(&target).map_err(failed)?;
         self.copy_pages(&source, &mut target, write_behind.as_mut())?;
         // Other nodes would refuse a copy with an index that an operator has created here.
         schema::strip(&target).map_err(failed)?;
@@ -131,11 +127,7 @@ impl Database {
 
     /// Puts this node's record of the migration into the copy, and makes it durable.
     fn copy_migration_records(&self, from: &Path) -> Result<(), StorageError> {
-        let failed = |source| StorageError::Sqlite {
-            operation: "prepare the snapshot",
-            path: from.to_owned(),
-            source,
-        };
+        let failed = |source| StorageError::sqlite("prepare the snapshot", from, source);
         let records = self.pool.read(migration_records)?;
         let written = (|| {
             let mut connection = snapshot_file::open_exclusive(from)?;
@@ -156,10 +148,7 @@ impl Database {
             connection.close().map_err(|(_, error)| error)
         })();
         written.map_err(failed)?;
-        let file = durable::open(from).map_err(|source| StorageError::File {
-            path: from.to_owned(),
-            source,
-        })?;
+        let file = durable::open(from).map_err(|source| StorageError::file(from, source))?;
         Ok(durable::fsync(&file, from)?)
     }
 
@@ -168,15 +157,12 @@ impl Database {
         &self,
         from: &Path,
         checkpointer: &mut Option<Checkpointer>,
-        writer: &mut MutexGuard<'_, Option<Writer>>,
+        writer: &mut Option<Writer>,
     ) -> Result<(), StorageError> {
         let Some(old) = writer.as_ref() else {
             return Err(StorageError::Closed);
         };
-        let file_error = |source| StorageError::File {
-            path: self.path.clone(),
-            source,
-        };
+        let file_error = |source| StorageError::file(&self.path, source);
         let database = Arc::clone(&old.database);
         if !durable::is_name_of(&self.path, &database).map_err(file_error)? {
             return Err(StorageError::Replaced(self.path.clone()));
@@ -184,11 +170,11 @@ impl Database {
         let blocked = old
             .connection
             .query_row(TRUNCATE, [], |row| row.get::<_, bool>(0));
-        if blocked.map_err(|source| self.failed("checkpoint", source))? {
+        if blocked.map_err(|source| self.checkpoint_failed(source))? {
             return Err(self.pinned());
         }
         *checkpointer = None;
-        **writer = None;
+        *writer = None;
         // This opens another descriptor, but no connection is left that could lose its locks.
         let old = database.try_clone().and_then(ExaminedFile::new);
         let old = old.map_err(file_error)?;
@@ -214,11 +200,11 @@ impl Database {
     fn reopen(
         &self,
         checkpointer: &mut Option<Checkpointer>,
-        writer: &mut MutexGuard<'_, Option<Writer>>,
+        writer: &mut Option<Writer>,
     ) -> Result<(), StorageError> {
         let opened = Writer::open(&self.path, &self.wal_monitor)?;
         *checkpointer = Some(Checkpointer::open(&self.path, &opened)?);
-        **writer = Some(opened);
+        *writer = Some(opened);
         Ok(())
     }
 }

@@ -313,13 +313,13 @@ fn a_full_disk_undoes_the_batch_and_the_same_batch_succeeds_later() {
         let full = store.apply(&batch).unwrap_err();
         assert!(full.is_full(), "{full:?}");
         assert_eq!(store.get(&["first".to_owned()]).unwrap(), [None]);
-        assert_eq!(store.applied().unwrap().last_applied.unwrap().index, 19);
+        assert_eq!(store.applied().last_applied.unwrap().index, 19);
     }
     limit(pages + 10_000);
     store.apply(&batch).unwrap();
     let first = store.get(&["first".to_owned()]).unwrap();
     assert_eq!(first, [Some("small".to_owned())]);
-    assert_eq!(store.applied().unwrap().last_applied.unwrap().index, 21);
+    assert_eq!(store.applied().last_applied.unwrap().index, 21);
 }
 
 /// The snapshot of a node with 99 keys.
@@ -356,7 +356,7 @@ fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
     store.close().unwrap();
     drop(store);
     let reopened = Sqlite::open(&path, 2).unwrap();
-    assert_eq!(reopened.applied().unwrap().last_applied.unwrap().index, 109);
+    assert_eq!(reopened.applied().last_applied.unwrap().index, 109);
     let about = reopened.shared.pool.read(|connection| {
         let records =
             "SELECT id || completed_at || source_fingerprint || record FROM aspen_migrations";
@@ -390,12 +390,12 @@ fn a_snapshot_that_a_lock_of_others_keeps_out_is_installed_afterwards() {
         tool.execute_batch(begin).unwrap();
         let kept_out = store.install_snapshot(&snapshot).unwrap_err();
         assert!(kept_out.locked().is_some(), "{begin}: {kept_out}");
-        assert_eq!(store.applied().unwrap().last_applied.unwrap().index, index);
+        assert_eq!(store.applied().last_applied.unwrap().index, index);
         tool.execute_batch("COMMIT").unwrap();
     }
     store.install_snapshot(&snapshot).unwrap();
     load(&store, 100..110);
-    assert_eq!(store.applied().unwrap().last_applied.unwrap().index, 109);
+    assert_eq!(store.applied().last_applied.unwrap().index, 109);
 }
 
 #[test]
@@ -411,7 +411,7 @@ fn a_legacy_file_works_and_takes_a_snapshot() {
         .unwrap();
     drop(legacy);
     let store = Sqlite::open(&path, 2).unwrap();
-    assert_eq!(store.applied().unwrap(), Applied::default());
+    assert_eq!(store.applied(), Applied::default());
     load(&store, 1..100);
     let snapshot = dir.path().join("snapshot");
     std::fs::File::create(&snapshot).unwrap();

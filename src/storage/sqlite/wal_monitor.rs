@@ -9,6 +9,7 @@ use parking_lot::{Condvar, Mutex};
 const STEPS: u64 = 8;
 
 /// The length of the write-ahead log as of the last commit.
+#[derive(Default)]
 pub(super) struct WalMonitor {
     page_bytes: AtomicU64,
     /// Pages in the log, whether or not they are in the database as well.
@@ -23,12 +24,8 @@ pub(super) struct WalMonitor {
 impl WalMonitor {
     pub(super) fn new(threshold_bytes: u64) -> Self {
         Self {
-            page_bytes: AtomicU64::new(0),
-            pages: AtomicU64::new(0),
-            commits: AtomicU64::new(0),
-            stop: Mutex::new(false),
-            changed: Condvar::new(),
             threshold_bytes,
+            ..Self::default()
         }
     }
 

@@ -23,7 +23,7 @@ use crate::format::record::LogId;
 use crate::format::sqlite::{self, Access, OpenError, commit_count};
 use crate::fs::{durable, lock, names};
 use crate::storage::StorageError;
-use crate::storage::apply::{self, IdempotencyRecords, Rows};
+use crate::storage::apply::{self, Rows};
 
 /// Page cache of the writer: random keys find the inner pages and many of the
 /// leaves here. The largest part of a node's budget of 256 MiB.
@@ -49,7 +49,11 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn open(path: &Path, wal_monitor: &Arc<WalMonitor>) -> Result<Self, OpenError> {
-        let file = |source| OpenError::File {
+        let file_error = |source| OpenError::File {
+            path: path.to_owned(),
+            source,
+        };
+        let sqlite_error = |source| OpenError::Sqlite {
             path: path.to_owned(),
             source,
         };
@@ -63,11 +67,8 @@ impl Writer {
             connection.set_prepared_statement_cache_capacity(STATEMENT_CACHE_CAPACITY);
             connection.query_row("PRAGMA page_size", [], |row| row.get::<_, u32>(0))
         })();
-        let page_bytes = opened.map_err(|source| OpenError::Sqlite {
-            path: path.to_owned(),
-            source,
-        })?;
-        let database = Arc::new(durable::open(path).map_err(file)?);
+        let page_bytes = opened.map_err(sqlite_error)?;
+        let database = Arc::new(durable::open(path).map_err(file_error)?);
         let [log, index, _] = names::sqlite_companions(path);
         for file in [path, &log, &index] {
             durable::watch(file).map_err(|error| OpenError::File {
@@ -90,10 +91,7 @@ impl Writer {
                 listener.committed(u64::try_from(pages).unwrap_or(0));
                 Ok(())
             }))
-            .map_err(|source| OpenError::Sqlite {
-                path: path.to_owned(),
-                source,
-            })?;
+            .map_err(sqlite_error)?;
         Ok(writer)
     }
 
@@ -261,9 +259,7 @@ impl Rows for Statements<'_> {
     fn delete(&mut self, key: &str) -> rusqlite::Result<bool> {
         self.delete.execute([key]).map(|rows| rows > 0)
     }
-}
 
-impl IdempotencyRecords for Statements<'_> {
     fn find_record(&mut self, key: &str) -> rusqlite::Result<Option<(u64, IdempotencyRecord)>> {
         let select = &mut self.idempotent()?.find_record;
         select.query_row([key], index_and_record).optional()

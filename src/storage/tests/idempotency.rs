@@ -74,7 +74,7 @@ fn a_repetition_changes_nothing_and_tells_what_the_first_did() {
         ];
         assert_eq!(second.unwrap(), wanted, "{:?}", bed.engine);
         assert_eq!(bed.get("a").as_deref(), Some("later"));
-        assert_eq!(bed.store.applied().unwrap().last_applied, Some(at(12)));
+        assert_eq!(bed.store.applied().last_applied, Some(at(12)));
     }
 }
 

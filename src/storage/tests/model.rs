@@ -168,7 +168,7 @@ proptest! {
             if bed.engine != super::Engine::Memory {
                 bed.reopen();
             }
-            prop_assert_eq!(bed.store.applied().unwrap().last_applied, Some(at(index)));
+            prop_assert_eq!(bed.store.applied().last_applied, Some(at(index)));
             prop_assert_eq!(&contents(&*bed.store), &model.pairs);
             let digest = digest(&*bed.store);
             prop_assert_eq!(digest.idempotency.rows, model.once.len() as u64);

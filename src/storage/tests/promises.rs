@@ -49,7 +49,7 @@ fn an_entry_sees_what_those_before_it_in_the_same_batch_did() {
         ];
         assert_eq!(outcomes.unwrap(), wanted, "{:?}", bed.engine);
         assert_eq!(bed.get("a").as_deref(), Some("5"));
-        assert_eq!(bed.store.applied().unwrap().last_applied, Some(at(7)));
+        assert_eq!(bed.store.applied().last_applied, Some(at(7)));
     }
 }
 
@@ -201,7 +201,7 @@ fn a_page_holds_no_more_bytes_than_asked_for_but_one_pair_always() {
 #[test]
 fn position_and_membership_are_there_after_a_restart() {
     for mut bed in Bed::on_disk() {
-        assert_eq!(bed.store.applied().unwrap(), Applied::default());
+        assert_eq!(bed.store.applied(), Applied::default());
         let membership = Membership {
             configs: vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])],
             nodes: BTreeMap::from([(
@@ -227,15 +227,15 @@ fn position_and_membership_are_there_after_a_restart() {
         ];
         assert_eq!(bed.store.apply(&entries).unwrap(), vec![DONE; 4]);
         assert_eq!(bed.store.apply(&[]).unwrap(), []);
-        let wanted = bed.store.applied().unwrap();
+        let wanted = bed.store.applied();
         assert_eq!(wanted.last_applied, Some(at(3)));
         assert_eq!(wanted.membership.log_id, Some(at(1)));
         assert_eq!(wanted.membership.membership, membership);
         bed.reopen();
-        assert_eq!(bed.store.applied().unwrap(), wanted, "{:?}", bed.engine);
+        assert_eq!(bed.store.applied(), wanted, "{:?}", bed.engine);
         bed.store.apply(&[blank(4)]).unwrap();
         bed.reopen();
-        let later = bed.store.applied().unwrap();
+        let later = bed.store.applied();
         assert_eq!(later.last_applied, Some(at(4)));
         assert_eq!(later.membership, wanted.membership);
     }
@@ -265,7 +265,7 @@ fn what_is_persisted_is_in_the_files_and_memory_never_claims_it() {
             }
         }
         let copy = super::open(bed.engine, copy.path());
-        assert_eq!(copy.applied().unwrap().last_applied, Some(at(1)));
+        assert_eq!(copy.applied().last_applied, Some(at(1)));
         assert_eq!(contents(&*copy), BTreeMap::from([pair("a", "1")]));
     }
 }
@@ -306,7 +306,7 @@ fn the_first_id_of_the_cluster_counts_and_goes_with_the_data_until_a_new_cluster
         entry(index, Request::Name { cluster, anew })
     };
     for mut bed in Bed::all() {
-        let id = |bed: &Bed| bed.store.applied().unwrap().cluster;
+        let id = |bed: &Bed| bed.store.applied().cluster;
         bed.store.apply(&[set(1, "a", "1")]).unwrap();
         assert_eq!(id(&bed), None);
         let both = [name(2, "first", false), name(3, "second", false)];
@@ -336,7 +336,7 @@ fn the_first_id_of_the_cluster_counts_and_goes_with_the_data_until_a_new_cluster
 fn the_feature_level_only_rises_and_a_release_that_does_not_read_it_does_not_open_the_data() {
     let raise = |index, level| entry(index, Request::Level { level });
     for bed in Bed::all() {
-        let level = || bed.store.applied().unwrap().feature_level;
+        let level = || bed.store.applied().feature_level;
         bed.store.apply(&[raise(1, 0)]).unwrap();
         assert_eq!(level(), 0);
         bed.store.apply(&[raise(2, 1), raise(3, 0)]).unwrap();

@@ -56,7 +56,7 @@ fn a_snapshot_of_any_engine_installs_into_any_engine() {
                 .unwrap();
             let snapshot = new.empty_file("snapshot");
             let covered = old.store.write_snapshot(&snapshot).unwrap();
-            assert_eq!(covered, old.store.applied().unwrap());
+            assert_eq!(covered, old.store.applied());
             for beside in names::sqlite_companions(&snapshot) {
                 assert!(!beside.exists(), "{from:?} to {to:?}");
             }
@@ -66,7 +66,7 @@ fn a_snapshot_of_any_engine_installs_into_any_engine() {
             let wanted = contents(&*old.store);
             assert_eq!(wanted.len(), 502);
             assert_eq!(contents(&*new.store), wanted, "{from:?} to {to:?}");
-            assert_eq!(new.store.applied().unwrap(), covered);
+            assert_eq!(new.store.applied(), covered);
             let digests = (digest(&*old.store), digest(&*new.store));
             assert_eq!(digests.0, digests.1, "{from:?} to {to:?}");
             assert_eq!(digests.0.idempotency.rows, 2);
@@ -75,8 +75,8 @@ fn a_snapshot_of_any_engine_installs_into_any_engine() {
             if to != Engine::Memory {
                 new.reopen();
                 assert_eq!(contents(&*new.store).len(), 503);
-                assert_eq!(new.store.applied().unwrap().last_applied, Some(at(703)));
-                assert_eq!(new.store.applied().unwrap().membership, covered.membership);
+                assert_eq!(new.store.applied().last_applied, Some(at(703)));
+                assert_eq!(new.store.applied().membership, covered.membership);
             }
             // What had been done there is not repeated here. What had been done only here was
             // undone by the snapshot, so it is done again.
@@ -146,7 +146,7 @@ fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
         new.store.install_snapshot(&snapshot).unwrap();
         new.store.apply(&[set(900, "late", "x")]).unwrap();
         new.reopen();
-        assert_eq!(new.store.applied().unwrap(), covered);
+        assert_eq!(new.store.applied(), covered);
         assert_eq!(contents(&*new.store), contents(&*old.store));
     }
     // A damaged one is an error, and never an empty state machine.
@@ -188,7 +188,7 @@ fn an_empty_state_machine_has_a_snapshot_too() {
         bed.store.apply(&[set(1, "a", "1")]).unwrap();
         assert_eq!(bed.store.install_snapshot(&snapshot).unwrap(), covered);
         assert_eq!(contents(&*bed.store).len(), 0);
-        assert_eq!(bed.store.applied().unwrap(), covered);
+        assert_eq!(bed.store.applied(), covered);
     }
 }
 
@@ -257,7 +257,7 @@ fn a_snapshot_made_while_entries_are_applied_is_of_one_moment() {
 fn what_is_no_snapshot_is_refused_and_the_old_content_stays() {
     for bed in Bed::all() {
         fill(&*bed.store, 1, 300);
-        let (wanted, applied) = (contents(&*bed.store), bed.store.applied().unwrap());
+        let (wanted, applied) = (contents(&*bed.store), bed.store.applied());
         let sound = bed.empty_file("sound");
         bed.store.write_snapshot(&sound).unwrap();
         let bytes = std::fs::read(&sound).unwrap();
@@ -281,7 +281,7 @@ fn what_is_no_snapshot_is_refused_and_the_old_content_stays() {
         let missing = bed.dir.path().join("missing");
         assert!(bed.store.install_snapshot(&missing).is_err());
         assert_eq!(contents(&*bed.store), wanted);
-        assert_eq!(bed.store.applied().unwrap(), applied);
+        assert_eq!(bed.store.applied(), applied);
         bed.store.apply(&[set(301, "after", "y")]).unwrap();
         assert_eq!(bed.get("after").as_deref(), Some("y"));
     }
@@ -427,7 +427,7 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new_one() {
             let store = super::open(engine, bed.dir.path());
             let keys = ["a".to_owned(), "b".to_owned()];
             let found = store.get(&keys).unwrap();
-            let index = store.applied().unwrap().last_applied.unwrap().index;
+            let index = store.applied().last_applied.unwrap().index;
             match found[0].as_deref() {
                 Some("old") => assert!(index == 2 && !new_state, "{engine:?} at {crash_at}"),
                 _ => {

@@ -1,5 +1,5 @@
-//! What is run again until it ends as it should: on a busy machine a node is found wanting for a
-//! moment, and the program says so.
+//! Retries of `aspenctl`. On a busy machine a node can be unhealthy for a moment, and the command
+//! then fails.
 
 use std::path::Path;
 use std::process::{Child, Output};
@@ -7,31 +7,32 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::Cluster;
 
-use super::{printed, serve, text, wait_until_each_may_restart};
+use super::{printed, serve_restarts, text, wait_until_each_may_restart};
 
-/// After this long what shall happen never does.
+/// How long to retry before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Asks until the program ends with `code` and says `words`; what it prints then.
+/// Repeats `run` until it exits with `code` and prints `words`. Returns its standard output.
 #[track_caller]
 pub(super) fn until_printed(run: impl Fn() -> Output, code: i32, words: &str) -> String {
     let since = Instant::now();
     loop {
         let output = run();
-        let is_so = output.status.code() == Some(code) && text(&output).contains(words);
-        if is_so || since.elapsed() > TIMEOUT {
-            let told = printed(&output, code);
-            assert!(is_so, "no {words:?} in {}", text(&output));
-            return told;
+        let is_expected = output.status.code() == Some(code) && text(&output).contains(words);
+        if is_expected || since.elapsed() > TIMEOUT {
+            let report = printed(&output, code);
+            assert!(is_expected, "no {words:?} in {}", text(&output));
+            return report;
         }
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
-/// Has a program restart the nodes of a cluster that are well, as [`serve`].
-pub(super) fn restarted(
+/// Like [`serve_restarts`], but waits until every node is safe to restart, and retries if the program
+/// refuses to begin.
+pub(super) fn run_rolling(
     cluster: &mut Cluster,
-    asked: &Path,
+    request_file: &Path,
     backend: Option<&'static str>,
     program: impl Fn(&Cluster) -> Child,
 ) -> (Vec<u64>, Output) {
@@ -39,18 +40,18 @@ pub(super) fn restarted(
     loop {
         wait_until_each_may_restart(cluster);
         let program = program(cluster);
-        let (order, output) = serve(cluster, asked, backend, program);
-        let not_now = order.is_empty() && output.status.code() == Some(69);
-        if !not_now || since.elapsed() > TIMEOUT {
+        let (order, output) = serve_restarts(cluster, request_file, backend, program);
+        let refused_to_begin = order.is_empty() && output.status.code() == Some(69);
+        if !refused_to_begin || since.elapsed() > TIMEOUT {
             return (order, output);
         }
     }
 }
 
-/// Fails unless the program had a leader hand over before it was restarted. Another one may have been
-/// elected meanwhile: then the last node was none.
+/// Asserts one handover for each node that the program restarted as the leader. There may be none,
+/// if another leader was elected meanwhile.
 #[track_caller]
-pub(super) fn assert_handed_over(told: &str, handed_over: &str) {
-    let leaders = told.matches("(leader)\n").count();
-    assert_eq!(told.matches(handed_over).count(), leaders, "{told}");
+pub(super) fn assert_handed_over(report: &str, handed_over: &str) {
+    let leaders = report.matches("(leader)\n").count();
+    assert_eq!(report.matches(handed_over).count(), leaders, "{report}");
 }

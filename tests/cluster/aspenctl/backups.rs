@@ -1,4 +1,4 @@
-//! What a backup takes the place of, and what becomes of it beside others.
+//! `aspenctl backup`: which old backups it removes, and how it handles failures and other files.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -10,32 +10,34 @@ use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
 use crate::common::listing;
 
-use super::{PROGRAM, ctl, fed, offline, printed, start_ready, text};
+use super::{PROGRAM, ctl, offline, printed, run_with_input, start_ready, text};
 
-/// A node that answers all the time, whatever is copied.
-fn alone() -> Cluster {
+/// A single node, with a probe that checks that it keeps answering during a backup.
+fn single_node() -> Cluster {
     Cluster::all(&["sqlite"]).probed()
 }
 
-/// The state machine of such a node holds no id of a cluster, and none was taken for the same as none.
+/// Regression: a single node's state machine has no cluster id, and two missing ids counted as
+/// equal.
 #[test]
-fn a_node_that_is_alone_removes_its_own_backups_and_none_of_another_such_node() {
+fn a_single_node_removes_its_own_backups_and_none_of_another_single_node() {
     let dir = scratch();
     let backup = ["backup", dir.to_str().unwrap(), "--keep", "1"];
-    let [one, other] = [(); 2].map(|()| alone());
+    let [one, other] = [(); 2].map(|()| single_node());
     printed(&ctl(&one, &[1], &backup, ""), 0);
     let first = listing(&dir).remove(0);
     printed(&ctl(&other, &[1], &backup, ""), 0);
     assert_eq!(listing(&dir).len(), 2);
-    let told = printed(&ctl(&one, &[1], &backup, ""), 0);
-    assert_eq!(told.matches("removed ").count(), 1, "{told}");
-    assert!(told.contains(&first), "{told}");
+    let report = printed(&ctl(&one, &[1], &backup, ""), 0);
+    assert_eq!(report.matches("removed ").count(), 1, "{report}");
+    assert!(report.contains(&first), "{report}");
 }
 
-/// One name from a wrong clock, and each night's backup was removed the night after.
+/// Regression: after one backup was named by a wrong clock, each nightly backup was removed the
+/// next night.
 #[test]
-fn a_backup_is_as_new_as_what_it_holds_whatever_its_name_says() {
-    let cluster = alone();
+fn backups_are_ordered_by_their_content_and_not_by_their_names() {
+    let cluster = single_node();
     let dir = scratch();
     let oldest = dir.join("aspen-20991231-000000.db");
     let backup = ["backup", oldest.to_str().unwrap()];
@@ -50,10 +52,10 @@ fn a_backup_is_as_new_as_what_it_holds_whatever_its_name_says() {
     assert_eq!(listing(&dir).len(), 2);
 }
 
-/// After a week of nightly backups of such a node, nothing was left but its old data.
+/// Regression: after a week of nightly backups of an isolated node, only its stale data was left.
 #[test]
-fn a_backup_of_a_node_that_is_cut_off_is_kept_and_takes_the_place_of_no_other() {
-    let (dir, away) = (scratch(), scratch());
+fn a_backup_of_an_isolated_node_is_kept_and_replaces_no_other_backup() {
+    let (dir, hook_dir) = (scratch(), scratch());
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     cluster.settings[0] = "secret = \"what-all-nodes-of-this-cluster-know\"\n".to_owned();
     let mut cluster = start_ready(cluster);
@@ -62,30 +64,30 @@ fn a_backup_of_a_node_that_is_cut_off_is_kept_and_takes_the_place_of_no_other() 
     put(cluster.address(1), "later", "value");
     cluster.settings[0] = "secret = \"what-none-of-the-others-has-ever-heard\"\n".to_owned();
     let cut_off = cluster.start(3);
-    let hook = format!("cp {{path}} {}", away.display());
+    let hook = format!("cp {{path}} {}", hook_dir.display());
     let path = dir.to_str().unwrap();
     let backup = ["backup", path, "--keep", "1", "--hook", &hook];
-    let told = printed(&ctl(&cluster, &[3, 1], &backup, ""), 0);
-    assert!(told.contains(": 2 keys, verified"), "{told}");
+    let report = printed(&ctl(&cluster, &[3, 1], &backup, ""), 0);
+    assert!(report.contains(": 2 keys, verified"), "{report}");
 
     let doubtful = ctl(&cluster, &[3], &backup, "");
     assert_eq!(printed(&doubtful, 75), "");
-    let told = text(&doubtful);
+    let report = text(&doubtful);
     let why = format!("may lack the cluster's latest writes, since http://{cut_off} ");
-    assert!(told.contains(&why), "{told}");
+    assert!(report.contains(&why), "{report}");
     assert_eq!(listing(&dir).len(), 2);
-    assert_eq!(listing(&away), listing(&dir));
-    let is_noted = |id| {
+    assert_eq!(listing(&hook_dir), listing(&dir));
+    let has_backup_metric = |id| {
         let metrics = ask(cluster.address(id), "GET", "/metrics", None).body;
         metrics.contains("\naspen_last_backup_timestamp_seconds ")
     };
-    assert_eq!([1, 3].map(is_noted), [true, false]);
+    assert_eq!([1, 3].map(has_backup_metric), [true, false]);
 }
 
-/// The command ended there, though the others could have made one.
+/// Regression: the command failed, although another node could have made the backup.
 #[test]
 fn a_backup_that_its_node_breaks_off_is_made_by_the_next_one() {
-    let cluster = alone();
+    let cluster = single_node();
     let dir = scratch();
     let file = dir.join("backup.db");
     let broken = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -107,14 +109,14 @@ fn a_backup_that_its_node_breaks_off_is_made_by_the_next_one() {
     for address in [address, cluster.address(1)] {
         command.arg(format!("--endpoint=http://{address}"));
     }
-    printed(&fed(command.arg("backup").arg(&file), ""), 0);
+    printed(&run_with_input(command.arg("backup").arg(&file), ""), 0);
     printed(&offline(&["verify", file.to_str().unwrap()]), 0);
 }
 
-/// Whoever read such a backup had that played into it, or was told that it is damaged.
+/// Regression: SQLite replayed the stray file into the backup, or reported the backup as damaged.
 #[test]
-fn what_another_database_left_beside_a_backup_is_named_with_the_command_that_removes_it() {
-    let cluster = alone();
+fn a_stray_companion_of_a_backup_is_named_with_the_command_that_removes_it() {
+    let cluster = single_node();
     let dir = scratch();
     let path = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     let file = path("backup.db");
@@ -127,15 +129,18 @@ fn what_another_database_left_beside_a_backup_is_named_with_the_command_that_rem
     let restore = || offline(&["restore", &from, &to, "--node-id=1"]);
     let refuses = |run: &dyn Fn() -> Output| {
         for suffix in ["-wal", "-shm", "-journal"] {
-            let left = path(&format!("backup.db{suffix}"));
-            std::fs::write(&left, "of another database").unwrap();
+            let stray = path(&format!("backup.db{suffix}"));
+            std::fs::write(&stray, "of another database").unwrap();
             let refused = run();
             assert_eq!(printed(&refused, 65), "");
-            let told = text(&refused);
-            assert!(told.contains(&left), "{told}");
-            let (_, command) = told.rsplit_once(": ").unwrap();
-            printed(&fed(Command::new("sh").args(["-c", command]), ""), 0);
-            assert!(!Path::new(&left).exists(), "{told}");
+            let report = text(&refused);
+            assert!(report.contains(&stray), "{report}");
+            let (_, command) = report.rsplit_once(": ").unwrap();
+            printed(
+                &run_with_input(Command::new("sh").args(["-c", command]), ""),
+                0,
+            );
+            assert!(!Path::new(&stray).exists(), "{report}");
         }
     };
     refuses(&backup);
@@ -145,21 +150,21 @@ fn what_another_database_left_beside_a_backup_is_named_with_the_command_that_rem
     printed(&restore(), 0);
 }
 
-/// Two nightly timers began in the same second, and one was told to stop the node.
+/// Regression: two nightly timers fired in the same second, and one command said to stop the node.
 #[cfg(debug_assertions)] // release builds have no crash points
 #[test]
-fn two_at_once_make_a_backup_each_in_a_directory_and_only_one_makes_a_file() {
+fn two_concurrent_backups_both_succeed_into_a_directory_but_not_into_one_file() {
     use nix::sys::signal::{Signal, kill};
     use nix::unistd::Pid;
     use std::process::Stdio;
-    let cluster = alone();
+    let cluster = single_node();
     let dir = scratch();
     let file = dir.join("backup.db");
     for (path, code) in [(&*dir, 0), (file.as_path(), 75)] {
         let backup = ["backup", path.to_str().unwrap()];
         let mut first = Command::new(PROGRAM);
         first.arg(format!("--endpoint=http://{}", cluster.address(1)));
-        // It has all of the file then, and not its name.
+        // At this crash point the file is complete, but does not have its final name.
         let first = first.args(backup).env("ASPEN_TEST_PAUSE_AT", "3");
         let first = first.stdout(Stdio::piped()).stderr(Stdio::piped());
         let first = first.spawn().unwrap();
@@ -177,26 +182,26 @@ fn two_at_once_make_a_backup_each_in_a_directory_and_only_one_makes_a_file() {
         kill(pid, Signal::SIGCONT).unwrap();
         printed(&first.wait_with_output().unwrap(), 0);
         printed(&second, code);
-        let told = text(&second);
+        let report = text(&second);
         let wait = format!("another aspenctl is writing {}", path.display());
-        assert_eq!(told.contains(&wait), code == 75, "{told}");
+        assert_eq!(report.contains(&wait), code == 75, "{report}");
     }
     let left = listing(&dir);
     assert_eq!(left.len(), 3, "{left:?}");
     assert!(left.iter().all(|name| name.ends_with(".db")), "{left:?}");
 }
 
-/// The signal of the limit would have killed it, and left what it had begun.
+/// Regression: SIGXFSZ would have killed the command and left a partial file.
 #[test]
-fn a_backup_that_outgrows_the_largest_file_that_may_be_written_is_an_error() {
-    let cluster = alone();
+fn a_backup_that_exceeds_the_file_size_limit_is_an_error() {
+    let cluster = single_node();
     let dir = scratch();
     let limited = format!(
         "ulimit -f 16; exec {PROGRAM} --endpoint=http://{} backup {}",
         cluster.address(1),
         dir.join("backup.db").display()
     );
-    let output = fed(Command::new("bash").args(["-c", &limited]), "");
+    let output = run_with_input(Command::new("bash").args(["-c", &limited]), "");
     printed(&output, 74);
     assert!(text(&output).contains("backup.db"), "{}", text(&output));
     assert!(listing(&dir).is_empty());

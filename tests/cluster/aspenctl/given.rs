@@ -1,4 +1,4 @@
-//! What is given on the command line or in files, and what becomes of it where it is wrong.
+//! Invalid input to `aspenctl`, on the command line or in files.
 
 use std::process::Command;
 
@@ -11,10 +11,10 @@ use crate::common::listing;
 use crate::common::node::node_on;
 
 use super::again::until_printed;
-use super::{PROGRAM, ctl, fed, offline, printed, ready_cluster, text};
+use super::{PROGRAM, ctl, offline, printed, ready_cluster, run_with_input, text};
 
 #[test]
-fn what_no_node_could_use_is_refused_before_anything_is_asked_or_written() {
+fn invalid_arguments_are_refused_before_any_request_or_write() {
     let dir = scratch();
     let data = dir.join("data");
     let data = data.to_str().unwrap();
@@ -41,7 +41,7 @@ fn what_no_node_could_use_is_refused_before_anything_is_asked_or_written() {
             "{refused:?}"
         );
     }
-    // For programs there is an object in any case.
+    // With `--json`, an error is a JSON object too.
     let json = printed(
         &offline(&["--json", "--endpoint=http://127.0.0.1:1", "get", "a"]),
         69,
@@ -50,13 +50,13 @@ fn what_no_node_could_use_is_refused_before_anything_is_asked_or_written() {
     assert_eq!(json["exit_code"], 69);
 }
 
-/// With a carriage return at the end of `--data-dir`, `restore` began a cluster in a directory beside
-/// the one that was meant.
+/// Regression: with a carriage return at the end of `--data-dir`, `restore` created the cluster in
+/// the wrong directory.
 #[test]
-fn a_character_that_nobody_sees_is_refused_by_name_before_anything_is_written() {
+fn an_invisible_character_is_refused_by_name_before_anything_is_written() {
     let dir = scratch();
     let odd = format!("{}/data\r", dir.display());
-    let (odd, nobody) = (odd.as_str(), "--endpoint=http://127.0.0.1:1");
+    let (odd, unreachable) = (odd.as_str(), "--endpoint=http://127.0.0.1:1");
     for arguments in [
         &["verify", odd][..],
         &["new-cluster", "--yes", "--data-dir", odd],
@@ -64,28 +64,33 @@ fn a_character_that_nobody_sees_is_refused_by_name_before_anything_is_written() 
         &["restore", "--from", odd, "--data-dir=x", "--node-id=1"],
         &["members", "add", "4", "10.0.0.4:7000\r"],
         &["--endpoint=http://127.0.0.1:1\r", "members"],
-        &[nobody, "backup", odd],
-        &[nobody, "export", odd],
-        &[nobody, "import", odd],
-        &[nobody, "--token-file", odd, "members"],
-        &[nobody, "--cacert", odd, "members"],
+        &[unreachable, "backup", odd],
+        &[unreachable, "export", odd],
+        &[unreachable, "import", odd],
+        &[unreachable, "--token-file", odd, "members"],
+        &[unreachable, "--cacert", odd, "members"],
     ] {
         let refused = offline(arguments);
         assert_eq!(printed(&refused, 64), "");
-        let told = text(&refused);
-        assert!(told.contains("a carriage return (U+000D)"), "{told}");
+        let report = text(&refused);
+        assert!(report.contains("a carriage return (U+000D)"), "{report}");
     }
     assert_eq!(listing(&dir), [""; 0]);
 
     let mut named = Command::new(PROGRAM);
     named.env("ASPENCTL_ENDPOINTS", "http://127.0.0.1:1\r");
-    printed(&fed(named.arg("members"), ""), 64);
+    printed(&run_with_input(named.arg("members"), ""), 64);
     let token = dir.join("token");
     std::fs::write(&token, "the-token-of-clients\u{200b}\r\n").unwrap();
-    let refused = offline(&[nobody, "--token-file", token.to_str().unwrap(), "members"]);
+    let refused = offline(&[
+        unreachable,
+        "--token-file",
+        token.to_str().unwrap(),
+        "members",
+    ]);
     printed(&refused, 64);
-    let told = text(&refused);
-    assert!(told.contains("a zero width space (U+200B)"), "{told}");
+    let report = text(&refused);
+    assert!(report.contains("a zero width space (U+200B)"), "{report}");
 }
 
 #[test]
@@ -109,7 +114,8 @@ fn a_line_that_cannot_be_imported_is_named_and_all_before_it_are_imported() {
     }
 }
 
-/// Legacy releases took an empty key, and long ones. An import of their data ended at the first.
+/// Regression: legacy releases accepted empty and long keys. An import of their data stopped at the
+/// first such key.
 #[test]
 fn keys_that_cannot_be_written_are_named_and_all_others_are_imported() {
     let cluster = Cluster::all(&["sqlite"]);
@@ -117,13 +123,13 @@ fn keys_that_cannot_be_written_are_named_and_all_others_are_imported() {
         .map(|key| format!("{}\n", json!({ "key": key, "value": "" })));
     let imported = ctl(&cluster, &[1], &["import", "-"], &lines.concat());
     assert_eq!(printed(&imported, 65), "");
-    let told = text(&imported);
+    let report = text(&imported);
     for line in [
         "line 1 cannot be imported: a key must not be empty",
         "line 3 cannot",
         "2 keys",
     ] {
-        assert!(told.contains(line), "{told}");
+        assert!(report.contains(line), "{report}");
     }
     assert_eq!(
         printed(&ctl(&cluster, &[1], &["list", "--keys-only"], ""), 0),
@@ -131,10 +137,10 @@ fn keys_that_cannot_be_written_are_named_and_all_others_are_imported() {
     );
 }
 
-/// The script that `rolling-restart` replaces handed the token to curl as a line of its configuration:
-/// whoever wrote the token could have root write any file.
+/// Regression: the script that `rolling-restart` replaces passed the token to curl as a line of
+/// configuration. A crafted token could make root write any file.
 #[test]
-fn nothing_in_a_token_is_taken_for_anything_but_a_token() {
+fn a_token_cannot_inject_options_or_commands() {
     let dir = scratch();
     let (token, written) = (dir.join("token"), dir.join("written"));
     let odd = r#"a"-o/tmp/x"$(id)`id`'\;&|<>{url}%n"#;
@@ -146,7 +152,7 @@ fn nothing_in_a_token_is_taken_for_anything_but_a_token() {
         let mut command = Command::new(PROGRAM);
         command.arg(format!("--endpoint=http://{address}"));
         command.arg("--token-file").arg(&token).args(arguments);
-        fed(&mut command, "")
+        run_with_input(&mut command, "")
     };
     printed(&with(&format!("{odd}\n"), &["members"]), 0);
     let path = written.display();
@@ -155,31 +161,31 @@ fn nothing_in_a_token_is_taken_for_anything_but_a_token() {
         for arguments in [&["members"][..], &["rolling-restart", "--restart", "true"]] {
             let refused = with(several, arguments);
             assert_eq!(printed(&refused, 64), "");
-            let told = text(&refused);
-            assert!(told.contains("holds no token"), "{told}");
+            let report = text(&refused);
+            assert!(report.contains("holds no token"), "{report}");
         }
     }
     assert!(!written.exists());
     node.stop().with(0);
 }
 
-/// The command that docs/operations.md has for the case that all disks are gone.
-fn command_of_the_page() -> &'static str {
+/// The command that docs/operations.md gives for the loss of all disks.
+fn documented_restore_command() -> &'static str {
     let page = include_str!("../../../docs/operations.md");
     let start = page.find("aspenctl restore --from").unwrap();
-    // Then it starts the service.
+    // Leave out the rest of the line, which starts the service.
     page[start..].split(" &&").next().unwrap()
 }
 
 #[test]
-fn by_the_command_of_the_page_a_backup_begins_a_cluster_that_the_others_join() {
+fn the_documented_restore_command_creates_a_cluster_that_the_others_join() {
     let mut cluster = ready_cluster();
     put(cluster.address(1), "key", "kept");
     let dir = scratch();
     let backup = dir.join("backup.db");
     let backup = backup.to_str().unwrap();
     printed(&ctl(&cluster, &[1], &["backup", backup], ""), 0);
-    // Whose it is can be told from the file.
+    // The backup names its cluster.
     let old = cluster.status(1)["cluster_id"].clone();
     let verified = printed(&offline(&["verify", backup]), 0);
     assert!(verified.contains(old.as_str().unwrap()), "{verified}");
@@ -188,18 +194,18 @@ fn by_the_command_of_the_page_a_backup_begins_a_cluster_that_the_others_join() {
         std::fs::remove_dir_all(cluster.data(id)).unwrap();
     }
 
-    let typed = command_of_the_page()
+    let typed = documented_restore_command()
         .replace("aspenctl", PROGRAM)
         .replace("BACKUP", "backup.db")
         .replace("/var/lib/aspen", cluster.data(3).to_str().unwrap())
         .replace("10.0.0.3:7000", &cluster.peer_address(3));
     let mut shell = Command::new("sh");
-    let restored = fed(shell.args(["-c", &typed]).current_dir(&*dir), "");
-    let told = printed(&restored, 0);
-    // Its address in this test is such a one.
-    assert!(told.contains("members add 3 HOST:PORT"), "{told}");
+    let restored = run_with_input(shell.args(["-c", &typed]).current_dir(&*dir), "");
+    let report = printed(&restored, 0);
+    // The node has a loopback address here, so the output says how to change it.
+    assert!(report.contains("members add 3 HOST:PORT"), "{report}");
     let first = cluster.start(3);
-    // The record holds a path that says something elsewhere, too.
+    // The record holds the absolute path, although the command gave a relative one.
     assert_eq!(cluster.status(3)["recovery"]["from"], backup);
     cluster.environment = vec![("ASPEN_CLUSTER__JOIN", "true".to_owned())];
     for id in [1, 2] {

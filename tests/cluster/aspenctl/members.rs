@@ -1,4 +1,4 @@
-//! What is told of the members, whichever node is asked, and with whichever token.
+//! What `aspenctl` reports about the members, for any endpoint and any token.
 
 use crate::common::client::{ask, put, until};
 use crate::common::cluster::Cluster;
@@ -15,28 +15,28 @@ fn one_endpoint_is_enough_to_see_and_to_compare_all_members() {
     assert_eq!(all.matches("sqlite").count(), 3, "{all}");
     let compared = until_printed(|| ctl(&cluster, &[1], &["digest"], ""), 0, "");
     assert_eq!(compared.matches("http://").count(), 3, "{compared}");
-    let away = cluster.others(cluster.leader())[0];
-    cluster.kill(away);
-    // Two that hold the same are not all.
-    for asked in [&cluster.ids()[..], &cluster.ids()[..1]] {
-        let why = format!("node {away} does not: http://");
-        let digest = || ctl(&cluster, asked, &["digest"], "");
+    let down = cluster.others(cluster.leader())[0];
+    cluster.kill(down);
+    // Two equal digests are not enough while the third member is missing.
+    for endpoints in [&cluster.ids()[..], &cluster.ids()[..1]] {
+        let why = format!("node {down} does not: http://");
+        let digest = || ctl(&cluster, endpoints, &["digest"], "");
         assert_eq!(until_printed(digest, 69, &why), "");
     }
 }
 
 #[test]
-fn a_removed_node_that_is_asked_first_is_told_from_the_cluster_that_it_has_left() {
+fn a_removed_node_as_the_first_endpoint_is_not_mistaken_for_the_cluster() {
     let cluster = ready_cluster();
     let removed = cluster.followers()[0];
     let left = cluster.others(removed);
     let remove = ["members", "remove", &removed.to_string()];
     printed(&ctl(&cluster, &left, &remove, ""), 0);
-    let asked = [&[removed], &left[..]].concat();
-    // Of the others there is nothing to say: it is the only such line.
+    let endpoints = [&[removed], &left[..]].concat();
+    // The other nodes have no problem, so this is the only line with `!`.
     let only = format!("! node {removed} was removed: stop it, and leave it out of --endpoint");
     let status = || {
-        let mut status = ctl(&cluster, &asked, &["status"], "");
+        let mut status = ctl(&cluster, &endpoints, &["status"], "");
         let problems = text(&status)
             .lines()
             .filter(|line| line.starts_with('!'))
@@ -46,21 +46,21 @@ fn a_removed_node_that_is_asked_first_is_told_from_the_cluster_that_it_has_left(
             .extend(format!("\n{problems} problems").bytes());
         status
     };
-    let told = until_printed(status, 1, "\n1 problems");
-    assert!(told.lines().any(|line| line == only), "{told}");
-    let compared = until_printed(|| ctl(&cluster, &asked, &["digest"], ""), 0, "");
+    let report = until_printed(status, 1, "\n1 problems");
+    assert!(report.lines().any(|line| line == only), "{report}");
+    let compared = until_printed(|| ctl(&cluster, &endpoints, &["digest"], ""), 0, "");
     assert_eq!(compared.matches("http://").count(), 2, "{compared}");
 
-    // What it holds is old, and must not take the place of good backups.
+    // The removed node's data is stale. Its backup must not replace good backups.
     put(cluster.address(left[0]), "later", "value");
     let dir = scratch();
     let backup = ["backup", dir.to_str().unwrap(), "--keep", "1"];
     printed(&ctl(&cluster, &[removed], &backup, ""), 75);
-    assert!(printed(&ctl(&cluster, &asked, &backup, ""), 0).contains(": 1 keys, verified"));
+    assert!(printed(&ctl(&cluster, &endpoints, &backup, ""), 0).contains(": 1 keys, verified"));
 }
 
 #[test]
-fn without_a_majority_nobody_is_said_to_lead_and_what_is_left_can_be_read() {
+fn without_a_majority_no_leader_is_reported_and_stale_reads_work() {
     let mut cluster = ready_cluster();
     let left = cluster.leader();
     put(cluster.address(left), "key", "value");
@@ -98,12 +98,12 @@ fn the_ordinary_token_is_enough_for_the_status_and_a_missing_one_is_asked_for() 
     ];
     let cluster = start_ready(cluster);
     let token = format!("--token-file={}", token.display());
-    for asked in [&[1][..], &[1, 2, 3]] {
-        let status = until_printed(|| ctl(&cluster, asked, &[&token, "status"], ""), 0, "");
+    for endpoints in [&[1][..], &[1, 2, 3]] {
+        let status = until_printed(|| ctl(&cluster, endpoints, &[&token, "status"], ""), 0, "");
         assert_eq!(status.matches(" leader ").count(), 1, "{status}");
-        let leader = printed(&ctl(&cluster, asked, &[&token, "leader"], ""), 0);
+        let leader = printed(&ctl(&cluster, endpoints, &[&token, "leader"], ""), 0);
         assert!(["1\n", "2\n", "3\n"].contains(&&*leader), "{leader}");
-        let refused = ctl(&cluster, asked, &["status"], "");
+        let refused = ctl(&cluster, endpoints, &["status"], "");
         assert_eq!(printed(&refused, 77), "");
         assert!(text(&refused).contains("--token-file"), "{refused:?}");
     }
@@ -111,17 +111,17 @@ fn the_ordinary_token_is_enough_for_the_status_and_a_missing_one_is_asked_for() 
 
 #[test]
 #[cfg(debug_assertions)] // release builds have no slow copies
-fn a_node_that_migrates_is_said_to_do_so_and_not_to_be_away() {
+fn a_migrating_node_is_reported_as_migrating_and_not_as_down() {
     let mut cluster = start_ready(Cluster::legacy("redb"));
     let one = cluster.followers()[0];
     cluster.stop(one);
     cluster.set_backend(one, "sqlite");
     let launch = cluster.launch(one, &cluster.members());
     let mut node = launch.env("ASPEN_TEST_SLOW_MS_PER_STEP", "1000").start();
-    assert!(node.says(": copy"));
+    assert!(node.wait_for_notification(": copy"));
     let migrates = format!("! node {one} does not serve: the node is migrating its data (");
     let status = || ctl(&cluster, &cluster.ids()[..1], &["status"], "");
     until_printed(status, 1, &migrates);
-    // It would take a minute.
+    // Stop early: the migration would take a minute.
     node.stop().with(0);
 }

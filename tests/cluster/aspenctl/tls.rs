@@ -1,4 +1,4 @@
-//! Whom `aspenctl` trusts, and what it says of those whom it does not.
+//! Which certificates `aspenctl` trusts, and its messages about the others.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -10,10 +10,10 @@ use crate::common::fixture::scratch;
 use crate::common::node::{bare_node, free_address, node_on};
 
 use super::again::until_printed;
-use super::{PROGRAM, fed, offline, printed, text};
+use super::{PROGRAM, offline, printed, run_with_input, text};
 
-/// Writes a new certificate, in which no address is, and its key.
-fn certify(dir: &Path, is_ca: IsCa) {
+/// Writes a new certificate, which names no IP address, and its key.
+fn write_certificate(dir: &Path, is_ca: IsCa) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["node-1.example.org".to_owned()]).unwrap();
     params.is_ca = is_ca;
@@ -23,7 +23,7 @@ fn certify(dir: &Path, is_ca: IsCa) {
 }
 
 #[track_caller]
-fn refused(output: &Output, why: &str) {
+fn assert_refused(output: &Output, why: &str) {
     assert_eq!(printed(output, 69), "");
     assert!(text(output).contains(why), "{output:?}");
 }
@@ -41,44 +41,44 @@ fn the_node_on_this_machine_is_trusted_by_the_certificate_that_its_configuration
         file("tls.key"),
     );
     std::fs::write(&config, text).unwrap();
-    certify(&dir, IsCa::NoCa);
+    write_certificate(&dir, IsCa::NoCa);
     let mut node = bare_node().config(&config).start();
     node.ready();
     let local = |arguments: &[&str]| {
         let mut command = Command::new(PROGRAM);
-        // What is set for the tests is no setting of a node.
+        // The test's environment variables must not count as settings of the node.
         command.env_clear().env("ASPEN_CONFIG", &config);
-        fed(command.args(arguments), "")
+        run_with_input(command.args(arguments), "")
     };
     printed(&local(&["put", "key", "value"]), 0);
     printed(&local(&["backup", &file("backup.db")]), 0);
     printed(&local(&["status"]), 0);
 
-    // Whoever names the node has to trust it by other means.
+    // With an explicit endpoint, the certificate in the configuration is not trusted.
     let endpoint = format!("--endpoint=https://{address}");
-    refused(&offline(&[&endpoint, "get", "key"]), "--cacert");
+    assert_refused(&offline(&[&endpoint, "get", "key"]), "--cacert");
     let plain = format!("--endpoint=http://{address}");
-    refused(&offline(&[&plain, "get", "key"]), "name it with https://");
+    assert_refused(&offline(&[&plain, "get", "key"]), "name it with https://");
 
-    // No other certificate will do, until the node has the new one, too. This one is like those
-    // that `openssl req -x509` makes.
-    certify(&dir, IsCa::Ca(BasicConstraints::Unconstrained));
-    refused(&local(&["get", "key"]), "systemctl reload aspen-node");
+    // After the file is replaced, the command fails until the node has reloaded it. The new
+    // certificate is like those of `openssl req -x509`.
+    write_certificate(&dir, IsCa::Ca(BasicConstraints::Unconstrained));
+    assert_refused(&local(&["get", "key"]), "systemctl reload aspen-node");
     node.signal(Signal::SIGHUP);
     until_printed(|| local(&["get", "key"]), 0, "value");
     let authority = format!("--cacert={}", file("tls.crt"));
     let named = offline(&[&endpoint, &authority, "get", "key"]);
-    refused(&named, "basicConstraints = CA:false");
+    assert_refused(&named, "basicConstraints = CA:false");
     let ended = node.stop().with(0);
     let warning = "is that of an authority: many clients refuse it";
     assert!(ended.log.contains(warning), "{ended:?}");
 }
 
 #[test]
-fn a_node_without_tls_is_not_said_to_be_away_when_it_is_asked_for_it() {
+fn https_to_a_node_without_tls_fails_with_the_advice_to_use_http() {
     let dir = scratch();
     let mut node = node_on(&dir.join("data")).start();
     let endpoint = format!("--endpoint=https://{}", node.ready());
-    refused(&offline(&[&endpoint, "status"]), "name it with http://");
+    assert_refused(&offline(&[&endpoint, "status"]), "name it with http://");
     node.stop().with(0);
 }

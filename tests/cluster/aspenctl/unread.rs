@@ -1,13 +1,14 @@
-//! Nobody reads what it prints, as behind `| head -1`. It did nothing then, or half, and ended well.
+//! `aspenctl` with a closed output, as behind `| head -1`. It used to skip some or all of its work
+//! and exit with 0.
 
 use std::process::Command;
 
-use super::again::restarted;
-use super::{PROGRAM, ctl, printed, ready_cluster, rolling, text};
+use super::again::run_rolling;
+use super::{PROGRAM, ctl, printed, ready_cluster, rolling_command, text};
 use crate::common::fixture::scratch;
 
-/// An output whose reader has gone.
-fn unread() -> std::io::PipeWriter {
+/// A pipe whose read end is closed.
+fn closed_pipe() -> std::io::PipeWriter {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     writer
@@ -16,11 +17,11 @@ fn unread() -> std::io::PipeWriter {
 #[test]
 fn all_nodes_are_restarted_and_a_question_that_nobody_reads_is_not_answered_with_yes() {
     let dir = scratch();
-    let asked = dir.join("asked");
+    let request_file = dir.join("asked");
     let mut cluster = ready_cluster();
-    let (order, output) = restarted(&mut cluster, &asked, None, |cluster| {
-        let mut program = rolling(cluster, "rolling-restart", &asked, &[]);
-        program.stdout(unread()).spawn().unwrap()
+    let (order, output) = run_rolling(&mut cluster, &request_file, None, |cluster| {
+        let mut program = rolling_command(cluster, "rolling-restart", &request_file, &[]);
+        program.stdout(closed_pipe()).spawn().unwrap()
     });
     assert_eq!(order.len(), 3, "{}", text(&output));
     assert!(output.status.success(), "{}", text(&output));
@@ -28,7 +29,7 @@ fn all_nodes_are_restarted_and_a_question_that_nobody_reads_is_not_answered_with
     cluster.stop(3);
     let mut new = Command::new(PROGRAM);
     let new = new.args(["new-cluster", "--data-dir"]).arg(cluster.data(3));
-    let status = new.stderr(unread()).status().unwrap();
+    let status = new.stderr(closed_pipe()).status().unwrap();
     assert_eq!(status.code(), Some(75));
 }
 
@@ -40,7 +41,7 @@ fn the_exit_code_tells_the_result_though_nobody_reads_the_output() {
     let endpoint = format!("--endpoint=http://{}", cluster.address(1));
     let code = |arguments: &[&str]| {
         let mut program = Command::new(PROGRAM);
-        let program = program.arg(&endpoint).args(arguments).stdout(unread());
+        let program = program.arg(&endpoint).args(arguments).stdout(closed_pipe());
         program.status().unwrap().code()
     };
     assert_eq!(code(&["list"]), Some(0));

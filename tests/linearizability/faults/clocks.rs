@@ -14,7 +14,7 @@ impl Site {
                 ("LD_PRELOAD", library),
                 ("FAKETIME_TIMESTAMP_FILE", clock),
                 ("FAKETIME_CACHE_DURATION", "1".into()),
-                // Nobody can set the clock that only counts.
+                // The monotonic clock cannot be set on a real machine either.
                 ("DONT_FAKE_MONOTONIC", "1".into()),
             ]
             .map(|(name, value)| (name.to_owned(), value))

@@ -1,5 +1,5 @@
-//! Faults with whose data it is: members that come back as they were once, or twice, or as a cluster
-//! of their own.
+//! Faults of identity: a member comes back with old data, or runs twice, or is restored as a
+//! separate cluster.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,34 +12,34 @@ use rand::rngs::StdRng;
 use crate::common::client::Client;
 use crate::common::fixture::{Scratch, scratch};
 use crate::common::node::{Node, bare_node, exchange};
-use crate::faults::{Fault, a_while, victim};
+use crate::faults::{Fault, random_duration, victim};
 use crate::site::{Site, eventually};
 
 /// A member is restored from an older copy of its directory: it takes no part, and a new node takes
 /// its place.
 pub(crate) const OLDER_COPY: Fault = Fault {
     name: "older copy",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         site.kill(victim);
         let copy = copy_of(&site.data(victim));
         site.start(victim);
         site.until_ready();
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         site.kill(victim);
         std::fs::remove_dir_all(site.data(victim)).unwrap();
         std::fs::rename(copy.join("data"), site.data(victim)).unwrap();
         site.start(victim);
         until_barred("an older copy", || site.status(victim));
-        replace(site, dice, victim);
+        replace(site, rng, victim);
     },
 };
 
 /// A copy of a member runs beside it: neither counts until the copy is gone.
 pub(crate) const TWIN: Fault = Fault {
     name: "twin",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         site.kill(victim);
         let copy = copy_of(&site.data(victim));
         site.start(victim);
@@ -49,7 +49,7 @@ pub(crate) const TWIN: Fault = Fault {
             answer.ok().map(|answer| answer.json())
         });
         until_barred("the member", || site.status(victim));
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         twin.signal(Signal::SIGKILL);
         twin.end().killed();
         site.kill(victim);
@@ -60,12 +60,12 @@ pub(crate) const TWIN: Fault = Fault {
 /// A member that was removed is started again with what it had.
 pub(crate) const REMOVED: Fault = Fault {
     name: "removed",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         site.kill(victim);
         site.remove_member(victim);
         site.start(victim);
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         site.forget(victim);
         site.add_voter();
     },
@@ -75,14 +75,14 @@ pub(crate) const REMOVED: Fault = Fault {
 /// without. It is refused, and the member goes on with its own data.
 pub(crate) const OLD_BACKUP: Fault = Fault {
     name: "old backup",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         let backup = backup_of(site, victim);
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         site.kill(victim);
         let (data, copy) = (site.data(victim), copy_of(&site.data(victim)));
         let mut replaced = vec!["state-machine.redb", "state-machine.db-wal"];
-        if dice.random() {
+        if rng.random() {
             replaced.extend(["raft-log.redb", "raft-log.journal"]);
         }
         for name in replaced {
@@ -104,12 +104,12 @@ pub(crate) const OLD_BACKUP: Fault = Fault {
 /// its own at the member's address, and nothing of it gets into the other one.
 pub(crate) const RESTORED: Fault = Fault {
     name: "restored",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         let (dir, data) = (scratch(), site.data(victim));
         let backup = dir.join("backup.db");
         std::fs::write(&backup, backup_of(site, victim)).unwrap();
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         site.kill(victim);
         std::fs::remove_dir_all(&data).unwrap();
         let mut restore = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
@@ -120,14 +120,14 @@ pub(crate) const RESTORED: Fault = Fault {
         let restored = restore.output().unwrap();
         assert!(restored.status.success(), "{restored:?}");
         let (node, http) = start_beside(site, victim, &dir, &data, 7000);
-        // No client has written this: whoever reads it elsewhere has found an error.
+        // No recorded client wrote this value: a read of it in the real cluster fails the check.
         let body = serde_json::json!({ "value": "4000000000 of another cluster" });
         let written = Client::new(http).ask("PUT", "/api/kv/contended/0", Some(&body));
         assert_eq!(written.unwrap().status, 200);
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         node.signal(Signal::SIGKILL);
         node.end().killed();
-        replace(site, dice, victim);
+        replace(site, rng, victim);
     },
 };
 
@@ -173,8 +173,8 @@ fn backup_of(site: &Site, id: u64) -> Vec<u8> {
 }
 
 /// A new node takes the place of a member that takes no part.
-fn replace(site: &mut Site, dice: &mut StdRng, victim: u64) {
-    std::thread::sleep(a_while(dice));
+fn replace(site: &mut Site, rng: &mut StdRng, victim: u64) {
+    std::thread::sleep(random_duration(rng));
     site.remove_member(victim);
     site.forget(victim);
     site.add_voter();

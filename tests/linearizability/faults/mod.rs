@@ -1,6 +1,5 @@
-//! What can happen to a cluster. Each fault strikes, lasts a while and is
-//! over: afterwards every node runs and reaches every other. What it does
-//! follows from the dice alone.
+//! The faults of a real cluster. Each is injected, lasts a while and is repaired: afterwards every
+//! node runs and reaches every other. Its choices come from the seeded generator.
 
 pub(crate) mod clocks;
 pub(crate) mod identities;
@@ -19,26 +18,25 @@ use crate::site::{Site, eventually};
 
 /// How long a fault lasts, in milliseconds: from less than a heartbeat to more
 /// than two elections.
-const LASTS: std::ops::Range<u64> = 20..2500;
+const FAULT_MS: std::ops::Range<u64> = 20..2500;
 
-/// How long a message takes from one node to another, in milliseconds: in a house, a country, the
-/// world.
+/// One-way latencies in milliseconds: within a building, a country, the world.
 const DISTANCES: [u64; 3] = [1, 20, 200];
 
 /// One kind of fault.
 #[derive(Clone, Copy)]
 pub(crate) struct Fault {
     pub(crate) name: &'static str,
-    pub(crate) strike: fn(&mut Site, &mut StdRng),
+    pub(crate) inject: fn(&mut Site, &mut StdRng),
 }
 
 /// `kill -9`; the node comes back.
 pub(crate) const KILL: Fault = Fault {
     name: "kill",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         site.kill(victim);
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         site.start(victim);
     },
 };
@@ -46,23 +44,23 @@ pub(crate) const KILL: Fault = Fault {
 /// `kill -9` of some nodes at once, of all of them at times.
 pub(crate) const KILL_MANY: Fault = Fault {
     name: "kill many",
-    strike: |site, dice| {
-        let victims = some(site.ids(), dice);
+    inject: |site, rng| {
+        let victims = random_subset(site.ids(), rng);
         for victim in &victims {
             site.kill(*victim);
         }
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         site.start_all();
     },
 };
 
-/// Stops in order, and starts: of one node, or of more, of all of them at times.
+/// A clean restart of one node, sometimes of several or all.
 pub(crate) const RESTART: Fault = Fault {
     name: "restart",
-    strike: |site, dice| {
-        let victims = match dice.random_ratio(2, 3) {
-            true => vec![victim(site, dice)],
-            false => some(site.ids(), dice),
+    inject: |site, rng| {
+        let victims = match rng.random_ratio(2, 3) {
+            true => vec![victim(site, rng)],
+            false => random_subset(site.ids(), rng),
         };
         for victim in victims {
             site.stop(victim);
@@ -71,12 +69,12 @@ pub(crate) const RESTART: Fault = Fault {
     },
 };
 
-/// A node is away until the others have purged what it lacks, and gets a
-/// snapshot; it is killed meanwhile, at times.
+/// A node is down until the others have purged the entries that it lacks, so it gets a snapshot.
+/// Sometimes it is killed again meanwhile.
 pub(crate) const AWAY: Fault = Fault {
     name: "away",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         let has = site.last_log_index(victim);
         site.kill(victim);
         site.purge_beyond(has);
@@ -84,16 +82,16 @@ pub(crate) const AWAY: Fault = Fault {
             site.slow(
                 other,
                 victim,
-                Duration::from_millis(dice.random_range(1..50)),
+                Duration::from_millis(rng.random_range(1..50)),
             );
         }
         site.start(victim);
-        for _ in 0..dice.random_range(0..3) {
-            std::thread::sleep(a_while(dice));
+        for _ in 0..rng.random_range(0..3) {
+            std::thread::sleep(random_duration(rng));
             site.kill(victim);
             site.start(victim);
         }
-        site.heal(dice.random());
+        site.heal(rng.random());
     },
 };
 
@@ -101,15 +99,15 @@ pub(crate) const AWAY: Fault = Fault {
 /// nothing had happened.
 pub(crate) const PAUSE: Fault = Fault {
     name: "pause",
-    strike: |site, dice| {
-        let victims = match dice.random_ratio(2, 3) {
-            true => vec![victim(site, dice)],
-            false => some(site.ids(), dice),
+    inject: |site, rng| {
+        let victims = match rng.random_ratio(2, 3) {
+            true => vec![victim(site, rng)],
+            false => random_subset(site.ids(), rng),
         };
         for victim in &victims {
             site.signal(*victim, Signal::SIGSTOP);
         }
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         for victim in &victims {
             site.signal(*victim, Signal::SIGCONT);
         }
@@ -119,51 +117,51 @@ pub(crate) const PAUSE: Fault = Fault {
 /// One node reaches no other, nor do they reach it.
 pub(crate) const ISOLATE: Fault = Fault {
     name: "isolate",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         for other in site.ids() {
             site.cut(victim, other);
             site.cut(other, victim);
         }
-        std::thread::sleep(a_while(dice));
-        site.heal(dice.random());
+        std::thread::sleep(random_duration(rng));
+        site.heal(rng.random());
     },
 };
 
-/// Some ways are cut in one direction; all that begin or end at one node, at times.
+/// Cuts links in one direction: all from one node, all to one node, or random ones.
 pub(crate) const CUT_ONE_WAY: Fault = Fault {
     name: "cut one way",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
-        let kind = dice.random_range(0..3);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
+        let kind = rng.random_range(0..3);
         for from in site.ids() {
             for to in site.ids() {
                 let cut = match kind {
                     0 => from == victim,
                     1 => to == victim,
-                    _ => dice.random(),
+                    _ => rng.random(),
                 };
                 if cut {
                     site.cut(from, to);
                 }
             }
         }
-        std::thread::sleep(a_while(dice));
-        site.heal(dice.random());
+        std::thread::sleep(random_duration(rng));
+        site.heal(rng.random());
     },
 };
 
 /// A cable is pulled: not even clients reach the node.
 pub(crate) const UNPLUG: Fault = Fault {
     name: "unplug",
-    strike: |site, dice| site.unplug(victim(site, dice), a_while(dice)),
+    inject: |site, rng| site.unplug(victim(site, rng), random_duration(rng)),
 };
 
 /// Two parts that do not reach each other.
 pub(crate) const SPLIT: Fault = Fault {
     name: "split",
-    strike: |site, dice| {
-        let part = some(site.ids(), dice);
+    inject: |site, rng| {
+        let part = random_subset(site.ids(), rng);
         for from in site.ids() {
             for to in site.ids() {
                 if part.contains(&from) != part.contains(&to) {
@@ -171,46 +169,45 @@ pub(crate) const SPLIT: Fault = Fault {
                 }
             }
         }
-        std::thread::sleep(a_while(dice));
-        site.heal(dice.random());
+        std::thread::sleep(random_duration(rng));
+        site.heal(rng.random());
     },
 };
 
-/// Some ways are slow, each as slow as it likes: mostly less than an election, and at times
-/// so much that answers come when the lease that they give is long over.
+/// Random links are slow. Most delays are below the election timeout; some are so long that an
+/// answer arrives after the lease that it grants has expired.
 pub(crate) const SLOW: Fault = Fault {
     name: "slow",
-    strike: |site, dice| {
+    inject: |site, rng| {
         for from in site.ids() {
             for to in site.ids() {
-                if dice.random() {
-                    let most = if dice.random_ratio(1, 3) { 1200 } else { 300 };
-                    let delay = Duration::from_millis(dice.random_range(1..most));
+                if rng.random() {
+                    let most = if rng.random_ratio(1, 3) { 1200 } else { 300 };
+                    let delay = Duration::from_millis(rng.random_range(1..most));
                     site.slow(from, to, delay);
                 }
             }
         }
-        std::thread::sleep(a_while(dice));
-        site.heal(dice.random());
+        std::thread::sleep(random_duration(rng));
+        site.heal(rng.random());
     },
 };
 
-/// All ways are as long as they like, each direction by itself, and change while messages are on
-/// them.
+/// Each direction of each link gets a random latency, which changes while messages are in flight.
 pub(crate) const FAR_APART: Fault = Fault {
     name: "far apart",
-    strike: |site, dice| {
+    inject: |site, rng| {
         for _ in 0..2 {
             for from in site.ids() {
                 for to in site.ids() {
-                    let time = DISTANCES[dice.random_range(0..DISTANCES.len())];
-                    site.far(from, to, Duration::from_millis(time));
+                    let time = DISTANCES[rng.random_range(0..DISTANCES.len())];
+                    site.set_latency(from, to, Duration::from_millis(time));
                 }
             }
             // Long enough for many requests, however far.
-            std::thread::sleep(Duration::from_millis(dice.random_range(1000..3000)));
+            std::thread::sleep(Duration::from_millis(rng.random_range(1000..3000)));
         }
-        site.heal(dice.random());
+        site.heal(rng.random());
     },
 };
 
@@ -218,13 +215,13 @@ pub(crate) const FAR_APART: Fault = Fault {
 /// comes back when there is space.
 pub(crate) const FULL_DISK: Fault = Fault {
     name: "full disk",
-    strike: |site, dice| {
-        let victims = some(site.ids(), dice);
+    inject: |site, rng| {
+        let victims = random_subset(site.ids(), rng);
         for victim in &victims {
             site.disk(*victim).fill();
         }
-        std::thread::sleep(a_while(dice));
-        let killed = dice.random_ratio(1, 3).then(|| victims[0]);
+        std::thread::sleep(random_duration(rng));
+        let killed = rng.random_ratio(1, 3).then(|| victims[0]);
         if let Some(victim) = killed {
             site.kill(victim);
         }
@@ -235,37 +232,37 @@ pub(crate) const FULL_DISK: Fault = Fault {
     },
 };
 
-/// Somebody on the way changes what is said to some nodes and by them.
-pub(crate) const MEDDLE: Fault = Fault {
-    name: "meddle",
-    strike: |site, dice| {
-        for victim in some(site.ids(), dice) {
-            site.meddle(victim);
+/// An attacker on the network changes the traffic to and from some nodes.
+pub(crate) const TAMPER: Fault = Fault {
+    name: "tamper",
+    inject: |site, rng| {
+        for victim in random_subset(site.ids(), rng) {
+            site.tamper(victim);
         }
-        std::thread::sleep(a_while(dice));
-        site.heal(dice.random());
+        std::thread::sleep(random_duration(rng));
+        site.heal(rng.random());
     },
 };
 
-/// The disk of a node hangs, until others have seen to it that writes go on.
+/// The disk of a node hangs until the other nodes acknowledge writes again.
 pub(crate) const FROZEN_DISK: Fault = Fault {
     name: "frozen disk",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         let frozen = site.disk(victim).freeze();
-        writes_go_on(site, victim, "a frozen disk");
-        std::thread::sleep(a_while(dice));
+        wait_for_writes(site, victim, "a frozen disk");
+        std::thread::sleep(random_duration(rng));
         drop(frozen);
     },
 };
 
-/// The same of more than one, of all of them at times: then nothing goes on.
+/// The disks of several nodes hang, sometimes all. Writes may stop meanwhile.
 pub(crate) const FROZEN_DISKS: Fault = Fault {
     name: "frozen disks",
-    strike: |site, dice| {
-        let victims = some(site.ids(), dice);
+    inject: |site, rng| {
+        let victims = random_subset(site.ids(), rng);
         let frozen: Vec<_> = victims.iter().map(|id| site.disk(*id).freeze()).collect();
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         drop(frozen);
     },
 };
@@ -273,16 +270,16 @@ pub(crate) const FROZEN_DISKS: Fault = Fault {
 /// Each sync of a node's log takes up to two elections, or each write to its state machine.
 pub(crate) const SLOW_DISK: Fault = Fault {
     name: "slow disk",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
-        let (thread, call) = match dice.random() {
+    inject: |site, rng| {
+        let victim = victim(site, rng);
+        let (thread, call) = match rng.random() {
             true => ("raft-log", "fdatasync"),
             false => ("apply", "pwrite64"),
         };
-        let time = Duration::from_millis(dice.random_range(100..2000));
+        let time = Duration::from_millis(rng.random_range(100..2000));
         let slowed = slow(site.pid(victim), &[thread], call, time);
-        writes_go_on(site, victim, &format!("{call} of {time:?}"));
-        std::thread::sleep(a_while(dice));
+        wait_for_writes(site, victim, &format!("{call} of {time:?}"));
+        std::thread::sleep(random_duration(rng));
         drop(slowed);
     },
 };
@@ -290,14 +287,14 @@ pub(crate) const SLOW_DISK: Fault = Fault {
 /// Another program holds the write lock of a state machine in SQLite.
 pub(crate) const FOREIGN_LOCK: Fault = Fault {
     name: "foreign lock",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         let database = site.data(victim).join("state-machine.db");
         let connection = Connection::open(database).unwrap();
         connection.busy_timeout(Duration::from_secs(60)).unwrap();
         connection.execute_batch("BEGIN IMMEDIATE").unwrap();
-        writes_go_on(site, victim, "a foreign lock");
-        std::thread::sleep(a_while(dice));
+        wait_for_writes(site, victim, "a foreign lock");
+        std::thread::sleep(random_duration(rng));
         connection.execute_batch("ROLLBACK").unwrap();
     },
 };
@@ -305,48 +302,48 @@ pub(crate) const FOREIGN_LOCK: Fault = Fault {
 /// A clock is set, and stays wrong until it is set again.
 pub(crate) const CLOCK: Fault = Fault {
     name: "clock",
-    strike: |site, dice| {
+    inject: |site, rng| {
         const DAYS: i64 = 3000;
-        let seconds = 86_400 * dice.random_range(-DAYS..DAYS) + dice.random_range(0..86_400);
-        let seconds = if dice.random() {
+        let seconds = 86_400 * rng.random_range(-DAYS..DAYS) + rng.random_range(0..86_400);
+        let seconds = if rng.random() {
             seconds
         } else {
             seconds / 10_000
         };
-        site.set_clock(victim(site, dice), seconds);
-        std::thread::sleep(a_while(dice));
+        site.set_clock(victim(site, rng), seconds);
+        std::thread::sleep(random_duration(rng));
     },
 };
 
-/// Somebody asks for another leader, and again before the next one is used to it.
+/// Several leadership transfers in quick succession.
 pub(crate) const TRANSFER: Fault = Fault {
     name: "transfer",
-    strike: |site, dice| {
-        for _ in 0..dice.random_range(1..5) {
-            let (asked, next) = (victim(site, dice), victim(site, dice));
-            site.lead(asked, next);
-            std::thread::sleep(Duration::from_millis(dice.random_range(0..100)));
+    inject: |site, rng| {
+        for _ in 0..rng.random_range(1..5) {
+            let (asked, next) = (victim(site, rng), victim(site, rng));
+            site.transfer_leadership(asked, next);
+            std::thread::sleep(Duration::from_millis(rng.random_range(0..100)));
         }
     },
 };
 
-/// A voter comes, or goes and runs on; somebody is paused meanwhile, at times.
+/// A voter is added, or is removed and keeps running. Sometimes a node is paused meanwhile.
 pub(crate) const MEMBERS: Fault = Fault {
     name: "members",
-    strike: |site, dice| {
-        let (idle, time) = (victim(site, dice), a_while(dice));
-        let paused = dice.random::<bool>().then(|| site.pause_for(idle, time));
+    inject: |site, rng| {
+        let (idle, time) = (victim(site, rng), random_duration(rng));
+        let paused = rng.random::<bool>().then(|| site.pause_for(idle, time));
         // Three to five of them.
         let count = site.ids().len();
-        let gone = if count < 4 || (count < 5 && dice.random()) {
+        let gone = if count < 4 || (count < 5 && rng.random()) {
             site.add_voter();
             None
         } else {
-            let victim = victim(site, dice);
+            let victim = victim(site, rng);
             site.remove_member(victim);
             Some(victim)
         };
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         if let Some(paused) = paused {
             paused.join().unwrap();
         }
@@ -356,14 +353,14 @@ pub(crate) const MEMBERS: Fault = Fault {
     },
 };
 
-/// A disk is lost with all that is on it; a new node takes the place of its own.
+/// A node loses its disk, and a new node replaces it.
 pub(crate) const LOST_DISK: Fault = Fault {
     name: "lost disk",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
+    inject: |site, rng| {
+        let victim = victim(site, rng);
         site.kill(victim);
         std::fs::remove_dir_all(site.data(victim)).unwrap();
-        std::thread::sleep(a_while(dice));
+        std::thread::sleep(random_duration(rng));
         site.remove_member(victim);
         site.forget(victim);
         site.add_voter();
@@ -373,9 +370,9 @@ pub(crate) const LOST_DISK: Fault = Fault {
 /// A node goes over to the other engine: by a start to SQLite, by hand back to redb.
 pub(crate) const MIGRATE: Fault = Fault {
     name: "migrate",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
-        match dice.random() {
+    inject: |site, rng| {
+        let victim = victim(site, rng);
+        match rng.random() {
             true => site.stop(victim),
             false => site.kill(victim),
         }
@@ -384,12 +381,12 @@ pub(crate) const MIGRATE: Fault = Fault {
     },
 };
 
-/// Nodes are killed or paused while ways are cut or slow.
+/// Nodes are killed or paused while links are cut or slow.
 pub(crate) const TOGETHER: Fault = Fault {
     name: "two at once",
-    strike: |site, dice| {
-        let victim = victim(site, dice);
-        let slow = dice.random();
+    inject: |site, rng| {
+        let victim = victim(site, rng);
+        let slow = rng.random();
         for other in site.ids() {
             match slow {
                 true => site.slow(other, victim, Duration::from_millis(100)),
@@ -397,15 +394,15 @@ pub(crate) const TOGETHER: Fault = Fault {
             }
         }
         let others = [KILL, KILL_MANY, RESTART, PAUSE];
-        let other = others[dice.random_range(0..others.len())];
-        (other.strike)(site, dice);
-        std::thread::sleep(a_while(dice));
-        site.heal(dice.random());
+        let other = others[rng.random_range(0..others.len())];
+        (other.inject)(site, rng);
+        std::thread::sleep(random_duration(rng));
+        site.heal(rng.random());
     },
 };
 
-/// Writes through another node than `victim`, whose disk is in fault, until that is acknowledged.
-fn writes_go_on(site: &Site, victim: u64, fault: &str) {
+/// Writes through a node other than `victim`, whose disk is faulty, until three writes succeed.
+fn wait_for_writes(site: &Site, victim: u64, fault: &str) {
     let began = Instant::now();
     let other = site.ids().into_iter().find(|other| *other != victim);
     let mut client = Client::new(site.http(other.unwrap()));
@@ -423,16 +420,16 @@ fn writes_go_on(site: &Site, victim: u64, fault: &str) {
 }
 
 /// As long as a fault lasts: mostly short.
-pub(crate) fn a_while(dice: &mut StdRng) -> Duration {
-    let most = dice.random_range(LASTS);
-    Duration::from_millis(dice.random_range(0..=most))
+pub(crate) fn random_duration(rng: &mut StdRng) -> Duration {
+    let most = rng.random_range(FAULT_MS);
+    Duration::from_millis(rng.random_range(0..=most))
 }
 
-/// The leader, every other time.
-pub(crate) fn victim(site: &Site, dice: &mut StdRng) -> u64 {
+/// The leader half of the time, otherwise a random node.
+pub(crate) fn victim(site: &Site, rng: &mut StdRng) -> u64 {
     // Drawn in any case: the rest of the run does not depend on who leads.
-    let (ids, is_leader) = (site.ids(), dice.random());
-    let any = ids[dice.random_range(0..ids.len())];
+    let (ids, is_leader) = (site.ids(), rng.random());
+    let any = ids[rng.random_range(0..ids.len())];
     match is_leader {
         true => site.leader().unwrap_or(any),
         false => any,
@@ -440,10 +437,10 @@ pub(crate) fn victim(site: &Site, dice: &mut StdRng) -> u64 {
 }
 
 /// At least one of `ids`.
-fn some(mut ids: Vec<u64>, dice: &mut StdRng) -> Vec<u64> {
-    let count = dice.random_range(1..=ids.len());
+fn random_subset(mut ids: Vec<u64>, rng: &mut StdRng) -> Vec<u64> {
+    let count = rng.random_range(1..=ids.len());
     while ids.len() > count {
-        ids.remove(dice.random_range(0..ids.len()));
+        ids.remove(rng.random_range(0..ids.len()));
     }
     ids
 }

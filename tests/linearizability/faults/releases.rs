@@ -14,9 +14,9 @@ use crate::site::{Site, eventually};
 /// A node comes back as the release after this one, or as this one.
 pub(crate) const RELEASE_AFTER: Fault = Fault {
     name: "release after",
-    strike: |site, dice| {
-        let victim = ended(site, dice);
-        let (name, ahead) = ("ASPEN_TEST_RELEASES_AHEAD", u8::from(dice.random::<bool>()));
+    inject: |site, rng| {
+        let victim = stop_or_kill_one(site, rng);
+        let (name, ahead) = ("ASPEN_TEST_RELEASES_AHEAD", u8::from(rng.random::<bool>()));
         *site.environment(victim) = vec![(name.to_owned(), ahead.to_string())];
         site.start(victim);
     },
@@ -25,10 +25,10 @@ pub(crate) const RELEASE_AFTER: Fault = Fault {
 /// A node comes back as the release before this one, or as this one.
 pub(crate) const RELEASE_BEFORE: Fault = Fault {
     name: "release before",
-    strike: |site, dice| {
-        let victim = ended(site, dice);
-        site.places.get_mut(&victim).unwrap().program = match dice.random() {
-            true => before(),
+    inject: |site, rng| {
+        let victim = stop_or_kill_one(site, rng);
+        site.slots.get_mut(&victim).unwrap().program = match rng.random() {
+            true => previous_program(),
             false => NODE.into(),
         };
         site.start(victim);
@@ -36,27 +36,27 @@ pub(crate) const RELEASE_BEFORE: Fault = Fault {
 };
 
 /// A new node of this release gets all data from one of the release before.
-pub(crate) const SNAPSHOT_ON: Fault = Fault {
+pub(crate) const SNAPSHOT_TO_NEWER: Fault = Fault {
     name: "snapshot to the later release",
-    strike: |site, dice| replace(site, dice, &before(), NODE.into()),
+    inject: |site, rng| replace(site, rng, &previous_program(), NODE.into()),
 };
 
 /// A new node of the release before gets all data from one of this release.
-pub(crate) const SNAPSHOT_BACK: Fault = Fault {
+pub(crate) const SNAPSHOT_TO_OLDER: Fault = Fault {
     name: "snapshot to the earlier release",
-    strike: |site, dice| replace(site, dice, Path::new(NODE), before()),
+    inject: |site, rng| replace(site, rng, Path::new(NODE), previous_program()),
 };
 
 /// It was built before the first of these faults struck.
-fn before() -> PathBuf {
+fn previous_program() -> PathBuf {
     previous_release().unwrap()
 }
 
 /// Some node but the first, which was killed or stopped.
-fn ended(site: &mut Site, dice: &mut StdRng) -> u64 {
+fn stop_or_kill_one(site: &mut Site, rng: &mut StdRng) -> u64 {
     let ids: Vec<_> = site.ids().into_iter().filter(|id| *id != 1).collect();
-    let victim = ids[dice.random_range(0..ids.len())];
-    match dice.random() {
+    let victim = ids[rng.random_range(0..ids.len())];
+    match rng.random() {
         true => site.kill(victim),
         false => site.stop(victim),
     }
@@ -65,18 +65,18 @@ fn ended(site: &mut Site, dice: &mut StdRng) -> u64 {
 
 /// Has a new node with the program `newcomer` take the place of one that has lost its disk, while
 /// one with the program `leader` leads.
-fn replace(site: &mut Site, dice: &mut StdRng, leader: &Path, newcomer: PathBuf) {
-    let victim = ended(site, dice);
+fn replace(site: &mut Site, rng: &mut StdRng, leader: &Path, newcomer: PathBuf) {
+    let victim = stop_or_kill_one(site, rng);
     std::fs::remove_dir_all(site.data(victim)).unwrap();
     site.remove_member(victim);
     site.forget(victim);
     let ids = site.ids();
-    let has_program = |id: &&u64| site.places[*id].program == leader;
+    let has_program = |id: &&u64| site.slots[*id].program == leader;
     let leads = ids.iter().find(has_program).copied();
     let leads = leads.unwrap_or_else(|| {
         let last = ids[ids.len() - 1];
         site.stop(last);
-        site.places.get_mut(&last).unwrap().program = leader.to_owned();
+        site.slots.get_mut(&last).unwrap().program = leader.to_owned();
         site.start(last);
         last
     });
@@ -84,7 +84,7 @@ fn replace(site: &mut Site, dice: &mut StdRng, leader: &Path, newcomer: PathBuf)
     site.purge_beyond(0);
     eventually(&format!("node {leads} never leads"), || {
         if site.leader() != Some(leads) {
-            site.lead(leads, leads);
+            site.transfer_leadership(leads, leads);
             return None;
         }
         Some(())

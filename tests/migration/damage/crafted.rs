@@ -1,5 +1,5 @@
-//! Files whose checksums hold and whose pages make no sense: redb 2.6.4 alone
-//! overflows its stack on some, and never ends on others.
+//! Crafted files with valid checksums and invalid pages. Without Aspen's checks, redb 2.6.4
+//! overflows its stack on some of them and loops forever on others.
 
 use super::{Found, Seeded, attempt, attempt_by, convert_in_little_memory};
 use crate::common::fixture::{self, scratch};
@@ -16,8 +16,8 @@ fn plain() -> Pages {
     Pages(std::fs::read(dir.join("state-machine.redb")).unwrap())
 }
 
-/// What becomes of a file whose keys and values are the tree that `make` puts
-/// into it, closed, the same where it is larger than memory, and not closed.
+/// Converts a file whose key-value table is the tree that `make` writes. Returns three results: for
+/// a clean file, for the same file with little memory, and for an unclean file.
 fn with_tree(make: impl Fn(&mut dyn FnMut(&[u8]) -> Child) -> Child) -> [Result<Found, String>; 3] {
     let (mut closed, mut open) = (plain(), plain());
     let mut free = closed.free();
@@ -30,15 +30,18 @@ fn with_tree(make: impl Fn(&mut dyn FnMut(&[u8]) -> Child) -> Child) -> [Result<
     [attempt(&closed.0), sorted, attempt(&open.0)]
 }
 
-fn refused(found: [Result<Found, String>; 3], why: &str) {
+fn assert_refused(found: [Result<Found, String>; 3], why: &str) {
     for found in found {
-        let told = found.unwrap_err();
-        assert!(told.contains("is damaged") && told.contains(why), "{told}");
+        let message = found.unwrap_err();
+        assert!(
+            message.contains("is damaged") && message.contains(why),
+            "{message}"
+        );
     }
 }
 
-/// Branches above `below`, each with the one beneath it as both children.
-fn shared(levels: usize, below: Child, put: &mut dyn FnMut(&[u8]) -> Child) -> Child {
+/// Stacks `levels` branches on `below`. Both children of each branch are the same page.
+fn shared_branches(levels: usize, below: Child, put: &mut dyn FnMut(&[u8]) -> Child) -> Child {
     (0..levels).fold(below, |child, _| put(&branch(&[child, child], &["m"])))
 }
 
@@ -53,10 +56,10 @@ fn a_tree_made_by_hand_is_read_like_any_other() {
 
 #[test]
 fn levels_that_share_their_children_are_refused() {
-    refused(
+    assert_refused(
         with_tree(|put| {
             let below = put(&leaf(&[("a", "1")]));
-            shared(60, below, put)
+            shared_branches(60, below, put)
         }),
         "form no tree",
     );
@@ -67,15 +70,15 @@ fn a_chain_of_pages_that_would_exhaust_a_stack_is_refused() {
     let mut pages = plain();
     pages.not_closed();
     let below = pages.append(&leaf(&[("a", "1")]));
-    let root = shared(20_000, below, &mut |page| pages.append(page));
+    let root = shared_branches(20_000, below, &mut |page| pages.append(page));
     pages.set_table(KV, TABLE, root, 1);
-    let told = attempt(&pages.0).unwrap_err();
-    assert!(told.contains("is damaged"), "{told}");
+    let message = attempt(&pages.0).unwrap_err();
+    assert!(message.contains("is damaged"), "{message}");
 }
 
 #[test]
 fn a_tree_with_more_levels_than_any_needs_is_refused() {
-    refused(
+    assert_refused(
         with_tree(|put| {
             let below = put(&leaf(&[("a", "1")]));
             (0..130).fold(below, |child, _| {
@@ -94,11 +97,11 @@ fn a_page_that_is_not_in_the_file_is_refused() {
             number,
             checksum: 0,
         };
-        refused(with_tree(|_| outside), "not in the file");
+        assert_refused(with_tree(|_| outside), "not in the file");
     }
 }
 
-/// redb takes memory for the regions that a header names: 2 GiB for a file of 10 KiB.
+/// redb allocates memory for every region that the header declares: 2 GiB for a file of 10 KiB.
 #[test]
 fn a_header_that_asks_for_more_memory_than_any_file_needs_is_refused() {
     const HEAD: usize = 16;
@@ -116,13 +119,13 @@ fn a_header_that_asks_for_more_memory_than_any_file_needs_is_refused() {
         pages.0[at..at + 4].copy_from_slice(&number.to_le_bytes());
         // No regions: else the file would count as cut short.
         pages.0[24..32].fill(0);
-        let told = attempt(&pages.0).unwrap_err();
-        assert!(told.contains("regions"), "{at} {number}: {told}");
+        let message = attempt(&pages.0).unwrap_err();
+        assert!(message.contains("regions"), "{at} {number}: {message}");
     }
 }
 
-/// A page's checksum covers those of its children, so that one that holds for a
-/// page below itself would have to be found by trying. Nothing relies on that.
+/// A page's checksum covers those of its children, so a cycle with valid checksums needs a
+/// brute-force search. The reader does not rely on that.
 #[test]
 fn a_page_that_is_its_own_child_is_refused() {
     let mut pages = plain();
@@ -134,27 +137,27 @@ fn a_page_that_is_its_own_child_is_refused() {
     let root = pages.put(&mut free, &branch(&[below, below], &["m"]));
     assert_eq!(root.number, below.number);
     pages.set_table(KV, TABLE, root, 1);
-    let told = attempt(&pages.0).unwrap_err();
-    assert!(told.contains("is damaged"), "{told}");
+    let message = attempt(&pages.0).unwrap_err();
+    assert!(message.contains("is damaged"), "{message}");
 }
 
 #[test]
 fn keys_out_of_order_are_refused() {
     for keys in [["z", "a"], ["a", "a"]] {
         let pairs = keys.map(|key| (key, "1"));
-        refused(with_tree(|put| put(&leaf(&pairs))), "order");
+        assert_refused(with_tree(|put| put(&leaf(&pairs))), "order");
         let halves = |put: &mut dyn FnMut(&[u8]) -> Child| {
             let leaves = pairs.map(|pair| put(&leaf(&[pair])));
             put(&branch(&leaves, &["m"]))
         };
-        refused(with_tree(halves), "order");
+        assert_refused(with_tree(halves), "order");
     }
 }
 
 #[test]
 fn lengths_beyond_the_page_are_refused() {
     for at in [4, 8, 12] {
-        refused(
+        assert_refused(
             with_tree(|put| {
                 let mut page = leaf(&[("a", "1"), ("z", "2")]);
                 page[at..at + 4].copy_from_slice(&u32::MAX.to_le_bytes());
@@ -173,13 +176,13 @@ fn a_table_that_claims_trees_in_its_values_is_refused() {
     let mut free = pages.free();
     let root = pages.put(&mut free, &leaf(&[("a", &value)]));
     pages.set_table(KV, MULTIMAP, root, 1);
-    let told = attempt(&pages.0).unwrap_err();
-    assert!(told.contains("not in the file"), "{told}");
+    let message = attempt(&pages.0).unwrap_err();
+    assert!(message.contains("not in the file"), "{message}");
 }
 
-/// What `fuzz/fuzz_targets/redb_pages.rs` does for as long as it is let.
+/// A short, seeded run of `fuzz/fuzz_targets/redb_pages.rs`.
 #[test]
-fn changed_pages_with_valid_checksums_neither_end_nor_keep_the_process() {
+fn changed_pages_with_valid_checksums_cause_no_crash_and_no_hang() {
     let (mut seeded, mut refused) = (Seeded(7), 0);
     let subjects = [
         "legacy/plain",

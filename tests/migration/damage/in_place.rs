@@ -1,5 +1,5 @@
-//! redb files that a node does not migrate but goes on with: its Raft log, and its state machine where
-//! the configuration says so. Whatever they hold, the node ends with a reason, and soon.
+//! Damage to redb files that a node opens without a migration: its Raft log, and its state machine
+//! with the redb backend. Whatever they hold, the node must exit soon and give a reason.
 
 use std::path::Path;
 
@@ -16,31 +16,31 @@ const FILES: [(&str, &str); 2] = [
     ("raft-log.redb", "raft_meta"),
 ];
 
-/// What a node of release 0.1.0 left, which was stopped.
-fn stopped() -> Scratch {
+/// The data directory of a 0.1.0 node after a clean stop.
+fn stopped_node() -> Scratch {
     fixture::one("release-0.1.0", "alone-redb-clean").unpack()
 }
 
-/// How a start on `dir` ends.
-fn end(dir: &Path) -> Ended {
+/// Starts a node on `dir` and waits until it exits.
+fn run_until_exit(dir: &Path) -> Ended {
     let launch = node_on(dir).env("ASPEN_STORAGE_BACKEND", "redb");
     launch.start().end()
 }
 
-/// Has `change` damage each of the files in turn, which must be why the node does not start.
-fn refused(change: impl Fn(&mut Pages, &str)) {
+/// Damages each file in turn with `change`. The node must refuse to start and name that file.
+fn assert_refused(change: impl Fn(&mut Pages, &str)) {
     for (name, table) in FILES {
-        let dir = stopped();
+        let dir = stopped_node();
         let path = dir.join(name);
         let mut pages = Pages(std::fs::read(&path).unwrap());
         change(&mut pages, table);
         std::fs::write(&path, &pages.0).unwrap();
-        let log = end(&dir).with(65).log;
+        let log = run_until_exit(&dir).with(65).log;
         assert!(log.contains(name), "{log}");
     }
 }
 
-/// Makes `table` the tree that `make` puts into pages that are free.
+/// Replaces `table` with the tree that `make` writes to free pages.
 fn with_tree(
     pages: &mut Pages,
     table: &str,
@@ -53,27 +53,27 @@ fn with_tree(
 
 #[test]
 fn a_file_that_nobody_has_changed_is_opened() {
-    let launch = node_on(&stopped()).env("ASPEN_STORAGE_BACKEND", "redb");
+    let launch = node_on(&stopped_node()).env("ASPEN_STORAGE_BACKEND", "redb");
     launch.start().ready_then_stop();
 }
 
-/// redb takes memory for the regions that a header names.
+/// redb allocates memory for every region that the header declares.
 #[test]
 fn regions_that_no_release_makes_are_refused() {
     const REGION: usize = 20;
-    refused(|pages, _| pages.0[REGION..REGION + 4].copy_from_slice(&1_u32.to_le_bytes()));
+    assert_refused(|pages, _| pages.0[REGION..REGION + 4].copy_from_slice(&1_u32.to_le_bytes()));
 }
 
 #[test]
 fn a_table_that_aspen_never_makes_is_refused() {
-    refused(|pages, table| {
+    assert_refused(|pages, table| {
         let mut free = pages.free();
         let root = pages.put(&mut free, &leaf(&[("a", "1")]));
         pages.set_table(table, MULTIMAP, root, 1);
     });
 }
 
-/// redb would take the memory for the page before it reads it.
+/// redb would allocate the whole page before it reads it.
 #[test]
 fn a_page_of_gigabytes_is_refused() {
     const DOUBLED: u64 = 19;
@@ -81,12 +81,14 @@ fn a_page_of_gigabytes_is_refused() {
         number: (DOUBLED << 59) | 1,
         checksum: 0,
     };
-    refused(|pages, table| with_tree(pages, table, |put| put(&branch(&[huge, huge], &["m"]))));
+    assert_refused(|pages, table| {
+        with_tree(pages, table, |put| put(&branch(&[huge, huge], &["m"])))
+    });
 }
 
 #[test]
 fn a_length_beyond_the_page_is_refused() {
-    refused(|pages, table| {
+    assert_refused(|pages, table| {
         with_tree(pages, table, |put| {
             let mut page = leaf(&[("a", "1"), ("z", "2")]);
             page[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
@@ -98,7 +100,7 @@ fn a_length_beyond_the_page_is_refused() {
 /// After a kill redb reads all of a file.
 #[test]
 fn a_chain_of_pages_that_would_exhaust_a_stack_is_refused() {
-    refused(|pages, table| {
+    assert_refused(|pages, table| {
         pages.not_closed();
         let below = pages.append(&leaf(&[("a", "1")]));
         let root = (0..20_000).fold(below, |child, _| {

@@ -1,14 +1,13 @@
-//! A damaged source is refused by name, or it was not damaged where data is:
-//! never a panic, a hang, or a result that differs in silence.
+//! The tool either refuses a damaged source and names it, or the damage hit no data and the result
+//! is the same. The tool never panics, hangs, or silently gives another result.
 //!
-//! The damage is the same each time: positions come from a seed. redb's
-//! releases are tried as their own files are: both formats, closed and not,
-//! committed in one phase, in two, and with what a quick repair needs.
+//! The damage is reproducible: its positions come from a seed. The sources cover several redb
+//! releases, both file formats, clean and unclean files, one-phase and two-phase commits, and quick
+//! repair.
 //!
-//! Twice this has found a bit that changed the result. In a v2 file made ready
-//! for a quick repair redb opens without a look at any checksum. And after a
-//! commit in two phases one flag, which no checksum covers, chooses between the
-//! last two commits.
+//! These tests have found two bits that changed the result. redb opens a v2 file that is prepared
+//! for quick repair without verifying any checksum. And after a two-phase commit, one flag that no
+//! checksum covers chooses between the last two commits.
 
 mod crafted;
 mod in_place;
@@ -52,7 +51,7 @@ struct Subject {
     found: Found,
 }
 
-/// What a conversion takes from its source.
+/// The data that a conversion read from its source.
 #[derive(Debug, PartialEq, Eq)]
 struct Found {
     keys: u64,
@@ -77,7 +76,8 @@ fn subject(name: &'static str) -> Subject {
     Subject { name, bytes, found }
 }
 
-/// Converts `bytes`: what was found in them, or the error that names the file.
+/// Converts a file with the content `bytes`. Returns its data, or the error, which must name the
+/// file.
 fn attempt(bytes: &[u8]) -> Result<Found, String> {
     attempt_by(convert, bytes)
 }
@@ -126,7 +126,7 @@ enum Damage {
 }
 
 impl Damage {
-    fn done_to(self, bytes: &[u8]) -> Vec<u8> {
+    fn applied_to(self, bytes: &[u8]) -> Vec<u8> {
         let mut bytes = bytes.to_vec();
         let at = |page: usize| page * PAGE..(page + 1) * PAGE;
         match self {
@@ -145,13 +145,13 @@ impl Damage {
     }
 }
 
-/// Does each of `damages` to its subject and tells how many were refused.
-fn refused(subjects: &[Subject], damages: &[(usize, Damage)]) -> usize {
+/// Applies each of `damages` to its subject, and returns how many files were refused.
+fn count_refused(subjects: &[Subject], damages: &[(usize, Damage)]) -> usize {
     let refused = AtomicUsize::new(0);
     let name = |(n, damage): &(usize, Damage)| format!("{} {damage:?}", subjects[*n].name);
     each(damages, name, |&(n, damage)| {
         let subject = &subjects[n];
-        let bytes = damage.done_to(&subject.bytes);
+        let bytes = damage.applied_to(&subject.bytes);
         match attempt(&bytes) {
             Ok(found) => assert_eq!(found, subject.found),
             Err(_) => {
@@ -185,7 +185,7 @@ impl Seeded {
     }
 }
 
-/// What a page's first byte says that it holds. Bookkeeping is v2's bitmaps.
+/// The type of a page, by its first byte. `Bookkeeping` means the bitmaps of format 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
     Leaf,
@@ -217,7 +217,7 @@ fn a_flipped_bit_in_the_header_is_refused_or_changes_nothing() {
         damages.extend((0..14).map(|_| (n, seeded.flip(LAYOUT))));
         damages.extend((0..14).map(|_| (n, seeded.flip(SLOTS))));
     }
-    let refused = refused(subjects, &damages);
+    let refused = count_refused(subjects, &damages);
     assert!(
         refused > damages.len() / 4,
         "{refused} of {}",
@@ -234,13 +234,13 @@ fn a_flipped_bit_in_a_page_is_refused_or_changes_nothing() {
             let flips = if class == Class::Zeros { 4 } else { 14 };
             for round in 0..flips {
                 let start = seeded.pick(&pages) * PAGE;
-                // Half of them where a page says what it is and how much is in it.
+                // Half of the flips hit the page header, which holds the type and the lengths.
                 let length = if round % 2 == 0 { 64 } else { PAGE };
                 damages.push((n, seeded.flip(start..start + length)));
             }
         }
     }
-    let refused = refused(subjects, &damages);
+    let refused = count_refused(subjects, &damages);
     assert!(
         refused > damages.len() / 8,
         "{refused} of {}",
@@ -248,8 +248,7 @@ fn a_flipped_bit_in_a_page_is_refused_or_changes_nothing() {
     );
 }
 
-/// Old pages may hold the same value; flipped in all of them, the one that
-/// counts is hit for certain.
+/// Stale pages may hold the same value. The test flips every occurrence, so it hits the live one.
 #[test]
 fn a_bit_of_a_value_that_flips_is_always_found() {
     for name in SUBJECTS {
@@ -302,7 +301,7 @@ fn a_file_cut_short_is_refused_or_loses_nothing() {
         ];
         damages.extend(lengths.map(|length| (n, Damage::Cut { length })));
     }
-    let refused = refused(subjects, &damages);
+    let refused = count_refused(subjects, &damages);
     assert!(
         refused > damages.len() / 2,
         "{refused} of {}",
@@ -310,21 +309,21 @@ fn a_file_cut_short_is_refused_or_loses_nothing() {
     );
 }
 
-/// A disk that was full when the file was copied: the operator reads what happened, not what redb
-/// had assumed.
+/// As after a copy to a full disk. The message must say that the file is truncated, and not quote
+/// an assertion of redb.
 #[test]
-fn a_copy_that_was_cut_short_is_told_as_such() {
+fn a_truncated_file_is_reported_as_truncated() {
     for subject in subjects().iter().filter(|s| !s.name.contains("unclean")) {
         let length = subject.bytes.len();
         let cut = length / 2;
-        let told = attempt(&subject.bytes[..cut]).unwrap_err();
+        let message = attempt(&subject.bytes[..cut]).unwrap_err();
         let wanted = format!("it has {cut} bytes and should have {length}");
-        assert!(told.contains(&wanted), "{}: {told}", subject.name);
+        assert!(message.contains(&wanted), "{}: {message}", subject.name);
     }
 }
 
 #[test]
-fn a_file_with_something_behind_it_is_refused_or_loses_nothing() {
+fn a_file_with_appended_bytes_is_refused_or_loses_nothing() {
     let subjects = subjects();
     let paddings = [
         (1, 0),
@@ -337,7 +336,7 @@ fn a_file_with_something_behind_it_is_refused_or_loses_nothing() {
     let damages: Vec<_> = (0..subjects.len())
         .flat_map(|n| paddings.map(|(bytes, with)| (n, Damage::Pad { bytes, with })))
         .collect();
-    let refused = refused(subjects, &damages);
+    let refused = count_refused(subjects, &damages);
     assert!(
         refused < damages.len(),
         "a file that grew is not damaged by that"
@@ -362,7 +361,7 @@ fn a_page_that_is_lost_moved_or_stale_is_refused_or_changes_nothing() {
         damages.push((n, Damage::Fill { page: 0, with: 0 }));
         damages.push((n, Damage::Swap { pages: [0, 1] }));
     }
-    let refused = refused(subjects, &damages);
+    let refused = count_refused(subjects, &damages);
     assert!(
         refused > damages.len() / 4,
         "{refused} of {}",
@@ -403,8 +402,8 @@ fn what_was_never_a_database_is_refused() {
     }
 }
 
-/// SQLite has no checksums: a flipped bit of a value is a value like any other.
-/// What can be promised is the way it ends, and that the source is not touched.
+/// SQLite has no checksums, so a flipped bit in a value cannot be detected. The test checks only
+/// the exit code, the message, and that the source is unchanged.
 #[test]
 fn a_damaged_sqlite_source_is_read_or_refused_and_never_changed() {
     let fixture = fixture::one("golden", "ordinary-sqlite-unclean");
@@ -426,7 +425,7 @@ fn a_damaged_sqlite_source_is_read_or_refused_and_never_changed() {
             std::fs::copy(original.join(name), dir.join(name)).unwrap();
         }
         let bytes = std::fs::read(dir.join(file)).unwrap();
-        std::fs::write(dir.join(file), damage.done_to(&bytes)).unwrap();
+        std::fs::write(dir.join(file), damage.applied_to(&bytes)).unwrap();
         let before = contents(&dir);
         let (source, target) = (dir.join("state-machine.db"), elsewhere.join("target.redb"));
         let run = convert(&source, &target, &["--full-verify"]);

@@ -3,7 +3,7 @@
 use super::Seeded;
 use crate::common::schemas::check;
 
-/// What `fuzz/fuzz_targets/sqlite_schema.rs` does for as long as it is let.
+/// A short, seeded run of `fuzz/fuzz_targets/sqlite_schema.rs`.
 #[test]
 fn a_changed_schema_is_refused_or_means_the_same_to_sqlite() {
     let (mut seeded, mut refused) = (Seeded(8), 0);

@@ -1,6 +1,6 @@
-//! What a start has copied is compared with its source before it gets a name: whatever changes it in
-//! between, in any engine or in the Raft log, ends the start, and all is as it was found. What exactly is
-//! compared, the tests of `src/statefile/writer` show.
+//! A start compares each copy with its source before it publishes the copy. If the copy of a state
+//! machine or of the Raft log has changed, the start fails and leaves all files unchanged. The
+//! tests of `src/statefile/writer` show exactly what is compared.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ fn log_copied(event: &Event<'_>) -> bool {
     matches!(event, Event::Finished(Phase::LogCopy))
 }
 
-/// The longest row of a table that stands in one page.
+/// The longest value of a table that fits into one page.
 fn longest(table: &read::Table) -> &[u8] {
     let rows = table.values().filter(|row| row.len() < 500);
     rows.max_by_key(|row| row.len()).unwrap()
@@ -37,7 +37,7 @@ fn alter(path: &Path, row: &[u8]) {
 }
 
 #[test]
-fn a_copy_that_changes_after_it_was_made_gets_no_name_and_all_is_as_it_was() {
+fn a_copy_that_changes_before_its_verification_is_not_published_and_nothing_changes() {
     let source = fixture::one("legacy", "plain").unpack();
     let (rows, _) = read::legacy_tables(&source.join("state-machine.redb"));
     let (entries, _) = read::legacy_log_tables(&source.join("raft-log.redb"));
@@ -53,16 +53,16 @@ fn a_copy_that_changes_after_it_was_made_gets_no_name_and_all_is_as_it_was() {
         let dir = fixture::one("legacy", "plain").unpack();
         let mut before = contents(&dir);
         before.insert("aspen.lock".to_owned(), String::new());
-        let chosen = match copy == log {
+        let trigger = match copy == log {
             true => log_copied as fn(&Event<'_>) -> bool,
             false => copied,
         };
         let act = || alter(&dir.join(copy), longest(table));
-        let error = start_while(&dir, backend, BackupKind::Copy, chosen, act).unwrap_err();
-        let told = error.to_string();
+        let error = start_while(&dir, backend, BackupKind::Copy, trigger, act).unwrap_err();
+        let message = error.to_string();
         assert!(
-            told.contains(copy) || told.contains("Checksum mismatch"),
-            "{backend:?} {copy}: {told}"
+            message.contains(copy) || message.contains("Checksum mismatch"),
+            "{backend:?} {copy}: {message}"
         );
         assert_eq!(contents(&dir), before, "{backend:?} {copy}");
     }

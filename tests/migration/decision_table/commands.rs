@@ -1,4 +1,5 @@
-//! Every command that a refusal prints can be pasted, wherever the data lies.
+//! Every command that a refusal prints can be pasted into a shell, whatever the data directory's
+//! path is.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -11,8 +12,8 @@ use crate::common::Silent;
 use crate::common::fixture::{self, Scratch, scratch};
 use crate::common::{MIGRATE, finished, listing, read};
 
-/// A data directory whose name a shell would take apart.
-fn odd() -> (Scratch, PathBuf) {
+/// A data directory with spaces, quotes and other shell syntax in its name.
+fn oddly_named_dir() -> (Scratch, PathBuf) {
     let (data, root) = (
         fixture::one("golden", "ordinary-redb-4.6-clean").unpack(),
         scratch(),
@@ -28,7 +29,7 @@ fn start(dir: &Path, backend: Backend) -> Result<(), String> {
     started.map(|_| ()).map_err(|error| error.to_string())
 }
 
-/// Has a shell do what stands between `label` and `end`.
+/// Runs the part of `text` between `label` and `end` in a shell.
 fn paste(text: &str, label: &str, end: &str) {
     let (_, command) = text.split_once(label).expect(text);
     let command = command.split(end).next().unwrap();
@@ -43,7 +44,7 @@ fn paste(text: &str, label: &str, end: &str) {
 
 #[test]
 fn the_commands_of_every_refusal_work_in_a_directory_with_blanks_and_quotes_in_its_name() {
-    let (_root, dir) = odd();
+    let (_root, dir) = oddly_named_dir();
     let source = read::sha256(&dir.join(R));
     start(&dir, Backend::Sqlite).unwrap();
 
@@ -59,7 +60,7 @@ fn the_commands_of_every_refusal_work_in_a_directory_with_blanks_and_quotes_in_i
     start(&dir, Backend::Redb).unwrap();
 
     start(&dir, Backend::Sqlite).unwrap();
-    let (_other, other) = odd();
+    let (_other, other) = oddly_named_dir();
     std::fs::rename(other.join(R), dir.join(R)).unwrap();
     assert_eq!(read::sha256(&dir.join(R)), source);
     let conflict = start(&dir, Backend::Sqlite).unwrap_err();

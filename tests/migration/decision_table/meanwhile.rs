@@ -1,6 +1,5 @@
-//! What other people and programs do to the files while a start works on them,
-//! and with links and odd names before it: no byte that they or the node put
-//! there is lost at any moment.
+//! Other people and programs change the files during a start, or create links and odd names before
+//! it. No data may be lost at any moment, neither theirs nor the node's.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
@@ -23,10 +22,10 @@ use crate::common::{contents, listing, read};
 const LOG: &str = "raft-log.redb";
 const KINDS: [BackupKind; 3] = [BackupKind::Auto, BackupKind::Copy, BackupKind::Link];
 
-/// Does something once, when `chosen` says that it is time.
-struct Meanwhile<F>(fn(&Event<'_>) -> bool, Mutex<Option<F>>);
+/// Runs an action once, at the first event that matches a predicate.
+struct ActAtEvent<F>(fn(&Event<'_>) -> bool, Mutex<Option<F>>);
 
-impl<F: FnOnce() + Send> Observer for Meanwhile<F> {
+impl<F: FnOnce() + Send> Observer for ActAtEvent<F> {
     fn event(&self, event: &Event<'_>) {
         if self.0(event)
             && let Some(act) = self.1.lock().unwrap().take()
@@ -37,17 +36,17 @@ impl<F: FnOnce() + Send> Observer for Meanwhile<F> {
     fn work(&self, _: Phase, _: u64, _: u64) {}
 }
 
-/// A start with `backend` during which `act` is done at the event that is `chosen`.
+/// Starts with `backend`, and calls `act` at the first event that matches `trigger`.
 pub(super) fn start_while(
     dir: &Path,
     backend: Backend,
     kind: BackupKind,
-    chosen: fn(&Event<'_>) -> bool,
+    trigger: fn(&Event<'_>) -> bool,
     act: impl FnOnce() + Send,
 ) -> Result<Prepared, MigrationError> {
-    let meanwhile = Meanwhile(chosen, Mutex::new(Some(act)));
-    let result = start_watched(dir, backend, kind, 3, &meanwhile);
-    assert!(meanwhile.1.into_inner().unwrap().is_none(), "never done");
+    let observer = ActAtEvent(trigger, Mutex::new(Some(act)));
+    let result = start_watched(dir, backend, kind, 3, &observer);
+    assert!(observer.1.into_inner().unwrap().is_none(), "never done");
     result
 }
 
@@ -62,7 +61,7 @@ fn two_states() -> (Scratch, Scratch) {
 }
 
 /// Whether some regular file in `dir` has the content with this SHA-256.
-fn holds(dir: &Path, sha256: &str) -> bool {
+fn has_file_with(dir: &Path, sha256: &str) -> bool {
     let mut paths = listing(dir).into_iter().map(|name| dir.join(name));
     paths.any(|path| path.symlink_metadata().unwrap().is_file() && read::sha256(&path) == sha256)
 }
@@ -74,7 +73,7 @@ fn backups(dir: &Path, of: &str) -> Vec<PathBuf> {
     names.map(|name| dir.join(name)).collect()
 }
 
-/// It is made beside the copy, and may be done later than that.
+/// The backup is made in parallel with the copy, and may finish later.
 fn wait_for_backup(dir: &Path, of: &str) {
     let since = std::time::Instant::now();
     while backups(dir, of).is_empty() {
@@ -99,16 +98,16 @@ fn backed_up(event: &Event<'_>) -> bool {
     matches!(event, Event::Finished(Phase::Backup))
 }
 
-/// Puts a newer file in the place of another.
+/// How a newer file replaces an existing one.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum How {
+enum Replacement {
     /// `mv newer name`.
     Rename,
-    /// `cp newer name`, into the file that has the name.
+    /// `cp newer name`: overwrites the existing file in place.
     Overwrite,
 }
 
-impl How {
+impl Replacement {
     fn put(self, newer: &Path, name: &Path) {
         match self {
             Self::Rename => std::fs::rename(newer, name).unwrap(),
@@ -118,57 +117,62 @@ impl How {
 }
 
 #[test]
-fn a_newer_file_under_the_sources_name_is_never_removed_and_the_next_start_goes_by_it() {
+fn a_newer_file_that_replaces_the_source_is_kept_and_migrated_by_the_next_start() {
     let cases = [
         (
             counted as fn(&Event<'_>) -> bool,
             BackupKind::Auto,
-            How::Rename,
+            Replacement::Rename,
         ),
-        (backed_up, BackupKind::Auto, How::Rename),
-        (backed_up, BackupKind::Copy, How::Rename),
-        (backed_up, BackupKind::Copy, How::Overwrite),
-        (verified, BackupKind::Auto, How::Overwrite),
-        (verified, BackupKind::Link, How::Rename),
+        (backed_up, BackupKind::Auto, Replacement::Rename),
+        (backed_up, BackupKind::Copy, Replacement::Rename),
+        (backed_up, BackupKind::Copy, Replacement::Overwrite),
+        (verified, BackupKind::Auto, Replacement::Overwrite),
+        (verified, BackupKind::Link, Replacement::Rename),
     ];
-    for (n, (chosen, kind, how)) in cases.into_iter().enumerate() {
+    for (n, (trigger, kind, replacement)) in cases.into_iter().enumerate() {
         let (dir, other) = two_states();
         let (newer, old) = (read::sha256(&other.join(R)), read::sha256(&dir.join(R)));
-        // Where there was a backup already, what was overwritten is in it.
-        let kept = how == How::Overwrite && kind == BackupKind::Copy || how == How::Rename && n > 0;
+        // If the backup was complete before the replacement, it holds the old content.
+        let kept = replacement == Replacement::Overwrite && kind == BackupKind::Copy
+            || replacement == Replacement::Rename && n > 0;
         let act = || {
             if kept {
                 wait_for_backup(&dir, R);
             }
-            how.put(&other.join(R), &dir.join(R));
+            replacement.put(&other.join(R), &dir.join(R));
         };
-        let error = start_while(&dir, Backend::Sqlite, kind, chosen, act).unwrap_err();
+        let error = start_while(&dir, Backend::Sqlite, kind, trigger, act).unwrap_err();
         assert_eq!(error.exit(), Exit::Locked, "{n}: {error}");
         let reason = "state-machine.redb was replaced or changed by another program";
         assert!(error.to_string().contains(reason), "{n}: {error}");
         assert_eq!(read::sha256(&dir.join(R)), newer, "{n}");
         assert!(!dir.join(S).exists(), "{n}: {:?}", listing(&dir));
-        assert!(!kept || holds(&dir, &old), "{n}: {:?}", listing(&dir));
-        // As if the newer one had been there from the beginning.
+        assert!(
+            !kept || has_file_with(&dir, &old),
+            "{n}: {:?}",
+            listing(&dir)
+        );
+        // The next start migrates the newer file.
         assert!(start(&dir, Backend::Sqlite).unwrap().migrated_now);
         let rows = read::sqlite_table(&dir.join(S), "state_machine_kv");
         let state = fixture::one("legacy", "unclean");
         assert_eq!(read::rows_sha256(&rows), state.state().rows_sha256);
-        assert!(holds(&dir, &newer), "{n}: {:?}", listing(&dir));
+        assert!(has_file_with(&dir, &newer), "{n}: {:?}", listing(&dir));
     }
 }
 
 #[test]
-fn a_newer_file_that_comes_after_the_commit_point_stays_and_a_person_decides() {
+fn a_newer_file_that_appears_after_the_commit_point_is_kept_and_the_next_start_refuses() {
     let cases = [
-        (BackupKind::Auto, How::Rename),
-        (BackupKind::Copy, How::Rename),
-        (BackupKind::Copy, How::Overwrite),
+        (BackupKind::Auto, Replacement::Rename),
+        (BackupKind::Copy, Replacement::Rename),
+        (BackupKind::Copy, Replacement::Overwrite),
     ];
-    for (kind, how) in cases {
+    for (kind, replacement) in cases {
         let (dir, other) = two_states();
         let (newer, old) = (read::sha256(&other.join(R)), read::sha256(&dir.join(R)));
-        let act = || how.put(&other.join(R), &dir.join(R));
+        let act = || replacement.put(&other.join(R), &dir.join(R));
         let error = start_while(&dir, Backend::Sqlite, kind, published, act).unwrap_err();
         assert_eq!(error.exit(), Exit::Locked, "{error}");
         let refused = start(&dir, Backend::Sqlite).unwrap_err();
@@ -178,7 +182,7 @@ fn a_newer_file_that_comes_after_the_commit_point_stays_and_a_person_decides() {
             "{refused}"
         );
         assert_eq!(read::sha256(&dir.join(R)), newer);
-        assert!(holds(&dir, &old), "{:?}", listing(&dir));
+        assert!(has_file_with(&dir, &old), "{:?}", listing(&dir));
     }
 }
 
@@ -191,7 +195,7 @@ fn a_newer_file_is_not_replaced_by_the_copy_of_an_older_one_in_redbs_new_format(
         (LOG, log_verified, BackupKind::Auto),
         (LOG, log_verified, BackupKind::Copy),
     ];
-    for (name, chosen, kind) in cases {
+    for (name, trigger, kind) in cases {
         let (dir, other) = two_states();
         let (newer, old) = (
             read::sha256(&other.join(name)),
@@ -199,15 +203,19 @@ fn a_newer_file_is_not_replaced_by_the_copy_of_an_older_one_in_redbs_new_format(
         );
         let act = || {
             wait_for_backup(&dir, name);
-            How::Rename.put(&other.join(name), &dir.join(name));
+            Replacement::Rename.put(&other.join(name), &dir.join(name));
         };
-        let error = start_while(&dir, Backend::Redb, kind, chosen, act).unwrap_err();
+        let error = start_while(&dir, Backend::Redb, kind, trigger, act).unwrap_err();
         assert_eq!(error.exit(), Exit::Locked, "{error}");
         assert!(error.to_string().contains(name), "{error}");
         assert_eq!(read::sha256(&dir.join(name)), newer);
-        assert!(holds(&dir, &old), "{:?}", listing(&dir));
+        assert!(has_file_with(&dir, &old), "{:?}", listing(&dir));
         start(&dir, Backend::Redb).unwrap();
-        assert!(holds(&dir, &newer), "its backup: {:?}", listing(&dir));
+        assert!(
+            has_file_with(&dir, &newer),
+            "its backup: {:?}",
+            listing(&dir)
+        );
     }
 }
 
@@ -230,7 +238,7 @@ fn a_link_with_a_backups_name_is_no_backup() {
 fn a_backup_that_is_replaced_by_a_link_is_noticed_before_the_source_goes() {
     let before = KINDS.map(|kind| (kind, backed_up as fn(&Event<'_>) -> bool));
     let after = KINDS.map(|kind| (kind, published as fn(&Event<'_>) -> bool));
-    for (kind, chosen) in before.into_iter().chain(after) {
+    for (kind, trigger) in before.into_iter().chain(after) {
         let (dir, _) = two_states();
         let old = read::sha256(&dir.join(R));
         let replace = || {
@@ -238,8 +246,8 @@ fn a_backup_that_is_replaced_by_a_link_is_noticed_before_the_source_goes() {
             std::fs::remove_file(&backup).unwrap();
             symlink(dir.join(R), &backup).unwrap();
         };
-        let result = start_while(&dir, Backend::Sqlite, kind, chosen, replace);
-        assert!(holds(&dir, &old), "{:?}", listing(&dir));
+        let result = start_while(&dir, Backend::Sqlite, kind, trigger, replace);
+        assert!(has_file_with(&dir, &old), "{:?}", listing(&dir));
         let prepared = result.or_else(|error| {
             assert_eq!(error.exit(), Exit::Locked, "{error}");
             assert_eq!(read::sha256(&dir.join(R)), old);
@@ -253,7 +261,7 @@ fn a_backup_that_is_replaced_by_a_link_is_noticed_before_the_source_goes() {
 }
 
 #[test]
-fn a_backup_takes_no_space_unless_a_copy_is_asked_for_and_is_then_nobody_elses() {
+fn a_backup_is_private_and_takes_no_space_unless_a_copy_is_configured() {
     for kind in KINDS {
         let (dir, _) = two_states();
         let inodes = [R, LOG].map(|name| {
@@ -265,16 +273,16 @@ fn a_backup_takes_no_space_unless_a_copy_is_asked_for_and_is_then_nobody_elses()
         for (name, inode) in [R, LOG].into_iter().zip(inodes) {
             let backups = backups(&dir, name);
             assert_eq!(backups.len(), 1, "{backups:?}");
-            let about = backups[0].metadata().unwrap();
-            assert_eq!((about.nlink(), about.mode() & 0o7777), (1, 0o600));
-            // Where blocks can be shared, it is a file of its own without taking any.
-            let shares = kind == BackupKind::Auto && reflinks(&dir);
-            assert_eq!(about.ino() == inode, kind != BackupKind::Copy && !shares);
+            let metadata = backups[0].metadata().unwrap();
+            assert_eq!((metadata.nlink(), metadata.mode() & 0o7777), (1, 0o600));
+            // With reflinks, the backup is a separate file that takes no space.
+            let shares = kind == BackupKind::Auto && supports_reflinks(&dir);
+            assert_eq!(metadata.ino() == inode, kind != BackupKind::Copy && !shares);
         }
     }
 }
 
-fn reflinks(dir: &Path) -> bool {
+fn supports_reflinks(dir: &Path) -> bool {
     let [from, to] = ["from", "to"].map(|name| std::fs::File::create(dir.join(name)).unwrap());
     let shared = aspen::fs::durable::reflink(&from, &to);
     for name in ["from", "to"] {
@@ -284,10 +292,10 @@ fn reflinks(dir: &Path) -> bool {
 }
 
 #[test]
-fn what_the_data_was_made_from_is_kept_whatever_the_clock_said_and_whatever_path_leads_there() {
+fn the_backup_of_the_source_is_kept_despite_a_wrong_clock_or_a_linked_directory() {
     let (dir, other) = two_states();
     let old = read::sha256(&dir.join(R));
-    // By a clock that begins at 1970, beside two that look newer.
+    // The source's backup got its name from a clock that was reset to 1970. Two others look newer.
     let current = dir.join("state-machine.redb.backup-19700101-000005");
     std::fs::copy(dir.join(R), &current).unwrap();
     for year in [2024, 2025] {
@@ -309,19 +317,19 @@ fn what_the_data_was_made_from_is_kept_whatever_the_clock_said_and_whatever_path
 }
 
 #[test]
-fn a_file_of_which_a_crash_left_only_the_name_for_retiring_gets_its_own_back() {
+fn a_source_that_a_crash_left_under_its_retired_name_is_recovered() {
     let retired = "state-machine.redb.aspen-retired";
     let (dir, other) = two_states();
     let (old, newer) = (read::sha256(&dir.join(R)), read::sha256(&other.join(R)));
     std::fs::rename(dir.join(R), dir.join(retired)).unwrap();
     assert!(start(&dir, Backend::Sqlite).unwrap().migrated_now);
-    assert!(holds(&dir, &old) && !dir.join(retired).exists());
-    // Beside another that has the name by now, it is kept.
+    assert!(has_file_with(&dir, &old) && !dir.join(retired).exists());
+    // If another file has taken the original name, the retired file is kept.
     std::fs::copy(other.join(R), dir.join(retired)).unwrap();
     std::fs::copy(backups(&dir, R).remove(0), dir.join(R)).unwrap();
     start(&dir, Backend::Sqlite).unwrap();
     assert!(
-        holds(&dir, &old) && holds(&dir, &newer),
+        has_file_with(&dir, &old) && has_file_with(&dir, &newer),
         "{:?}",
         listing(&dir)
     );
@@ -329,7 +337,7 @@ fn a_file_of_which_a_crash_left_only_the_name_for_retiring_gets_its_own_back() {
 }
 
 #[test]
-fn a_raft_log_that_shares_its_blocks_with_a_copy_of_the_operators_gets_its_own() {
+fn a_raft_log_with_a_hard_link_gets_its_own_inode() {
     let (dir, _) = two_states();
     start(&dir, Backend::Sqlite).unwrap();
     let (log, kept) = (dir.join(LOG), dir.join("kept by hand"));
@@ -346,9 +354,9 @@ fn a_raft_log_that_shares_its_blocks_with_a_copy_of_the_operators_gets_its_own()
     );
 }
 
-/// `cp -al` makes such a copy, and so do programs that look for equal files to save space.
+/// `cp -al` creates such hard links, and so do deduplication tools.
 #[test]
-fn a_database_and_its_write_ahead_log_that_are_shared_with_such_a_copy_get_their_own_blocks() {
+fn a_database_and_its_write_ahead_log_with_hard_links_get_their_own_inodes() {
     let fixture = fixture::one("golden", "ordinary-sqlite-unclean");
     let dir = fixture.unpack();
     let beside = ["", "-wal"].map(|end| {
@@ -366,24 +374,24 @@ fn a_database_and_its_write_ahead_log_that_are_shared_with_such_a_copy_get_their
     assert_eq!(read::rows_sha256(&rows), fixture.state().rows_sha256);
 }
 
-/// The other name is none of Aspen's, and no reason not to serve.
+/// The hard link does not belong to Aspen, and is no reason to refuse a start.
 #[test]
-fn a_database_that_is_shared_is_used_as_it_is_where_there_is_no_room_for_another() {
+fn a_hard_linked_database_is_used_as_it_is_if_there_is_no_space_for_a_copy() {
     if !is_root("a disk without room for a second database") {
         return;
     }
-    // Less than what a start leaves free.
+    // The disk is smaller than the reserve that a start leaves free.
     let disk = Disk::tmpfs(8 << 20);
     let (own, kept) = (disk.path().join(S), disk.path().join("kept by hand"));
     let fixture = fixture::one("golden", "ordinary-sqlite-clean");
     std::fs::copy(fixture.unpack().join(S), &own).unwrap();
     std::fs::hard_link(&own, &kept).unwrap();
-    let is_told = |event: &Event<'_>| matches!(event, Event::StaysShared { .. });
+    let stays_shared = |event: &Event<'_>| matches!(event, Event::StaysShared { .. });
     start_while(
         disk.path(),
         Backend::Sqlite,
         BackupKind::Auto,
-        is_told,
+        stays_shared,
         || (),
     )
     .unwrap();
@@ -391,9 +399,10 @@ fn a_database_that_is_shared_is_used_as_it_is_where_there_is_no_room_for_another
     assert_eq!(own.metadata().unwrap().nlink(), 2);
 }
 
-/// The copy by hard links would have the older database and the node's newer write-ahead log.
+/// Otherwise the hard-linked copy would combine an old database with the node's newer write-ahead
+/// log.
 #[test]
-fn a_database_stays_shared_where_there_is_room_for_it_and_not_for_its_write_ahead_log() {
+fn a_database_stays_hard_linked_if_there_is_no_space_to_copy_its_write_ahead_log_too() {
     if !is_root("a disk without room for a second write-ahead log") {
         return;
     }
@@ -405,19 +414,19 @@ fn a_database_stays_shared_where_there_is_room_for_it_and_not_for_its_write_ahea
         std::fs::hard_link(&own, disk.path().join(format!("kept {name}"))).unwrap();
         own
     });
-    // As long as it once was: SQLite keeps the file when it begins anew.
+    // SQLite does not shrink the write-ahead log when it reuses it.
     let file = std::fs::File::options().write(true).open(&log).unwrap();
     file.set_len(20 << 20).unwrap();
-    let is_told = |event: &Event<'_>| matches!(event, Event::StaysShared { .. });
+    let stays_shared = |event: &Event<'_>| matches!(event, Event::StaysShared { .. });
     let (backend, backup) = (Backend::Sqlite, BackupKind::Auto);
-    start_while(disk.path(), backend, backup, is_told, || ()).unwrap();
+    start_while(disk.path(), backend, backup, stays_shared, || ()).unwrap();
     assert_eq!(own.metadata().unwrap().nlink(), 2);
 }
 
-/// Until SQLite has taken the transaction back, nobody can tell what the database was made from. A node
-/// that is to use redb leaves that to others.
+/// The record of the migration cannot be read until SQLite has rolled the transaction back. A node
+/// that is configured for redb does not roll it back.
 #[test]
-fn a_database_in_which_another_program_was_killed_still_says_what_it_was_made_from() {
+fn the_migration_record_is_read_after_another_program_was_killed_in_a_transaction() {
     let (dir, _) = two_states();
     start(&dir, Backend::Sqlite).unwrap();
     let (database, backup) = (dir.join(S), backups(&dir, R).remove(0));
@@ -432,7 +441,7 @@ fn a_database_in_which_another_program_was_killed_still_says_what_it_was_made_fr
 }
 
 #[test]
-fn a_second_name_that_the_operator_gave_the_source_is_its_backup() {
+fn the_operators_hard_link_to_the_source_becomes_its_backup() {
     let (dir, _) = two_states();
     let (old, kept) = (
         read::sha256(&dir.join(R)),

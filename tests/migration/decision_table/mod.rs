@@ -1,5 +1,5 @@
-//! The decision table, three times: row by row, as laws that hold for every
-//! inventory there can be, and with real files in a real directory.
+//! Tests the decision table in three ways: row by row, as properties of every possible inventory,
+//! and with real files.
 
 mod altered_copies;
 mod commands;
@@ -33,7 +33,7 @@ fn redb(version: u8, fingerprint: &str) -> Option<RedbFile> {
     })
 }
 
-/// A SQLite file that says that it was made from `fingerprint`, or nothing.
+/// A SQLite file with the record of a migration from `fingerprint`, or without a record.
 fn sqlite(fingerprint: Option<&str>) -> Option<SqliteFile> {
     let record = fingerprint.map(|fingerprint| {
         serde_json::from_value::<Record>(serde_json::json!({
@@ -68,9 +68,7 @@ fn every_row_of_the_table_is_decided_as_it_says() {
     use Backend::{Memory, Redb, Sqlite};
     use Decision::{FinishRetiring, FreshRedb, FreshSqlite, Migrate, OpenSqlite, UpgradeRedb};
     let refuse = Decision::Refuse;
-    let open = Decision::OpenRedb {
-        unlink_first: false,
-    };
+    let open = Decision::OpenRedb { hard_linked: false };
     let (a, none) = (Some("a"), None);
     let table = [
         (Sqlite, None, None, FreshSqlite),
@@ -118,11 +116,11 @@ fn a_file_that_shares_its_blocks_with_a_backup_gets_its_own_before_redb_opens_it
     let mut linked = redb(3, "a");
     linked.as_mut().unwrap().linked = true;
     let decision = decide(Backend::Redb, &inventory(linked, None));
-    assert_eq!(decision, Decision::OpenRedb { unlink_first: true });
+    assert_eq!(decision, Decision::OpenRedb { hard_linked: true });
 }
 
 #[test]
-fn a_log_without_its_database_is_in_the_way_of_a_new_one_and_of_nothing_else() {
+fn an_orphaned_write_ahead_log_blocks_only_a_new_sqlite_database() {
     let mut orphaned = inventory(redb(2, "a"), None);
     orphaned.orphans = vec![PathBuf::from("state-machine.db-wal")];
     let refused = Decision::Refuse(Refusal::OrphanedLog);
@@ -133,7 +131,7 @@ fn a_log_without_its_database_is_in_the_way_of_a_new_one_and_of_nothing_else() {
 }
 
 #[test]
-fn a_backup_under_the_name_of_the_state_machine_is_for_a_restore_alone() {
+fn a_backup_under_the_name_of_the_state_machine_is_refused() {
     for redb in [None, redb(2, "a")] {
         let mut found = inventory(redb, sqlite(Some("a")));
         found.sqlite.as_mut().unwrap().backup = true;
@@ -143,7 +141,7 @@ fn a_backup_under_the_name_of_the_state_machine_is_for_a_restore_alone() {
 }
 
 #[test]
-fn on_a_restore_that_was_killed_no_node_starts() {
+fn no_node_starts_on_an_unfinished_restore() {
     for backend in [Backend::Sqlite, Backend::Redb, Backend::Memory] {
         let mut found = inventory(None, None);
         found.restoring = true;
@@ -199,29 +197,29 @@ fn made_from(found: &Inventory) -> bool {
 
 proptest! {
     #[test]
-    fn whatever_is_found_is_decided_by_these_laws(
+    fn every_inventory_gets_a_decision_that_fits_its_files(
         backend in any_backend(),
         found in any_inventory(),
     ) {
         let (r, s) = (found.redb.is_some(), found.sqlite.is_some());
         let decision = decide(backend, &found);
-        let law = match &decision {
+        let is_valid = match &decision {
             Decision::Memory => backend == Backend::Memory,
-            // Nothing is made where there is data, nor beside a log that would spoil it.
+            // No new database is created beside existing data or an orphaned write-ahead log.
             Decision::FreshSqlite => {
                 backend == Backend::Sqlite && !r && !s && found.orphans.is_empty()
             }
             Decision::FreshRedb => backend == Backend::Redb && !r && !s,
-            // No engine is opened, and nothing copied, past another's data.
+            // No engine is opened, and nothing is copied, while the other engine has data too.
             Decision::OpenSqlite => backend == Backend::Sqlite && s && !r,
             Decision::Migrate => {
                 backend == Backend::Sqlite && r && !s && found.orphans.is_empty()
             }
             Decision::FinishRetiring => backend == Backend::Sqlite && made_from(&found),
-            Decision::OpenRedb { unlink_first } => {
+            Decision::OpenRedb { hard_linked } => {
                 let redb = found.redb.as_ref();
                 let fits = |redb: &RedbFile| {
-                    redb.identity.version == Some(3) && redb.linked == *unlink_first
+                    redb.identity.version == Some(3) && redb.linked == *hard_linked
                 };
                 backend == Backend::Redb && !s && redb.is_some_and(fits)
             }
@@ -229,7 +227,7 @@ proptest! {
                 let version = found.redb.as_ref().and_then(|redb| redb.identity.version);
                 backend == Backend::Redb && !s && version == Some(2)
             }
-            // Nobody is refused without need.
+            // Every refusal has a reason.
             Decision::Refuse(Refusal::Conflict) => {
                 backend == Backend::Sqlite && r && s && !made_from(&found)
             }
@@ -240,8 +238,8 @@ proptest! {
                 backend == Backend::Sqlite && !s && !found.orphans.is_empty()
             }
         };
-        prop_assert!(law, "{decision:?}");
-        // Leftovers are removed before; they have no say.
+        prop_assert!(is_valid, "{decision:?}");
+        // Leftovers are removed first, so they do not affect the decision.
         let swept = Inventory { leftovers: vec![], ..found.clone() };
         prop_assert_eq!(decide(backend, &swept), decision);
     }

@@ -1,4 +1,4 @@
-//! Each row with real files: what the directory holds afterwards, and what a person is told.
+//! Each row of the decision table with real files: the resulting directory, and the message.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ fn start(dir: &Path, backend: Backend) -> Result<Prepared, MigrationError> {
     start_watched(dir, backend, BackupKind::Copy, 3, &Silent)
 }
 
-/// The same with other settings, and somebody who listens.
+/// Like `start`, with other settings and an observer.
 pub(super) fn start_watched(
     dir: &Path,
     backend: Backend,
@@ -44,8 +44,8 @@ pub(super) fn start_watched(
     prepare(&locked, &options, &control)
 }
 
-/// Takes the lock. A test beside this one that starts a program has, between
-/// fork and exec, a copy of every descriptor, and so for a moment the lock too.
+/// Takes the lock, with retries. When a parallel test spawns a program, the child holds a copy of
+/// every descriptor between fork and exec, and therefore the lock too.
 fn locked(dir: &Path) -> LockedDir {
     loop {
         match LockedDir::take(DataDir::new(dir), "a test") {
@@ -67,14 +67,14 @@ fn refusal(dir: &Path, backend: Backend, exit: Exit) -> String {
 }
 
 /// Each of `parts` must be in `text`.
-fn assert_says(text: &str, parts: &[&str]) {
+fn assert_contains_all(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "no {part:?} in: {text}");
     }
 }
 
-/// Runs what `text` gives as a command after `label`, up to the next sentence.
-fn follow(text: &str, label: &str) {
+/// Runs the command that follows `label` in `text`, up to the end of the sentence.
+fn run_advice(text: &str, label: &str) {
     let (_, rest) = text.split_once(label).expect(text);
     let command = rest.split(". ").next().unwrap();
     let command = command.split(" (").next().unwrap();
@@ -96,7 +96,7 @@ fn assert_rows(database: &Path, fixture: &Fixture) {
     assert_eq!(read::rows_sha256(&rows), fixture.state().rows_sha256);
 }
 
-fn stamped(name: &str) -> bool {
+fn is_backup_name(name: &str) -> bool {
     let stamp = name
         .strip_prefix("state-machine.redb.backup-")
         .unwrap_or("");
@@ -106,7 +106,7 @@ fn stamped(name: &str) -> bool {
 
 /// The listing with the time in a backup's name replaced.
 fn names(dir: &Path) -> Vec<String> {
-    let name = |name: String| match stamped(&name) {
+    let name = |name: String| match is_backup_name(&name) {
         true => "state-machine.redb.backup-TIME".to_owned(),
         false => name,
     };
@@ -114,7 +114,10 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 fn backup(dir: &Path) -> PathBuf {
-    let name = listing(dir).into_iter().find(|name| stamped(name)).unwrap();
+    let name = listing(dir)
+        .into_iter()
+        .find(|name| is_backup_name(name))
+        .unwrap();
     dir.join(name)
 }
 
@@ -191,7 +194,7 @@ fn sqlite_and_a_redb_file_is_migrated_and_the_source_lives_on_as_backup() {
 }
 
 #[test]
-fn sqlite_and_both_made_from_each_other_is_finished_with_one_backup() {
+fn sqlite_and_a_redb_file_with_its_migrated_copy_is_finished_with_one_backup() {
     let fixture = golden("ordinary-redb-2.6-clean");
     for operator_made_a_backup in [false, true] {
         let dir = fixture.unpack();
@@ -221,12 +224,12 @@ fn sqlite_and_both_made_from_each_other_is_finished_with_one_backup() {
 }
 
 #[test]
-fn sqlite_and_both_of_different_origin_is_refused_with_both_sides_and_ways_out() {
+fn sqlite_and_two_unrelated_files_is_refused_with_both_positions_and_working_advice() {
     let (old, new) = (
         golden("ordinary-sqlite-clean"),
         golden("joint-redb-4.6-clean"),
     );
-    // Made by other hands; made from another file than the one that is there now.
+    // The SQLite file was either not made by a migration, or made from another redb file.
     for by_tool in [false, true] {
         let both = || {
             let dir = match by_tool {
@@ -255,18 +258,18 @@ fn sqlite_and_both_of_different_origin_is_refused_with_both_sides_and_ways_out()
             format!("{} (last applied term=7, index=12", r.display()),
             format!("{} (last applied term=5, index=736", s.display()),
         ];
-        assert_says(
+        assert_contains_all(
             &text,
             &[&sides[0], &sides[1], "last changed 2026-02-03T04:05:06Z"],
         );
 
-        follow(&text, "To go on with SQLite: ");
+        run_advice(&text, "To go on with SQLite: ");
         assert!(!start(&dir, Backend::Sqlite).unwrap().migrated_now);
         assert_rows(&s, &old);
 
         let dir = both();
         let text = refusal(&dir, Backend::Sqlite, Exit::Data);
-        follow(&text, "To migrate redb again: ");
+        run_advice(&text, "To migrate redb again: ");
         assert!(start(&dir, Backend::Sqlite).unwrap().migrated_now);
         assert_rows(&dir.join(S), &new);
     }
@@ -323,7 +326,7 @@ fn redb_and_a_file_that_is_linked_to_its_backup_is_given_blocks_of_its_own() {
 }
 
 #[test]
-fn redb_and_only_a_sqlite_file_is_refused_with_the_date_and_every_way_on() {
+fn redb_and_only_a_sqlite_file_is_refused_with_the_date_and_working_advice() {
     let fixture = golden("ordinary-redb-4.6-clean");
     let migrated = || {
         let dir = fixture.unpack();
@@ -347,13 +350,13 @@ fn redb_and_only_a_sqlite_file_is_refused_with_the_date_and_every_way_on() {
         kept.to_str().unwrap(),
         &back,
     ];
-    assert_says(&text, &parts);
+    assert_contains_all(&text, &parts);
     assert_eq!(
         start(&dir, Backend::Sqlite).unwrap().storage(),
         &Storage::Sqlite(s.clone())
     );
 
-    follow(&text, "To go back to the state before the migration: ");
+    run_advice(&text, "To go back to the state before the migration: ");
     start(&dir, Backend::Redb).unwrap();
     assert_eq!(read::sha256(&r), fixture.manifest.files[R].sha256);
 
@@ -383,18 +386,18 @@ fn redb_and_both_is_refused_as_an_unfinished_rollback() {
     let text = refusal(&dir, Backend::Redb, Exit::Config);
     let (r, s) = (dir.join(R), dir.join(S));
     let named = [r.to_str().unwrap(), s.to_str().unwrap()];
-    assert_says(&text, &named);
-    assert_says(
+    assert_contains_all(&text, &named);
+    assert_contains_all(
         &text,
         &["(migrated on 20", "set storage_backend = \"sqlite\""],
     );
-    follow(&text, "To finish a rollback: ");
+    run_advice(&text, "To finish a rollback: ");
     assert!(!s.exists());
     start(&dir, Backend::Redb).unwrap();
 }
 
 #[test]
-fn what_sqlite_kept_beside_a_database_that_is_gone_is_refused_and_named() {
+fn a_companion_without_its_database_is_refused_and_named() {
     for suffix in ["wal", "shm", "journal"] {
         for with_redb in [false, true] {
             let dir = golden("ordinary-redb-4.6-clean").unpack();
@@ -404,8 +407,8 @@ fn what_sqlite_kept_beside_a_database_that_is_gone_is_refused_and_named() {
             let left = dir.join(format!("{S}-{suffix}"));
             std::fs::write(&left, "frames").unwrap();
             let text = refusal(&dir, Backend::Sqlite, Exit::Data);
-            assert_says(&text, &[left.to_str().unwrap(), "move it back"]);
-            follow(&text, "remove this too: ");
+            assert_contains_all(&text, &[left.to_str().unwrap(), "move it back"]);
+            run_advice(&text, "remove this too: ");
             assert!(!left.exists());
             start(&dir, Backend::Sqlite).unwrap();
         }
@@ -413,7 +416,7 @@ fn what_sqlite_kept_beside_a_database_that_is_gone_is_refused_and_named() {
 }
 
 #[test]
-fn what_an_interrupted_run_left_is_removed_and_nothing_that_looks_like_it() {
+fn leftovers_of_an_interrupted_run_are_removed_and_similar_names_are_kept() {
     let theirs = [
         "notes.aspen-tmp",
         "state-machine.db.tmp",
@@ -449,7 +452,7 @@ fn memory_touches_nothing_whatever_is_there() {
     std::fs::copy(other().join(R), dir.join(R)).unwrap();
     let mut before = contents(&dir);
     before.insert("aspen.lock".to_owned(), String::new());
-    // But for the Raft log, which is kept in redb whatever the backend.
+    // Only the Raft log's temporary file is removed: every backend keeps its log in redb.
     std::fs::write(dir.join("raft-log.redb.aspen-tmp"), "half").unwrap();
     let prepared = start(&dir, Backend::Memory).unwrap();
     assert!(matches!(prepared.storage(), Storage::Memory(_)));
@@ -458,7 +461,7 @@ fn memory_touches_nothing_whatever_is_there() {
 
 /// A file that is there and cannot be read is an error, never an empty store.
 #[test]
-fn missing_is_not_corrupt() {
+fn an_unreadable_state_machine_is_an_error_and_not_an_empty_store() {
     for name in [R, S] {
         for content in [b"".as_slice(), b"neither one nor the other", &[0; 8192]] {
             for backend in [Backend::Sqlite, Backend::Redb] {
@@ -476,7 +479,7 @@ fn missing_is_not_corrupt() {
 }
 
 #[test]
-fn a_state_machine_that_is_no_file_of_its_own_is_refused() {
+fn a_state_machine_that_is_not_a_regular_file_is_refused() {
     for name in [R, S] {
         for is_link in [true, false] {
             let dir = scratch();
@@ -485,7 +488,7 @@ fn a_state_machine_that_is_no_file_of_its_own_is_refused() {
                 false => std::fs::create_dir(dir.join(name)).unwrap(),
             }
             let error = start(&dir, Backend::Sqlite).unwrap_err();
-            assert_says(&error.to_string(), &[name, "not a regular file"]);
+            assert_contains_all(&error.to_string(), &[name, "not a regular file"]);
             assert_eq!(error.exit(), Exit::Config);
             assert_eq!(listing(&dir), ["aspen.lock", name]);
         }

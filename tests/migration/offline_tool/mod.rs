@@ -1,5 +1,4 @@
-//! `aspen-migrate` as the guide's users meet it: what it prints, how it ends,
-//! which files it takes, and what a signal or a lock does to it.
+//! `aspen-migrate` as the guide's users see it: output, exit codes, paths, signals and locks.
 
 mod others;
 mod output;
@@ -13,7 +12,7 @@ use std::process::Command;
 use crate::common::fixture::{self, Scratch, scratch};
 use crate::common::{MIGRATE, finished, read};
 
-/// The guide's "Expected Output"; the data at hand is one entry further.
+/// The guide's "Expected Output", except that the fixture has applied one more entry.
 const GUIDE: &str = "\
 Aspen State Machine Migration Tool
 ===================================
@@ -78,7 +77,7 @@ fn legacy_node() -> Scratch {
     work
 }
 
-/// The tool in `work`, about to convert.
+/// The command that converts `source` to `target`, with `work` as its working directory.
 fn tool(work: &Path, source: impl AsRef<OsStr>, target: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(MIGRATE);
     command.current_dir(work).arg("--source").arg(source);

@@ -1,4 +1,4 @@
-//! What other processes may do meanwhile: nodes, other tools, whoever sends a signal.
+//! The tool and other processes: running nodes, a second tool, and signals.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,9 +18,9 @@ use super::{legacy_node, plain_rows, rows_of, run, tool};
 use crate::common::{contents, convert, finished, fixture::scratch, listing};
 
 /// Another process that has `path` locked as a whole, until dropped.
-struct Holder(Child);
+struct LockHolder(Child);
 
-impl Holder {
+impl LockHolder {
     fn of(path: &Path, kind: &str) -> Self {
         let mut flock = Command::new("flock");
         let script = "echo held; read _";
@@ -33,14 +33,14 @@ impl Holder {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let mut said = [0; 5];
+        let mut line = [0; 5];
         let stdout = child.stdout.as_mut().unwrap();
-        stdout.read_exact(&mut said).unwrap();
+        stdout.read_exact(&mut line).unwrap();
         Self(child)
     }
 }
 
-impl Drop for Holder {
+impl Drop for LockHolder {
     fn drop(&mut self) {
         drop(self.0.stdin.take());
         self.0.wait().unwrap();
@@ -51,7 +51,7 @@ impl Drop for Holder {
 fn a_source_that_a_legacy_node_has_open_is_left_to_it() {
     let work = legacy_node();
     let before = contents(&work.join("data/node-1"));
-    let node = Holder::of(&work.join(REDB), "--exclusive");
+    let node = LockHolder::of(&work.join(REDB), "--exclusive");
     for options in [[].as_slice(), &["--dry-run"]] {
         let held = run(tool(&work, REDB, SQLITE).args(options));
         assert_eq!(held.code, 75, "{}", held.err);
@@ -70,7 +70,7 @@ fn a_source_that_a_legacy_node_has_open_is_left_to_it() {
 #[test]
 fn two_tools_may_read_the_same_source() {
     let work = legacy_node();
-    let _reader = Holder::of(&work.join(REDB), "--shared");
+    let _reader = LockHolder::of(&work.join(REDB), "--shared");
     assert_eq!(run(&mut tool(&work, REDB, SQLITE)).code, 0);
 }
 
@@ -99,7 +99,7 @@ fn the_data_directory_lock_is_respected_whichever_path_lies_in_it() {
     std::fs::write(node.join("aspen.lock"), "pid 4711 aspen-node\n").unwrap();
     std::fs::copy(work.join(REDB), elsewhere.join("copy.redb")).unwrap();
     symlink(work.join(REDB), elsewhere.join("link.redb")).unwrap();
-    let lock = Holder::of(&node.join("aspen.lock"), "--exclusive");
+    let lock = LockHolder::of(&node.join("aspen.lock"), "--exclusive");
     let out = elsewhere.join("out.db");
     let pairs = [
         (work.join(REDB), work.join(SQLITE)),
@@ -116,7 +116,7 @@ fn the_data_directory_lock_is_respected_whichever_path_lies_in_it() {
         assert!(held.err.contains("node-1 is in use by another process"));
     }
     assert_eq!((contents(&node), listing(&elsewhere)), before);
-    // What touches no file of the node need not wait for it.
+    // A conversion that touches no file of the node needs no lock.
     assert_eq!(convert(&elsewhere.join("copy.redb"), &out, &[]).code, 0);
     drop(lock);
     assert_eq!(convert(&pairs[0].0, &pairs[0].1, &[]).code, 0);
@@ -149,13 +149,15 @@ fn two_tools_that_want_the_same_target_make_it_once() {
     assert_eq!(rows_of(&work.join("out/target.db")), plain_rows());
 }
 
-/// Runs the tool until it has printed `printed` and cannot print more, because
-/// its pipe is full; then sends `signal`, then reads all.
-fn interrupted(mut command: Command, printed: &str, signal: Signal) -> crate::common::Run {
+/// Runs the tool until it has printed `printed` and blocks on its full pipe. Then sends `signal`
+/// and reads the remaining output.
+fn run_and_interrupt(mut command: Command, printed: &str, signal: Signal) -> crate::common::Run {
     let (mut reader, mut writer) = std::io::pipe().unwrap();
     let smallest = fcntl(&writer, FcntlArg::F_SETPIPE_SZ(1)).unwrap();
-    let room = usize::try_from(smallest).unwrap();
-    writer.write_all(&vec![b'.'; room - printed.len()]).unwrap();
+    let capacity = usize::try_from(smallest).unwrap();
+    writer
+        .write_all(&vec![b'.'; capacity - printed.len()])
+        .unwrap();
     command.stdout(writer).stderr(Stdio::piped());
     let child = command.spawn().unwrap();
     drop(command);
@@ -164,7 +166,7 @@ fn interrupted(mut command: Command, printed: &str, signal: Signal) -> crate::co
     let mut out = Vec::new();
     reader.read_to_end(&mut out).unwrap();
     let mut output = child.wait_with_output().unwrap();
-    output.stdout = out.split_off(room - printed.len());
+    output.stdout = out.split_off(capacity - printed.len());
     finished(&output)
 }
 
@@ -181,9 +183,9 @@ fn wait_until_full(pipe: &std::io::PipeReader, size: i32) {
     }
 }
 
-/// The tool publishes the copy between the last line of the checks and the
-/// summary. So it is stopped up to the line before: there it waits for the pipe
-/// with the last line of the checks, and cannot be further.
+/// The tool publishes the copy between the last line of the verification and the summary. So the
+/// test signals it after each earlier line. The full pipe keeps the tool from reaching the commit
+/// point.
 #[test]
 fn a_signal_at_any_line_before_the_copy_is_verified_leaves_nothing_behind() {
     let work = legacy_node();
@@ -199,12 +201,12 @@ fn a_signal_at_any_line_before_the_copy_is_verified_leaves_nothing_behind() {
         command.arg("--full-verify");
         command.env("ASPEN_TEST_STOP_WITHIN_MS", "60000");
         let printed = &progress[..end];
-        let run = interrupted(command, printed, signal);
+        let run = run_and_interrupt(command, printed, signal);
         assert!(run.out.starts_with(printed), "{}", run.out);
         assert_eq!(run.code, 75, "after {printed:?}: {run:?}");
         assert!(run.err.starts_with("Error: the migration was stopped; "));
         assert_eq!(contents(&node), before, "after {printed:?}");
     }
-    // Nothing of all this is in the way of the next try.
+    // The interrupted runs left nothing that blocks the next one.
     assert_eq!(run(&mut tool(&work, REDB, SQLITE)).code, 0);
 }

@@ -1,4 +1,4 @@
-//! What the tool prints and how it ends.
+//! The tool's output and exit codes.
 
 use std::process::{Command, Stdio};
 
@@ -102,7 +102,7 @@ fn a_dry_run_ends_as_the_conversion_would() {
     assert_eq!(dry("data/node-1/nothing.redb").code, 66);
     std::fs::write(work.join("text"), "no database at all").unwrap();
     assert_eq!(dry("text").code, 65);
-    // Only the source's own checksums know of a flipped bit.
+    // Only the source's checksums reveal a flipped bit.
     let mut bytes = std::fs::read(work.join(REDB)).unwrap();
     while let Some(at) = bytes.windows(9).position(|value| value == b"value-437") {
         bytes[at] ^= 1;
@@ -137,27 +137,27 @@ fn json_is_one_object_with_the_same_facts_and_nothing_else() {
     for (name, value) in expected.as_object().unwrap() {
         assert_eq!(object[name], *value, "{name}");
     }
-    // What the file itself says of its making.
+    // The record of the migration inside the target must agree.
     let stored = "SELECT json_extract(record, '$.id'), source_fingerprint FROM aspen_migrations";
     let stored = read::query(&work.join(SQLITE), stored);
     let same = ["id", "source_fingerprint"].map(|name| object[name].as_str().unwrap());
     assert_eq!(stored, [same]);
 }
 
-/// It said that nothing was in the way, and the start failed.
+/// Regression test: the dry run passed, and then the node's start failed.
 #[test]
 fn a_dry_run_of_a_nodes_migration_reads_its_raft_log_too() {
     let work = legacy_node();
     std::fs::write(work.join("data/node-1/raft-log.redb"), "no log").unwrap();
     let node = work.join("data/node-1");
-    // As docs/operations.md has it, in the data directory.
+    // Inside the data directory, as in docs/operations.md.
     let bare = ["state-machine.redb", "state-machine.db"];
     for (from, [source, target]) in [(&*work, [REDB, SQLITE]), (node.as_path(), bare)] {
         let dry = run(tool(from, source, target).arg("--dry-run"));
         assert_eq!(dry.code, 65, "{}", dry.err);
         assert!(dry.err.contains("raft-log.redb"), "{}", dry.err);
     }
-    // A node may have none.
+    // A missing Raft log is not an error.
     std::fs::remove_file(node.join("raft-log.redb")).unwrap();
     let dry = run(tool(&work, REDB, SQLITE).arg("--dry-run"));
     assert_eq!(dry.code, 0, "{}", dry.err);
@@ -178,7 +178,7 @@ fn json_of_a_dry_run_and_of_a_sample_say_so() {
         (&"checked".into(), &1234.into())
     );
     assert_eq!(dry["verified"], false);
-    // It claims nothing of what was not done.
+    // A dry run reports no results of steps that it skipped.
     let claims = [
         "id",
         "checksum",
@@ -259,7 +259,7 @@ fn the_errors_begin_as_the_guide_quotes_them() {
     assert!(value.to_string().starts_with("Value mismatch for key "));
     assert!(!value.to_string().contains("secret"), "logs hold no keys");
     assert_eq!(value.exit().code(), 65);
-    // A disk may have failed, and the copy may be right the next time.
+    // An I/O error, not a data error: the next attempt may succeed.
     let sqlite = TargetError::Sqlite {
         operation: "read back",
         path: SQLITE.into(),
@@ -304,7 +304,7 @@ fn help_and_version_are_answers_not_errors() {
 }
 
 #[test]
-fn a_reader_that_goes_away_does_not_stop_the_conversion() {
+fn a_closed_output_pipe_does_not_stop_the_conversion() {
     let work = legacy_node();
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
@@ -325,7 +325,7 @@ fn a_reader_that_goes_away_does_not_stop_the_conversion() {
 }
 
 #[test]
-fn nothing_need_be_open_but_the_files() {
+fn the_tool_works_with_closed_standard_streams() {
     let work = legacy_node();
     let closed = format!("exec {MIGRATE} --source {REDB} --target {SQLITE} <&- >&- 2>&-");
     let status = Command::new("bash")

@@ -1,4 +1,4 @@
-//! Which files the tool takes, and whose.
+//! Which paths the tool accepts, and how it handles owners and permissions.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -61,9 +61,9 @@ fn odd_file_names_are_file_names_like_any_other() {
     }
 }
 
-/// With one at its end, the target would lie beside the place where the node looks for it.
+/// With an invisible character at the end of its name, the node would not find the target.
 #[test]
-fn a_path_with_a_character_that_nobody_sees_is_refused_by_name() {
+fn a_path_with_an_invisible_character_is_refused_and_the_character_is_named() {
     let work = legacy_node();
     for (source, target, named) in [
         (REDB, "x.db\r", "U+000D"),
@@ -77,7 +77,7 @@ fn a_path_with_a_character_that_nobody_sees_is_refused_by_name() {
     assert_eq!(listing(&work), ["data"]);
 }
 
-/// SQLite has names that are no paths, and a URI can name another file, or none.
+/// SQLite gives some names a special meaning, and a URI can name another file or none.
 #[test]
 fn a_name_that_means_something_else_to_sqlite_is_a_path() {
     let data = fixture::one("legacy", "plain").unpack();
@@ -104,7 +104,7 @@ fn a_name_that_means_something_else_to_sqlite_is_a_path() {
 }
 
 #[test]
-fn relative_and_absolute_paths_and_other_directories_all_do() {
+fn relative_paths_absolute_paths_and_other_directories_work() {
     let work = legacy_node();
     let elsewhere = scratch();
     std::fs::create_dir(work.join("out")).unwrap();
@@ -122,7 +122,7 @@ fn relative_and_absolute_paths_and_other_directories_all_do() {
         assert_eq!(run.code, 0, "{source:?} {target:?}: {}", run.err);
         assert_eq!(rows_of(&from.join(target)), plain_rows());
     }
-    // A directory that is no node's gets the file and no lock.
+    // The tool creates no lock file outside a data directory.
     assert_eq!(listing(&elsewhere), ["b.db", "e.db"]);
 }
 
@@ -157,7 +157,7 @@ fn a_symbolic_link_is_followed_to_the_source_and_never_overwritten_as_target() {
 }
 
 #[test]
-fn what_is_no_file_is_refused_at_once() {
+fn a_source_that_is_not_a_regular_file_is_refused_at_once() {
     let work = legacy_node();
     nix::unistd::mkfifo(&work.join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
     for source in ["fifo", "data", "/dev/zero", "/dev/null"] {
@@ -184,7 +184,7 @@ fn a_target_whose_directory_is_missing_is_an_error_that_names_it() {
 fn a_write_that_fails_leaves_nothing_behind() {
     let work = legacy_node();
     let before = contents(&work.join("data/node-1"));
-    // No file may grow past 16 KiB, and the signal that says so kills whoever does not handle it.
+    // No file may grow past 16 KiB. SIGXFSZ would kill a process that does not handle it.
     let limited = format!("ulimit -f 16; exec {MIGRATE} --source {REDB} --target {SQLITE}");
     let run = run(Command::new("bash")
         .current_dir(&*work)
@@ -196,7 +196,7 @@ fn a_write_that_fails_leaves_nothing_behind() {
     assert_eq!(after, before);
 }
 
-/// After a power cut its directory might not have it any more, and the source might be gone by then.
+/// Otherwise a power cut could lose the target after the operator has removed the source.
 #[test]
 fn a_target_whose_name_cannot_be_made_durable_is_taken_away_again() {
     if !has(&["strace"]) {
@@ -219,7 +219,7 @@ fn a_target_whose_name_cannot_be_made_durable_is_taken_away_again() {
     assert_eq!(after, before);
 }
 
-/// The Raft log stayed, and the next attempt was refused because of it.
+/// Regression test: the Raft log stayed behind, and the next attempt was refused because of it.
 #[test]
 fn a_log_for_the_legacy_release_whose_name_cannot_be_made_durable_is_taken_away_again() {
     if !has(&["strace"]) {
@@ -239,9 +239,10 @@ fn a_log_for_the_legacy_release_whose_name_cannot_be_made_durable_is_taken_away_
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// Where a node's files are not its directory's owner's, its new state machine has to be like them.
+/// The owner of a node's files may differ from the owner of its directory. The new state machine
+/// must have the owner of the files.
 #[test]
-fn what_root_converts_belongs_to_the_sources_owner_beside_it_and_to_root_elsewhere() {
+fn a_target_of_root_gets_the_sources_owner_only_in_the_sources_directory() {
     const USER: u32 = 65_534;
     if !is_root("a source of another user") {
         return;
@@ -257,14 +258,14 @@ fn what_root_converts_belongs_to_the_sources_owner_beside_it_and_to_root_elsewhe
     }
 }
 
-/// The tool's command as a user who owns none of the files: `nobody` where the
-/// tests run as root, who is never forbidden anything.
+/// The tool's command for an unprivileged user. Root passes every permission check, so tests that
+/// run as root use `nobody`.
 fn as_another_user(work: &Path, source: &Path, target: &Path) -> Command {
     if !nix::unistd::geteuid().is_root() {
         return tool(work, source, target);
     }
-    // The tests' own directory may be closed to others. Copied by a program: a file
-    // that this process had open to write could not be run while another test forks.
+    // Other users may have no access to the build directory, so the tool is copied. `cp` does that:
+    // if this process had the copy open for writing while another test forks, exec would fail.
     let copy = work.join("aspen-migrate");
     if !copy.exists() {
         let copied = Command::new("cp").arg(MIGRATE).arg(&copy).status();
@@ -281,7 +282,7 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 #[test]
-fn what_this_user_may_not_do_is_told_apart_from_what_fails() {
+fn missing_permissions_have_their_own_exit_code() {
     let work = legacy_node();
     set_mode(&work, 0o755);
     let (node, source) = (work.join("data/node-1"), work.join(REDB));
@@ -305,7 +306,7 @@ fn what_this_user_may_not_do_is_told_apart_from_what_fails() {
     assert_eq!((listing(&closed), listing(&open)), (vec![], vec![]));
     assert_eq!(contents(&node), before);
 
-    // Reading is all that the source's directory need allow.
+    // The tool needs only read access to the source's directory.
     let made = run(&mut as_another_user(&work, &source, &open.join("x.db")));
     assert_eq!(made.code, 0, "{}", made.err);
     assert_eq!(contents(&node), before);
@@ -313,7 +314,7 @@ fn what_this_user_may_not_do_is_told_apart_from_what_fails() {
     set_mode(&node, 0o755);
 }
 
-/// It was called damaged, with the advice to put a backup in its place.
+/// Regression test: the tool called the source damaged and advised to restore a backup.
 #[test]
 fn a_write_ahead_log_that_this_user_may_not_read_is_no_damage() {
     let (data, work) = (
@@ -331,8 +332,8 @@ fn a_write_ahead_log_that_this_user_may_not_read_is_no_damage() {
     assert!(run.err.contains("state-machine.db"), "{}", run.err);
 }
 
-/// Closing it was not to change a SQLite source; so it must be readable where
-/// nothing can be written, its log included.
+/// The tool must not change a SQLite source. So it can read the source, including the write-ahead
+/// log, in a read-only directory.
 #[test]
 fn a_sqlite_source_can_be_read_where_nothing_can_be_written() {
     for name in ["ordinary-sqlite-clean", "ordinary-sqlite-unclean"] {

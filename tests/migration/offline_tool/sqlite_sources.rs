@@ -1,5 +1,5 @@
-//! The way back: a SQLite source is read in one committed state, as SQLite itself
-//! would show it, and holds nothing that would be lost.
+//! Conversion from SQLite back to redb. The tool reads one committed state of the source, as SQLite
+//! would show it, and refuses a source with data that it cannot copy.
 
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
@@ -25,8 +25,8 @@ fn sqlite_node() -> Scratch {
     work
 }
 
-/// Starts a conversion, which stands still once it has begun.
-fn begun(work: &Path, source: &str, target: &str) -> Child {
+/// Starts a conversion, and pauses it with SIGSTOP once its temporary file exists.
+fn start_paused(work: &Path, source: &str, target: &str) -> Child {
     let mut slow = tool(work, source, target);
     slow.env("ASPEN_TEST_SLOW_MS_PER_STEP", "50");
     let child = slow.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -45,8 +45,8 @@ fn send(child: &Child, signal: Signal) {
     kill(Pid::from_raw(child.id().try_into().unwrap()), signal).unwrap();
 }
 
-/// Has it go on, and waits for its end.
-fn ended(child: Child) -> Run {
+/// Resumes a paused conversion and waits until it exits.
+fn resume_and_wait(child: Child) -> Run {
     send(&child, Signal::SIGCONT);
     finished(&child.wait_with_output().unwrap())
 }
@@ -54,16 +54,16 @@ fn ended(child: Child) -> Run {
 const UPDATE: &str = "UPDATE state_machine_kv SET value = 'new'";
 
 #[test]
-fn who_writes_to_the_source_meanwhile_is_told_that_it_is_locked() {
+fn a_concurrent_writer_of_the_source_gets_a_busy_error() {
     let work = sqlite_node();
     let writer = Connection::open(work.join(SQLITE)).unwrap();
     writer
         .execute_batch("PRAGMA journal_mode = DELETE; PRAGMA busy_timeout = 0")
         .unwrap();
-    let child = begun(&work, SQLITE, "back.redb");
+    let child = start_paused(&work, SQLITE, "back.redb");
     let refused = writer.execute(UPDATE, []).unwrap_err();
     assert_eq!(refused.sqlite_error_code(), Some(ErrorCode::DatabaseBusy));
-    let run = ended(child);
+    let run = resume_and_wait(child);
     assert_eq!(run.code, 0, "{}", run.err);
     let (rows, _) = read::redb_tables(&work.join("back.redb"));
     assert_eq!(read::rows_sha256(&rows), plain_rows());
@@ -73,23 +73,23 @@ fn who_writes_to_the_source_meanwhile_is_told_that_it_is_locked() {
 #[test]
 fn two_tools_may_read_the_same_sqlite_source() {
     let work = sqlite_node();
-    // Elsewhere, where there is no node's lock to take.
+    // A copy outside the data directory, so that the tools need no lock.
     std::fs::copy(work.join(SQLITE), work.join("a.db")).unwrap();
-    let first = begun(&work, "a.db", "first.redb");
+    let first = start_paused(&work, "a.db", "first.redb");
     let second = run(&mut tool(&work, "a.db", "second.redb"));
     assert_eq!(second.code, 0, "{}", second.err);
-    assert_eq!(ended(first).code, 0);
+    assert_eq!(resume_and_wait(first).code, 0);
 }
 
-/// With a write-ahead log nobody asks for the lock that a reader holds.
+/// In WAL mode, a reader's lock does not block writers.
 #[test]
-fn a_source_that_was_written_to_meanwhile_is_not_taken_for_one_state() {
+fn a_source_that_changes_during_the_conversion_is_refused() {
     let work = sqlite_node();
-    let child = begun(&work, SQLITE, "back.redb");
+    let child = start_paused(&work, SQLITE, "back.redb");
     let writer = Connection::open(work.join(SQLITE)).unwrap();
     writer.execute(UPDATE, []).unwrap();
     drop(writer);
-    let run = ended(child);
+    let run = resume_and_wait(child);
     assert_eq!(run.code, 75, "{}", run.err);
     assert!(run.err.contains("was written to by another process"));
     assert_eq!(listing(&work), ["data"]);
@@ -97,15 +97,15 @@ fn a_source_that_was_written_to_meanwhile_is_not_taken_for_one_state() {
 }
 
 #[test]
-fn a_source_whose_writer_was_killed_in_a_transaction_is_refused_until_sqlite_took_that_back() {
+fn a_source_whose_writer_was_killed_in_a_transaction_is_refused_until_sqlite_rolls_back() {
     let work = sqlite_node();
     killed_in_transaction(&work.join(SQLITE));
     let before = contents(&work.join("data/node-1"));
     for options in [["--dry-run"], ["--full-verify"]] {
         let refused = run(tool(&work, SQLITE, "back.redb").args(options));
         assert_eq!(refused.code, 65, "{}", refused.err);
-        let cure = format!("sqlite3 {SQLITE} 'SELECT count(*) FROM state_machine_kv'");
-        assert!(refused.err.contains(&cure), "{}", refused.err);
+        let advice = format!("sqlite3 {SQLITE} 'SELECT count(*) FROM state_machine_kv'");
+        assert!(refused.err.contains(&advice), "{}", refused.err);
         assert_eq!(contents(&work.join("data/node-1")), before);
     }
     let count = "SELECT count(*) FROM state_machine_kv";
@@ -116,15 +116,15 @@ fn a_source_whose_writer_was_killed_in_a_transaction_is_refused_until_sqlite_too
     assert_eq!(read::rows_sha256(&rows), plain_rows());
 }
 
-/// The message named the database, and said "remove it".
+/// Regression test: the message named the database and said "remove it".
 #[test]
 fn a_companion_that_is_no_regular_file_is_named_and_not_the_database() {
     let work = sqlite_node();
     for companion in sqlite_companions(Path::new(SQLITE)) {
         std::fs::create_dir(work.join(&companion)).unwrap();
         let refused = run(&mut tool(&work, SQLITE, "back.redb"));
-        let told = format!("{}: it is not a regular file", companion.display());
-        assert!(refused.err.contains(&told), "{refused:?}");
+        let message = format!("{}: it is not a regular file", companion.display());
+        assert!(refused.err.contains(&message), "{refused:?}");
         std::fs::remove_dir(work.join(&companion)).unwrap();
     }
 }
@@ -139,11 +139,11 @@ fn root_is_told_to_run_sqlite3_as_the_owner_of_the_directory() {
     killed_in_transaction(&work.join(SQLITE));
     chown(work.join("data/node-1"), Some(65_534), Some(65_533)).unwrap();
     let refused = run(&mut tool(&work, SQLITE, "back.redb"));
-    let cure = format!("setpriv --reuid=65534 --regid=65533 --clear-groups sqlite3 {SQLITE} ");
-    assert!(refused.err.contains(&cure), "{refused:?}");
+    let advice = format!("setpriv --reuid=65534 --regid=65533 --clear-groups sqlite3 {SQLITE} ");
+    assert!(refused.err.contains(&advice), "{refused:?}");
 }
 
-/// SQLite gave the file to the owner of the database.
+/// Regression test: SQLite changed the file's owner to that of the database.
 #[test]
 fn a_file_of_root_that_is_linked_as_a_companion_is_refused_and_keeps_its_owner() {
     if !is_root("a directory of another user") {
@@ -160,8 +160,11 @@ fn a_file_of_root_that_is_linked_as_a_companion_is_refused_and_keeps_its_owner()
         std::fs::hard_link(&outside, &companion).unwrap();
         let of_tool = run(&mut tool(&work, SQLITE, "back.redb")).err;
         let of_node = node_on(&dir).start().end().with(77).log;
-        for told in [of_tool, of_node] {
-            assert!(told.contains("hard link to a file of another"), "{told}");
+        for message in [of_tool, of_node] {
+            assert!(
+                message.contains("hard link to a file of another"),
+                "{message}"
+            );
         }
         assert_eq!(outside.metadata().unwrap().uid(), 0);
         assert_eq!(std::fs::read(&outside).unwrap(), b"precious");
@@ -189,7 +192,7 @@ fn a_row_that_is_not_text_is_named() {
             "the key in row 17 of state_machine_kv is a BLOB",
         ),
     ];
-    for (change, told) in rows {
+    for (change, message) in rows {
         let work = sqlite_node();
         let node = Connection::open(work.join(SQLITE)).unwrap();
         let change = format!("UPDATE state_machine_kv {change} WHERE rowid = 17");
@@ -198,7 +201,7 @@ fn a_row_that_is_not_text_is_named() {
         for options in [["--dry-run"], ["--verify"]] {
             let refused = run(tool(&work, SQLITE, "back.redb").args(options));
             assert_eq!(refused.code, 65, "{}", refused.err);
-            assert!(refused.err.contains(told), "{}", refused.err);
+            assert!(refused.err.contains(message), "{}", refused.err);
             assert!(refused.err.contains("WHERE rowid = 17'"), "{}", refused.err);
             assert_eq!(listing(&work), ["data"]);
         }
@@ -214,14 +217,14 @@ fn a_table_or_a_column_that_would_be_left_behind_is_refused() {
             "the table \"state_machine_kv\"",
         ),
     ];
-    for (change, told) in added {
+    for (change, message) in added {
         let work = sqlite_node();
         let node = Connection::open(work.join(SQLITE)).unwrap();
         node.execute_batch(change).unwrap();
         drop(node);
         let refused = run(&mut tool(&work, SQLITE, "back.redb"));
         assert_eq!(refused.code, 65, "{}", refused.err);
-        assert!(refused.err.contains(told), "{}", refused.err);
+        assert!(refused.err.contains(message), "{}", refused.err);
         assert_eq!(listing(&work), ["data"]);
     }
 }
@@ -229,9 +232,9 @@ fn a_table_or_a_column_that_would_be_left_behind_is_refused() {
 #[test]
 fn a_rollback_journal_that_appears_beside_the_target_keeps_it_from_being_published() {
     let work = legacy_node();
-    let child = begun(&work, REDB, "new.db");
+    let child = start_paused(&work, REDB, "new.db");
     std::fs::write(work.join("new.db-journal"), "pages").unwrap();
-    let run = ended(child);
+    let run = resume_and_wait(child);
     assert_eq!(run.code, 65, "{}", run.err);
     assert!(run.err.contains("rm -f new.db-journal"), "{}", run.err);
     assert_eq!(listing(&work), ["data", "new.db-journal"]);
@@ -243,7 +246,7 @@ fn a_rollback_journal_beside_the_target_is_found_before_anything_is_written() {
     std::fs::write(work.join("new.db-journal"), "pages").unwrap();
     let run = run(&mut tool(&work, REDB, "new.db"));
     assert_eq!(run.code, 65, "{}", run.err);
-    let told = "belongs to a database that is not there";
-    assert!(run.err.contains(told), "{}", run.err);
+    let message = "belongs to a database that is not there";
+    assert!(run.err.contains(message), "{}", run.err);
     assert_eq!(listing(&work), ["data", "new.db-journal"]);
 }

@@ -27,7 +27,7 @@ struct Batch<'a> {
     delete: [&'a str; 0],
 }
 
-/// What is looked at in the answer to a put.
+/// The checked fields of the response to a put.
 #[derive(Deserialize)]
 struct Written {
     key: String,
@@ -48,7 +48,7 @@ struct Read {
 impl Client {
     pub(crate) async fn connect(port: u16) -> Result<Self, Failure> {
         let (requests, connection) = handshake(stream(port).await?).await?;
-        // Its end shows in the requests.
+        // A connection error shows up in the requests.
         tokio::spawn(connection);
         Ok(Self {
             requests,
@@ -67,8 +67,8 @@ impl Client {
         Ok(status.role == "leader")
     }
 
-    /// Has node `id` lead, and returns once it does.
-    pub(crate) async fn hand_over(&mut self, id: u64) -> Result<(), Failure> {
+    /// Transfers leadership to node `id`, and returns once that node leads.
+    pub(crate) async fn transfer_leadership(&mut self, id: u64) -> Result<(), Failure> {
         let body = format!("{{\"id\":{id}}}").into_bytes();
         let response = self.call(Method::POST, "/admin/leader", body).await?;
         succeeded(response).await.map(drop)
@@ -109,9 +109,9 @@ impl Client {
         Ok(Some(read.value))
     }
 
-    /// Makes a request, takes what answers it and throws it away.
+    /// Sends a request, then reads and discards the response body.
     ///
-    /// Returns how many bytes that was, and the first of them.
+    /// Returns the body's length and its first chunk.
     pub(crate) async fn drain(
         &mut self,
         method: Method,

@@ -32,9 +32,9 @@ mod messages {
         pub(super) revision: i64,
     }
 
-    /// The rest of the header, in an answer that tells who leads.
+    /// The header of a status response, with the id of the member that answered.
     #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct Teller {
+    pub(super) struct StatusHeader {
         #[prost(uint64, tag = "2")]
         pub(super) member_id: u64,
     }
@@ -45,7 +45,7 @@ mod messages {
     #[derive(Clone, PartialEq, prost::Message)]
     pub(super) struct StatusResponse {
         #[prost(message, optional, tag = "1")]
-        pub(super) header: Option<Teller>,
+        pub(super) header: Option<StatusHeader>,
         #[prost(uint64, tag = "4")]
         pub(super) leader: u64,
     }
@@ -110,7 +110,7 @@ impl Client {
     pub(super) async fn connect(port: u16) -> Result<Self, Failure> {
         let io = stream(port).await?;
         let (requests, connection) = handshake(TokioExecutor::new(), io).await?;
-        // Its end shows in the requests.
+        // A connection error shows up in the requests.
         tokio::spawn(connection);
         Ok(Self {
             requests,
@@ -121,8 +121,8 @@ impl Client {
     pub(super) async fn leads(&mut self) -> Result<bool, Failure> {
         let asked = self.call("Maintenance/Status", &StatusRequest {});
         let status: StatusResponse = asked.await?;
-        let teller = status.header.map(|header| header.member_id);
-        Ok(status.leader != 0 && teller == Some(status.leader))
+        let responder = status.header.map(|header| header.member_id);
+        Ok(status.leader != 0 && responder == Some(status.leader))
     }
 
     pub(super) async fn put(&mut self, pair: &Pair) -> Result<(), Failure> {

@@ -1,6 +1,5 @@
-//! Clients as lean as each protocol allows: one connection, one request at a
-//! time, both on hyper. What a client costs is taken from the server on the
-//! same machine, so neither peer is driven through more layers than the other.
+//! Minimal clients for both protocols: one connection, one request at a time, both on hyper. Client
+//! and server share the processors, so neither client may have more layers than the other.
 
 pub(crate) mod aspen;
 mod etcd;

@@ -35,22 +35,17 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Sends a copy until it is installed. Returns the vote in effect at the other end.
 pub(in crate::raft) async fn send(
     peers: &Peers,
-    to: (u64, &str),
+    id: u64,
+    address: &str,
     vote: Vote,
     copy: SnapshotFile,
 ) -> Result<Vote, PeerError> {
-    let (id, address) = to;
     let file = Arc::new(copy.file);
-    let digest = {
-        let file = Arc::clone(&file);
-        blocking(move || digest(&file)).await
-    };
+    let hashed = Arc::clone(&file);
     // If the copy cannot be read, openraft asks for another one.
-    let (bytes, digest) = match digest {
-        Ok(Ok(digest)) => digest,
-        Ok(Err(error)) => return Err(unreadable(id, &error)),
-        Err(error) => return Err(unreadable(id, &error)),
-    };
+    let digest = blocking(move || digest(&hashed)).await;
+    let digest = digest.map_err(|error| unreadable(id, &error))?;
+    let (bytes, digest) = digest.map_err(|error| unreadable(id, &error))?;
     let head = SnapshotHead {
         vote,
         last_applied: copy.applied.last_applied,
@@ -124,6 +119,10 @@ fn report_sent(id: u64, bytes: u64, took: Duration) {
     );
 }
 
+fn stream_ended() -> Status {
+    Status::unavailable("the stream of the snapshot ended")
+}
+
 fn unreadable(id: u64, error: &dyn std::fmt::Display) -> PeerError {
     let source = Box::new(Status::internal(format!("cannot read the copy: {error}")));
     PeerError::Lost { id, source }
@@ -140,7 +139,7 @@ async fn send_from(
     let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
     let offer = encode(head).map_err(|error| link.invalid_answer(&error))?;
     let mut answers = link.stream(grpc::SNAPSHOT, messages, STALL_TIME).await?;
-    let broken = |_| link.lost(Status::unavailable("the stream of the snapshot ended"));
+    let broken = |_| link.lost(stream_ended());
     sender.send(Bytes::from(offer)).await.map_err(broken)?;
     let mut next = match answer(link, &mut answers, STALL_TIME).await? {
         SnapshotAnswer::From(next) => next,
@@ -148,11 +147,8 @@ async fn send_from(
     };
     *reached = next.max(*reached);
     while next < head.bytes {
-        let chunk = {
-            let file = Arc::clone(file);
-            blocking(move || read_chunk(&file, next)).await
-        };
-        let chunk = match chunk {
+        let file = Arc::clone(file);
+        let chunk = match blocking(move || read_chunk(&file, next)).await {
             Ok(Ok(chunk)) if !chunk.is_empty() => chunk,
             Ok(Err(error)) => return Err(unreadable(link.id(), &error)),
             _ => return Err(unreadable(link.id(), &"it ends early")),
@@ -162,10 +158,9 @@ async fn send_from(
             tokio::select! {
                 sent = sender.send(chunk) => sent.map_err(broken),
                 // During the transfer, the receiver answers only to refuse the copy.
-                refused = answers.message() => Err(link.lost(match refused {
-                    Err(status) => status,
-                    Ok(_) => Status::unavailable("the stream of the snapshot ended"),
-                })),
+                refused = answers.message() => {
+                    Err(link.lost(refused.err().unwrap_or_else(stream_ended)))
+                }
             }
         };
         timeout(STALL_TIME, sent)
@@ -188,7 +183,7 @@ async fn answer(
     let answer = timeout(time_limit, answers.message()).await;
     let answer = answer.map_err(|_| link.timeout())?;
     let answer = answer.map_err(|status| link.lost(status))?;
-    let ended = || link.lost(Status::unavailable("the stream of the snapshot ended"));
+    let ended = || link.lost(stream_ended());
     decode(&answer.ok_or_else(ended)?).map_err(|error| link.invalid_answer(&error))
 }
 
@@ -205,15 +200,10 @@ fn digest(file: &File) -> std::io::Result<(u64, u128)> {
     }
 }
 
+/// The next bytes of `file` from offset `at`; empty at its end.
 fn read_chunk(file: &File, at: u64) -> std::io::Result<Bytes> {
     let mut chunk = BytesMut::zeroed(CHUNK_BYTES);
-    let mut filled = 0;
-    while filled < chunk.len() {
-        match file.read_at(&mut chunk[filled..], at + filled as u64)? {
-            0 => break,
-            n => filled += n,
-        }
-    }
-    chunk.truncate(filled);
+    let length = file.read_at(&mut chunk, at)?;
+    chunk.truncate(length);
     Ok(chunk.freeze())
 }

@@ -43,7 +43,7 @@ pub(crate) fn verify(
     // Opened as the node will open it, so that a copy that the node would refuse fails here.
     let connection = sqlite::open(path, Access::Write)?;
     let digests = std::thread::scope(|scope| -> Result<_, TargetError> {
-        let (table_is_at, follow) = channel();
+        let (table_progress, wait_for_table) = channel();
         let structure = threads::start_in(scope, "structure", || {
             in_large_pieces(|| quick_check(path, control))
         });
@@ -51,13 +51,13 @@ pub(crate) fn verify(
         let index = threads::start_in(scope, "index", move || {
             // Once the table's walk has ended there is nothing to wait for.
             walk(path, INDEX, control, |_| {
-                let _ = follow.recv();
+                let _ = wait_for_table.recv();
             })
         });
         let index = index.map_err(SourceError::from)?;
         let report = move |done| {
             // If the index's walk has ended early, its error is returned below.
-            let _ = table_is_at.send(());
+            let _ = table_progress.send(());
             let (observer, total) = (control.observer, expected.read.rows_digest.rows);
             observer.verifying(done, total);
         };
@@ -78,10 +78,7 @@ pub(crate) fn verify(
     if index != expected.read.keys_digest {
         return Err(TargetError::damaged(path, "table and index disagree"));
     }
-    control.observer.verified(VerifiedPart::Rows {
-        sampled: None,
-        of: found.rows,
-    });
+    expected.report_rows(None, control);
     verify_records(&connection, path, expected)?;
     control.observer.verified(VerifiedPart::Metadata);
     control.observer.verified(VerifiedPart::Digest(found));
@@ -97,29 +94,15 @@ pub(crate) fn verify_sample(
 ) -> Result<(), TargetError> {
     let connection = sqlite::open(path, Access::Write)?;
     let failed = TargetError::sqlite("read", path);
-    let rows = connection
-        .query_row("SELECT count(*) FROM state_machine_kv", [], |row| {
-            row.get::<_, i64>(0)
-        })
-        .map_err(failed)?
-        .unsigned_abs();
+    let rows = sqlite::count_pairs(&connection).map_err(failed)?;
     expected.compare_count(rows, control)?;
-    compare_sample(sample, |key| value_of(&connection, key).map_err(failed))?;
-    let sampled = Some(sample.len() as u64);
-    control
-        .observer
-        .verified(VerifiedPart::Rows { sampled, of: rows });
+    compare_sample(sample, |key| {
+        sqlite::value_of(&connection, key).map_err(failed)
+    })?;
+    expected.report_rows(Some(sample), control);
     verify_records(&connection, path, expected)?;
     control.observer.verified(VerifiedPart::Metadata);
     close(connection, path)
-}
-
-fn value_of(connection: &Connection, key: &str) -> rusqlite::Result<Option<String>> {
-    use rusqlite::OptionalExtension as _;
-    connection
-        .prepare_cached("SELECT value FROM state_machine_kv WHERE key = ?1")?
-        .query_row([key], |row| row.get(0))
-        .optional()
 }
 
 /// Opens a connection as the node does, to read the copy once. The stop flag interrupts it.

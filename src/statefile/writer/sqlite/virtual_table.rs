@@ -12,7 +12,7 @@ use rusqlite::vtab::{
 };
 use rusqlite::{Connection, ffi};
 
-use super::{Text, UNSETTLED_BYTES};
+use super::{DIRTY_TAIL_BYTES, Text};
 use crate::fs::durable::{self, WriteBehind};
 use crate::resources::memory;
 use crate::statefile::copy_rows::Feed;
@@ -56,7 +56,7 @@ impl Rows {
             if self.since_writeback > durable::COPY_CHUNK {
                 self.since_writeback = 0;
                 let end = file.metadata().map_or(0, |metadata| metadata.len());
-                behind.reach(end.saturating_sub(UNSETTLED_BYTES));
+                behind.reach(end.saturating_sub(DIRTY_TAIL_BYTES));
             }
         }
         more

@@ -19,7 +19,7 @@ fn warnings(report: &mut Report, complete: bool, bytes: u64) -> usize {
         took: Duration::ZERO,
         held: Duration::ZERO,
     };
-    text_of("warn", || report.take(Ok(done), Path::new("s.db"))).len()
+    text_of("warn", || report.record(Ok(done), Path::new("s.db"))).len()
 }
 
 #[test]
