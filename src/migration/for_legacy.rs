@@ -25,7 +25,7 @@ use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, W
 use crate::format::record::{self, LogId, RecordError};
 use crate::fs::durable;
 use crate::fs::names;
-use crate::statefile::reader::{Source, StopScan};
+use crate::statefile::reader::{FileRole, Source, StopScan};
 use crate::statefile::writer::legacy;
 
 /// The data read from the Raft log beside a state machine, if there is such a log.
@@ -55,11 +55,13 @@ impl Log {
             log: log.clone(),
             source,
         };
-        let opened = Source::open(&log, control.stop.clone())?;
+        let mut opened = Source::open(&log, control.stop.clone())?;
         let records = opened.log_records()?;
         if records.contains_key(WAL_MARK) {
             return Err(ForLegacyError::NotStopped(log).into());
         }
+        // A damaged entry could hide a write that the state machine lacks.
+        opened.check_integrity(FileRole::RaftLog)?;
         let vote = records.get(VOTE).map(|vote| Vote::decode(vote));
         let vote = vote.transpose().map_err(damaged)?;
         let (mut writes, mut failed) = (0, None);

@@ -253,8 +253,9 @@ impl Node {
         let mut buffer = [0; 8192];
         let received = self.socket.recv(&mut buffer);
         self.socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let length = received.ok()?;
-        Some(String::from_utf8(buffer[..length].to_vec()).unwrap())
+        let message = &buffer[..received.ok()?];
+        self.exited |= message == EXITED;
+        (!self.exited).then(|| String::from_utf8(message.to_vec()).unwrap())
     }
 
     /// Waits for a notification that contains `word`; false if the process exits first.

@@ -194,3 +194,29 @@ fn writes_that_the_log_has_and_the_state_machine_has_not_are_not_left_behind() {
     let output = text(&refused.stderr);
     assert!(output.contains(" 3 writes"), "{output}");
 }
+
+/// Regression: the entries of the log were read without their checksums.
+#[test]
+fn a_damaged_log_is_not_trusted_to_hold_no_further_writes() {
+    const VALUE: &[u8] = b"only in the test of a damaged log";
+    let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
+    let mut node = node_on(&dir).start();
+    let body = format!(r#"{{"value":"{}"}}"#, text(VALUE));
+    assert_eq!(send(node.ready(), "PUT", "/api/kv/key", &body).status, 200);
+    node.stop().with(0);
+    let mut log = std::fs::read(dir.join(LOG)).unwrap();
+    let mut damaged = 0;
+    while let Some(at) = log.windows(VALUE.len()).position(|bytes| bytes == VALUE) {
+        log[at] ^= 1;
+        damaged += 1;
+    }
+    assert!(damaged > 0);
+    std::fs::write(dir.join(LOG), log).unwrap();
+
+    let back = scratch();
+    let refused = migrate(&dir.join(S), &back.join(R), &["--for-legacy"]);
+    let message = text(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(65), "{message}");
+    assert!(message.contains(LOG), "{message}");
+    assert!(!back.join(R).exists());
+}

@@ -120,7 +120,8 @@ impl Redb {
     ) -> Result<T, StorageError> {
         assert_may_wait();
         let mut state = self.state.read();
-        if matches!(*state, State::Failed) {
+        // Another thread may find it failed again before this one has the lock back.
+        while matches!(*state, State::Failed) {
             drop(state);
             self.open_again()?;
             state = self.state.read();

@@ -53,7 +53,8 @@ fn with_tree(
 
 #[test]
 fn a_file_that_nobody_has_changed_is_opened() {
-    let launch = node_on(&stopped_node()).env("ASPEN_STORAGE_BACKEND", "redb");
+    let dir = stopped_node();
+    let launch = node_on(&dir).env("ASPEN_STORAGE_BACKEND", "redb");
     launch.start().ready_then_stop();
 }
 

@@ -41,7 +41,7 @@ fn a_table_of_another_program_is_warned_of_once_while_the_node_serves() {
     let (connection, mut report) = (Connection::open(&path).unwrap(), Report::default());
     let mut warnings = || {
         let checked = schema::check(&connection, &path);
-        text_of("warn", || report.warn_of_others(checked, &path)).len()
+        text_of("warn", || report.warn_of_foreign_schema(checked, &path)).len()
     };
     assert_eq!(warnings(), 0);
     let tool = Connection::open(&path).unwrap();
