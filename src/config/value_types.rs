@@ -1,4 +1,4 @@
-//! What a key may hold, and how a value of any source is checked against it.
+//! The kinds of values that configuration keys accept, and the checks of those values.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +15,8 @@ const MAX_SHOWN_CHARS: usize = 80;
 /// The minimum similarity (0 to 1) for suggesting one name for another: three typos in ten letters
 /// still pass, unrelated words do not.
 const MIN_SIMILARITY: f64 = 0.7;
-/// The least similarity of two names if one contains the other, such as `backend`.
+/// Two names get at least this similarity if one contains the other, such as `storage_backend` and
+/// `backend`.
 const SUBSTRING_SIMILARITY: f64 = 0.8;
 
 /// What a key may hold.
@@ -112,7 +113,7 @@ impl Kind {
         match self {
             Self::Integer(range) => raw.integer().filter(|n| range.contains(n)).map(Value::from),
             Self::Bytes(range) => {
-                let bytes = raw.integer().or_else(|| bytes(text?));
+                let bytes = raw.integer().or_else(|| parse_size(text?));
                 bytes.filter(|n| range.contains(n)).map(Value::from)
             }
             Self::Bool => raw.bool().map(Value::from),
@@ -149,7 +150,7 @@ impl Kind {
         }
     }
 
-    /// Describes the valid values, in words that follow "expected".
+    /// Describes the valid values. An error message puts this text after the word "expected".
     pub(super) fn expected(&self) -> String {
         match self {
             Self::Integer(range) => match (range.start(), *range.end()) {
@@ -157,7 +158,7 @@ impl Kind {
                 (min, max) => format!("an integer from {min} to {max}"),
             },
             Self::Bytes(range) => {
-                let (min, max) = (in_units(*range.start()), in_units(*range.end()));
+                let (min, max) = (format_size(*range.start()), format_size(*range.end()));
                 format!("bytes from {min} to {max}, such as 1048576 or \"1MiB\"")
             }
             Self::Bool => "true or false".into(),
@@ -169,11 +170,11 @@ impl Kind {
             Self::Address => "a host and a port, such as \"10.0.0.1:7000\"".into(),
             Self::Path => "a path".into(),
             Self::Token => format!(
-                "{MIN_TOKEN} to {MAX_TOKEN} visible ASCII characters, such as `openssl rand -hex 24` makes"
+                "{MIN_TOKEN} to {MAX_TOKEN} visible ASCII characters, such as the output of `openssl rand -hex 24`"
             ),
             Self::Secret => format!(
                 "{MIN_SECRET} to {MAX_TOKEN} visible ASCII characters that are hard to guess, at least \
-                 {MIN_DISTINCT_CHARS} of them different, such as `openssl rand -hex 24` makes"
+                 {MIN_DISTINCT_CHARS} of them different, such as the output of `openssl rand -hex 24`"
             ),
             Self::Filter => "a log filter, such as \"info\" or \"info,aspen=debug\"".into(),
             Self::Members => {
@@ -202,7 +203,7 @@ const UNITS: [(&str, u64); 4] = [
 ];
 
 /// The number of bytes that a whole number with a unit stands for.
-fn bytes(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     let (name, unit) = UNITS.iter().find(|(name, _)| text.ends_with(name))?;
     let number = text.strip_suffix(name)?.trim_end();
     // `parse` would accept a sign.
@@ -214,8 +215,8 @@ fn bytes(text: &str) -> Option<u64> {
         .checked_mul(*unit)
 }
 
-/// Formats a size as `bytes` parses it, in the largest unit that leaves no remainder.
-fn in_units(bytes: u64) -> String {
+/// Formats a size in the largest unit that leaves no remainder. [`parse_size`] reads this form.
+fn format_size(bytes: u64) -> String {
     let whole = UNITS.iter().find(|(_, unit)| bytes.is_multiple_of(*unit));
     whole.map_or_else(
         || bytes.to_string(),
@@ -238,21 +239,26 @@ pub fn is_address(text: &str) -> bool {
         return false;
     };
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-    let named =
+    let is_host_name =
         host.starts_with(|c: char| c.is_ascii_alphanumeric()) && host.chars().all(is_name_char);
-    // Other software reads a name that ends in a number as an IPv4 address. Here it is an invalid one.
+    // Other software reads a name that ends in a number as an IPv4 address. A valid IPv4 address
+    // was handled above, so such a name is refused.
     let numeric = host
         .rsplit('.')
         .next()
         .is_some_and(|last| last.parse::<u64>().is_ok());
     let digits = port.bytes().all(|b| b.is_ascii_digit());
     // 253 is the longest name that DNS can hold.
-    named && !numeric && host.len() <= 253 && digits && port.parse::<u16>().is_ok_and(|p| p != 0)
+    is_host_name
+        && !numeric
+        && host.len() <= 253
+        && digits
+        && port.parse::<u16>().is_ok_and(|p| p != 0)
 }
 
-/// The candidate most similar to `word`, if any is similar enough. Only the last segments of dotted
-/// names are compared: a correct key in the wrong table is a common mistake, and a shared table
-/// does not make two names similar.
+/// The candidate most similar to `word`, if any is similar enough. Only the part after the last dot
+/// is compared, for two reasons: a correct key in the wrong table is a common mistake, and two keys
+/// are not similar just because they are in the same table.
 pub(super) fn closest<'a>(
     word: &str,
     candidates: impl Iterator<Item = &'a str>,
@@ -295,7 +301,10 @@ mod tests {
             ("1TiB", 1 << 40),
         ] {
             assert_eq!(read(text), Some(bytes), "{text}");
-            assert_eq!(u128::from(super::bytes(text).unwrap_or_default()), bytes);
+            assert_eq!(
+                u128::from(super::parse_size(text).unwrap_or_default()),
+                bytes
+            );
         }
         for bad in [
             "",

@@ -333,7 +333,7 @@ fn transport_error(endpoint: &str, error: ureq::Error) -> CtlError {
         },
         ureq::Error::Protocol(_) if endpoint.starts_with("http://") => {
             return protocol_error(
-                "does not speak HTTP; if it has TLS, name it with https://".to_owned(),
+                "does not speak HTTP; if it uses TLS, start its URL with https://".to_owned(),
             );
         }
         ureq::Error::Io(error) => match tls::explain_error(&error) {

@@ -7,8 +7,8 @@
 //! - `verify_backup`, `restore`: commands for files that no node is using.
 //! - `output`: standard output. `output_file`: files that a command makes.
 //!
-//! Standard output has the result alone, as text for people or with `--json` as one
-//! object; standard error has progress and errors.
+//! Standard output gets only the result: text for people, or one JSON object with `--json`.
+//! Progress and errors go to standard error.
 
 mod backup;
 mod client;
@@ -158,7 +158,7 @@ enum Command {
     Snapshot,
     /// Compare the data of all members at one entry of the Raft log; exit 1 if it differs
     Digest,
-    /// Make a backup of the running cluster, verified before it gets its name
+    /// Make a backup of the running cluster; the file appears only once it is verified
     Backup(backup::Options),
     /// Restart all nodes one after another while the cluster serves
     RollingRestart(rolling::Options),
@@ -181,7 +181,7 @@ enum Command {
     /// cluster.join = true, and are added with `aspenctl members add`. Each restore begins a cluster of its
     /// own.
     Restore(restore::RestoreOptions),
-    /// Make a surviving node a new cluster after a majority was lost, offline, on one node only
+    /// Create a new cluster from a surviving node after a majority was lost; offline, on one node only
     NewCluster(restore::NewClusterOptions),
 }
 
@@ -194,7 +194,7 @@ enum MembersCommand {
         /// Where its peers reach it
         #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
         peer: String,
-        /// Replicate to it without a vote
+        /// Add it as a learner: it receives the data but does not vote
         #[arg(long)]
         learner: bool,
     },
@@ -227,8 +227,8 @@ fn parse_address(text: &str) -> Result<String, String> {
 /// Runs the command, and returns the exit code of the process.
 #[must_use]
 pub fn run(arguments: &Arguments) -> ExitCode {
-    // `aspenctl` opens few files, so a low limit on open files does not matter. It only needs a
-    // resource limit to cause an error instead of a signal.
+    // Ignore the error about a low limit on open files: `aspenctl` opens few. The call is needed so
+    // that reaching a resource limit causes an error instead of a fatal signal.
     let _ = resources::prepare();
     match run_command(arguments) {
         Ok(true) => ExitCode::SUCCESS,

@@ -1,8 +1,9 @@
 //! TLS for `aspenctl`, and which certificates it trusts.
 //!
-//! `aspenctl` finds the local node through its configuration, which also names its certificate. The
-//! node must present exactly that certificate. The names in it are not checked, because they seldom
-//! include `127.0.0.1`. Every other node is verified by authorities and by its name.
+//! `aspenctl` reads the address and the certificate of the local node from that node's
+//! configuration. The node must present exactly that certificate. The host names in it are not
+//! checked, because they seldom include `127.0.0.1`. Every other node needs a certificate that a
+//! trusted certificate authority (CA) has signed, and that has the node's host name.
 
 use std::fmt;
 use std::io::{self, Read as _, Write as _};
@@ -28,11 +29,11 @@ use super::error::CtlError;
 use crate::certificate;
 use crate::fs::durable;
 
-/// Encrypts the connections to https.
+/// Adds TLS to the connections whose URL begins with `https`.
 #[derive(Clone, Debug)]
 pub(super) struct Tls {
     /// For all nodes but the local one.
-    verified: Arc<ClientConfig>,
+    remote_config: Arc<ClientConfig>,
     local: Option<LocalCertificate>,
 }
 
@@ -53,29 +54,32 @@ impl Tls {
     ) -> Result<Self, CtlError> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(match authorities {
-            Some(path) => read(path)?,
+            Some(path) => read_authorities(path)?,
             // Unreadable certificates are skipped: a connection that needs one fails with an error.
             None => rustls_native_certs::load_native_certs().certs,
         });
         let builder = builder().map_err(|error| CtlError::Transient(error.to_string()))?;
-        let verified = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
-        Ok(Self { verified, local })
+        let remote_config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
+        Ok(Self {
+            remote_config,
+            local,
+        })
     }
 
     fn config_for(&self, address: &str) -> Result<Arc<ClientConfig>, ureq::Error> {
         let Some(local) = self.local.as_ref().filter(|local| local.address == address) else {
-            return Ok(Arc::clone(&self.verified));
+            return Ok(Arc::clone(&self.remote_config));
         };
         // Read the certificate each time: it may be renewed while a command runs.
-        let wanted = ("certificate", "http.tls_certificate");
+        let description_and_setting = ("certificate", "http.tls_certificate");
         let chain: Result<Vec<CertificateDer<'static>>, _> =
-            certificate::read_all(&local.certificate, wanted);
+            certificate::read_all(&local.certificate, description_and_setting);
         let mut chain = chain.map_err(|error| ureq::Error::Other(error.into()))?;
         let verifier = Arc::new(PinnedCertificate {
             certificate: chain.swap_remove(0),
             algorithms: ring::default_provider().signature_verification_algorithms,
         });
-        let builder = builder().map_err(failed)?.dangerous();
+        let builder = builder().map_err(to_ureq_error)?.dangerous();
         let builder = builder.with_custom_certificate_verifier(verifier);
         Ok(Arc::new(builder.with_no_client_auth()))
     }
@@ -87,11 +91,11 @@ fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error
 }
 
 /// The maximum size of a file of authorities: many times the size of a machine's trust store.
-const MAX_BYTES: u64 = 16 << 20;
+const MAX_CA_FILE_BYTES: u64 = 16 << 20;
 
-fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, CtlError> {
+fn read_authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, CtlError> {
     let failed = CtlError::file("read the authorities in", path);
-    let pem = durable::read_configured(path, MAX_BYTES).map_err(failed)?;
+    let pem = durable::read_configured(path, MAX_CA_FILE_BYTES).map_err(failed)?;
     let found: Vec<_> = CertificateDer::pem_slice_iter(&pem).flatten().collect();
     match found.is_empty() {
         true => Err(failed(io::Error::other("there is no certificate in it"))),
@@ -99,7 +103,7 @@ fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, CtlError> {
     }
 }
 
-fn failed(error: rustls::Error) -> ureq::Error {
+fn to_ureq_error(error: rustls::Error) -> ureq::Error {
     io::Error::new(io::ErrorKind::InvalidData, error).into()
 }
 
@@ -170,7 +174,7 @@ impl<T: Transport> Connector<T> for Tls {
         let host = details.uri.host().unwrap_or_default();
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
         let name = name.map_err(|error| ureq::Error::Other(error.into()))?;
-        let mut connection = ClientConnection::new(config, name).map_err(failed)?;
+        let mut connection = ClientConnection::new(config, name).map_err(to_ureq_error)?;
         let mut transport = TransportAdapter::new(transport, Arc::clone(&details.current_time));
         transport.set_timeout(details.timeout);
         connection.complete_io(&mut transport)?;
@@ -240,9 +244,9 @@ pub(super) fn explain_error(error: &io::Error) -> Option<String> {
         }
         rustls::Error::InvalidCertificate(why) => format!(
             "has a certificate that is not accepted ({why}); --cacert names the authority to trust, \
-             and the URL has to name the node as its certificate does"
+             and the URL's host must match the certificate"
         ),
-        rustls::Error::InvalidMessage(_) => "does not speak TLS; name it with http://".to_owned(),
+        rustls::Error::InvalidMessage(_) => "does not use TLS; start its URL with http://".to_owned(),
         error => format!("cannot be reached by TLS: {error}"),
     })
 }

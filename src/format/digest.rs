@@ -71,9 +71,9 @@ impl Digester {
     }
 }
 
-/// Rows on their way from one engine to another, in one allocation, laid out
-/// as [`Digester`] hashes them. To hash them all at once takes a tenth of the
-/// time of four short updates for each row.
+/// Rows that are being copied from one engine to another. They share one buffer, in the layout that
+/// [`Digester`] hashes. Hashing the whole buffer is ten times faster than hashing each row in four
+/// small pieces.
 #[derive(Default)]
 pub struct Batch {
     bytes: Vec<u8>,
@@ -123,8 +123,8 @@ impl Batch {
         self.bytes.len()
     }
 
-    /// Removes the rows and keeps the memory, but at most `keep` bytes of it: one huge row may have
-    /// taken more.
+    /// Removes all rows. Keeps at most `keep` bytes of the buffer for reuse, because one huge row
+    /// may have made it much larger.
     pub fn clear(&mut self, keep: usize) {
         self.rows.clear();
         self.bytes.clear();

@@ -8,8 +8,8 @@ use std::collections::HashSet;
 
 use super::entry::{Change, Plain, Request};
 
-/// Maximum bytes of a key to be written. The escaped key (3 bytes for each byte) still fits in the head
-/// of a request. Keys of legacy data may be longer and can be read.
+/// Maximum bytes of a key to be written. Even when percent-encoded (3 bytes for each byte), the key
+/// fits in the head of an HTTP request. Keys of legacy data may be longer and can be read.
 pub const MAX_KEY_BYTES: usize = 4 << 10;
 /// Maximum bytes of a value to be written. Values of several megabytes are in use; each is in memory
 /// several times on its way through the log, the state machine and the response.
@@ -22,8 +22,9 @@ pub const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
 /// Maximum bytes of an idempotency key: several UUIDs fit.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 
-/// A node is degraded if SQLite's write-ahead log is larger than this. Checkpoints begin at a third of
-/// this size, so something prevents them. A megabyte is a million bytes here, as in disk sizes.
+/// A node is degraded if SQLite's write-ahead log is larger than this. Checkpoints begin at a third
+/// of this size, so a log this large means that something blocks them. The limit is 100 MB
+/// (decimal, as in disk sizes), not 100 MiB.
 pub const LARGE_WAL_BYTES: u64 = 100_000_000;
 
 /// Why a write may not enter the log.
@@ -50,7 +51,7 @@ pub enum InvalidWrite {
     /// A batch names a key twice.
     #[error("the batch names a key twice, so the order of its changes is ambiguous")]
     DuplicateKey,
-    /// The client's name for a request is empty or too long.
+    /// The idempotency key is empty or too long.
     #[error("the idempotency key must have 1 to {MAX_IDEMPOTENCY_KEY_BYTES} bytes")]
     IdempotencyKey,
     /// The write changes the cluster itself, not the cluster's data.

@@ -17,8 +17,8 @@ pub const LAST_APPLIED: &str = "last_applied_log";
 /// Key of the last membership in the metadata tables of both engines.
 pub const LAST_MEMBERSHIP: &str = "last_membership";
 
-/// Key of the cluster's id in the metadata tables of both engines: text, once the cluster has
-/// agreed on it. Legacy nodes have none, and ignore it.
+/// Key of the cluster's id in the metadata tables of both engines. The value is text, and exists
+/// once the cluster has agreed on its id. Legacy nodes do not write this key, and ignore it.
 pub const CLUSTER: &str = "aspen_cluster";
 
 /// Key of the cluster's feature level in the metadata tables of both engines, once it was raised.
@@ -37,7 +37,7 @@ pub struct MetadataSize(usize);
 
 /// There is more metadata than any node writes.
 #[derive(Debug, thiserror::Error)]
-#[error("its metadata has more than {MAX_METADATA_BYTES} bytes, which no node writes")]
+#[error("its metadata has more than {MAX_METADATA_BYTES} bytes; a node never writes that much")]
 pub struct TooMuchMetadata;
 
 impl MetadataSize {
@@ -188,7 +188,7 @@ pub fn encode_membership(membership: &StoredMembership) -> Result<Vec<u8>, Recor
     encode(LAST_MEMBERSHIP, membership)
 }
 
-/// Decodes a bare position, as the log's metadata holds it.
+/// Decodes a [`LogId`] that is not wrapped in an `Option`, as in the metadata of the Raft log.
 ///
 /// # Errors
 /// When the bytes are not exactly one position.
@@ -196,7 +196,7 @@ pub fn position(name: &'static str, bytes: &[u8]) -> Result<LogId, RecordError> 
     decode(name, bytes)
 }
 
-/// Encodes a bare position.
+/// Encodes a [`LogId`] that is not wrapped in an `Option`.
 ///
 /// # Errors
 /// As for [`encode_last_applied`].

@@ -173,7 +173,7 @@ impl Leaves {
                 let length = self.leaf_length(at);
                 let page = chunk.get(to_usize(at - start)?..to_usize(at - start + length)?);
                 let Some(page) = page else { break };
-                let content = redb_page::content(page, tree);
+                let content = redb_page::checksummed_part(page, tree);
                 let Some(content) = content.filter(|_| page.first() == Some(&LEAF)) else {
                     return Ok(false);
                 };

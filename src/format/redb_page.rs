@@ -40,10 +40,12 @@ pub(super) enum ValueKind {
     DeferredRows,
     /// Opaque bytes; only the root page of the tree is checked.
     SkippedRows,
-    /// Definitions of the user's tables or of redb's own, each with the root of its tree. The trees of
-    /// the user's tables are not followed if only the list of tables is needed.
+    /// Definitions of tables, each with the root of its tree. They are the user's tables if
+    /// `is_user_table`, else redb's own. `follow` says whether to walk those trees too; it is false
+    /// for the user's tables when only the list of tables is needed.
     Tables { follow: bool, is_user_table: bool },
-    /// Sets of values of this width, each inline or as a tree.
+    /// Each value is a set, stored in the leaf or as a tree of its own. `value` is the bytes of an
+    /// element, if elements have a fixed width.
     Multimap { value: Option<usize> },
 }
 
@@ -97,15 +99,15 @@ impl PageSet {
 
 /// The part of a page that its checksum covers, or `None` if the page is malformed and so cannot be the
 /// one that its parent refers to.
-pub(super) fn content(page: &[u8], tree: Tree) -> Option<&[u8]> {
+pub(super) fn checksummed_part(page: &[u8], tree: Tree) -> Option<&[u8]> {
     let last = count(page).checked_sub(1)?;
     let end = match *page.first()? {
         LEAF => values_end(page, tree, last + 1)?,
         BRANCH => {
-            let keys = BRANCH_HEADER_BYTES + CHILD_BYTES * (last + 2);
+            let children_end = BRANCH_HEADER_BYTES + CHILD_BYTES * (last + 2);
             match tree.key {
-                Some(width) => width.checked_mul(last + 1)?.checked_add(keys)?,
-                None => offset(page, keys + 4 * last)?,
+                Some(width) => width.checked_mul(last + 1)?.checked_add(children_end)?,
+                None => read_offset(page, children_end + 4 * last)?,
             }
         }
         _ => return None,
@@ -113,8 +115,8 @@ pub(super) fn content(page: &[u8], tree: Tree) -> Option<&[u8]> {
     page.get(..end)
 }
 
-/// Bytes of a leaf's array of end offsets, for keys or values of this `width`. Only those of variable
-/// width have such an array.
+/// The size of a leaf's array of end offsets, for its keys or its values. The size is 0 if they
+/// have a fixed `width`, because then there is no such array.
 fn offsets_bytes(page: &[u8], width: Option<usize>) -> usize {
     if width.is_none() { 4 * count(page) } else { 0 }
 }
@@ -122,7 +124,7 @@ fn offsets_bytes(page: &[u8], width: Option<usize>) -> usize {
 /// Where the first `n` keys of a leaf end. The values begin after the last key.
 fn keys_end(page: &[u8], tree: Tree, n: usize) -> Option<usize> {
     if tree.key.is_none() && n > 0 {
-        return offset(page, LEAF_HEADER_BYTES + 4 * (n - 1));
+        return read_offset(page, LEAF_HEADER_BYTES + 4 * (n - 1));
     }
     let first = LEAF_HEADER_BYTES + offsets_bytes(page, tree.key) + offsets_bytes(page, tree.value);
     tree.key.unwrap_or(0).checked_mul(n)?.checked_add(first)
@@ -132,7 +134,7 @@ fn keys_end(page: &[u8], tree: Tree, n: usize) -> Option<usize> {
 fn values_end(page: &[u8], tree: Tree, n: usize) -> Option<usize> {
     if tree.value.is_none() && n > 0 {
         let offsets = LEAF_HEADER_BYTES + offsets_bytes(page, tree.key);
-        return offset(page, offsets + 4 * (n - 1));
+        return read_offset(page, offsets + 4 * (n - 1));
     }
     let first = keys_end(page, tree, count(page))?;
     tree.value.unwrap_or(0).checked_mul(n)?.checked_add(first)
@@ -154,12 +156,12 @@ pub(super) fn count(page: &[u8]) -> usize {
     usize::from(u16::from_le_bytes(count.unwrap_or_default()))
 }
 
-fn offset(page: &[u8], at: usize) -> Option<usize> {
+fn read_offset(page: &[u8], at: usize) -> Option<usize> {
     let bytes = page.get(at..at.checked_add(4)?)?.try_into().ok()?;
     usize::try_from(u32::from_le_bytes(bytes)).ok()
 }
 
-pub(super) fn number(page: &[u8], at: usize) -> Option<u64> {
+pub(super) fn read_u64(page: &[u8], at: usize) -> Option<u64> {
     let bytes = page.get(at..at.checked_add(8)?)?.try_into().ok()?;
     Some(u64::from_le_bytes(bytes))
 }

@@ -24,7 +24,7 @@ use super::header::{Commit, Header, Layout, ROOT_BYTES, page_order};
 use super::redb_leaves::Leaves;
 use super::redb_page::{
     BRANCH, BRANCH_HEADER_BYTES, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree, ValueKind,
-    checksum, content, count, key, number, value,
+    checksum, checksummed_part, count, key, read_u64, value,
 };
 
 /// Maximum number of pages between a root and a leaf, both included. redb 4.6.0 has the same limit. A
@@ -162,7 +162,7 @@ pub fn children(page: &[u8]) -> impl Iterator<Item = u64> {
         _ => 0,
     };
     let numbers = BRANCH_HEADER_BYTES + 16 * children;
-    (0..children).filter_map(move |child| number(page, numbers + 8 * child))
+    (0..children).filter_map(move |child| read_u64(page, numbers + 8 * child))
 }
 
 /// Bytes of the longest page that `page` refers to; 0 if it is not a branch.
@@ -251,7 +251,7 @@ fn walk_trees(
             .map_err(io::Error::from)?;
         page.resize(length, 0);
         read(next.at, &mut page)?;
-        let content = content(&page, next.tree);
+        let content = checksummed_part(&page, next.tree);
         if content.is_some_and(|content| xxh3_128(content) == next.checksum) {
             let pending_before = walk.pending.len();
             walk.follow(&page, &next)?;
@@ -295,7 +295,7 @@ impl Walk<'_> {
 
     /// `root` is a page number, its checksum, and a length that nothing here needs.
     fn push_root(&mut self, root: &[u8; ROOT_BYTES], tree: Tree) -> Result<(), TreeError> {
-        let number = number(root, 0).unwrap_or_default();
+        let number = read_u64(root, 0).unwrap_or_default();
         self.push(number, checksum(root, 8).unwrap_or_default(), 1, tree)
     }
 
@@ -345,7 +345,7 @@ impl Walk<'_> {
             // Pushed from the last to the first, so that `pop` visits them in their order.
             for child in (0..children).rev() {
                 let checksum = checksum(page, BRANCH_HEADER_BYTES + 16 * child);
-                let number = number(page, BRANCH_HEADER_BYTES + 16 * children + 8 * child);
+                let number = read_u64(page, BRANCH_HEADER_BYTES + 16 * children + 8 * child);
                 let (Some(checksum), Some(number)) = (checksum, number) else {
                     return Err(malformed("ends before its children"));
                 };

@@ -149,7 +149,7 @@ async fn send(
             (file, read)
         });
         let Ok((same, read)) = read.await else {
-            return transfer.abort("the node stops");
+            return transfer.abort("the node stops, or a thread failed");
         };
         file = same;
         left -= chunk as u64;

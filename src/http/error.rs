@@ -100,7 +100,7 @@ codes! {
     DiskStalled = SERVICE_UNAVAILABLE "disk_stalled" "The disk of the node that the message names does not answer; nothing was done.";
     CheckpointBusy = SERVICE_UNAVAILABLE "checkpoint_busy" "A reader of an old state, or a writer, keeps the write-ahead log from being emptied; the message names it.";
     NotMember = SERVICE_UNAVAILABLE "not_member" "This node waits to be added to a cluster, was removed, or is barred; nothing was done. Ask another node.";
-    NotYet = SERVICE_UNAVAILABLE "not_yet" "The change has begun and is not complete; repeat the request to continue it.";
+    NotYet = SERVICE_UNAVAILABLE "not_yet" "The change is not complete, or cannot begin yet; repeat the request.";
     Overloaded = SERVICE_UNAVAILABLE "overloaded" "The node has reached its limit of requests or of memory; nothing was done.";
     Timeout = GATEWAY_TIMEOUT "timeout" "The read was not confirmed in time.";
     Unconfirmed = GATEWAY_TIMEOUT "unconfirmed" "The write was not confirmed in time: it may still happen. Read before writing again, or use an Idempotency-Key.";

@@ -109,7 +109,7 @@ fn router(shared: AppState) -> Router {
         .with_state(shared)
 }
 
-/// Adds the load_shedding layer to the methods of one path, and our error answer for all other methods.
+/// Adds the [`load_shedding`] layer to the methods of one path, and our error answer for all other methods.
 fn with_admission(
     (schemas, paths, methods): UtoipaMethodRouter<AppState>,
     shared: &AppState,

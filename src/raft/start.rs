@@ -70,8 +70,8 @@ pub enum StartError {
     },
     /// Legacy data whose cluster does not know this node.
     #[error(
-        "node.id is {configured}, but the Raft log {} belongs to a cluster of the nodes {}; set \
-         node.id to the id that this node had", path.display(), members
+        "node.id is {configured}, but the data in {} belongs to a cluster of the nodes {}; set \
+         node.id to the id that this node had", durable::parent(path).display(), members
     )]
     NoMember {
         /// The configured id.

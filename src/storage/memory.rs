@@ -1,8 +1,9 @@
 //! A state machine that lives as long as its process.
 //!
-//! Applied entries are never durable, and [`persist`](StateMachine::persist) reports that: the node
-//! never shortens the log, and a start applies all of it again. But after a snapshot from another
-//! node the log begins anew. So the file of that snapshot is kept, and a start loads it first.
+//! Applied entries are never durable, and [`persist`](StateMachine::persist) reports that. So the
+//! node never shortens the log, and applies the whole log again at each start. The exception is a
+//! snapshot from another node: it replaces the earlier entries of the log. So the file of that
+//! snapshot is kept, and is loaded first at each start.
 //!
 //! A snapshot shares the map by reference. The first apply while the snapshot is still being
 //! written copies the map: two pointers for each pair, not the pairs. For a million pairs that is
@@ -37,10 +38,11 @@ struct Data {
     /// Idempotent writes, by the index of their entries.
     idempotency: BTreeMap<u64, (Arc<str>, IdempotencyRecord)>,
     /// The index of each idempotent write, by the client's key.
-    by_key: BTreeMap<Arc<str>, u64>,
+    index_by_key: BTreeMap<Arc<str>, u64>,
 }
 
-/// Starts with the content of the last snapshot, or empty, until entries are applied.
+/// The state machine in memory. It starts from the last installed snapshot, or empty if there is
+/// none.
 pub(super) struct Memory {
     /// The path of the snapshot that was installed last.
     snapshot: PathBuf,
@@ -97,7 +99,7 @@ impl Rows for Data {
     }
 
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
-        let index = self.by_key.get(key);
+        let index = self.index_by_key.get(key);
         let found = index.and_then(|index| self.idempotency.get_key_value(index));
         Ok(found.map(index_and_record))
     }
@@ -117,14 +119,14 @@ impl Rows for Data {
         record: IdempotencyRecord,
     ) -> Result<(), Self::Error> {
         let key: Arc<str> = key.into();
-        self.by_key.insert(Arc::clone(&key), index);
+        self.index_by_key.insert(Arc::clone(&key), index);
         self.idempotency.insert(index, (key, record));
         Ok(())
     }
 
     fn remove_record(&mut self, index: u64) -> Result<(), Self::Error> {
         if let Some((key, _)) = self.idempotency.remove(&index) {
-            self.by_key.remove(&key);
+            self.index_by_key.remove(&key);
         }
         Ok(())
     }
@@ -136,7 +138,7 @@ fn index_and_record(
     (*index, record.clone())
 }
 
-/// Opens the file at `path`, so that it can be recognized later.
+/// Opens the file at `path` and records its inode, to detect later if another file took its name.
 fn open_examined(path: &Path) -> Result<ExaminedFile, StorageError> {
     let file = durable::open(path).and_then(ExaminedFile::new);
     file.map_err(|source| StorageError::file(path, source))
@@ -267,7 +269,7 @@ impl StateMachine for Memory {
         let state = load(from, &self.stop)?;
         let new = open_examined(from)?;
         durable::fsync(new.file(), from)?;
-        // SQLite would replay leftover companions into the new file.
+        // SQLite would apply an old `-wal` or `-journal` file to the new snapshot.
         for companion in names::sqlite_companions(&self.snapshot) {
             durable::remove(&companion)?;
         }

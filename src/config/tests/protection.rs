@@ -62,7 +62,7 @@ fn tls_and_a_token_protect_an_address_that_others_reach_and_nothing_less_does() 
 #[test]
 fn a_secret_that_is_refused_is_not_shown() {
     let expected = "found a value that is not shown, expected 16 to 128 visible ASCII characters, \
-                    such as `openssl rand -hex 24` makes";
+                    such as the output of `openssl rand -hex 24`";
     assert_eq!(
         wrong("[http]\ntoken = \"hunter2\"\nadmin_token = \"with a space in it\"\n"),
         [

@@ -98,13 +98,13 @@ pub(crate) struct Status {
     #[serde(default)]
     #[schema(required)]
     pub(crate) feature_level: u32,
-    /// Members that keep the cluster from reaching the next level that this node supports: they run an
-    /// older release, or have not answered since this node started.
+    /// Members that block the next feature level that this node supports. Each runs an older
+    /// release, or has not answered since this node started.
     #[serde(default)]
     #[schema(required)]
     pub(crate) feature_level_waits_for: Vec<u64>,
-    /// `voter`, `learner`, `joining` (not added to a cluster yet), `removed`, or
-    /// `barred`: the cluster knows its id with different data.
+    /// `voter`, `learner`, `joining` (not added to a cluster yet), `removed`, or `barred` (the
+    /// cluster refuses the node: its data is lost or is an older copy, or the node runs twice).
     pub(crate) membership: String,
     /// Null if this node is not barred; else a message with the reason.
     #[schema(required)]
@@ -154,7 +154,8 @@ pub(crate) struct Status {
     /// and the duration.
     #[schema(required)]
     pub(crate) storage_locked: Option<String>,
-    /// Null if the disk answers in time; else a message that says what waits, and how long.
+    /// Null if the disk answers in time; else a message that says which operation is waiting, and
+    /// for how long.
     #[schema(required)]
     pub(crate) disk_stalled: Option<String>,
     /// Null if no difference between members was found; else a message that names the members.
@@ -188,7 +189,7 @@ pub(crate) struct RecentRequests {
     pub(crate) failed: u64,
 }
 
-/// A cluster that began with a backup, or with a survivor of another one.
+/// How a cluster was created from a backup, or from a surviving node of a lost cluster.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub(crate) struct Recovery {
     /// `restore` or `new-cluster`.
@@ -251,13 +252,14 @@ pub(crate) struct Migrating {
     pub(crate) seconds_left: Option<u64>,
 }
 
-/// `/admin/members` of release 0.1.0 has `role`, which is `voter` or `learner`.
+/// Reads the boolean `voter`, or the text `role` (`voter` or `learner`) that release 0.1.0 sends
+/// instead in `/admin/members`.
 fn is_voter<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
     Value::deserialize(from).map(|voter| voter == true || voter == "voter")
 }
 
 impl Status {
-    /// Orders Raft logs: the greater, the more up-to-date.
+    /// A sort key for Raft logs: a more up-to-date log has a greater key.
     pub(crate) fn last_log(&self) -> impl Ord + use<> {
         (
             self.last_log_term,
@@ -371,7 +373,7 @@ pub(crate) struct Checks {
     /// The size of the write-ahead log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) wal: Option<Check>,
-    /// Whether entries can be applied, or another process has locked the database.
+    /// Whether entries can be applied. They cannot while another process locks the database.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lock: Option<Check>,
     /// Whether the disk has space for writes, and answers in time.
@@ -385,8 +387,8 @@ pub(crate) struct Checks {
 /// Result of one check.
 #[derive(Default, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Check {
-    /// `healthy`, `degraded` or `unhealthy`; for `storage` that is not open, what the node is doing:
-    /// `starting`, `migrating` or `stopping`.
+    /// `healthy`, `degraded` or `unhealthy`. While the storage is not open, the `storage` check
+    /// says instead what the node is doing: `starting`, `migrating` or `stopping`.
     pub(crate) status: Cow<'static, str>,
     /// A message that says what is wrong.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -11,13 +11,13 @@ use crate::storage::apply;
 pub(super) struct RedbRows<'a> {
     write: &'a WriteTransaction,
     pairs: Table<'a, &'static str, &'static str>,
-    /// Opened, and made, for the first idempotent write.
-    idempotent: Option<IdempotencyTables<'a>>,
+    /// `None` until first used. Opening these tables creates them if they do not exist.
+    idempotency_tables: Option<IdempotencyTables<'a>>,
 }
 
 struct IdempotencyTables<'a> {
     records: Table<'a, u64, IdempotencyRow>,
-    by_key: Table<'a, &'static str, u64>,
+    index_by_key: Table<'a, &'static str, u64>,
 }
 
 impl<'a> RedbRows<'a> {
@@ -25,19 +25,19 @@ impl<'a> RedbRows<'a> {
         Ok(Self {
             write,
             pairs: write.open_table(KV)?,
-            idempotent: None,
+            idempotency_tables: None,
         })
     }
 
-    fn idempotent(&mut self) -> Result<&mut IdempotencyTables<'a>, redb::Error> {
-        let open = match self.idempotent.take() {
+    fn open_idempotency_tables(&mut self) -> Result<&mut IdempotencyTables<'a>, redb::Error> {
+        let open = match self.idempotency_tables.take() {
             Some(open) => open,
             None => IdempotencyTables {
                 records: self.write.open_table(IDEMPOTENCY)?,
-                by_key: self.write.open_table(IDEMPOTENCY_KEYS)?,
+                index_by_key: self.write.open_table(IDEMPOTENCY_KEYS)?,
             },
         };
-        Ok(self.idempotent.insert(open))
+        Ok(self.idempotency_tables.insert(open))
     }
 }
 
@@ -59,8 +59,8 @@ impl apply::Rows for RedbRows<'_> {
     }
 
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
-        let tables = self.idempotent()?;
-        let index = tables.by_key.get(key)?.map(|index| index.value());
+        let tables = self.open_idempotency_tables()?;
+        let index = tables.index_by_key.get(key)?.map(|index| index.value());
         let Some(index) = index else {
             return Ok(None);
         };
@@ -71,11 +71,11 @@ impl apply::Rows for RedbRows<'_> {
     }
 
     fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
-        index_and_record(self.idempotent()?.records.first()?)
+        index_and_record(self.open_idempotency_tables()?.records.first()?)
     }
 
     fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
-        index_and_record(self.idempotent()?.records.last()?)
+        index_and_record(self.open_idempotency_tables()?.records.last()?)
     }
 
     fn insert_record(
@@ -85,27 +85,27 @@ impl apply::Rows for RedbRows<'_> {
         record: IdempotencyRecord,
     ) -> Result<(), redb::Error> {
         let record = record.encode().map_err(damaged)?;
-        let tables = self.idempotent()?;
+        let tables = self.open_idempotency_tables()?;
         tables.records.insert(index, (key, record.as_slice()))?;
-        tables.by_key.insert(key, index)?;
+        tables.index_by_key.insert(key, index)?;
         Ok(())
     }
 
     fn remove_record(&mut self, index: u64) -> Result<(), redb::Error> {
-        let tables = self.idempotent()?;
+        let tables = self.open_idempotency_tables()?;
         if let Some(forgotten) = tables.records.remove(index)? {
-            tables.by_key.remove(forgotten.value().0)?;
+            tables.index_by_key.remove(forgotten.value().0)?;
         }
         Ok(())
     }
 }
 
-type StoredWrite<'a> = (AccessGuard<'a, u64>, AccessGuard<'a, IdempotencyRow>);
+type IndexAndRow<'a> = (AccessGuard<'a, u64>, AccessGuard<'a, IdempotencyRow>);
 
 fn index_and_record(
-    found: Option<StoredWrite<'_>>,
+    found: Option<IndexAndRow<'_>>,
 ) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
-    let record = |(index, value): StoredWrite<'_>| Ok((index.value(), decode(value.value().1)?));
+    let record = |(index, value): IndexAndRow<'_>| Ok((index.value(), decode(value.value().1)?));
     found.map(record).transpose()
 }
 

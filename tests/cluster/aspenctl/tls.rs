@@ -58,7 +58,10 @@ fn the_node_on_this_machine_is_trusted_by_the_certificate_that_its_configuration
     let endpoint = format!("--endpoint=https://{address}");
     assert_refused(&offline(&[&endpoint, "get", "key"]), "--cacert");
     let plain = format!("--endpoint=http://{address}");
-    assert_refused(&offline(&[&plain, "get", "key"]), "name it with https://");
+    assert_refused(
+        &offline(&[&plain, "get", "key"]),
+        "start its URL with https://",
+    );
 
     // After the file is replaced, the command fails until the node has reloaded it. The new
     // certificate is like those of `openssl req -x509`.
@@ -79,6 +82,9 @@ fn https_to_a_node_without_tls_fails_with_the_advice_to_use_http() {
     let dir = scratch();
     let mut node = node_on(&dir.join("data")).start();
     let endpoint = format!("--endpoint=https://{}", node.ready());
-    assert_refused(&offline(&[&endpoint, "status"]), "name it with http://");
+    assert_refused(
+        &offline(&[&endpoint, "status"]),
+        "start its URL with http://",
+    );
     node.stop().with(0);
 }
