@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use super::header::MAGIC;
+use super::redb_header::MAGIC;
 
 /// The first bytes of every SQLite database (<https://sqlite.org/fileformat2.html#the_database_header>).
 const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";

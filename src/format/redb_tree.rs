@@ -20,7 +20,7 @@ use std::io;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::header::{Commit, Header, Layout, ROOT_BYTES, page_order};
+use super::redb_header::{Commit, Header, Layout, ROOT_BYTES, page_order};
 use super::redb_leaves::Leaves;
 use super::redb_page::{
     BRANCH, BRANCH_HEADER_BYTES, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree, ValueKind,

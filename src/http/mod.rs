@@ -4,7 +4,7 @@
 //!
 //! - [`input`] validates the input of clients, and `limits` bounds its size; `answer` and `error`
 //!   build the answers.
-//! - `kv`, `key_list`, `admin`, `backup`, `health`, `status`, `metrics`, `page`: the routes, one
+//! - `kv`, `key_list`, `admin`, `backup`, `health`, `status`, `metrics`, `status_page`: the routes, one
 //!   file per resource. Each function carries its own description, from which `openapi` makes
 //!   `/openapi.json`. A route without a description does not compile.
 //! - `server`, `connection`, `tls`: the listener, its connections and their deadlines.
@@ -30,11 +30,11 @@ pub mod limits;
 mod load_shedding;
 mod metrics;
 mod openapi;
-mod page;
 mod reload_tls_and_tokens;
 mod request_guard;
 mod server;
 mod status;
+mod status_page;
 mod tls;
 mod version;
 
@@ -76,7 +76,7 @@ pub async fn serve(
 fn router(shared: AppState) -> Router {
     let route = |methods, overload_exempt| with_admission(methods, &shared, overload_exempt);
     let (routes, description) = OpenApiRouter::with_openapi(openapi::base())
-        .routes(route(routes!(page::page), true))
+        .routes(route(routes!(status_page::page), true))
         .routes(route(routes!(health::health), true))
         .routes(route(routes!(health::livez), true))
         .routes(route(routes!(health::readyz), true))

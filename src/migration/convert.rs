@@ -25,7 +25,7 @@ use super::history::{self, Record, RunInfo, Seconds, Verified};
 use super::preflight::{self, FreeSpace, PlannedWrites, Problem, Problems};
 use super::progress::{Control, Event, Phase};
 use super::redb_progress;
-use super::temporary::Temporary;
+use super::temporary_file::Temporary;
 use crate::config::settings::BackupKind;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
 use crate::format::{Kind, rfc3339};

@@ -20,7 +20,7 @@ use super::convert::Converted;
 use super::history::Record;
 use super::progress::Control;
 use super::step_error::ForLegacyError;
-use super::temporary::Temporary;
+use super::temporary_file::Temporary;
 use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
 use crate::format::record::{self, LogId, RecordError};
 use crate::fs::durable;

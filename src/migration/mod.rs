@@ -47,7 +47,7 @@ mod redb_progress;
 mod refusal;
 mod remove_leftovers;
 mod step_error;
-mod temporary;
+mod temporary_file;
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -64,7 +64,7 @@ use self::plan::{Decision, decide};
 use self::preflight::RESERVE_BYTES;
 use self::progress::{Control, Event};
 use self::take_over_raft_log::LegacyLog;
-use self::temporary::Temporary;
+use self::temporary_file::Temporary;
 use crate::config::rewrite::records_migration;
 use crate::config::settings::{Backend, BackupKind, Verify};
 use crate::format::Kind;

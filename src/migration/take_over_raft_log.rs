@@ -36,7 +36,7 @@ use super::preflight;
 use super::progress::{Control, Event, LogPhaseObserver, LogTakenOver, Phase};
 use super::redb_progress;
 use super::step_error::RaftLogError;
-use super::temporary::Temporary;
+use super::temporary_file::Temporary;
 use crate::config::settings::BackupKind;
 use crate::format::digest::Digester;
 use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};

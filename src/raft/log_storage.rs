@@ -20,7 +20,7 @@ use tokio::sync::{oneshot, watch};
 use super::types::{
     RaftEntry, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
 };
-use super::votes::Votes;
+use super::vote_durability::Votes;
 use crate::blocking::blocking;
 use crate::format::entry::Entry;
 use crate::storage::log::{Done, Log};

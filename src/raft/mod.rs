@@ -14,7 +14,7 @@
 //!   forms (`cluster_formation`) or finds. `new_cluster`: a cluster that begins with old data.
 //!   `cluster_id`, `raise_feature_level`: what a cluster agrees on by itself.
 //! - `election_timing`: how long nodes wait before they elect another leader. `vote_lease`: keeps a
-//!   leader's lease valid while a voter restarts. `votes`: votes that are being saved.
+//!   leader's lease valid while a voter restarts. `vote_durability`: votes that are being saved.
 //!   `leadership_transfer`: how leadership is handed over.
 //! - `members`: membership changes. `member_limits`: how many members there may be.
 //!   `membership_watcher`: what each node does after a change. `report_cluster_changes`: logs
@@ -68,8 +68,8 @@ mod state_machine;
 mod tests;
 mod transport;
 mod types;
+mod vote_durability;
 mod vote_lease;
-mod votes;
 
 use std::fmt;
 use std::fs::File;

@@ -13,7 +13,7 @@
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for
 //!   [`RECOVERY_TIMEOUTS`] stall timeouts: a disk that takes seconds for each sync is one stall. Full
 //!   disks and locks are logged where they are detected (`full_disk_and_locks`).
-//! - Two lesser faults are only reported: syncs that are too slow for an election (`votes`), and reads
+//! - Two lesser faults are only reported: syncs that are too slow for an election (`vote_durability`), and reads
 //!   that do not end. A healthy disk may need seconds for many cold keys, so reads stop no write.
 
 use std::cmp::max_by_key;
@@ -30,8 +30,8 @@ use super::WriteGate;
 use super::full_disk_and_locks::{SlowDisk, Stall};
 use super::leadership_transfer::{is_leader, transfer_time, try_transfer};
 use super::network::Peers;
+use super::vote_durability::Votes;
 use super::vote_lease::VoteLease;
-use super::votes::Votes;
 use crate::storage::Work;
 use crate::telemetry::events;
 

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 
-use crate::format::header::{Header, Layout};
+use crate::format::redb_header::{Header, Layout};
 use crate::format::redb_tree;
 use crate::fs::durable;
 use crate::resources::memory;

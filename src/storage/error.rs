@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::redb::in_place;
+use super::redb::check_and_open;
 use crate::exit::Exit;
 use crate::format::record::RecordError;
 use crate::format::sqlite::{self, OpenError};
@@ -161,7 +161,7 @@ impl StorageError {
         match self {
             Self::OpenRedb { source, .. }
             | Self::Redb { source, .. }
-            | Self::Copy(TargetError::Redb { source, .. }) => in_place::io_error(source),
+            | Self::Copy(TargetError::Redb { source, .. }) => check_and_open::io_error(source),
             Self::Open(OpenError::File { source, .. }) | Self::File { source, .. } => Some(source),
             Self::Durable(error) | Self::Copy(TargetError::Durable(error)) => Some(error.io()),
             _ => None,
@@ -200,7 +200,9 @@ impl StorageError {
     pub fn exit(&self) -> Exit {
         match self {
             Self::Open(error) => error.exit(),
-            Self::OpenRedb { source, .. } | Self::Redb { source, .. } => in_place::exit(source),
+            Self::OpenRedb { source, .. } | Self::Redb { source, .. } => {
+                check_and_open::exit(source)
+            }
             // Same code as `LockError::Lost`, so that the service manager does not restart the node:
             // it might find no data, and start empty.
             Self::Replaced(_) | Self::Overwritten(_) => Exit::NoInput,

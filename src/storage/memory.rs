@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::apply::{MetadataChange, Rows, apply};
 use super::digest::Digesting;
-use super::page::{self, Collector};
+use super::pagination::{self, Collector};
 use super::{Applied, Page, Range, Sizes, StateDigests, StateMachine, StorageError, snapshot_file};
 use crate::format::entry::{Entry, Outcome};
 use crate::format::idempotency::IdempotencyRecord;
@@ -170,7 +170,7 @@ impl StateMachine for Memory {
 
     fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
         let state = self.state.read();
-        page::values(keys, |key| {
+        pagination::values(keys, |key| {
             let value = state.data.pairs.get(key);
             Ok(value.map(|value| (**value).to_owned()))
         })

@@ -23,7 +23,7 @@ mod digest;
 pub(crate) mod enospc_retry;
 mod error;
 mod memory;
-mod page;
+mod pagination;
 mod redb;
 mod snapshot_file;
 mod sqlite;

@@ -29,8 +29,8 @@ use crate::raft::network::message_checks::implausible;
 use crate::raft::network::snapshot::Receiver;
 use crate::raft::network::{Local, Peers, append, snapshot};
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
+use crate::raft::vote_durability::Votes;
 use crate::raft::vote_lease::VoteLease;
-use crate::raft::votes::Votes;
 use crate::raft::{Raft, RequestError};
 use crate::telemetry::counters;
 

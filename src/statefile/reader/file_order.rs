@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 
 use super::merge_sort::{Sorted, Sorter, require_room};
 use super::{Engine, RowSink, Source, SourceError, StopScan, Unsortable};
-use crate::format::header::Header;
+use crate::format::redb_header::Header;
 use crate::format::redb_leaves::Leaf;
 use crate::format::redb_tree;
 use crate::format::tables;

@@ -1,6 +1,7 @@
 //! Reads the files that data is copied from, and never changes them: redb of
 //! format 2 or 3, or SQLite.
 
+mod check_trees;
 mod error;
 mod file_order;
 mod idempotency;
@@ -13,7 +14,6 @@ pub(crate) mod redb;
 pub(crate) mod sqlite;
 #[cfg(test)]
 pub(crate) mod tests;
-mod trees;
 mod unknown_tables;
 
 use std::fs::File;
@@ -32,7 +32,7 @@ use self::redb::{EngineError, FormatV2, FormatV3, Redb};
 use self::sqlite::SqliteReader;
 pub use self::unknown_tables::FileRole;
 use super::overlay::Overlay;
-use crate::format::header::{HEADER_BYTES, Header};
+use crate::format::redb_header::{HEADER_BYTES, Header};
 use crate::format::redb_tree::Scope;
 use crate::format::{Kind, tables};
 
@@ -139,7 +139,7 @@ impl LockedSource {
                     Some(3) => Scope::OwnTables,
                     _ => Scope::Tables,
                 };
-                trees::walk(&self.path, &self.file, overlay, scope)
+                check_trees::walk(&self.path, &self.file, overlay, scope)
                     .map_err(|error| unless_stopped(&self.stop, error))?;
                 let opened = match self.identity.version {
                     Some(2) => FormatV2::open(overlay.clone()),
@@ -250,7 +250,7 @@ impl Source {
         let sorted = self.identity.kind == Kind::Redb && self.sort();
         let overlay = self.overlay.as_ref().filter(|_| !self.identity.recovers);
         if let Some(overlay) = overlay.filter(|_| !sorted) {
-            trees::walk(&self.path, &self.file, overlay, Scope::Everything)
+            check_trees::walk(&self.path, &self.file, overlay, Scope::Everything)
                 .map_err(|error| unless_stopped(&self.stop, error))?;
         }
         let checked = match &mut self.engine {

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::*;
 use crate::exit::Exit;
 use crate::format::sqlite::SCHEMA;
-use crate::format::{header::Header, redb_leaves::OrderHash, redb_tree};
+use crate::format::{redb_header::Header, redb_leaves::OrderHash, redb_tree};
 
 /// Writes the rows in their order, as a legacy node would, and removes the first `$removed` of each
 /// hundred again.

@@ -8,7 +8,7 @@ use crate::exit::Exit;
 use crate::format::record::RecordError;
 use crate::fs::durable::{self, DurableError};
 use crate::resources::{self, Exhausted};
-use crate::storage::redb::in_place;
+use crate::storage::redb::check_and_open;
 
 /// What an operator can do about a damaged log. A single node continues from its state machine,
 /// which has all but the last writes; the memory engine has the writes up to its snapshot. A
@@ -166,7 +166,7 @@ impl LogError {
     pub fn exit(&self) -> Exit {
         match self {
             Self::Create(error) => error.exit(),
-            Self::Open { source, .. } | Self::Redb { source, .. } => in_place::exit(source),
+            Self::Open { source, .. } | Self::Redb { source, .. } => check_and_open::exit(source),
             Self::Full { .. } => Exit::Io,
             Self::Old { .. }
             | Self::NoTable { .. }
@@ -186,12 +186,12 @@ impl From<DurableError> for LogError {
 
 /// Whether redb failed for lack of space.
 fn is_full_redb(error: &redb::Error) -> bool {
-    in_place::io_error(error).is_some_and(durable::is_full)
+    check_and_open::io_error(error).is_some_and(durable::is_full)
 }
 
 fn cure_of(error: &redb::Error) -> &'static str {
     let otherwise = Exhausted::Disk.cure();
-    in_place::io_error(error).map_or(otherwise, |error| resources::cure(error, otherwise))
+    check_and_open::io_error(error).map_or(otherwise, |error| resources::cure(error, otherwise))
 }
 
 /// A `Done` callback expects an I/O error.
@@ -202,7 +202,7 @@ impl From<LogError> for io::Error {
             LogError::Open { source, .. }
             | LogError::Redb { source, .. }
             | LogError::Full { source, .. } => {
-                in_place::io_error(source).map_or(io::ErrorKind::Other, io::Error::kind)
+                check_and_open::io_error(source).map_or(io::ErrorKind::Other, io::Error::kind)
             }
             LogError::Order { .. } => io::ErrorKind::InvalidInput,
             LogError::Closed => io::ErrorKind::BrokenPipe,

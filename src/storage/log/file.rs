@@ -29,7 +29,7 @@ use crate::format::record::{self, LogId};
 use crate::fs::durable;
 use crate::fs::names;
 use crate::storage::enospc_retry::EnospcRetry;
-use crate::storage::redb::in_place::{self, Opened, commit_empty, contained};
+use crate::storage::redb::check_and_open::{self, Opened, commit_empty, contained};
 
 /// Memory for cached pages: those that a large transaction changes, and the inner pages. Recent
 /// entries have a cache of their own. redb's default is 1 GiB.
@@ -86,7 +86,7 @@ impl LogFile {
         });
         let database = attached
             .map_err(redb::Error::from)
-            .and_then(|file| in_place::open(file, CACHE_BYTES));
+            .and_then(|file| check_and_open::open(file, CACHE_BYTES));
         let database = database.map_err(|error| match error {
             redb::Error::UpgradeRequired(version) => LogError::Old {
                 path: path.to_owned(),

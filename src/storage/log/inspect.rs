@@ -15,7 +15,7 @@ use super::{Bounds, LogError};
 use crate::format::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
 use crate::format::record::{self, LogId, RecordError};
 use crate::format::tables;
-use crate::storage::redb::in_place::{contained, missing_table};
+use crate::storage::redb::check_and_open::{contained, missing_table};
 
 /// Entries that are read when the log is opened, to check them and to estimate the size of all. A
 /// power of two.

@@ -10,7 +10,7 @@ use redb::StorageBackend;
 
 use crate::resources::Exhausted;
 use crate::storage::enospc_retry::EnospcRetry;
-use crate::storage::redb::in_place::forward_close_and_locks;
+use crate::storage::redb::check_and_open::forward_close_and_locks;
 use crate::telemetry::counters;
 
 #[derive(Debug)]

@@ -11,7 +11,7 @@
 //!   that nothing can fail after the rename, which is the commit point.
 //! - Only the file that is in use is replaced, or opened again ([`ExaminedFile`]).
 
-pub(super) mod in_place;
+pub(super) mod check_and_open;
 mod scan;
 mod write;
 
@@ -25,12 +25,12 @@ use parking_lot::{Mutex, RwLock};
 use redb::backends::FileBackend;
 use redb::{Database, ReadableDatabase as _, TableDefinition};
 
-use self::in_place::{Opened, commit_empty, contained, missing_table};
+use self::check_and_open::{Opened, commit_empty, contained, missing_table};
 use self::scan::{Row, each_row, records};
 use self::write::RedbRows;
 use super::apply::{self, MetadataChange};
 use super::digest::Digesting;
-use super::page::{self, Collector};
+use super::pagination::{self, Collector};
 use super::{
     Applied, Page, Range, Sizes, StateDigests, StateMachine, StorageError, disk_reserve,
     snapshot_file,
@@ -209,7 +209,7 @@ fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
         if file.metadata()?.len() == 0 {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it is empty").into());
         }
-        let database = in_place::open(FileBackend::new(file)?, CACHE_BYTES)?;
+        let database = check_and_open::open(FileBackend::new(file)?, CACHE_BYTES)?;
         let is_same = examined.is_at(path)?;
         Ok((database, examined, is_same))
     };
@@ -242,7 +242,7 @@ impl StateMachine for Redb {
     fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
         self.with("read", |database| {
             let table = database.begin_read()?.open_table(KV)?;
-            page::values(keys, |key| {
+            pagination::values(keys, |key| {
                 let value = table.get(key)?;
                 Ok(value.map(|value| value.value().to_owned()))
             })

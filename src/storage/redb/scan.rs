@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use redb::{AccessGuard, ReadTransaction, ReadableTable as _};
 
-use super::in_place::contained;
+use super::check_and_open::contained;
 use super::{IDEMPOTENCY, IdempotencyRow, KV, META};
 
 /// All metadata records.

@@ -40,7 +40,7 @@ use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
 use self::write::Writer;
 use super::apply::MetadataChange;
-use super::page::{self, Collector};
+use super::pagination::{self, Collector};
 use super::{Applied, Checkpoint, Page, Range, Sizes, StateDigests, StateMachine, StorageError};
 use crate::blocking::{assert_may_wait, in_background};
 use crate::exit::Exit;
@@ -273,7 +273,7 @@ impl StateMachine for Sqlite {
         self.shared.pool.read(|connection| {
             let read = || {
                 let mut get = connection.prepare_cached(GET)?;
-                page::values(keys, |key| {
+                pagination::values(keys, |key| {
                     get.query_row([key], |row| row.get(0)).optional()
                 })
             };

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use redb::{Builder, Database, ReadTransaction, StorageBackend, TableHandle as _};
 
 use crate::exit::Exit;
-use crate::format::header::{HEADER_BYTES, Header, HeaderError};
+use crate::format::redb_header::{HEADER_BYTES, Header, HeaderError};
 use crate::format::redb_tree::{self, LONGEST_PAGE_BYTES, Scope, TreeError};
 use crate::panics;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::SourceError;
 use super::redb::EngineError;
-use crate::format::header::Header;
+use crate::format::redb_header::Header;
 use crate::format::redb_tree::{self, Scope, TreeError};
 use crate::statefile::overlay::Overlay;
 

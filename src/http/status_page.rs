@@ -25,9 +25,9 @@ use super::openapi::PublicErrors;
 use super::{AppState, Phase, answer, input};
 use crate::format::api::answers::Failure;
 
-const PAGE: &str = include_str!("page/page.html");
-const STYLE: &str = include_str!("page/page.css");
-const SCRIPT: &str = include_str!("page/page.js");
+const PAGE: &str = include_str!("status_page/page.html");
+const STYLE: &str = include_str!("status_page/page.css");
+const SCRIPT: &str = include_str!("status_page/page.js");
 
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 const POLICY: HeaderName = header::CONTENT_SECURITY_POLICY;
