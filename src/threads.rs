@@ -1,11 +1,17 @@
 //! All of Aspen's own threads are started here. If a thread cannot be started, the error says what
 //! to do. The standard library's `spawn` would panic, and code that waits for that thread would
 //! wait forever.
+//!
+//! The kernel gives a signal to any one thread that does not block it, and a thread that waits for a
+//! disk does not handle it. So these threads block the signals that Aspen handles, except the one of
+//! [`start_for_signals`].
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle, Scope, ScopedJoinHandle};
 use std::time::Duration;
+
+use nix::sys::signal::{SigSet, Signal};
 
 use crate::exit::Exit;
 
@@ -37,8 +43,38 @@ pub fn start<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<JoinHandle<T>, NoThread> {
-    let thread = Builder::new().name(name.to_owned()).spawn(work);
+    let thread = Builder::new()
+        .name(name.to_owned())
+        .spawn(|| without_signals(work));
     thread.map_err(|source| NoThread { name, source })
+}
+
+/// Starts the one thread that receives SIGTERM, SIGINT and SIGHUP. The caller blocks them from now
+/// on, and so do the threads and programs that it starts. `work` must not return before the process
+/// has begun to end.
+///
+/// # Errors
+/// When the system cannot start a thread.
+pub fn start_for_signals(
+    name: &'static str,
+    work: impl FnOnce() + Send + 'static,
+) -> Result<(), NoThread> {
+    start(name, || {
+        let _ = handled_signals().thread_unblock();
+        work();
+    })?;
+    without_signals(|| Ok(()))
+}
+
+fn handled_signals() -> SigSet {
+    SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP])
+}
+
+/// Blocks the handled signals on this thread for good, then does `work`.
+fn without_signals<T>(work: impl FnOnce() -> T) -> T {
+    // This fails only for invalid arguments.
+    let _ = handled_signals().thread_block();
+    work()
 }
 
 /// Starts a thread that ends before `scope` does. A scope waits for all of its threads. So any
@@ -54,7 +90,7 @@ pub fn start_in<'scope, T: Send + 'scope>(
 ) -> Result<ScopedJoinHandle<'scope, T>, NoThread> {
     let thread = Builder::new()
         .name(name.to_owned())
-        .spawn_scoped(scope, work);
+        .spawn_scoped(scope, || without_signals(work));
     thread.map_err(|source| NoThread { name, source })
 }
 

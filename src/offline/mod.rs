@@ -73,7 +73,7 @@ pub fn stop_on_signals() -> Arc<AtomicBool> {
     resources::mapped_files::end_waits_on_sigterm();
     let stopped = Arc::clone(&stop);
     // If this thread cannot be started, the next one cannot either, and that ends the tool.
-    let _ = threads::start("stop", move || {
+    let _ = threads::start_for_signals("stop", move || {
         while !stopped.load(Ordering::Relaxed) {
             std::thread::sleep(STOP_POLL_INTERVAL);
         }

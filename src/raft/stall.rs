@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::watch;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
@@ -84,16 +85,32 @@ struct Monitor {
     election: Duration,
 }
 
-/// The task that watches a node's disk.
-pub(super) struct StallMonitor(AbortHandle);
+/// What one poll has found.
+#[derive(Clone, Copy, Default)]
+struct Observation {
+    hangs: bool,
+    /// Whether something hangs, or did so within the last [`RECOVERY_TIMEOUTS`].
+    is_stalled: bool,
+}
+
+/// Two tasks: one observes a node's disk, the other acts on elections and leadership.
+pub(super) struct StallMonitor {
+    observing: AbortHandle,
+    acting: AbortHandle,
+}
 
 impl StallMonitor {
-    /// Ends the task. After this returns, the task cannot enable elections on this node again.
-    pub(super) async fn end(&self) {
-        self.0.abort();
-        while !self.0.is_finished() {
+    /// After this returns, the monitor does not enable elections or hand leadership over. It still
+    /// observes: a disk may begin to hang while the node stops.
+    pub(super) async fn stop_acting(&self) {
+        self.acting.abort();
+        while !self.acting.is_finished() {
             yield_now().await;
         }
+    }
+
+    pub(super) fn stop_observing(&self) {
+        self.observing.abort();
     }
 }
 
@@ -106,27 +123,29 @@ pub(super) fn watch(
     votes: Votes,
     election: Duration,
 ) -> StallMonitor {
-    let monitor = Monitor {
+    let monitor = Arc::new(Monitor {
         raft: raft.clone(),
         peers: peers.clone(),
         gate: Arc::clone(gate),
         vote_lease,
         votes,
         election,
-    };
-    StallMonitor(tokio::spawn(monitor.run()).abort_handle())
+    });
+    let (observed, observations) = watch::channel(Observation::default());
+    StallMonitor {
+        observing: tokio::spawn(Arc::clone(&monitor).observe(observed)).abort_handle(),
+        acting: tokio::spawn(monitor.act(observations)).abort_handle(),
+    }
 }
 
 impl Monitor {
-    async fn run(self) {
+    async fn observe(self: Arc<Self>, observed: watch::Sender<Observation>) {
         let stall_timeout = self.election.max(MIN_STALL_TIMEOUT);
         let interval = stall_timeout / POLLS_PER_TIMEOUT;
-        let earliest_election = self.vote_lease.earliest_election(self.election);
         let mut log = ProgressTracker::new("the Raft log");
         let mut machine = ProgressTracker::new("the state machine");
         let mut reads = ProgressTracker::new("reads");
         let (mut last_poll, mut last_hang) = (Instant::now(), None);
-        let mut next_transfer = last_poll;
         loop {
             sleep(interval).await;
             let now = Instant::now();
@@ -152,6 +171,17 @@ impl Monitor {
                 disk_progress.log_delayed = log.idle >= stall_timeout / 2;
                 disk_progress.hangs = hangs;
             });
+            let is_stalled = !is_over;
+            observed.send_replace(Observation { hangs, is_stalled });
+        }
+    }
+
+    async fn act(self: Arc<Self>, mut observations: watch::Receiver<Observation>) {
+        let earliest_election = self.vote_lease.earliest_election(self.election);
+        let (condition, mut next_transfer) = (&self.gate.condition, Instant::now());
+        while observations.changed().await.is_ok() {
+            let Observation { hangs, is_stalled } = *observations.borrow_and_update();
+            let now = Instant::now();
             let must_not_campaign = earliest_election.is_some_and(|end| now < end)
                 || condition.forming_cluster.load(Ordering::Relaxed);
             self.raft
@@ -159,7 +189,7 @@ impl Monitor {
                 .elect(!hangs && !must_not_campaign);
             if now >= next_transfer
                 && is_leader(&self.raft)
-                && (!is_over || self.gate.full().is_some())
+                && (is_stalled || self.gate.full().is_some())
             {
                 let (raft, peers) = (&self.raft, &self.peers);
                 let pause = match try_transfer(raft, peers, self.election).await {

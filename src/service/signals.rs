@@ -44,12 +44,11 @@ impl Signals {
     /// because logging may be what hangs.
     pub(super) fn listen() -> io::Result<Self> {
         let mut signals = Listener::new([SIGTERM, SIGINT, SIGHUP])?;
-        // A SIGHUP that has been pending since `hold_signals` is delivered now.
-        SigSet::from(Received::SIGHUP).thread_unblock()?;
         let (sender, received) = unbounded_channel();
         let serving = Arc::new(AtomicBool::new(false));
         let serves = Arc::clone(&serving);
-        threads::start("signals", move || {
+        // A SIGHUP that has been pending since `hold_signals` is delivered to this thread.
+        threads::start_for_signals("signals", move || {
             for signal in signals.forever() {
                 let signal = match signal {
                     SIGHUP => Signal::Reload,

@@ -208,6 +208,19 @@ fn a_node_that_is_alone_says_that_its_disk_hangs_and_goes_on_when_it_answers() {
 /// Regression: the node waited for its files to close, until the service manager timed out.
 #[test]
 fn a_node_whose_disk_hangs_obeys_a_signal_to_stop_and_loses_nothing() {
+    stop_on_a_hung_disk(|address| {
+        until(|| get(address, "/health"), |health| health.status == 503);
+    });
+}
+
+/// Regression: the node no longer watched its disk after the signal, and waited for a minute.
+#[test]
+fn a_signal_to_stop_is_obeyed_too_before_the_node_has_noticed_that_its_disk_hangs() {
+    stop_on_a_hung_disk(|_| {});
+}
+
+/// Freezes a node's disk under a write, calls `before_signal`, and stops the node.
+fn stop_on_a_hung_disk(before_signal: impl FnOnce(SocketAddr)) {
     if !is_root("a disk that hangs") || !has(&["fsfreeze", "setsid"]) {
         return;
     }
@@ -222,7 +235,7 @@ fn a_node_whose_disk_hangs_obeys_a_signal_to_stop_and_loses_nothing() {
     client
         .ask("PUT", "/api/kv/during", Some(&body))
         .unwrap_err();
-    until(|| get(address, "/health"), |health| health.status == 503);
+    before_signal(address);
     node.signal(Signal::SIGTERM);
     // The process exits, except for threads that wait for the disk. Those end when the disk
     // answers.

@@ -8,11 +8,13 @@
 use std::fs::File;
 use std::process::Command;
 
+use crate::common::client::eventually;
 use crate::common::disk::{Disk, is_root};
 use crate::common::fixture::scratch;
 use crate::common::node::{Ended, Launch, free_address, node_on};
 use crate::common::scenario::Scenario;
 use nix::sys::ptrace;
+use nix::sys::signal::Signal;
 use nix::sys::wait::waitpid;
 
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
@@ -118,4 +120,31 @@ fn a_disk_that_hangs_ends_the_start() {
     // The kernel keeps the process as long as it waits for the disk.
     drop(frozen);
     assert_hung_at("lock", &node.end().with(74));
+}
+
+/// Regression: the kernel gave the signal to the thread that waited for the disk.
+#[test]
+fn a_start_that_waits_for_a_hung_disk_obeys_a_signal_to_stop() {
+    if !is_root("a start on a disk that hangs") {
+        return;
+    }
+    let disk = Disk::ext4(64 << 20);
+    let frozen = disk.freeze();
+    let node = node_on(&disk.path().join("data")).start();
+    let read = |thread: &std::path::Path, name| {
+        std::fs::read_to_string(thread.join(name)).unwrap_or_default()
+    };
+    let process = std::path::PathBuf::from(format!("/proc/{}", node.pid()));
+    let has_signal_thread = || {
+        let mut threads = std::fs::read_dir(process.join("task")).unwrap().flatten();
+        threads.any(|thread| read(&thread.path(), "comm") == "signals\n")
+    };
+    eventually("the start waits for the disk", || {
+        has_signal_thread() && read(&process, "status").contains("D (disk sleep)")
+    });
+    node.signal(Signal::SIGTERM);
+    // The kernel keeps the thread that waits for the disk; all others end.
+    eventually("the process ends", || !has_signal_thread());
+    drop(frozen);
+    node.end().with(0);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::task::AbortHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{Node, blocking_step};
 use crate::format::peer::Refusal;
@@ -18,7 +18,7 @@ use crate::telemetry::events;
 /// node leads: as long as the disk may take.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
-/// How long closing the files may take if the disk already hangs.
+/// How long closing the files may go on once the disk hangs.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
 impl Node {
@@ -29,7 +29,7 @@ impl Node {
         let node = &self.0;
         let (raft, election) = (&node.raft, node.options.election_timeout);
         node.gate.condition.prepare_to_stop();
-        node.stall_monitor.end().await;
+        node.stall_monitor.stop_acting().await;
         raft.runtime_config().elect(false);
         // An election that this node has already started may still make it the leader.
         let waiting = raft.wait(Some(election));
@@ -68,23 +68,34 @@ impl Node {
         node.service.leave().await;
         node.peer_server.abort();
         node.change_reporter.abort();
-        node.stall_monitor.end().await;
-        let condition = &node.gate.condition;
-        condition.stop();
-        if !condition.disk_progress().hangs {
-            return self.close().await;
+        node.stall_monitor.stop_acting().await;
+        node.gate.condition.stop();
+        let closed = tokio::select! {
+            biased;
+            closed = self.close() => closed,
+            () = self.give_up_on_hung_disk() => Ok(()),
+        };
+        node.stall_monitor.stop_observing();
+        closed
+    }
+
+    /// Returns once the disk hangs, and still does [`CLOSE_TIME`] later.
+    async fn give_up_on_hung_disk(&self) {
+        let (condition, dir) = (&self.0.gate.condition, self.0.gate.space.dir());
+        loop {
+            condition.until_hung().await;
+            sleep(CLOSE_TIME).await;
+            if condition.disk_progress().hangs {
+                break;
+            }
         }
-        let closed = timeout(CLOSE_TIME, self.close()).await;
-        closed.unwrap_or_else(|_| {
-            tracing::warn!(
-                MESSAGE_ID = events::DISK_STALLED,
-                ASPEN_DATA_DIR = %node.gate.space.dir().display(),
-                "The disk does not answer: the files in {} are left as after a kill, and the \
-                 next start recovers them",
-                node.gate.space.dir().display()
-            );
-            Ok(())
-        })
+        tracing::warn!(
+            MESSAGE_ID = events::DISK_STALLED,
+            ASPEN_DATA_DIR = %dir.display(),
+            "The disk does not answer: the files in {} are left as after a kill, and the \
+             next start recovers them",
+            dir.display()
+        );
     }
 
     async fn close(&self) -> Result<(), StartError> {
