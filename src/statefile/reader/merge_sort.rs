@@ -6,8 +6,9 @@
 //! Then all runs are merged.
 //!
 //! Invariants: for up to 32 GB of rows, memory is 64 MiB and a group or two; beyond that it grows
-//! by a thousandth of the rows. The file has no name and is gone with the process. The result
-//! is verified: each group has a checksum from before it was written, keys must ascend, and the
+//! by a thousandth of the rows. Under a limit of less than 256 MiB, the buffers shrink with the
+//! limit. The file has no name and is gone with the process. The result is verified:
+//! each group has a checksum from before it was written, keys must ascend, and the
 //! groups must come in the order of the source's own tree or index, each exactly once ([`OrderHash`]).
 
 use std::cmp::Reverse;
@@ -24,12 +25,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{RowSink, StopScan, Unsortable};
 use crate::format::redb_leaves::OrderHash;
 use crate::fs::{durable, write_protection};
+use crate::resources::memory;
 use crate::threads;
 
-/// Memory for the groups that become a run. While one run is written, the next is buffered.
-const RUN_BYTES: usize = 16 << 20;
-/// Memory for the parts of all runs that are merged.
-const MERGE_BYTES: usize = 32 << 20;
 /// Maximum bytes of a run that are read at once.
 const READ_BYTES: usize = 1 << 20;
 /// Minimum bytes of a run that are read at once: 32 MiB are enough for 2,000 runs, 32 GB of rows.
@@ -46,6 +44,12 @@ pub(super) const ROW_OVERHEAD_BYTES: u64 = (HEADER_BYTES + 2 * LENGTH_BYTES) as 
 
 /// Bytes that sorting leaves free for other users of the disk.
 const RESERVE_BYTES: u64 = 64 << 20;
+
+/// Bytes of the groups that become a run, if the process may use `memory` bytes. While one run is
+/// written, the next is buffered. Merging takes twice as much, for the parts of all runs.
+fn run_bytes(memory: u64) -> usize {
+    usize::try_from(memory / 16).map_or(16 << 20, |bytes| bytes.clamp(1 << 20, 16 << 20))
+}
 
 /// Fails unless `dir` has space for `bytes` bytes of rows. Rows from redb's leaves need at most 1 %
 /// more: lengths take as much space as in redb, and a group's header is small compared to its leaf.
@@ -72,7 +76,7 @@ pub(super) struct Sorter {
 impl Sorter {
     /// Sorts by means of `file`, which is empty.
     pub(super) fn new(file: File) -> Self {
-        Self::with_memory(file, RUN_BYTES)
+        Self::with_memory(file, run_bytes(memory::total()))
     }
 
     fn with_memory(file: File, run_bytes: usize) -> Self {
@@ -231,7 +235,7 @@ impl Sorted {
     /// order. The error may be detected only after the last row.
     pub(super) fn scan(&self, sink: RowSink<'_>) -> Result<(), Unsortable> {
         durable::advise_random(&self.file);
-        let read_bytes = MERGE_BYTES / self.runs.len().max(1);
+        let read_bytes = 2 * run_bytes(memory::total()) / self.runs.len().max(1);
         let read_bytes = read_bytes.clamp(MIN_READ_BYTES, READ_BYTES);
         let mut runs = Vec::new();
         let mut heap = BinaryHeap::new();
@@ -378,117 +382,4 @@ impl Run<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
-    use super::*;
-
-    /// Groups of ten rows, in a mixed order, in several runs. The source has them in the order of
-    /// `places`, each of which is the number of a group.
-    fn sorted(places: impl Iterator<Item = u64>) -> Sorted {
-        let mut sorter = Sorter::with_memory(tempfile::tempfile().unwrap(), 10_000);
-        for group in (0..500).map(|n| n * 7 % 500) {
-            for row in 0..10 {
-                let key = format!("{:05}", group * 10 + row);
-                let value = key.repeat(row as usize);
-                sorter.row(key.as_bytes(), value.as_bytes()).unwrap();
-            }
-            sorter.end_group(group).unwrap();
-        }
-        let mut order = OrderHash::default();
-        places.for_each(|position| order.push(position));
-        sorter.finish(order.finish()).unwrap()
-    }
-
-    fn read(sorted: &Sorted) -> Result<Vec<String>, Unsortable> {
-        let mut rows = Vec::new();
-        sorted.scan(&mut |key, value| {
-            assert_eq!(value, key.repeat(rows.len() % 10));
-            rows.push(key.to_owned());
-            Ok(())
-        })?;
-        Ok(rows)
-    }
-
-    #[test]
-    fn rows_come_back_in_key_order_from_many_runs_and_as_often_as_wanted() {
-        let sorted = sorted(0..500);
-        assert!(sorted.runs.len() > 10);
-        let expected: Vec<_> = (0..5_000).map(|n| format!("{n:05}")).collect();
-        assert_eq!(read(&sorted).unwrap(), expected);
-        assert_eq!(read(&sorted).unwrap(), expected);
-    }
-
-    #[test]
-    fn a_run_that_waits_to_be_merged_holds_no_huge_row_in_memory() {
-        let mut sorter = Sorter::with_memory(tempfile::tempfile().unwrap(), 10_000);
-        sorter.row(b"key", &vec![b'x'; 1 << 20]).unwrap();
-        sorter.end_group(0).unwrap();
-        let sorted = sorter.finish(0).unwrap();
-        let (at, end) = sorted.runs[0];
-        let mut run = Run {
-            file: &sorted.file,
-            at,
-            end,
-            read_bytes: MIN_READ_BYTES,
-            bytes: Vec::new(),
-            used: 0,
-        };
-        assert_eq!(run.first_key().unwrap(), Some(&b"key"[..]));
-        assert_eq!(run.bytes.len(), MIN_READ_BYTES);
-        assert!(run.group().unwrap().1.len() > 1 << 20);
-        assert_eq!(run.first_key().unwrap(), None);
-        assert_eq!(run.bytes.capacity(), 0);
-    }
-
-    #[test]
-    fn corruption_of_a_run_on_disk_is_detected() {
-        let sorted = sorted(0..500);
-        let mut byte = [0];
-        sorted.file.read_exact_at(&mut byte, 60_000).unwrap();
-        sorted.file.write_all_at(&[byte[0] ^ 1], 60_000).unwrap();
-        assert!(matches!(read(&sorted), Err(Unsortable::Io(_))));
-    }
-
-    #[test]
-    fn a_group_that_comes_twice_or_not_at_all_is_found() {
-        let mut twice = sorted(0..500);
-        twice.runs.push(twice.runs[0]);
-        assert!(matches!(read(&twice), Err(Unsortable::OutOfOrder)));
-        let mut lost = sorted(0..500);
-        lost.runs.pop();
-        assert!(matches!(read(&lost), Err(Unsortable::OutOfOrder)));
-    }
-
-    #[test]
-    fn groups_that_the_source_has_in_another_order_are_found() {
-        let exchanged = (0..500).map(|position| match position {
-            100 => 101,
-            101 => 100,
-            position => position,
-        });
-        let sorted = sorted(exchanged);
-        assert!(matches!(read(&sorted), Err(Unsortable::OutOfOrder)));
-    }
-
-    #[test]
-    fn a_run_holds_many_groups_and_a_read_may_end_anywhere_in_them() {
-        let sorted = sorted(0..500);
-        let (at, end) = sorted.runs[0];
-        for read_bytes in 1..2 * HEADER_BYTES {
-            let mut run = Run {
-                file: &sorted.file,
-                at,
-                end,
-                read_bytes,
-                bytes: Vec::new(),
-                used: 0,
-            };
-            let mut groups = 0;
-            while run.first_key().unwrap().is_some() {
-                run.group().unwrap();
-                groups += 1;
-            }
-            assert!(groups > 10, "{groups}");
-        }
-    }
-}
+mod tests;
