@@ -12,10 +12,10 @@ const COMMIT_FILE: &str = include_str!("../fixtures/previous-release");
 /// How many lines of the build's output a failure shows.
 const LAST_LINES: usize = 20;
 
-/// Builds the previous release in this tree's target directory and with this tree's profiles, to
-/// reuse compiled dependencies. It gets another version and is built as an example, so that it does
-/// not overwrite this release's programs. A shallow clone fetches the commit into a separate
-/// repository, and stays unchanged.
+/// Builds the previous release in this tree's target directory, and with this tree's profiles and
+/// lock file, to reuse compiled dependencies. It gets another version and is built as an example, so
+/// that it does not overwrite this release's programs. A shallow clone fetches the commit into a
+/// separate repository, and stays unchanged.
 const BUILD: &str = r#"
     # Root may work in the clone of another user.
     git() { command git -c 'safe.directory=*' "$@"; }
@@ -30,8 +30,9 @@ const BUILD: &str = r#"
     fi
     profiles='/^\[profile\./,/^$/'
     sed -n "${profiles}p" Cargo.toml >"$DIR/profiles.toml"
+    tar -xf "$DIR/source.tar" -C "$DIR"
+    cp Cargo.lock "$DIR"
     cd "$DIR"
-    tar -xf source.tar
     sed -i "${profiles}d" Cargo.toml
     cat profiles.toml >>Cargo.toml
     sed -i '0,/^version = "\(.*\)"/s//version = "\1-before"/' Cargo.toml
