@@ -7,7 +7,7 @@ use std::fs::File;
 use std::path::Path;
 
 use super::error::CtlError;
-use crate::fs::{durable, names, write_protection};
+use crate::fs::{attributes_and_quota, durable, names};
 
 /// Creates the temporary file for `path`, which must not exist yet; [`complete`] renames it to
 /// `path`. Replaces a temporary file that a killed program left.
@@ -40,7 +40,7 @@ pub(super) fn complete<T>(
 ) -> Result<T, CtlError> {
     // A network file system may have no locks. If two programs write there at once, one of them fails
     // at the end, because the other has replaced its file.
-    if !write_protection::is_on_network_fs(&file) {
+    if !attributes_and_quota::is_on_network_fs(&file) {
         let _ = fs2::FileExt::try_lock_shared(&file);
     }
     let temporary = &names::temporary(path);

@@ -4,10 +4,11 @@
 //! - `durable`: creates, renames and removes files. It accesses them through `directory`; SQLite accesses
 //!   them through `sqlite_vfs`.
 //! - `lease`: whether another program has a file open for writing.
-//! - `same_file`, `write_protection`: whether a file is still the one that was examined, and what keeps a
+//! - `same_file`, `attributes_and_quota`: whether a file is still the one that was examined, and what keeps a
 //!   file from being changed.
 //! - `shell`: paths, quoted for the commands that messages print.
 
+pub mod attributes_and_quota;
 mod directory;
 pub mod durable;
 pub mod lease;
@@ -16,4 +17,3 @@ pub mod names;
 pub mod same_file;
 pub mod shell;
 pub mod sqlite_vfs;
-pub mod write_protection;

@@ -17,9 +17,9 @@ use crate::config::settings::BackupKind;
 use crate::format::Kind;
 use crate::format::idempotency;
 use crate::format::sqlite::{MAX_ROW_BYTES, PAGE_BYTES, ROW_OVERHEAD_BYTES};
+use crate::fs::attributes_and_quota;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::names;
-use crate::fs::write_protection;
 use crate::statefile::reader::{Source, SourceError, Unsortable, identify};
 use crate::threads;
 
@@ -91,7 +91,7 @@ fn check_environment(planned: PlannedWrites<'_>) -> Vec<Problem> {
     let retired = planned.retires.iter();
     problems.extend(retired.flat_map(|path| check_movable(path, planned.backup)));
     if planned.kind == Kind::Sqlite
-        && !write_protection::shares_memory(dir, &names::temporary(planned.target))
+        && !attributes_and_quota::shares_memory(dir, &names::temporary(planned.target))
     {
         problems.push(Problem::NoSharedMemory(dir.to_owned()));
     }
@@ -242,7 +242,7 @@ pub(super) fn check_replaceable(
 
 /// Finds the problems that prevent creating, renaming and removing files in `dir`.
 fn check_directory(dir: &Path) -> Vec<Problem> {
-    if let Some(why) = write_protection::of_directory(dir) {
+    if let Some(why) = attributes_and_quota::of_directory(dir) {
         let path = dir.to_owned();
         return vec![Problem::Immovable { path, why }];
     }
@@ -256,7 +256,7 @@ fn check_directory(dir: &Path) -> Vec<Problem> {
 /// Finds what prevents the removal of `path`, or the creation of the hard link that is its backup.
 fn check_movable(path: &Path, backup: Option<BackupKind>) -> Option<Problem> {
     let path = path.to_owned();
-    match write_protection::of_file(&path) {
+    match attributes_and_quota::of_file(&path) {
         Some(why) => Some(Problem::Immovable { path, why }),
         None if backup == Some(BackupKind::Link) => check_linkable(path),
         None => None,
@@ -270,7 +270,7 @@ fn check_linkable(path: PathBuf) -> Option<Problem> {
     if backup::with_fingerprint(&path, &identity.fingerprint).is_some() {
         return None;
     }
-    let why = write_protection::link_error(&file, &names::temporary_backup(&path))?;
+    let why = attributes_and_quota::link_error(&file, &names::temporary_backup(&path))?;
     let why = why.to_string();
     Some(Problem::NoLink { path, why })
 }
@@ -299,7 +299,7 @@ fn check_space(
 /// Bytes that can still be written in `dir`, and whether a quota sets the limit; `None` if unknown.
 fn writable_bytes(dir: &Path) -> Result<Option<(u64, bool)>, DurableError> {
     let on_disk = durable::free_space(dir)?.map(|free| (free, false));
-    let in_quota = write_protection::quota_left(dir).map(|left| (left, true));
+    let in_quota = attributes_and_quota::quota_left(dir).map(|left| (left, true));
     Ok(on_disk.into_iter().chain(in_quota).min())
 }
 

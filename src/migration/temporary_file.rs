@@ -11,7 +11,7 @@ use super::examined_source::Original;
 use super::preflight::{self, Problem};
 use crate::format::Kind;
 use crate::fs::durable::{self, DurableError};
-use crate::fs::{names, write_protection};
+use crate::fs::{attributes_and_quota, names};
 use crate::statefile::reader::{Source, SourceError};
 
 /// A file that is not published yet.
@@ -129,7 +129,7 @@ fn name_in_use(path: PathBuf) -> MigrationError {
 }
 
 fn lock(file: &File, path: &Path) -> Result<(), MigrationError> {
-    if write_protection::is_on_network_fs(file) {
+    if attributes_and_quota::is_on_network_fs(file) {
         // The lock would keep SQLite out. `publish` checks that the file is still ours.
         return Ok(());
     }

@@ -41,7 +41,7 @@ use crate::format::digest::Digest;
 use crate::format::entry::{Entry, Outcome};
 use crate::format::record::{LogId, StoredMembership};
 use crate::fs::durable::{self, DurableError};
-use crate::fs::{names, write_protection};
+use crate::fs::{attributes_and_quota, names};
 use crate::migration::{Prepared, Storage};
 
 /// How far a state machine has applied the log.
@@ -236,7 +236,7 @@ pub trait StateMachine: Send + Sync {
 /// When the file cannot be opened, is no state machine, or is mounted without its directory.
 pub fn open(prepared: &Prepared, pool_size: u32) -> Result<Arc<dyn StateMachine>, StorageError> {
     let (Storage::Sqlite(path) | Storage::Redb(path) | Storage::Memory(path)) = prepared.storage();
-    if write_protection::is_mount(path) {
+    if attributes_and_quota::is_mount(path) {
         return Err(StorageError::Mounted(path.to_path_buf()));
     }
     Ok(match prepared.storage() {

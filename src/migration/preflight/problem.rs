@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use crate::config::settings::BackupKind;
 use crate::exit::Exit;
 use crate::format::sqlite::MAX_ROW_BYTES;
+use crate::fs::attributes_and_quota::Obstacle;
 use crate::fs::shell;
-use crate::fs::write_protection::Obstacle;
 
 /// Problems that must be solved first.
 #[derive(Debug)]

@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{RowSink, StopScan, Unsortable};
 use crate::format::redb_leaves::OrderHash;
-use crate::fs::{durable, write_protection};
+use crate::fs::{attributes_and_quota, durable};
 use crate::resources::memory;
 use crate::threads;
 
@@ -55,7 +55,10 @@ fn run_bytes(memory: u64) -> usize {
 /// more: lengths take as much space as in redb, and a group's header is small compared to its leaf.
 pub(super) fn require_room(dir: &Path, bytes: u64) -> Result<(), Unsortable> {
     let wanted = (bytes + bytes / 100).saturating_add(RESERVE_BYTES);
-    let limits = [durable::free_space(dir)?, write_protection::quota_left(dir)];
+    let limits = [
+        durable::free_space(dir)?,
+        attributes_and_quota::quota_left(dir),
+    ];
     match limits.into_iter().flatten().min() {
         Some(free) if free < wanted => Err(Unsortable::NoRoom(wanted)),
         _ => Ok(()),
