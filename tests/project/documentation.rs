@@ -14,6 +14,7 @@ const FOREIGN: &[&str] = &[
     "--allow-downgrades",
     "--bench",
     "--cacert",
+    "--case",
     "--cold",
     "--configure",
     "--create",
