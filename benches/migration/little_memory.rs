@@ -1,18 +1,22 @@
-//! Every kind of migration with less memory than the source has bytes: how near it comes to what
-//! disk and processor allow, all measured in one run.
+//! Every kind of migration of a source that is larger than memory, compared with what disk and
+//! processor allow in the same run.
 //!
-//! The *limit* is the longer of two times: the same work with the source in the page cache and all
-//! memory; and reading the source from the disk in sequence, then writing as many bytes as the copy
-//! has.
+//! The *limit* is the longer of two times:
+//!
+//! - The same work, with the source in the page cache and all memory of the machine. This time is
+//!   left out if the machine cannot cache the source: such a run would be no lower bound.
+//! - Reading the source from the disk in sequence, then writing as many bytes as the copy has.
 
 use std::path::{Path, PathBuf};
+
+use aspen::resources::memory;
 
 use crate::common::cgroup::Group;
 use crate::common::{Result, Runs, data_dir, empty_dir, settle};
 use crate::work::{DISK_BYTES, Sample, Work};
 use crate::{Measured, Start, child_in, prepare, set_out, source};
 
-/// Reads a second of a slow disk: one at a time, a millisecond each.
+/// Reads per second of a slow disk, which does one read at a time in a millisecond.
 const SLOW_READS: u32 = 1_000;
 
 /// What a measurement may use.
@@ -20,7 +24,7 @@ const SLOW_READS: u32 = 1_000;
 enum Machine {
     Whole,
     LittleMemory,
-    /// Little memory, too.
+    /// A slow disk and little memory.
     SlowDisk,
 }
 
@@ -62,10 +66,15 @@ pub(crate) const CASES: [Case; 10] = [
     Case::new("raft-log", source::raft_log, Work::Start),
 ];
 
-/// Prints how long each case takes, from a cold page cache and with `memory` bytes for process and
-/// files.
-pub(crate) fn measure(legacy: &Path, cases: &[&Case], memory: u64, runs: usize) -> Result<()> {
-    let mib = memory >> 20;
+/// Prints how long each case takes, from a cold page cache and with `memory_bytes` for the
+/// process and its files.
+pub(crate) fn measure(
+    legacy: &Path,
+    cases: &[&Case],
+    memory_bytes: u64,
+    runs: usize,
+) -> Result<()> {
+    let mib = memory_bytes >> 20;
     println!("From a cold page cache, {mib} MiB for process and files; medians of {runs}:\n");
     println!(
         "| case | source | took | check, copy, verify | read from disk | peak memory | warm | source read | copy written | times the limit |"
@@ -75,12 +84,13 @@ pub(crate) fn measure(legacy: &Path, cases: &[&Case], memory: u64, runs: usize) 
         let source = (case.source)(legacy)?;
         let mut measured = Measured::default();
         for _ in 0..runs {
-            measured.add(round(case, &source, memory)?);
+            measured.add(round(case, &source, memory_bytes)?);
         }
         let part = |name: &str| measured.parts.get(name).map_or(0.0, Runs::median);
+        let warm = measured.parts.get("warm");
         let (least, most) = measured.parts["ratio"].spread();
         println!(
-            "| {} | {} MB | {:.1} s | {:.1}, {:.1}, {:.1} s | {:.0} MB | {:.0} MiB | {:.1} s | {:.1} s | {:.1} s | {:.1} ({least:.1} to {most:.1}) |",
+            "| {} | {} MB | {:.1} s | {:.1}, {:.1}, {:.1} s | {:.0} MB | {:.0} MiB | {} | {:.1} s | {:.1} s | {:.1} ({least:.1} to {most:.1}) |",
             case.name,
             source.metadata()?.len() / 1_000_000,
             measured.seconds.median(),
@@ -89,7 +99,10 @@ pub(crate) fn measure(legacy: &Path, cases: &[&Case], memory: u64, runs: usize) 
             part("verify"),
             part("read MB"),
             measured.peak_mib.most(),
-            part("warm"),
+            warm.map_or("does not fit".to_owned(), |warm| format!(
+                "{:.1} s",
+                warm.median()
+            )),
             part("source read"),
             part("copy written"),
             part("ratio"),
@@ -98,8 +111,8 @@ pub(crate) fn measure(legacy: &Path, cases: &[&Case], memory: u64, runs: usize) 
     Ok(std::fs::remove_dir_all(data_dir().join("run"))?)
 }
 
-/// The case once, and what its limit is made of.
-fn round(case: &Case, source: &Path, memory: u64) -> Result<Sample> {
+/// Measures the case once, and the times that make up its limit.
+fn round(case: &Case, source: &Path, memory_bytes: u64) -> Result<Sample> {
     let sample = |work, start, machine| {
         let dir = empty_dir("run")?;
         prepare(work, source, &dir)?;
@@ -107,7 +120,7 @@ fn round(case: &Case, source: &Path, memory: u64) -> Result<Sample> {
         set_out(start, source)?;
         let mut group = match machine {
             Machine::Whole => Group::default(),
-            _ => Group::with_memory(memory)?,
+            _ => Group::with_memory(memory_bytes)?,
         };
         if machine == Machine::SlowDisk {
             group.limit_reads(source, SLOW_READS)?;
@@ -119,20 +132,25 @@ fn round(case: &Case, source: &Path, memory: u64) -> Result<Sample> {
         _ => Machine::Whole,
     };
     let read = sample(Work::Read, Start::Cold, same_disk)?.seconds;
-    let warm = sample(case.work, Start::Warm, Machine::Whole)?.seconds;
+    let warm = match memory::can_hold(source.metadata()?.len()) {
+        true => Some(sample(case.work, Start::Warm, Machine::Whole)?.seconds),
+        false => None,
+    };
     let write = sample(Work::Disk, Start::Cold, Machine::Whole)?.seconds;
     let mut cold = sample(case.work, Start::Cold, case.machine)?;
     #[allow(clippy::cast_precision_loss)]
     let written = write * cold.copy_bytes as f64 / DISK_BYTES as f64;
+    let limit = warm.unwrap_or(0.0).max(read + written);
     #[allow(clippy::cast_precision_loss)]
     let parts = [
         ("read MB", cold.read_bytes as f64 / 1e6),
-        ("warm", warm),
         ("source read", read),
         ("copy written", written),
-        ("ratio", cold.seconds / warm.max(read + written)),
+        ("ratio", cold.seconds / limit),
     ];
     let parts = parts.map(|(name, value)| (name.to_owned(), value));
     cold.parts.extend(parts);
+    cold.parts
+        .extend(warm.map(|warm| ("warm".to_owned(), warm)));
     Ok(cold)
 }

@@ -120,14 +120,17 @@ pub(crate) fn scattered(legacy: &Path) -> Result<PathBuf> {
     })
 }
 
-/// A legacy Raft log with one entry for each row of `legacy`.
+/// A legacy Raft log that writes each row of `legacy` twice, so that both files are about as large.
 pub(crate) fn raft_log(legacy: &Path) -> Result<PathBuf> {
     use redb2::TableDefinition;
     const ENTRIES_PER_COMMIT: usize = 500;
     let migrated = rusqlite::Connection::open(migrated(legacy)?)?;
     derived(legacy, "raft-log", names::RAFT_LOG, |path| {
         let database = redb2::Database::create(path)?;
-        let mut select = migrated.prepare("SELECT key, value FROM state_machine_kv")?;
+        let mut select = migrated.prepare(
+            "SELECT key, value FROM state_machine_kv
+             UNION ALL SELECT key, value FROM state_machine_kv",
+        )?;
         let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
         let mut rows = (0..).zip(rows).peekable();
         while rows.peek().is_some() {
