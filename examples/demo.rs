@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use aspen::exit::Exit;
-use aspen::service::{Arguments, run};
+use aspen::service::{NodeArguments, run};
 use clap::Parser as _;
 use nix::sys::signal::{Signal, kill};
 use ruzstd::decoding::StreamingDecoder;
@@ -38,7 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     // A port that was free a moment ago; the node's own default may be taken.
     let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    let arguments = Arguments::parse_from([
+    let arguments = NodeArguments::parse_from([
         "aspen-node".as_ref(),
         "--config".as_ref(),
         config.as_os_str(),
@@ -68,7 +68,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             let title = format!("{method} http://{address}{path} {body}");
             show(title.trim_end(), answer);
         }
-        show("The node is told to stop", "");
+        show("The node is asked to stop", "");
         kill(nix::unistd::getpid(), Signal::SIGTERM)?;
     }
     let exit = node.join().map_err(|_| "the node panicked")?;

@@ -4,7 +4,7 @@
 //! The modules below are listed in the order in which a start uses them, and
 //! imports point only upwards in this list (`tests/project/house_style.rs` keeps it so):
 //!
-//! 1. [`exit`], [`panics`], [`threads`], [`blocking`], [`resources`], [`fs`], [`format`](mod@format):
+//! 1. [`exit`], [`panics`], [`threads`], [`blocking_pool`], [`resources`], [`fs`], [`format`](mod@format):
 //!    exit codes, panics that become errors, threads, how the event loop offloads blocking work,
 //!    resources that a process can exhaust, the data directory (names, lock, the only code that
 //!    changes files), and the formats of its files.
@@ -27,7 +27,7 @@
 // clippy.toml gives the reasons and the exceptions.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-pub mod blocking;
+pub mod blocking_pool;
 pub mod certificate;
 pub mod config;
 pub mod ctl;

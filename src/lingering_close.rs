@@ -140,7 +140,7 @@ mod tests {
     }
 
     /// Returns the data that a client receives from a closing end while the client still sends.
-    async fn heard_while_sending() -> io::Result<String> {
+    async fn receive_while_sending() -> io::Result<String> {
         let (mut near, far) = connection().await;
         let closing = tokio::spawn(async move {
             let mut far = LingeringClose::new(far);
@@ -151,15 +151,15 @@ mod tests {
         for _ in 0..100 {
             near.write_all(&[0; 10_000]).await?;
         }
-        let mut heard = String::new();
-        near.read_to_string(&mut heard).await?;
+        let mut received = String::new();
+        near.read_to_string(&mut received).await?;
         near.write_all(b"more").await?;
         if closing.is_finished() {
             return Err(io::Error::other("the other end did not wait"));
         }
         drop(near);
         closing.await.unwrap()?;
-        Ok(heard)
+        Ok(received)
     }
 
     /// A stopping node used to reset the connection of a client that had just sent another write.
@@ -168,8 +168,8 @@ mod tests {
     async fn a_client_that_still_sends_receives_the_last_answer() {
         for _ in 0..20 {
             let began = std::time::Instant::now();
-            match heard_while_sending().await {
-                Ok(heard) => return assert_eq!(heard, "the answer"),
+            match receive_while_sending().await {
+                Ok(received) => return assert_eq!(received, "the answer"),
                 // On a busy machine the timeout may expire before this end is scheduled.
                 Err(error) => assert!(began.elapsed() >= LINGER_TIME, "{error}"),
             }

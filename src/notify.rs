@@ -45,12 +45,12 @@ struct ManagerSocket {
     address: SocketAddr,
     watchdog: Option<Duration>,
     /// Held while sending, so that messages go out in the order of the phases.
-    state: Mutex<State>,
+    state: Mutex<NotifierState>,
     has_failed_to_send: AtomicBool,
 }
 
 #[derive(Debug)]
-struct State {
+struct NotifierState {
     phase: ServicePhase,
     /// Messages that the service manager had no room for, at most one of each kind.
     unsent: VecDeque<String>,
@@ -88,7 +88,7 @@ impl Notify {
                 socket,
                 address,
                 watchdog: watchdog.filter(|interval| !interval.is_zero()),
-                state: Mutex::new(State {
+                state: Mutex::new(NotifierState {
                     phase: ServicePhase::Starting,
                     unsent: VecDeque::new(),
                 }),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use aspen::format::entry::{Change, Entry, Payload};
-use aspen::format::record::LogId;
+use aspen::format::raft_metadata::LogId;
 use aspen::format::tables;
 use aspen::fs::names;
 

@@ -13,8 +13,8 @@ use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
 use aspen::migration::convert::{Conversion, convert, survey};
 use aspen::migration::history::{Record, RunInfo, Verified};
-use aspen::migration::progress::{Control, Event, Observer, Phase};
-use aspen::migration::{Options, prepare};
+use aspen::migration::progress::{Control, MigrationEvent, Observer, Phase};
+use aspen::migration::{MigrationOptions, prepare};
 use aspen::statefile::overlay::Overlay;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -328,7 +328,7 @@ fn copy(
 
 fn start(dir: &Path, backend: Backend, parts: &mut BTreeMap<String, f64>) -> Result<f64> {
     let clock = Clock::default();
-    let options = Options {
+    let options = MigrationOptions {
         backend,
         backup: BackupKind::Auto,
         keep_backups: 3,
@@ -342,7 +342,9 @@ fn start(dir: &Path, backend: Backend, parts: &mut BTreeMap<String, f64>) -> Res
     // What is prepared is opened as the node does, which ends its start-up path.
     let access = aspen::format::sqlite::Access::Write;
     let connection = match prepared.storage() {
-        aspen::migration::Storage::Sqlite(path) => Some(aspen::format::sqlite::open(path, access)?),
+        aspen::migration::StorageLocation::Sqlite(path) => {
+            Some(aspen::format::sqlite::open(path, access)?)
+        }
         _ => None,
     };
     let seconds = started.elapsed().as_secs_f64();
@@ -371,8 +373,8 @@ impl Clock {
 }
 
 impl Observer for Clock {
-    fn event(&self, event: &Event<'_>) {
-        if matches!(event, Event::Creating) {
+    fn event(&self, event: &MigrationEvent<'_>) {
+        if matches!(event, MigrationEvent::Creating) {
             *self.0.lock() = Some(Instant::now());
         }
     }

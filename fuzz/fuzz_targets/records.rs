@@ -3,7 +3,7 @@
 
 use aspen::format::entry::{Entry, Vote};
 use aspen::format::idempotency::IdempotencyRecord;
-use aspen::format::record;
+use aspen::format::raft_metadata;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -20,11 +20,17 @@ fuzz_target!(|bytes: &[u8]| {
     if let Ok(vote) = Vote::decode(bytes) {
         assert_eq!(vote.encode().expect("encodes"), bytes);
     }
-    if let Ok(id) = record::last_applied(bytes) {
-        assert_eq!(record::encode_last_applied(id).expect("encodes"), bytes);
+    if let Ok(id) = raft_metadata::last_applied(bytes) {
+        assert_eq!(
+            raft_metadata::encode_last_applied(id).expect("encodes"),
+            bytes
+        );
     }
-    if let Ok(membership) = record::membership(bytes) {
-        let again = record::encode_membership(&membership).expect("encodes");
-        assert_eq!(record::membership(&again).expect("decodes"), membership);
+    if let Ok(membership) = raft_metadata::membership(bytes) {
+        let again = raft_metadata::encode_membership(&membership).expect("encodes");
+        assert_eq!(
+            raft_metadata::membership(&again).expect("decodes"),
+            membership
+        );
     }
 });

@@ -4,10 +4,10 @@
 use std::process::ExitCode;
 
 use aspen::exit;
-use aspen::offline::{Arguments, run, stop_on_signals};
+use aspen::offline::{MigrateArguments, run, stop_on_signals};
 
 fn main() -> ExitCode {
-    match exit::command_line::<Arguments>() {
+    match exit::command_line::<MigrateArguments>() {
         Ok(arguments) => run(&arguments, stop_on_signals()).into(),
         Err(exit) => exit.into(),
     }

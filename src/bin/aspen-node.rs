@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use aspen::exit;
-use aspen::service::{self, Arguments, run};
+use aspen::service::{self, NodeArguments, run};
 use nix::sys::prctl;
 
 /// Requests allocate in one thread and free in another all the time.
@@ -17,7 +17,7 @@ fn main() -> ExitCode {
     // resident for a few kilobytes of data: 20 MB more when idle. A failure of this call costs only
     // performance.
     let _ = prctl::set_thp_disable(true);
-    match exit::command_line::<Arguments>() {
+    match exit::command_line::<NodeArguments>() {
         Ok(arguments) => run(&arguments).into(),
         Err(exit) => exit.into(),
     }

@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
-use aspen::ctl::{Arguments, run};
+use aspen::ctl::{CtlArguments, run};
 use aspen::exit;
 
 fn main() -> ExitCode {
-    match exit::command_line::<Arguments>() {
+    match exit::command_line::<CtlArguments>() {
         Ok(arguments) => run(&arguments),
         Err(exit) => exit.into(),
     }

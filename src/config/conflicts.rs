@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::Conflict;
-use super::settings::{Cluster, Settings};
+use super::SettingsConflict;
+use super::settings::{ClusterSettings, Settings};
 
 /// How many heartbeats fit into the shortest election timeout: two may be lost.
 const HEARTBEATS_PER_ELECTION: u32 = 3;
@@ -17,7 +17,7 @@ const PEER_TLS: [&str; 3] = [
 ];
 
 /// Runs the checks that involve more than one value.
-pub(super) fn conflicts(settings: &Settings) -> Vec<Conflict> {
+pub(super) fn conflicts(settings: &Settings) -> Vec<SettingsConflict> {
     let mut found = Vec::new();
     found.extend(incomplete_http_tls(settings));
     found.extend(second_without_first(settings));
@@ -35,7 +35,7 @@ pub(super) fn conflicts(settings: &Settings) -> Vec<Conflict> {
 
 /// Detects a configuration that was copied to another machine with its id unchanged: two nodes
 /// would have the same id.
-fn address_of_another_member(settings: &Settings) -> Option<Conflict> {
+fn address_of_another_member(settings: &Settings) -> Option<SettingsConflict> {
     if settings.cluster.join {
         // A joining node may replace the other node on the same machine.
         return None;
@@ -49,7 +49,7 @@ fn address_of_another_member(settings: &Settings) -> Option<Conflict> {
                 .parse()
                 .is_ok_and(|peer: SocketAddr| peer == listen)
     })?;
-    Some(Conflict {
+    Some(SettingsConflict {
         key: "node.id".into(),
         related_keys: vec!["cluster.peer_listen".into()],
         message: format!(
@@ -59,7 +59,7 @@ fn address_of_another_member(settings: &Settings) -> Option<Conflict> {
     })
 }
 
-fn incomplete_http_tls(settings: &Settings) -> Option<Conflict> {
+fn incomplete_http_tls(settings: &Settings) -> Option<SettingsConflict> {
     let (certificate, key) = ("http.tls_certificate", "http.tls_key");
     let http = &settings.http;
     let (present, missing) = match (&http.tls_certificate, &http.tls_key) {
@@ -67,7 +67,7 @@ fn incomplete_http_tls(settings: &Settings) -> Option<Conflict> {
         (None, Some(_)) => (key, certificate),
         _ => return None,
     };
-    Some(Conflict {
+    Some(SettingsConflict {
         key: present.into(),
         related_keys: vec![missing.into()],
         message: format!("found this file only, expected {missing} as well"),
@@ -75,7 +75,7 @@ fn incomplete_http_tls(settings: &Settings) -> Option<Conflict> {
 }
 
 /// A second token or secret without a first one would be mistaken for protection.
-fn second_without_first(settings: &Settings) -> impl Iterator<Item = Conflict> {
+fn second_without_first(settings: &Settings) -> impl Iterator<Item = SettingsConflict> {
     let (http, cluster) = (&settings.http, &settings.cluster);
     let seconds = [
         (
@@ -100,14 +100,14 @@ fn second_without_first(settings: &Settings) -> impl Iterator<Item = Conflict> {
     let alone = seconds
         .into_iter()
         .filter(|(_, second, _, first)| second.is_some() && first.is_none());
-    alone.map(|(second, _, first, _)| Conflict {
+    alone.map(|(second, _, first, _)| SettingsConflict {
         key: second.into(),
         related_keys: vec![first.into()],
         message: format!("found this alone, expected {first} as well"),
     })
 }
 
-fn unprotected_listener(settings: &Settings) -> Option<Conflict> {
+fn unprotected_listener(settings: &Settings) -> Option<SettingsConflict> {
     let http = &settings.http;
     let listen = http.listen;
     if http.insecure || listen.ip().to_canonical().is_loopback() {
@@ -125,7 +125,7 @@ fn unprotected_listener(settings: &Settings) -> Option<Conflict> {
         None => &["http.tls_certificate", "http.tls_key"],
     };
     let related_keys = needed.iter().chain(&["http.insecure"]);
-    Some(Conflict {
+    Some(SettingsConflict {
         key: "http.listen".into(),
         related_keys: related_keys.map(|key| (*key).to_owned()).collect(),
         message: format!(
@@ -137,9 +137,9 @@ fn unprotected_listener(settings: &Settings) -> Option<Conflict> {
     })
 }
 
-fn slow_heartbeat(settings: &Settings) -> Option<Conflict> {
+fn slow_heartbeat(settings: &Settings) -> Option<SettingsConflict> {
     let (election_timeout, heartbeat) = (settings.raft.election_timeout, settings.raft.heartbeat);
-    (heartbeat * HEARTBEATS_PER_ELECTION >= election_timeout).then(|| Conflict {
+    (heartbeat * HEARTBEATS_PER_ELECTION >= election_timeout).then(|| SettingsConflict {
         key: "raft.heartbeat_ms".into(),
         related_keys: vec!["raft.election_timeout_ms".into()],
         message: format!(
@@ -152,7 +152,7 @@ fn slow_heartbeat(settings: &Settings) -> Option<Conflict> {
 
 /// TLS between nodes is mutual: each node presents a certificate and checks the other's. A
 /// revocation list without the other files would be mistaken for protection.
-fn incomplete_peer_tls(cluster: &Cluster) -> Option<Conflict> {
+fn incomplete_peer_tls(cluster: &ClusterSettings) -> Option<SettingsConflict> {
     let files = [
         &cluster.tls_certificate,
         &cluster.tls_key,
@@ -163,7 +163,7 @@ fn incomplete_peer_tls(cluster: &Cluster) -> Option<Conflict> {
     let (present, _) = keys.clone().find(|(_, file)| file.is_some())?;
     let missing = keys.take(PEER_TLS.len()).filter(|(_, file)| file.is_none());
     let missing: Vec<_> = missing.map(|(key, _)| key.to_owned()).collect();
-    (!missing.is_empty()).then(|| Conflict {
+    (!missing.is_empty()).then(|| SettingsConflict {
         key: present.into(),
         message: format!(
             "found a part of the settings for TLS between nodes, expected {} as well",
@@ -174,8 +174,8 @@ fn incomplete_peer_tls(cluster: &Cluster) -> Option<Conflict> {
 }
 
 /// A secret beside certificates would let in nodes that have no certificate.
-fn both_secret_and_certificates(cluster: &Cluster) -> Option<Conflict> {
-    (cluster.tls().is_some() && cluster.secret.is_some()).then(|| Conflict {
+fn both_secret_and_certificates(cluster: &ClusterSettings) -> Option<SettingsConflict> {
+    (cluster.tls().is_some() && cluster.secret.is_some()).then(|| SettingsConflict {
         key: "cluster.secret".into(),
         related_keys: PEER_TLS.map(str::to_owned).to_vec(),
         message: "found a secret beside cluster.tls_certificate; nodes authenticate each \
@@ -184,13 +184,13 @@ fn both_secret_and_certificates(cluster: &Cluster) -> Option<Conflict> {
     })
 }
 
-fn unprotected_peer_listener(cluster: &Cluster) -> Option<Conflict> {
+fn unprotected_peer_listener(cluster: &ClusterSettings) -> Option<SettingsConflict> {
     let listen = cluster.peer_listen;
     if cluster.protection().is_some() || listen.ip().to_canonical().is_loopback() {
         return None;
     }
     let related_keys = PEER_TLS.iter().chain(&["cluster.secret"]);
-    Some(Conflict {
+    Some(SettingsConflict {
         key: "cluster.peer_listen".into(),
         related_keys: related_keys.map(|key| (*key).to_owned()).collect(),
         message: format!(
@@ -203,7 +203,7 @@ fn unprotected_peer_listener(cluster: &Cluster) -> Option<Conflict> {
     })
 }
 
-fn same_listener(settings: &Settings) -> Option<Conflict> {
+fn same_listener(settings: &Settings) -> Option<SettingsConflict> {
     let (http, peers) = (settings.http.listen, settings.cluster.peer_listen);
     // The wildcard address of IPv6, `[::]`, covers all IPv4 addresses too.
     let covers = |all: SocketAddr, one: SocketAddr| {
@@ -211,7 +211,7 @@ fn same_listener(settings: &Settings) -> Option<Conflict> {
     };
     let same_address = http.ip() == peers.ip() || covers(http, peers) || covers(peers, http);
     // Port 0 is a different port each time.
-    (same_address && http.port() == peers.port() && http.port() != 0).then(|| Conflict {
+    (same_address && http.port() == peers.port() && http.port() != 0).then(|| SettingsConflict {
         key: "cluster.peer_listen".into(),
         related_keys: vec!["http.listen".into()],
         message: format!(
@@ -220,7 +220,7 @@ fn same_listener(settings: &Settings) -> Option<Conflict> {
     })
 }
 
-fn incomplete_members(settings: &Settings) -> Vec<Conflict> {
+fn incomplete_members(settings: &Settings) -> Vec<SettingsConflict> {
     let mut found = Vec::new();
     for (id, member) in &settings.cluster.initial_members {
         let peer = format!("cluster.initial_members.{id}.peer");
@@ -230,7 +230,7 @@ fn incomplete_members(settings: &Settings) -> Vec<Conflict> {
             (true, false) => (http, peer),
             _ => continue,
         };
-        found.push(Conflict {
+        found.push(SettingsConflict {
             message: format!(
                 "found member {id} with this address only, expected {missing} as well"
             ),
@@ -241,7 +241,7 @@ fn incomplete_members(settings: &Settings) -> Vec<Conflict> {
     found
 }
 
-fn shared_addresses(settings: &Settings) -> Vec<Conflict> {
+fn shared_addresses(settings: &Settings) -> Vec<SettingsConflict> {
     let mut found = Vec::new();
     let mut owners = BTreeMap::new();
     for (id, member) in &settings.cluster.initial_members {
@@ -254,7 +254,7 @@ fn shared_addresses(settings: &Settings) -> Vec<Conflict> {
                 let message = format!(
                     "found \"{address}\", which is also {other}; expected an address of its own"
                 );
-                found.push(Conflict {
+                found.push(SettingsConflict {
                     key,
                     related_keys: vec![other],
                     message,

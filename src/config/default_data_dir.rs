@@ -4,12 +4,12 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
-use super::fragments::{Origin, Source};
+use super::fragments::{ConfigSource, Origin};
 
 /// The variable in which systemd names the service's state directories.
 const STATE_DIRECTORY: &str = "STATE_DIRECTORY";
 
-impl Source {
+impl ConfigSource {
     /// The first directory that systemd gives the service, else one named after the node.
     pub(super) fn default_data_dir(variables: &[(OsString, OsString)], id: u64) -> Self {
         let mut source = Self::default();

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_that_kubernetes_sets_are_told_from_those_of_an_operator() {
+    fn kubernetes_variables_are_distinguished_from_an_operators() {
         let is_link = |name: &str, value: &str| is_service_link(name.as_ref(), value.as_ref());
         for (name, value) in [
             ("ASPEN_SERVICE_HOST", "10.0.0.11"),

@@ -16,7 +16,7 @@ use toml_edit::TableLike;
 use super::foreign_variables::{is_ours, is_service_link};
 use super::invisible_characters::is_invisible;
 use super::keys_and_defaults::{self as keys, KEYS, Key, KeyLookup};
-use super::value_types::{Kind, Raw};
+use super::value_types::{Raw, SettingKind};
 use crate::fs::names::with_suffix;
 
 /// The largest configuration file that is read, in bytes: thousands of members
@@ -89,7 +89,7 @@ impl fmt::Display for Origin {
 ///
 /// Displayed as place, key, what was found and what was expected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct ConfigProblem {
     /// Where: a file with line and column, a variable, or an option.
     pub place: String,
     /// The key, unless the place holds no key at all.
@@ -98,7 +98,7 @@ pub struct Problem {
     pub message: String,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.place)?;
         if let Some(key) = &self.key {
@@ -133,10 +133,10 @@ impl Provider for Fragment {
 
 /// The values and problems of one source.
 #[derive(Debug, Default)]
-pub(super) struct Source {
+pub(super) struct ConfigSource {
     /// A later fragment overrides an earlier one.
     pub(super) fragments: Vec<Fragment>,
-    pub(super) problems: Vec<Problem>,
+    pub(super) problems: Vec<ConfigProblem>,
     /// Where the whole table of members was given, replacing that of sources with lower precedence.
     pub(super) members: Option<Origin>,
     /// Environment variables that belong to other software.
@@ -145,7 +145,7 @@ pub(super) struct Source {
     pub(super) unreadable_secrets: Vec<String>,
 }
 
-impl Source {
+impl ConfigSource {
     /// The default values.
     pub(super) fn defaults() -> Self {
         let mut source = Self::default();
@@ -312,7 +312,7 @@ impl Source {
         let Some(text) = value.to_str() else {
             return self.refuse(&origin, Some(path.join(".")), NOT_UNICODE.into());
         };
-        if !matches!(key.kind, Kind::Members) {
+        if !matches!(key.kind, SettingKind::Members) {
             return self.add_at(key, path, Raw::Text(text), origin);
         }
         match text.parse::<toml_edit::Value>() {
@@ -340,8 +340,10 @@ impl Source {
                 self.refuse(&name_at(), Some(toml_path(&path)), message);
                 continue;
             };
-            let members = matches!(known, KeyLookup::Key(key) if matches!(key.kind, Kind::Members));
-            let record = matches!(known, KeyLookup::Key(key) if matches!(key.kind, Kind::Record));
+            let members =
+                matches!(known, KeyLookup::Key(key) if matches!(key.kind, SettingKind::Members));
+            let record =
+                matches!(known, KeyLookup::Key(key) if matches!(key.kind, SettingKind::Record));
             match (known, item.as_table_like(), item.as_value()) {
                 (_, Some(_), _) if record => {}
                 (KeyLookup::Section, Some(inner), _)
@@ -423,7 +425,7 @@ impl Source {
             Origin::File { column, .. } => format!("{origin} column {column}"),
             _ => origin.to_string(),
         };
-        self.problems.push(Problem {
+        self.problems.push(ConfigProblem {
             place,
             key,
             message,

@@ -8,7 +8,7 @@ use super::settings::{
     Backend, BackupKind, COMPARE_SECONDS, ELECTION_MS, HEARTBEAT_MS, LOG_KEEP, LogFormat,
     MAX_CONNECTIONS, MAX_POOL_SIZE, MIN_KEEP_BACKUPS, MIN_NODE_ID, Verify,
 };
-pub use super::value_types::Kind;
+pub use super::value_types::SettingKind;
 use super::value_types::closest;
 
 /// The segment of a [`Key::path`] that stands for any member's id.
@@ -24,7 +24,7 @@ pub struct Key {
     /// Its segments, joined by dots; [`ANY_ID`] stands for any member's id.
     pub path: &'static str,
     /// What it may hold.
-    pub kind: Kind,
+    pub kind: SettingKind,
     /// Its description, in one line.
     pub doc: &'static str,
     /// Its default value, as text.
@@ -36,7 +36,7 @@ pub struct Key {
 }
 
 impl Key {
-    const fn new(path: &'static str, kind: Kind, doc: &'static str) -> Self {
+    const fn new(path: &'static str, kind: SettingKind, doc: &'static str) -> Self {
         Self {
             path,
             kind,
@@ -82,205 +82,205 @@ impl Key {
 pub static KEYS: &[Key] = &[
     Key::new(
         "node.id",
-        Kind::Integer(MIN_NODE_ID..=u64::MAX),
+        SettingKind::Integer(MIN_NODE_ID..=u64::MAX),
         "This node's id in the cluster; it never changes.",
     )
     .with_default("1")
     .short("ASPEN_NODE_ID"),
     Key::new(
         "node.data_dir",
-        Kind::Path,
+        SettingKind::Path,
         "The data directory: ./data/node-ID, or $STATE_DIRECTORY under systemd.",
     )
     .short("ASPEN_DATA_DIR"),
     Key::new(
         "http.listen",
-        Kind::Listen,
+        SettingKind::Listen,
         "Where the HTTP API listens, an IP address and a port.",
     )
     .with_default("127.0.0.1:8080")
     .short("ASPEN_HTTP_ADDR"),
     Key::new(
         "http.insecure",
-        Kind::Bool,
+        SettingKind::Bool,
         "Whether http.listen may be an address that other machines reach without TLS and a token.",
     )
     .with_default("false"),
     Key::new(
         "http.max_connections",
-        Kind::Integer(1..=MAX_CONNECTIONS),
+        SettingKind::Integer(1..=MAX_CONNECTIONS),
         "How many connections the API accepts at a time, from 1 to 1000000; more get 503.",
     )
     .with_default("1024"),
     Key::new(
         "http.tls_certificate",
-        Kind::Path,
+        SettingKind::Path,
         "The certificate for TLS, with its chain, as PEM; http.tls_key is its private key.",
     ),
     Key::new(
         "http.tls_key",
-        Kind::Path,
+        SettingKind::Path,
         "The private key of the certificate, as PEM.",
     ),
     Key::new(
         "http.token",
-        Kind::Token,
+        SettingKind::Token,
         "The token that requests need, 16 to 128 characters; health needs none.",
     )
     .secret(),
     Key::new(
         "http.admin_token",
-        Kind::Token,
+        SettingKind::Token,
         "The token that /admin needs; all other requests accept it too.",
     )
     .secret(),
     Key::new(
         "http.second_token",
-        Kind::Token,
+        SettingKind::Token,
         "Accepted like http.token, during a token rotation.",
     )
     .secret(),
     Key::new(
         "http.second_admin_token",
-        Kind::Token,
+        SettingKind::Token,
         "Accepted like http.admin_token, during a token rotation.",
     )
     .secret(),
     Key::new(
         "cluster.storage_backend",
-        Kind::Choice(Backend::NAMES),
+        SettingKind::Choice(Backend::NAMES),
         "Where the state machine lives: sqlite, redb (deprecated) or memory.",
     )
     .with_default("sqlite")
     .short("ASPEN_STORAGE_BACKEND"),
     Key::new(
         "cluster.peer_listen",
-        Kind::Listen,
+        SettingKind::Listen,
         "Where other nodes connect, an IP address and a port.",
     )
     .with_default("127.0.0.1:7000"),
     Key::new(
         "cluster.join",
-        Kind::Bool,
+        SettingKind::Bool,
         "Whether a node without data waits to be added to a cluster instead of forming one.",
     )
     .with_default("false"),
     Key::new(
         "cluster.secret",
-        Kind::Secret,
+        SettingKind::Secret,
         "The shared secret of the cluster, 32 to 128 characters, the same on all nodes.",
     )
     .secret(),
     Key::new(
         "cluster.second_secret",
-        Kind::Secret,
+        SettingKind::Secret,
         "Nodes with this secret are accepted too, during a secret rotation.",
     )
     .secret(),
     Key::new(
         "cluster.tls_certificate",
-        Kind::Path,
+        SettingKind::Path,
         "This node's certificate for other nodes, with its chain, as PEM; it names node-ID.aspen.",
     ),
     Key::new(
         "cluster.tls_key",
-        Kind::Path,
+        SettingKind::Path,
         "The private key of that certificate, as PEM.",
     ),
     Key::new(
         "cluster.tls_ca",
-        Kind::Path,
+        SettingKind::Path,
         "The certificate authorities that signed the nodes' certificates, as PEM.",
     ),
     Key::new(
         "cluster.tls_crl",
-        Kind::Path,
+        SettingKind::Path,
         "Certificate revocation lists, at most one for each authority, as PEM.",
     ),
     Key::new(
         "cluster.sqlite.pool_size",
-        Kind::Integer(1..=MAX_POOL_SIZE),
+        SettingKind::Integer(1..=MAX_POOL_SIZE),
         "Number of read connections, from 1 to 1024.",
     )
     .with_default("10"),
     Key::new(
         "cluster.initial_members",
-        Kind::Members,
+        SettingKind::Members,
         "The members that form the cluster, one line each; without any, this node alone.",
     ),
     Key::new(
         "cluster.initial_members.ID.peer",
-        Kind::Address,
+        SettingKind::Address,
         "Where its peers reach the member, a host and a port.",
     ),
     Key::new(
         "cluster.initial_members.ID.http",
-        Kind::Address,
+        SettingKind::Address,
         "Where clients reach the member's API, a host and a port.",
     ),
     Key::new(
         "cluster.migrated",
-        Kind::Record,
+        SettingKind::Record,
         "What a migration at start-up has done; written by aspen-node.",
     ),
     Key::new(
         "raft.log_keep",
-        Kind::Bytes(LOG_KEEP),
+        SettingKind::Bytes(LOG_KEEP),
         "How much of the log is kept once it is applied, for slow peers and for a rollback.",
     )
     .with_default("256MiB"),
     Key::new(
         "raft.election_timeout_ms",
-        Kind::Integer(ELECTION_MS),
+        SettingKind::Integer(ELECTION_MS),
         "How long a leader may be silent before another is elected, from 50 to 60000 ms.",
     )
     .with_default("1000"),
     Key::new(
         "raft.heartbeat_ms",
-        Kind::Integer(HEARTBEAT_MS),
+        SettingKind::Integer(HEARTBEAT_MS),
         "How often the leader sends a heartbeat, in ms; less than a third of the election timeout.",
     )
     .with_default("150"),
     Key::new(
         "raft.compare_seconds",
-        Kind::Integer(COMPARE_SECONDS),
+        SettingKind::Integer(COMPARE_SECONDS),
         "How often members compare their data, in seconds; each reads all its data. 0: never.",
     )
     .with_default("86400"),
     Key::new(
         "migration.backup",
-        Kind::Choice(BackupKind::NAMES),
+        SettingKind::Choice(BackupKind::NAMES),
         "How the legacy database is kept: auto (shared blocks, else a hard link, else a copy), copy, or link.",
     )
     .with_default("auto"),
     Key::new(
         "migration.keep_backups",
-        Kind::Integer(MIN_KEEP_BACKUPS..=u32::MAX as u64),
+        SettingKind::Integer(MIN_KEEP_BACKUPS..=u32::MAX as u64),
         "How many backups are kept; none younger than 7 days is ever removed.",
     )
     .with_default("3"),
     Key::new(
         "migration.verify",
-        Kind::Choice(Verify::NAMES),
+        SettingKind::Choice(Verify::NAMES),
         "How much of a migration is compared with its source: full, or sample.",
     )
     .with_default("full"),
     Key::new(
         "log.filter",
-        Kind::Filter,
+        SettingKind::Filter,
         "What is logged: a level, or levels by module such as \"info,aspen=debug\".",
     )
     .with_default("info")
     .short("RUST_LOG"),
     Key::new(
         "log.format",
-        Kind::Choice(LogFormat::NAMES),
+        SettingKind::Choice(LogFormat::NAMES),
         "The log format: auto (the journal if connected to it, else text), journald, text, json.",
     )
     .with_default("auto"),
     Key::new(
         "log.file",
-        Kind::Path,
+        SettingKind::Path,
         "A file that gets the log as text as well.",
     ),
 ];
@@ -352,7 +352,7 @@ pub(super) fn env_path(name: &str) -> Option<Vec<String>> {
         .collect();
     let segments: Vec<_> = path.iter().map(String::as_str).collect();
     match lookup(&segments) {
-        Some(KeyLookup::Key(key)) if !matches!(key.kind, Kind::Record) => Some(path),
+        Some(KeyLookup::Key(key)) if !matches!(key.kind, SettingKind::Record) => Some(path),
         _ => None,
     }
 }
@@ -369,7 +369,10 @@ pub(super) fn unknown_env_message(name: &str) -> String {
     if let Some(invisible) = Invisible::find(name) {
         return format!("unknown name, which {invisible}; remove that");
     }
-    let settable = || KEYS.iter().filter(|key| !matches!(key.kind, Kind::Record));
+    let settable = || {
+        KEYS.iter()
+            .filter(|key| !matches!(key.kind, SettingKind::Record))
+    };
     let short = settable().filter_map(|key| key.short.map(str::to_owned));
     let names = settable().map(Key::env_name).chain(short);
     // Compare without the prefix: all names share it, so it says nothing about similarity.
@@ -419,7 +422,10 @@ mod tests {
 
     #[test]
     fn every_name_in_the_environment_leads_back_to_its_key() {
-        for key in KEYS.iter().filter(|key| !matches!(key.kind, Kind::Record)) {
+        for key in KEYS
+            .iter()
+            .filter(|key| !matches!(key.kind, SettingKind::Record))
+        {
             for name in key
                 .short
                 .into_iter()

@@ -92,7 +92,7 @@ mod tests {
         assert!(!filter.would_enable("hyper::proto", &Level::ERROR));
     }
 
-    /// Regression test: the node said nothing at all, not even why it did not start.
+    /// Regression test: the node logged nothing, not even why it did not start.
     #[test]
     fn a_filter_for_another_program_leaves_the_usual_log() {
         let filter = parse("myapp=debug").unwrap();

@@ -28,7 +28,7 @@ pub mod settings;
 pub(crate) mod tests;
 mod value_types;
 
-pub use fragments::{Origin, Overrides, Problem};
+pub use fragments::{ConfigProblem, Origin, Overrides};
 pub use invisible_characters::{Invisible, visible_path};
 pub use settings::Settings;
 pub use value_types::is_address;
@@ -36,7 +36,7 @@ pub use value_types::is_address;
 use crate::exit::Exit;
 use crate::fs::durable;
 use crate::resources::cure;
-use fragments::{Fragment, Source};
+use fragments::{ConfigSource, Fragment};
 
 /// The configuration file that is read when none is named, if it is there.
 pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
@@ -45,7 +45,7 @@ pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
 const CREDENTIAL_STORES: [&str; 2] = ["/etc/credstore", "/run/credstore"];
 
 /// A conflict between values that are each valid alone.
-struct Conflict {
+struct SettingsConflict {
     /// The key whose place is shown.
     key: String,
     /// The other keys that are involved. If one of them was refused already, the conflict is only a
@@ -89,10 +89,10 @@ pub enum ConfigError {
         "the configuration is wrong; correct this and try it with `aspen-node --check-config`:{}",
         problem_lines(.0)
     )]
-    Invalid(Vec<Problem>),
+    Invalid(Vec<ConfigProblem>),
 }
 
-fn problem_lines(problems: &[Problem]) -> String {
+fn problem_lines(problems: &[ConfigProblem]) -> String {
     problems
         .iter()
         .map(|problem| format!("\n  {problem}"))
@@ -191,18 +191,20 @@ fn load_with(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     default_file: &Path,
     credential_stores: &[&Path],
-    conflicts: fn(&Settings) -> Vec<Conflict>,
+    conflicts: fn(&Settings) -> Vec<SettingsConflict>,
 ) -> Result<Loaded, ConfigError> {
     let variables: Vec<_> = environment.into_iter().collect();
     let file = read_file(overrides, &variables, default_file)?;
 
-    let from_file = file.as_ref().map(|(path, bytes)| Source::file(path, bytes));
+    let from_file = file
+        .as_ref()
+        .map(|(path, bytes)| ConfigSource::file(path, bytes));
     let from_file = from_file.unwrap_or_default();
     let config_path = file.as_ref().map_or(default_file, |(path, _)| path);
     let stored = stored_credentials(credential_stores, config_path, default_file);
-    let credentials = Source::credentials(&variables, &stored);
-    let environment = Source::environment(&variables);
-    let command_line = Source::command_line(overrides);
+    let credentials = ConfigSource::credentials(&variables, &stored);
+    let environment = ConfigSource::environment(&variables);
+    let command_line = ConfigSource::command_line(overrides);
 
     let given = [
         from_file.fragments,
@@ -216,7 +218,7 @@ fn load_with(
     let id = figment
         .extract_inner("node.id")
         .unwrap_or(settings::MIN_NODE_ID);
-    let fallback = Source::default_data_dir(&variables, id);
+    let fallback = ConfigSource::default_data_dir(&variables, id);
     for fragment in &fallback.fragments {
         figment = figment.join(fragment);
     }
@@ -248,7 +250,7 @@ fn merge(given: &[Fragment], replaces_members: bool) -> Figment {
         let in_file = matches!(fragment.origin, Origin::File { .. });
         replaces_members && in_file && fragments::is_member(&fragment.path)
     };
-    let defaults = Source::defaults().fragments;
+    let defaults = ConfigSource::defaults().fragments;
     let all = defaults.iter().chain(given).filter(|f| !is_replaced(f));
     all.fold(Figment::new(), |figment, fragment| figment.merge(fragment))
 }
@@ -256,16 +258,16 @@ fn merge(given: &[Fragment], replaces_members: bool) -> Figment {
 /// The settings, unless something is wrong with a value or between values.
 fn settings_of(
     figment: &Figment,
-    mut problems: Vec<Problem>,
+    mut problems: Vec<ConfigProblem>,
     unreadable_secrets: Vec<String>,
-    conflicts: fn(&Settings) -> Vec<Conflict>,
+    conflicts: fn(&Settings) -> Vec<SettingsConflict>,
 ) -> Result<Settings, ConfigError> {
     let settings = match figment.extract::<Settings>() {
         Ok(settings) => settings,
         // Every fragment was checked, so this should not happen. Report it instead of panicking.
         Err(errors) => {
             problems.extend(errors.into_iter().map(|error| {
-                Problem {
+                ConfigProblem {
                     place: error
                         .metadata
                         .map_or_else(|| "default".into(), |m| m.name.into_owned()),
@@ -289,7 +291,7 @@ fn settings_of(
             .chain([&conflict.key])
             .any(|key| refused.contains(key));
         if !has_unparsed_source && !consequence {
-            problems.push(Problem {
+            problems.push(ConfigProblem {
                 place: origin_of(figment, &conflict.key),
                 key: Some(conflict.key),
                 message: conflict.message,
@@ -320,7 +322,7 @@ fn read_file(
     };
     if let Some((place, invisible)) = named_by.zip(Invisible::find(&path.to_string_lossy())) {
         let message = format!("found {path:?}, which {invisible}; remove that, expected a path");
-        return Err(ConfigError::Invalid(vec![Problem {
+        return Err(ConfigError::Invalid(vec![ConfigProblem {
             place: place.into(),
             key: None,
             message,

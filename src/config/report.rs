@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use figment::value::Value;
 
 use super::Loaded;
-use super::keys_and_defaults::{ANY_ID, KEYS, Key, Kind};
+use super::keys_and_defaults::{ANY_ID, KEYS, Key, SettingKind};
 
 /// The placeholder for a secret value.
 const HIDDEN: &str = "\"(hidden)\"";
@@ -75,7 +75,7 @@ impl Loaded {
         };
         for key in KEYS.iter().filter(|key| !key.path.contains(ANY_ID)) {
             push(key, key.path.into());
-            if matches!(key.kind, Kind::Members) {
+            if matches!(key.kind, SettingKind::Members) {
                 for id in self.settings.cluster.initial_members.keys() {
                     for key in KEYS.iter().filter(|key| key.path.contains(ANY_ID)) {
                         push(key, key.path.replace(ANY_ID, &id.to_string()));
@@ -89,7 +89,7 @@ impl Loaded {
     /// The keys that have no value, each with its description.
     fn unset(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let unset = |key: &&Key| {
-            let settable = !matches!(key.kind, Kind::Record) && !key.path.contains(ANY_ID);
+            let settable = !matches!(key.kind, SettingKind::Record) && !key.path.contains(ANY_ID);
             settable && !self.figment.contains(key.path)
         };
         KEYS.iter().filter(unset).map(|key| (key.path, key.doc))

@@ -56,7 +56,7 @@ pub struct Migrated {
 
 /// Whether the file was replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum RewriteOutcome {
     /// The file was replaced.
     Written,
     /// The file had the record already, and was not touched.
@@ -73,12 +73,12 @@ pub struct RewriteError {
     pub by_hand: String,
     /// What failed.
     #[source]
-    pub failure: Failure,
+    pub failure: RewriteFailure,
 }
 
 /// What failed in rewriting the file.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum RewriteFailure {
     /// The file does not exist, or is a dangling symbolic link.
     #[error("cannot find {}", path.display())]
     Find {
@@ -147,13 +147,15 @@ impl RewriteError {
     #[must_use]
     pub fn exit(&self) -> Exit {
         match &self.failure {
-            Failure::Read { source, .. } | Failure::Write { source, .. } => Exit::of_io(source),
-            Failure::Replace { source, .. } => source.exit(),
-            Failure::ReadOnly { .. } => Exit::Permission,
-            Failure::Find { .. }
-            | Failure::Parse { .. }
-            | Failure::Form { .. }
-            | Failure::Changed { .. } => Exit::Config,
+            RewriteFailure::Read { source, .. } | RewriteFailure::Write { source, .. } => {
+                Exit::of_io(source)
+            }
+            RewriteFailure::Replace { source, .. } => source.exit(),
+            RewriteFailure::ReadOnly { .. } => Exit::Permission,
+            RewriteFailure::Find { .. }
+            | RewriteFailure::Parse { .. }
+            | RewriteFailure::Form { .. }
+            | RewriteFailure::Changed { .. } => Exit::Config,
         }
     }
 }
@@ -164,10 +166,10 @@ impl RewriteError {
 /// # Errors
 /// When that is not possible; the file is then as it was, and the error says
 /// what a person should write into it.
-pub fn record_migration(path: &Path, migrated: &Migrated) -> Result<Outcome, RewriteError> {
+pub fn record_migration(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteError> {
     let mut rewritten = rewrite(path, migrated);
     for _ in 1..MAX_ATTEMPTS {
-        if !matches!(rewritten, Err(Failure::Changed { .. })) {
+        if !matches!(rewritten, Err(RewriteFailure::Changed { .. })) {
             break;
         }
         rewritten = rewrite(path, migrated);
@@ -186,13 +188,13 @@ pub fn records_migration(path: &Path) -> bool {
     matches!(text, Ok(Ok((_, text))) if edit::has_record(&text))
 }
 
-fn rewrite(path: &Path, migrated: &Migrated) -> Result<Outcome, Failure> {
+fn rewrite(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteFailure> {
     let found = durable::follow(path).and_then(|path| durable::metadata(&path).map(|_| path));
-    let path = found.map_err(|source| Failure::Find {
+    let path = found.map_err(|source| RewriteFailure::Find {
         path: path.to_owned(),
         source,
     })?;
-    let replace = |source| Failure::Replace {
+    let replace = |source| RewriteFailure::Replace {
         path: path.clone(),
         source,
     };
@@ -204,13 +206,13 @@ fn rewrite(path: &Path, migrated: &Migrated) -> Result<Outcome, Failure> {
     let (old, text) = read(&path)?;
     let new = edit::edit(&text, migrated)?;
     if new == text {
-        return Ok(Outcome::Unchanged);
+        return Ok(RewriteOutcome::Unchanged);
     }
     check_writable(&path, old.file())?;
     let copy_old_metadata = |new: &File| copy_metadata(new, old.file());
     match old.replace_content(&path, &temporary, new.as_bytes(), copy_old_metadata) {
-        Ok(true) => Ok(Outcome::Written),
-        Ok(false) => Err(Failure::Changed { path }),
+        Ok(true) => Ok(RewriteOutcome::Written),
+        Ok(false) => Err(RewriteFailure::Changed { path }),
         Err(error) => Err(replace(error)),
     }
 }
@@ -222,7 +224,7 @@ fn temporary_beside(path: &Path) -> PathBuf {
     path.with_file_name(name)
 }
 
-fn read(path: &Path) -> Result<(ExaminedFile, String), Failure> {
+fn read(path: &Path) -> Result<(ExaminedFile, String), RewriteFailure> {
     let read = || {
         let file = ExaminedFile::new(durable::open(path)?)?;
         let mut text = String::new();
@@ -232,7 +234,7 @@ fn read(path: &Path) -> Result<(ExaminedFile, String), Failure> {
         }
         Ok((file, text))
     };
-    read().map_err(|source| Failure::Read {
+    read().map_err(|source| RewriteFailure::Read {
         path: path.to_owned(),
         source,
     })
@@ -240,13 +242,13 @@ fn read(path: &Path) -> Result<(ExaminedFile, String), Failure> {
 
 /// A rename can replace a read-only file if its directory is writable. But an operator who removed
 /// the write permission wanted to protect the content.
-fn check_writable(path: &Path, old: &File) -> Result<(), Failure> {
+fn check_writable(path: &Path, old: &File) -> Result<(), RewriteFailure> {
     let path = path.to_owned();
     let mode = old.metadata().map(|metadata| metadata.mode() & 0o7777);
     match (mode, durable::open_to_write(&path)) {
-        (Ok(mode), _) if mode & 0o222 == 0 => Err(Failure::ReadOnly { path, mode }),
+        (Ok(mode), _) if mode & 0o222 == 0 => Err(RewriteFailure::ReadOnly { path, mode }),
         (Ok(_), Ok(_)) => Ok(()),
-        (Err(source), _) | (_, Err(source)) => Err(Failure::Write { path, source }),
+        (Err(source), _) | (_, Err(source)) => Err(RewriteFailure::Write { path, source }),
     }
 }
 

@@ -130,17 +130,17 @@ choice! {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Settings {
     /// The node's id and data directory.
-    pub node: Node,
+    pub node: NodeSettings,
     /// The HTTP API.
-    pub http: Http,
+    pub http: HttpSettings,
     /// Storage and membership.
-    pub cluster: Cluster,
+    pub cluster: ClusterSettings,
     /// Consensus.
-    pub raft: Raft,
+    pub raft: RaftSettings,
     /// What a migration at start-up does.
-    pub migration: Migration,
+    pub migration: MigrationSettings,
     /// The log.
-    pub log: Log,
+    pub log: LogSettings,
 }
 
 impl Settings {
@@ -169,7 +169,7 @@ impl Settings {
 
 /// `[node]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Node {
+pub struct NodeSettings {
     /// The Raft id, at least [`MIN_NODE_ID`].
     pub id: u64,
     /// The data directory; it need not exist yet.
@@ -178,7 +178,7 @@ pub struct Node {
 
 /// `[http]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Http {
+pub struct HttpSettings {
     /// Where the API listens; port 0 lets the kernel choose.
     pub listen: SocketAddr,
     /// Whether an address that other machines reach may be served unprotected.
@@ -199,7 +199,7 @@ pub struct Http {
     pub second_admin_token: Option<Secret>,
 }
 
-impl Http {
+impl HttpSettings {
     /// The files of the certificate and of its key.
     #[must_use]
     pub fn tls(&self) -> Option<(&Path, &Path)> {
@@ -242,7 +242,7 @@ impl fmt::Debug for Secret {
 
 /// `[raft]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Raft {
+pub struct RaftSettings {
     /// Bytes of applied entries that are kept in the log.
     pub log_keep: u64,
     /// How long a leader may be silent.
@@ -266,11 +266,11 @@ fn milliseconds<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error
 
 /// `[cluster]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Cluster {
+pub struct ClusterSettings {
     /// Where the state machine lives.
     pub storage_backend: Backend,
     /// Settings of the SQLite backend.
-    pub sqlite: Sqlite,
+    pub sqlite: SqliteSettings,
     /// Where other nodes connect.
     pub peer_listen: SocketAddr,
     /// Whether a node without data waits to be added to a cluster instead of forming one.
@@ -289,10 +289,10 @@ pub struct Cluster {
     pub tls_crl: Option<PathBuf>,
     /// The members by id; empty means this node alone.
     #[serde(default, deserialize_with = "members_by_id")]
-    pub initial_members: BTreeMap<u64, Member>,
+    pub initial_members: BTreeMap<u64, InitialMember>,
 }
 
-impl Cluster {
+impl ClusterSettings {
     /// The files for TLS between nodes.
     #[must_use]
     pub fn tls(&self) -> Option<PeerFiles> {
@@ -339,14 +339,14 @@ impl Cluster {
 
 /// `[cluster.sqlite]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Sqlite {
+pub struct SqliteSettings {
     /// Read connections, from 1 to [`MAX_POOL_SIZE`].
     pub pool_size: u32,
 }
 
 /// One line of `[cluster.initial_members]`: a host (name or IP) and port each.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Member {
+pub struct InitialMember {
     /// Where its peers reach it.
     #[serde(default)]
     pub peer: String,
@@ -357,7 +357,7 @@ pub struct Member {
 
 /// `[migration]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Migration {
+pub struct MigrationSettings {
     /// How the source is kept.
     pub backup: BackupKind,
     /// How many backups are kept, at least [`MIN_KEEP_BACKUPS`].
@@ -368,7 +368,7 @@ pub struct Migration {
 
 /// `[log]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Log {
+pub struct LogSettings {
     /// What is logged, as [`log_filter::parse`](super::log_filter::parse) reads it.
     pub filter: String,
     /// The format of the log.
@@ -377,8 +377,10 @@ pub struct Log {
     pub file: Option<PathBuf>,
 }
 
-fn members_by_id<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<u64, Member>, D::Error> {
-    let by_name = BTreeMap::<String, Member>::deserialize(from)?;
+fn members_by_id<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<BTreeMap<u64, InitialMember>, D::Error> {
+    let by_name = BTreeMap::<String, InitialMember>::deserialize(from)?;
     let by_id = by_name.into_iter().map(|(name, member)| {
         let id = name.parse().map_err(D::Error::custom)?;
         Ok((id, member))

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::settings::{Backend, BackupKind, LogFormat, Member, Secret, Verify};
+use super::settings::{Backend, BackupKind, InitialMember, LogFormat, Secret, Verify};
 use super::*;
 
 mod invisible_characters;
@@ -163,7 +163,7 @@ fn every_key_can_be_set_in_the_file() {
     assert_eq!(settings.cluster.storage_backend, Backend::Redb);
     assert_eq!(settings.cluster.sqlite.pool_size, 1024);
     assert_eq!(settings.cluster.peer_listen, "[::1]:7001".parse().unwrap());
-    let last = Member {
+    let last = InitialMember {
         peer: "node-3.example.org:7000".into(),
         http: "[fe80::3]:8080".into(),
     };
@@ -267,7 +267,7 @@ fn the_command_line_wins_over_the_environment_and_that_over_the_file() {
 }
 
 #[test]
-fn what_is_overridden_by_a_different_value_is_named() {
+fn an_overridden_value_is_reported_if_it_differs() {
     let text = "[cluster]\nstorage_backend = \"redb\"\nsqlite.pool_size = 10\n";
     let given = Given::file(text)
         .env("ASPEN_STORAGE_BACKEND", "sqlite")
@@ -448,7 +448,7 @@ fn reading_leaves_the_file_alone() {
 }
 
 #[test]
-fn who_only_looks_for_the_api_is_not_asked_for_the_secrets_of_the_node() {
+fn finding_the_api_address_does_not_need_the_nodes_secrets() {
     let given = Given::file(
         r#"
             [http]

@@ -21,7 +21,7 @@ const SUBSTRING_SIMILARITY: f64 = 0.8;
 
 /// What a key may hold.
 #[derive(Clone, Debug)]
-pub enum Kind {
+pub enum SettingKind {
     /// A whole number in this range.
     Integer(RangeInclusive<u64>),
     /// A size in this range: a number of bytes, or text with a unit such as `256MiB`.
@@ -103,7 +103,7 @@ impl fmt::Display for Raw<'_> {
     }
 }
 
-impl Kind {
+impl SettingKind {
     /// The value, if it is valid for this kind.
     pub(super) fn accept(&self, raw: Raw<'_>) -> Option<Value> {
         if self.invisible(raw).is_some() {
@@ -194,7 +194,7 @@ impl Kind {
     }
 }
 
-/// Units of [`Kind::Bytes`], largest first.
+/// Units of [`SettingKind::Bytes`], largest first.
 const UNITS: [(&str, u64); 4] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn bytes_are_a_number_or_a_number_with_a_unit() {
-        let kind = Kind::Bytes(1..=1 << 40);
+        let kind = SettingKind::Bytes(1..=1 << 40);
         let read = |text| kind.accept(Raw::Text(text))?.to_u128();
         assert_eq!(read("1048576"), Some(1 << 20));
         for (text, bytes) in [
@@ -329,7 +329,7 @@ mod tests {
 
     #[test]
     fn a_token_is_long_enough_and_one_word() {
-        let read = |text: &str| Kind::Token.accept(Raw::Text(text)).is_some();
+        let read = |text: &str| SettingKind::Token.accept(Raw::Text(text)).is_some();
         for good in [
             &"x".repeat(MIN_TOKEN),
             &"~".repeat(MAX_TOKEN),
@@ -352,8 +352,8 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_between_nodes_is_one_that_nobody_guesses() {
-        let read = |text: &str| Kind::Secret.accept(Raw::Text(text)).is_some();
+    fn a_peer_secret_must_be_hard_to_guess() {
+        let read = |text: &str| SettingKind::Secret.accept(Raw::Text(text)).is_some();
         for good in [
             "b6c5a1f0e7d24938a1b2c3d4e5f60718",
             "b6c5a1f0e7d24938a1b2c3d4e5f60718293a4b5c6d7e8f90",

@@ -13,13 +13,13 @@ use time::OffsetDateTime;
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 
-use super::client::{Client, Request, ask_in_parallel};
+use super::client::{Client, HttpRequest, ask_in_parallel};
 use super::discover_members::status_of;
 use super::error::CtlError;
 use super::output_file::{complete, create};
 use super::{output, progress, verify_backup};
 use crate::config::visible_path;
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::format::sqlite;
 use crate::fs::{durable, names, shell};
 use crate::statefile::reader::Source;
@@ -37,7 +37,7 @@ const LEFTOVER_AGE: Duration = Duration::from_secs(60 * 60);
 
 /// Options of `aspenctl backup`.
 #[derive(Args, Debug)]
-pub(super) struct Options {
+pub(super) struct BackupOptions {
     /// The file to make, or a directory; there the file gets a name with a timestamp
     #[arg(value_parser = visible_path())]
     path: PathBuf,
@@ -49,7 +49,11 @@ pub(super) struct Options {
     hook: Option<String>,
 }
 
-pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<bool, CtlError> {
+pub(super) fn backup(
+    client: &Client,
+    options: &BackupOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
     let (path, file) = create_temporary(options)?;
     let (endpoint, warning, verified) = complete(&path, file, |file, temporary| {
         let (endpoint, warning) = download(client, file, temporary)?;
@@ -66,7 +70,7 @@ pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<b
     })?;
     if warning.is_none() {
         let recorded: Result<IgnoredAny, _> =
-            client.ask_one(&endpoint, Request::post("/admin/backup", None));
+            client.ask_one(&endpoint, HttpRequest::post("/admin/backup", None));
         if let Err(error) = recorded {
             output::stderr_line(&format!(
                 "aspenctl: the backup is good, but its node could not record it: {error}"
@@ -115,7 +119,7 @@ pub(super) fn backup(client: &Client, options: &Options, json: bool) -> Result<b
 }
 
 /// Creates the temporary file; [`complete`] gives it its final name.
-fn create_temporary(options: &Options) -> Result<(PathBuf, File), CtlError> {
+fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, File), CtlError> {
     let path = &options.path;
     if durable::is_dir(path) {
         remove_leftovers(path);
@@ -192,13 +196,13 @@ fn download(
 ) -> Result<(String, Option<String>), CtlError> {
     // A node answers this once it has applied all earlier writes, and waits for a leader if need be.
     let reads = ask_in_parallel(client.endpoints(), |endpoint| {
-        client.ask_one::<IgnoredAny>(endpoint, Request::get("/api/kv?limit=1"))
+        client.ask_one::<IgnoredAny>(endpoint, HttpRequest::get("/api/kv?limit=1"))
     });
     let mut nodes: Vec<_> = client.endpoints().iter().zip(reads).collect();
     nodes.sort_by_key(|(_, read)| read.is_err());
     let mut failures = Vec::new();
     for (endpoint, read) in nodes {
-        let mut answer = match client.send_long(endpoint, Request::get("/admin/backup")) {
+        let mut answer = match client.send_long(endpoint, HttpRequest::get("/admin/backup")) {
             Ok(answer) => answer,
             Err(error) => {
                 failures.push(error);
@@ -298,7 +302,7 @@ mod tests {
     use time::macros::datetime;
 
     #[test]
-    fn only_what_has_the_name_of_a_backup_is_ever_removed() {
+    fn only_files_named_like_backups_are_removed() {
         let file_name = name(datetime!(2026-12-18 01:02:03 UTC));
         assert_eq!(file_name, "aspen-20261218-010203.db");
         assert!(is_backup(&file_name));
@@ -313,7 +317,7 @@ mod tests {
 
     /// Regression: after the clock was wrong once, every later backup was removed the next night.
     #[test]
-    fn the_new_backup_and_those_with_the_last_entries_stay_whatever_the_clock_said() {
+    fn the_new_backup_and_those_with_the_last_entries_stay_even_if_the_clock_was_wrong() {
         let dir = tempfile::tempdir().unwrap();
         let path = |year: u16| dir.path().join(format!("aspen-{year}1210-000000.db"));
         let years = [2099, 2026, 2027, 2024, 2025, 2030];

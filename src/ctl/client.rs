@@ -15,11 +15,11 @@ use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Connector as _, TcpConnector};
 use ureq::{Agent, Body};
 
-use super::Connection;
+use super::ConnectionOptions;
 use super::error::CtlError;
 use super::idle_timeout::IdleTimeout;
 use super::output;
-use super::tls::{self, LocalCertificate, Tls};
+use super::tls::{self, ClientTls, LocalCertificate};
 use crate::certificate::TlsError;
 use crate::config::{self, Invisible};
 use crate::format::api::answers::Failure;
@@ -77,13 +77,13 @@ pub(super) struct Client {
 
 /// An HTTP request.
 #[derive(Clone, Copy)]
-pub(super) struct Request<'a> {
+pub(super) struct HttpRequest<'a> {
     pub(super) method: &'static str,
     pub(super) target: &'a str,
     pub(super) body: Option<&'a Value>,
 }
 
-impl<'a> Request<'a> {
+impl<'a> HttpRequest<'a> {
     pub(super) fn get(target: &'a str) -> Self {
         Self {
             method: "GET",
@@ -102,7 +102,7 @@ impl<'a> Request<'a> {
 }
 
 impl Client {
-    pub(super) fn new(connection: &Connection) -> Result<Self, CtlError> {
+    pub(super) fn new(connection: &ConnectionOptions) -> Result<Self, CtlError> {
         let mut endpoints = connection.endpoints.clone();
         if endpoints.is_empty() {
             let named = std::env::var_os("ASPENCTL_ENDPOINTS").unwrap_or_default();
@@ -134,7 +134,7 @@ impl Client {
                 return Err(CtlError::Usage(why));
             }
         }
-        let tls = Tls::new(connection.cacert.as_deref(), tls_pin)?;
+        let tls = ClientTls::new(connection.cacert.as_deref(), tls_pin)?;
         let agent = |answer_time| {
             let config = Agent::config_builder()
                 .http_status_as_error(false)
@@ -171,7 +171,7 @@ impl Client {
     pub(super) fn send(
         &self,
         endpoint: &str,
-        request: Request<'_>,
+        request: HttpRequest<'_>,
         idempotency_key: Option<&str>,
     ) -> Result<Response<Body>, CtlError> {
         let sent = self.send_by(&self.agent, endpoint, request, idempotency_key);
@@ -183,7 +183,7 @@ impl Client {
     pub(super) fn send_long(
         &self,
         endpoint: &str,
-        request: Request<'_>,
+        request: HttpRequest<'_>,
     ) -> Result<Response<Body>, CtlError> {
         let sent = self.send_by(&self.slow_agent, endpoint, request, None);
         let answer = sent.map_err(|error| transport_error(endpoint, error))?;
@@ -194,7 +194,7 @@ impl Client {
         &self,
         agent: &Agent,
         endpoint: &str,
-        request: Request<'_>,
+        request: HttpRequest<'_>,
         idempotency_key: Option<&str>,
     ) -> Result<Response<Body>, ureq::Error> {
         let uri = format!("{endpoint}{}", request.target);
@@ -218,7 +218,7 @@ impl Client {
     pub(super) fn ask_one<T: DeserializeOwned>(
         &self,
         endpoint: &str,
-        request: Request<'_>,
+        request: HttpRequest<'_>,
     ) -> Result<T, CtlError> {
         parse_answer(endpoint, request, self.send(endpoint, request, None)?)
     }
@@ -227,34 +227,37 @@ impl Client {
     pub(super) fn ask_long<T: DeserializeOwned>(
         &self,
         endpoint: &str,
-        request: Request<'_>,
+        request: HttpRequest<'_>,
     ) -> Result<T, CtlError> {
         parse_answer(endpoint, request, self.send_long(endpoint, request)?)
     }
 
     /// Returns the answer of the first node that accepts `request`. Only for requests that change
     /// nothing or are idempotent.
-    pub(super) fn ask<T: DeserializeOwned>(&self, request: Request<'_>) -> Result<T, CtlError> {
+    pub(super) fn ask<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, CtlError> {
         Ok(self.ask_with_retries(request, None)?.1)
     }
 
     /// Like `ask`, but also returns the endpoint that answered.
     pub(super) fn ask_any<T: DeserializeOwned>(
         &self,
-        request: Request<'_>,
+        request: HttpRequest<'_>,
     ) -> Result<(&str, T), CtlError> {
         self.ask_with_retries(request, None)
     }
 
     /// Like `ask`, for a write. The write is applied once, however often it has to be sent.
-    pub(super) fn write<T: DeserializeOwned>(&self, request: Request<'_>) -> Result<T, CtlError> {
+    pub(super) fn write<T: DeserializeOwned>(
+        &self,
+        request: HttpRequest<'_>,
+    ) -> Result<T, CtlError> {
         let key = format!("aspenctl-{:032x}", rand::random::<u128>());
         Ok(self.ask_with_retries(request, Some(&key))?.1)
     }
 
     fn ask_with_retries<T: DeserializeOwned>(
         &self,
-        request: Request<'_>,
+        request: HttpRequest<'_>,
         idempotency_key: Option<&str>,
     ) -> Result<(&str, T), CtlError> {
         let (began, mut printed) = (Instant::now(), false);
@@ -371,7 +374,7 @@ fn require_success(endpoint: &str, mut answer: Response<Body>) -> Result<Respons
 /// Parses the body of a successful answer; converts any other answer into an error.
 pub(super) fn parse_answer<T: DeserializeOwned>(
     endpoint: &str,
-    request: Request<'_>,
+    request: HttpRequest<'_>,
     answer: Response<Body>,
 ) -> Result<T, CtlError> {
     let max_bytes = match request.target.starts_with(KV_PATH) {

@@ -6,8 +6,8 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::client::{Client, Request, ask_in_parallel};
-use super::discover_members::{Node, Survey, are_of_one_cluster};
+use super::client::{Client, HttpRequest, ask_in_parallel};
+use super::discover_members::{ReachableNode, Survey, are_of_one_cluster};
 use super::error::CtlError;
 use super::output;
 use crate::format::api::answers::{Leader, Member, Members};
@@ -16,7 +16,7 @@ use crate::format::limits::LARGE_WAL_BYTES;
 
 /// Whether a node accepts requests.
 pub(super) fn is_ready(client: &Client, endpoint: &str) -> bool {
-    let ready: Result<IgnoredAny, _> = client.ask_one(endpoint, Request::get("/readyz"));
+    let ready: Result<IgnoredAny, _> = client.ask_one(endpoint, HttpRequest::get("/readyz"));
     ready.is_ok()
 }
 
@@ -71,7 +71,7 @@ pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
             &json!({ "leader": known.leader, "members": rows, "problems": problems, "unasked": unasked }),
         )?;
     } else {
-        let cells: Vec<_> = rows.into_iter().map(Row::cells).collect();
+        let cells: Vec<_> = rows.into_iter().map(MemberRow::cells).collect();
         let headings = [
             "ID", "ROLE", "READY", "VERSION", "STORAGE", "APPLIED", "LAG", "HEARD", "ADDRESS",
         ];
@@ -135,7 +135,7 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
 
 /// A member, as it is shown.
 #[derive(Serialize)]
-struct Row {
+struct MemberRow {
     id: u64,
     role: String,
     ready: Option<bool>,
@@ -147,7 +147,12 @@ struct Row {
     address: Option<String>,
 }
 
-fn row(id: u64, leader: Option<u64>, member: Option<&Member>, node: Option<(&Node, bool)>) -> Row {
+fn row(
+    id: u64,
+    leader: Option<u64>,
+    member: Option<&Member>,
+    node: Option<(&ReachableNode, bool)>,
+) -> MemberRow {
     let status = node.map(|(node, _)| &node.status);
     let role = match (leader == Some(id), member, status) {
         (true, _, _) => "leader".to_owned(),
@@ -156,7 +161,7 @@ fn row(id: u64, leader: Option<u64>, member: Option<&Member>, node: Option<(&Nod
         (_, Some(member), _) => member.membership().to_owned(),
         _ => "-".to_owned(),
     };
-    Row {
+    MemberRow {
         id,
         role,
         ready: node.map(|(_, ready)| ready),
@@ -170,7 +175,7 @@ fn row(id: u64, leader: Option<u64>, member: Option<&Member>, node: Option<(&Nod
 }
 
 /// What is wrong with a node that answers.
-fn problems_of_node(node: &Node, ready: bool, is_member: bool) -> Vec<String> {
+fn problems_of_node(node: &ReachableNode, ready: bool, is_member: bool) -> Vec<String> {
     let status = &node.status;
     let id = status.node_id;
     let mut problems = Vec::new();
@@ -236,7 +241,7 @@ fn problem_of_silent_node(
     }
 }
 
-impl Row {
+impl MemberRow {
     fn cells(self) -> [String; 9] {
         [
             self.id.to_string(),
@@ -282,12 +287,12 @@ pub(super) fn add_member(
     let peer = peer.to_owned();
     let body = json!(NewMember { id, peer, role });
     // Repeating the request continues where the last attempt stopped.
-    let members = client.ask(Request::post("/admin/members", Some(&body)))?;
+    let members = client.ask(HttpRequest::post("/admin/members", Some(&body)))?;
     show_members(&members, json)
 }
 
 pub(super) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool, CtlError> {
-    let request = Request {
+    let request = HttpRequest {
         method: "DELETE",
         target: &format!("/admin/members/{id}"),
         body: None,
@@ -310,7 +315,7 @@ pub(super) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<boo
         None => Survey::of(client)?.require_members()?.leader,
         Some(_) => {
             let body = json!(Lead { id });
-            let answer: Leader = client.ask(Request::post("/admin/leader", Some(&body)))?;
+            let answer: Leader = client.ask(HttpRequest::post("/admin/leader", Some(&body)))?;
             Some(answer.leader)
         }
     };
@@ -325,7 +330,7 @@ pub(super) fn leader(client: &Client, id: Option<u64>, json: bool) -> Result<boo
 /// Runs a maintenance operation on the first node that answers, and prints the result.
 pub(super) fn maintain(client: &Client, target: &str, json: bool) -> Result<bool, CtlError> {
     let (endpoint, done): (_, BTreeMap<String, Value>) =
-        client.ask_any(Request::post(target, None))?;
+        client.ask_any(HttpRequest::post(target, None))?;
     if json {
         output::json(&done)?;
     } else {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::client::{Client, Request, ask_in_parallel, parse_answer};
+use super::client::{Client, HttpRequest, ask_in_parallel, parse_answer};
 use super::discover_members::{Survey, status_of};
 use super::error::CtlError;
 use super::output;
@@ -81,9 +81,12 @@ fn digests_at(
 ) -> Result<Option<Vec<(String, Digest)>>, CtlError> {
     let target = &format!("/admin/digest?at={at}");
     let answers = ask_in_parallel(endpoints, |endpoint| {
-        let answer = client.send_long(endpoint, Request::get(target))?;
+        let answer = client.send_long(endpoint, HttpRequest::get(target))?;
         let id = answer.headers().get(NODE_ID_HEADER).cloned();
-        Ok((id, parse_answer(endpoint, Request::get(target), answer)?))
+        Ok((
+            id,
+            parse_answer(endpoint, HttpRequest::get(target), answer)?,
+        ))
     });
     let (mut nodes, mut answered) = (Vec::new(), BTreeMap::new());
     for (endpoint, answer) in endpoints.iter().zip(answers) {

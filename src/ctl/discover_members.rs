@@ -7,17 +7,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::client::{Client, Request, ask_in_parallel};
+use super::client::{Client, HttpRequest, ask_in_parallel};
 use super::error::CtlError;
 use crate::format::api::answers::{Member, Members, Status};
 
 /// The state of a node.
 pub(super) fn status_of(client: &Client, endpoint: &str) -> Result<Status, CtlError> {
-    client.ask_one(endpoint, Request::get("/status"))
+    client.ask_one(endpoint, HttpRequest::get("/status"))
 }
 
 /// A node that answers.
-pub(super) struct Node {
+pub(super) struct ReachableNode {
     pub(super) endpoint: String,
     pub(super) status: Status,
 }
@@ -26,14 +26,14 @@ pub(super) struct Node {
 #[derive(Default)]
 pub(super) struct Survey {
     /// The nodes that answer, by id.
-    pub(super) nodes: BTreeMap<u64, Node>,
+    pub(super) nodes: BTreeMap<u64, ReachableNode>,
     /// The errors of the nodes that do not answer, by URL.
     pub(super) failures: BTreeMap<String, CtlError>,
     /// None where no member answers.
     pub(super) members: Option<Members>,
 }
 
-impl Node {
+impl ReachableNode {
     pub(super) fn is_member(&self) -> bool {
         matches!(self.status.membership.as_str(), "voter" | "learner")
     }
@@ -50,7 +50,7 @@ impl Node {
         let status = &self.status;
         let leads = status.leader == Some(status.node_id);
         if !leads && status.leader.is_some() {
-            let asked = client.ask_one(&self.endpoint, Request::get("/admin/members"));
+            let asked = client.ask_one(&self.endpoint, HttpRequest::get("/admin/members"));
             if let Ok(members) = asked {
                 return members;
             }
@@ -84,7 +84,7 @@ impl Survey {
             return Err(CtlError::most_informative(failures.collect()));
         }
         let members = survey.nodes.values().filter(|node| node.is_member());
-        let best = members.max_by_key(|Node { status, .. }| {
+        let best = members.max_by_key(|ReachableNode { status, .. }| {
             let leads = status.leader == Some(status.node_id);
             let last = status.last_log();
             (leads, status.leader.is_some(), status.term, last)
@@ -98,7 +98,7 @@ impl Survey {
         for (endpoint, answer) in endpoints.iter().cloned().zip(answers) {
             match answer {
                 Ok(status) => {
-                    let node = Node { endpoint, status };
+                    let node = ReachableNode { endpoint, status };
                     self.nodes.entry(node.status.node_id).or_insert(node);
                 }
                 Err(error) => {

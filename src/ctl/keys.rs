@@ -7,7 +7,7 @@ use std::path::Path;
 use clap::Args;
 use serde_json::json;
 
-use super::client::{Client, Request, encoded};
+use super::client::{Client, HttpRequest, encoded};
 use super::error::CtlError;
 use super::{output, output_file, progress};
 use crate::format::api::answers::{BatchDone, KeyValue, Page, Removed, Written};
@@ -47,7 +47,7 @@ pub(super) fn get(client: &Client, key: &str, stale: bool, json: bool) -> Result
     if stale {
         target += "?consistency=stale";
     }
-    let pair: KeyValue<'_> = match client.ask(Request::get(&target)) {
+    let pair: KeyValue<'_> = match client.ask(HttpRequest::get(&target)) {
         Err(error) if is_missing(&error) => return missing(key, json),
         answered => answered?,
     };
@@ -84,7 +84,7 @@ pub(super) fn put(client: &Client, key: &str, value: &str, json: bool) -> Result
     };
     let (value, expect) = (value.to_owned(), None);
     let body = json!(Set { value, expect });
-    let written: Written = client.write(Request::post(&target(key), Some(&body)))?;
+    let written: Written = client.write(HttpRequest::post(&target(key), Some(&body)))?;
     match json {
         true => output::json(&json!(written))?,
         false => output::line(&format!("written at index {}", written.index))?,
@@ -93,7 +93,7 @@ pub(super) fn put(client: &Client, key: &str, value: &str, json: bool) -> Result
 }
 
 pub(super) fn delete(client: &Client, key: &str, json: bool) -> Result<bool, CtlError> {
-    let request = Request {
+    let request = HttpRequest {
         method: "DELETE",
         target: &target(key),
         body: None,
@@ -126,7 +126,7 @@ fn for_each_pair(
         if let Some(after) = &after {
             page += &format!("&after={}", encoded(after));
         }
-        let page: Page<'_> = client.ask(Request::get(&page))?;
+        let page: Page<'_> = client.ask(HttpRequest::get(&page))?;
         for pair in page.pairs {
             count += 1;
             take(pair)?;
@@ -305,7 +305,7 @@ impl ImportBatch {
             set: pairs.map(|(key, value)| Pair { key, value }).collect(),
             delete: Vec::new(),
         });
-        let done: BatchDone = client.write(Request::post("/api/kv", Some(&body)))?;
+        let done: BatchDone = client.write(HttpRequest::post("/api/kv", Some(&body)))?;
         Ok(done.set)
     }
 }

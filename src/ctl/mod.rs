@@ -44,21 +44,21 @@ use crate::{resources, telemetry};
 /// by the configuration of the node on this machine. If a node does not answer, the next is asked.
 #[derive(Debug, Parser)]
 #[command(name = "aspenctl", version, after_help = EXAMPLES)]
-pub struct Arguments {
+pub struct CtlArguments {
     /// Print JSON instead of text
     #[arg(long, global = true)]
     json: bool,
     // Keep this after the other options: its help heading would also apply to those that follow.
     #[command(flatten)]
-    connection: Connection,
+    connection: ConnectionOptions,
     #[command(subcommand)]
-    command: Command,
+    command: CtlCommand,
 }
 
 /// How nodes are reached.
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Connection")]
-struct Connection {
+struct ConnectionOptions {
     /// Where a node's API is, such as http://10.0.0.1:8080; may be repeated
     #[arg(long = "endpoint", value_name = "URL", global = true)]
     endpoints: Vec<String>,
@@ -70,7 +70,7 @@ struct Connection {
     cacert: Option<PathBuf>,
 }
 
-impl Connection {
+impl ConnectionOptions {
     fn is_given(&self) -> bool {
         !self.endpoints.is_empty() || self.token_file.is_some() || self.cacert.is_some()
     }
@@ -97,7 +97,7 @@ Example:
     systemctl restart aspen-node\"'";
 
 #[derive(Debug, Subcommand)]
-enum Command {
+enum CtlCommand {
     /// Show every member: role, version, engine, applied entries, lag; exit 1 if anything is wrong
     Status,
     /// Print the value of a key; exit 1 if the key does not exist
@@ -127,7 +127,7 @@ enum Command {
     /// List keys and values in the byte order of the keys, with control characters escaped (\n);
     /// --json prints them exactly
     List(keys::ListOptions),
-    /// Write all keys as JSON lines, {"key":..,"value":..}
+    /// Write all keys as JSON lines, {"key":..,"value":..}; exit 74 if the output is cut short
     Export {
         /// The file to make; - is standard output
         #[arg(value_parser = visible_path())]
@@ -159,16 +159,21 @@ enum Command {
     /// Compare the data of all members at one entry of the Raft log; exit 1 if it differs
     Digest,
     /// Make a backup of the running cluster; the file appears only once it is verified
-    Backup(backup::Options),
+    Backup(backup::BackupOptions),
     /// Restart all nodes one after another while the cluster serves
-    RollingRestart(rolling::Options),
+    RollingRestart(rolling::RollingOptions),
     /// Migrate all nodes to SQLite, one after another, while the cluster serves
     ///
-    /// First every node makes a dry run, and all must hold the same data. Then they are restarted,
-    /// the leader last, and compared after each. The --restart command must also set storage_backend.
-    /// Stops at the first failed check, and may be run again.
+    /// First, aspenctl makes a dry run on every node, and checks that all nodes hold the same data.
+    /// Then it restarts one node at a time, the leader last. After each restart, it compares the
+    /// data again.
+    ///
+    /// A node migrates only if its configuration has storage_backend = "sqlite". Set that
+    /// beforehand, or in the --restart command, as the example does.
+    ///
+    /// If a check fails, aspenctl stops. Run it again to continue with the remaining nodes.
     #[command(after_help = MIGRATE_EXAMPLE)]
-    RollingMigrate(rolling::Options),
+    RollingMigrate(rolling::RollingOptions),
     /// Check a state machine or a backup, offline; exit 65 if it is damaged
     Verify {
         /// The file
@@ -226,7 +231,7 @@ fn parse_address(text: &str) -> Result<String, String> {
 
 /// Runs the command, and returns the exit code of the process.
 #[must_use]
-pub fn run(arguments: &Arguments) -> ExitCode {
+pub fn run(arguments: &CtlArguments) -> ExitCode {
     // Ignore the error about a low limit on open files: `aspenctl` opens few. The call is needed so
     // that reaching a resource limit causes an error instead of a fatal signal.
     let _ = resources::prepare();
@@ -252,39 +257,40 @@ pub fn run(arguments: &Arguments) -> ExitCode {
 }
 
 /// Runs the command. `Ok(false)` means exit code 1.
-fn run_command(arguments: &Arguments) -> Result<bool, CtlError> {
+fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
     let json = arguments.json;
     let client = || Client::new(&arguments.connection);
-    if let Command::Verify { .. } | Command::Restore(_) | Command::NewCluster(_) = arguments.command
+    if let CtlCommand::Verify { .. } | CtlCommand::Restore(_) | CtlCommand::NewCluster(_) =
+        arguments.command
         && arguments.connection.is_given()
     {
         let why = "this command works on files and asks no node: leave out --endpoint, --token-file and --cacert";
         return Err(CtlError::Usage(why.to_owned()));
     }
     match &arguments.command {
-        Command::Status => cluster::status(&client()?, json),
-        Command::Get { key, stale } => keys::get(&client()?, key, *stale, json),
-        Command::Put { key, value } => keys::put(&client()?, key, value, json),
-        Command::Delete { key } => keys::delete(&client()?, key, json),
-        Command::List(options) => keys::list(&client()?, options, json),
-        Command::Export { file, stale } => keys::export(&client()?, file, *stale, json),
-        Command::Import { file } => keys::import(&client()?, file, json),
-        Command::Members { change: None } => cluster::members(&client()?, json),
-        Command::Members {
+        CtlCommand::Status => cluster::status(&client()?, json),
+        CtlCommand::Get { key, stale } => keys::get(&client()?, key, *stale, json),
+        CtlCommand::Put { key, value } => keys::put(&client()?, key, value, json),
+        CtlCommand::Delete { key } => keys::delete(&client()?, key, json),
+        CtlCommand::List(options) => keys::list(&client()?, options, json),
+        CtlCommand::Export { file, stale } => keys::export(&client()?, file, *stale, json),
+        CtlCommand::Import { file } => keys::import(&client()?, file, json),
+        CtlCommand::Members { change: None } => cluster::members(&client()?, json),
+        CtlCommand::Members {
             change: Some(MembersCommand::Add { id, peer, learner }),
         } => cluster::add_member(&client()?, *id, peer, *learner, json),
-        Command::Members {
+        CtlCommand::Members {
             change: Some(MembersCommand::Remove { id }),
         } => cluster::remove_member(&client()?, *id, json),
-        Command::Leader { id } => cluster::leader(&client()?, *id, json),
-        Command::Checkpoint => cluster::maintain(&client()?, "/admin/checkpoint", json),
-        Command::Snapshot => cluster::maintain(&client()?, "/admin/snapshot", json),
-        Command::Digest => compare_members::digest(&client()?, json),
-        Command::Backup(options) => backup::backup(&client()?, options, json),
-        Command::RollingRestart(options) => rolling::restart(&client()?, options, json),
-        Command::RollingMigrate(options) => rolling::migrate(&client()?, options, json),
-        Command::Verify { path } => verify_backup::verify(path, json),
-        Command::Restore(options) => restore::restore(options, json),
-        Command::NewCluster(options) => restore::new_cluster(options, json),
+        CtlCommand::Leader { id } => cluster::leader(&client()?, *id, json),
+        CtlCommand::Checkpoint => cluster::maintain(&client()?, "/admin/checkpoint", json),
+        CtlCommand::Snapshot => cluster::maintain(&client()?, "/admin/snapshot", json),
+        CtlCommand::Digest => compare_members::digest(&client()?, json),
+        CtlCommand::Backup(options) => backup::backup(&client()?, options, json),
+        CtlCommand::RollingRestart(options) => rolling::restart(&client()?, options, json),
+        CtlCommand::RollingMigrate(options) => rolling::migrate(&client()?, options, json),
+        CtlCommand::Verify { path } => verify_backup::verify(path, json),
+        CtlCommand::Restore(options) => restore::restore(options, json),
+        CtlCommand::NewCluster(options) => restore::new_cluster(options, json),
     }
 }

@@ -1,7 +1,8 @@
 //! What goes to standard output.
 //!
 //! The reader of a pipe may close it early, as `head` does. That is no error here: the command
-//! finishes its work, and its exit code still tells the result.
+//! finishes its work, and its exit code still tells the result. `export -` does not write
+//! through this module: its output is its work, so it fails if the reader does not take all keys.
 
 use std::io::{self, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -2,7 +2,7 @@
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::migration::progress::{Event, Observer, Phase};
+use crate::migration::progress::{MigrationEvent, Observer, Phase};
 
 const OF_BYTES: &str = "{bar:40} {bytes} of {total_bytes}, {eta} left";
 const OF_STEPS: &str = "{msg:7} {bar:40} {percent} %, {eta} left";
@@ -34,7 +34,7 @@ impl Steps {
 }
 
 impl Observer for Steps {
-    fn event(&self, _: &Event<'_>) {}
+    fn event(&self, _: &MigrationEvent<'_>) {}
 
     fn work(&self, phase: Phase, done: u64, total: u64) {
         if self.0.message() != phase.name() {

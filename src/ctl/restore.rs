@@ -28,7 +28,7 @@ use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, convert};
 use crate::migration::history::{RunInfo, Verified};
 use crate::migration::progress::Control;
-use crate::raft::{self, NewCluster, Recovery};
+use crate::raft::{self, NewCluster, RecoveryRecord};
 
 /// The default of `cluster.peer_listen`.
 const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";
@@ -132,14 +132,14 @@ pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
     next_steps(&founded, &options.data_dir, &options.peer, SQLITE_SETTING)
 }
 
-fn recovery(command: &str, run_info: &RunInfo, from: String, missing: &str) -> Recovery {
+fn recovery(command: &str, run_info: &RunInfo, from: String, missing: &str) -> RecoveryRecord {
     let host = nix::unistd::gethostname().unwrap_or_default();
-    Recovery {
+    RecoveryRecord {
         command: command.to_owned(),
         program: PROGRAM.to_owned(),
         uid: nix::unistd::geteuid().as_raw(),
         host: host.to_string_lossy().into_owned(),
-        at: rfc3339(run_info.at()),
+        at: rfc3339(run_info.at),
         from,
         cluster_id: raft::new_cluster_id(),
         missing: missing.to_owned(),
@@ -148,7 +148,7 @@ fn recovery(command: &str, run_info: &RunInfo, from: String, missing: &str) -> R
 
 /// Adds a line to the history, before the commit point: so every new cluster has its line. A
 /// command that is killed in between leaves a line without a cluster.
-fn append_to_history(dir: &DataDir, recovery: &Recovery) -> Result<(), CtlError> {
+fn append_to_history(dir: &DataDir, recovery: &RecoveryRecord) -> Result<(), CtlError> {
     let history = dir.recoveries();
     let line = serde_json::to_vec(recovery).map_err(std::io::Error::from);
     let mut line = line.map_err(CtlError::file("write", &history))?;

@@ -17,7 +17,7 @@ use clap::Args;
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use super::client::{Client, Request};
+use super::client::{Client, HttpRequest};
 use super::cluster::is_ready;
 use super::compare_members::compare;
 use super::discover_members::{are_of_one_cluster, status_of};
@@ -31,7 +31,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Options of `aspenctl rolling-restart` and `rolling-migrate`.
 #[derive(Args, Debug)]
-pub(super) struct Options {
+pub(super) struct RollingOptions {
     /// Command that restarts one node, needed without --dry-run; {host} and {url} become those of its
     /// endpoint
     #[arg(long, value_name = "COMMAND", required_unless_present = "dry_run")]
@@ -46,7 +46,7 @@ pub(super) struct Options {
 
 struct Rolling<'a> {
     client: &'a Client,
-    options: &'a Options,
+    options: &'a RollingOptions,
     /// All nodes.
     endpoints: Vec<String>,
     /// Whether a restart is to migrate the node.
@@ -55,7 +55,11 @@ struct Rolling<'a> {
     json: bool,
 }
 
-pub(super) fn restart(client: &Client, options: &Options, json: bool) -> Result<bool, CtlError> {
+pub(super) fn restart(
+    client: &Client,
+    options: &RollingOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
     let rolling = Rolling::new(client, options, false, json);
     let nodes = rolling.survey()?;
     // This request needs the admin token, as the handover of leadership does.
@@ -71,7 +75,11 @@ pub(super) fn restart(client: &Client, options: &Options, json: bool) -> Result<
     }
 }
 
-pub(super) fn migrate(client: &Client, options: &Options, json: bool) -> Result<bool, CtlError> {
+pub(super) fn migrate(
+    client: &Client,
+    options: &RollingOptions,
+    json: bool,
+) -> Result<bool, CtlError> {
     let rolling = Rolling::new(client, options, true, json);
     let nodes = rolling.survey()?;
     rolling.require_all_members(&nodes)?;
@@ -89,7 +97,7 @@ pub(super) fn migrate(client: &Client, options: &Options, json: bool) -> Result<
 }
 
 impl<'a> Rolling<'a> {
-    fn new(client: &'a Client, options: &'a Options, migrates: bool, json: bool) -> Self {
+    fn new(client: &'a Client, options: &'a RollingOptions, migrates: bool, json: bool) -> Self {
         Self {
             client,
             options,
@@ -160,7 +168,7 @@ impl<'a> Rolling<'a> {
 
     /// The members that are not among `nodes`.
     fn members_without_endpoint(&self, nodes: &[Status]) -> Result<Vec<u64>, CtlError> {
-        let known: Members = self.client.ask(Request::get("/admin/members"))?;
+        let known: Members = self.client.ask(HttpRequest::get("/admin/members"))?;
         let is_asked = |id: &u64| nodes.iter().any(|node| node.node_id == *id);
         let ids = known.members.iter().map(|member| member.id);
         Ok(ids.filter(|id| !is_asked(id)).collect())
@@ -183,7 +191,7 @@ impl<'a> Rolling<'a> {
         for endpoint in &self.endpoints {
             let asked = self
                 .client
-                .ask_long(endpoint, Request::get("/admin/migration"));
+                .ask_long(endpoint, HttpRequest::get("/admin/migration"));
             let found: MigrationCheck =
                 asked.map_err(|error: CtlError| CtlError::Precondition(error.node_message()))?;
             let (backend, keys) = (&found.backend, found.keys);
@@ -299,7 +307,7 @@ impl<'a> Rolling<'a> {
 
     fn transfer_leadership(&self, endpoint: &str) -> Result<(), CtlError> {
         let body = json!(Lead { id: None });
-        let request = Request::post("/admin/leader", Some(&body));
+        let request = HttpRequest::post("/admin/leader", Some(&body));
         self.wait_until("another node leads", || {
             match status_of(self.client, endpoint) {
                 Ok(status) if status.role != "leader" => Ok(()),
@@ -350,7 +358,7 @@ impl<'a> Rolling<'a> {
 
     /// Checks that the cluster can work without the node. The error says why it cannot.
     fn may_restart(&self, endpoint: &str) -> Result<(), String> {
-        let request = Request::get("/readyz?verbose&restart");
+        let request = HttpRequest::get("/readyz?verbose&restart");
         let answer = self.client.send(endpoint, request, None);
         let mut answer = answer.map_err(|error| error.to_string())?;
         if answer.status().is_success() {
@@ -395,7 +403,27 @@ fn host(endpoint: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::ctl::ConnectionOptions;
+
+    /// Regression: the deadline overflowed, and `aspenctl` panicked.
+    #[test]
+    fn the_largest_timeout_is_accepted() {
+        let connection = ConnectionOptions {
+            endpoints: vec!["http://127.0.0.1:1".to_owned()],
+            token_file: None,
+            cacert: None,
+        };
+        let client = Client::new(&connection).unwrap();
+        let options = RollingOptions {
+            restart: None,
+            dry_run: true,
+            timeout: u64::MAX,
+        };
+        let rolling = Rolling::new(&client, &options, false, false);
+        rolling.wait_until("it is true", || Ok(())).unwrap();
+    }
 
     #[test]
     fn the_host_has_the_form_that_ssh_accepts() {

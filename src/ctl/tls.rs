@@ -31,7 +31,7 @@ use crate::fs::durable;
 
 /// Adds TLS to the connections whose URL begins with `https`.
 #[derive(Clone, Debug)]
-pub(super) struct Tls {
+pub(super) struct ClientTls {
     /// For all nodes but the local one.
     remote_config: Arc<ClientConfig>,
     local: Option<LocalCertificate>,
@@ -46,7 +46,7 @@ pub(super) struct LocalCertificate {
     pub(super) certificate: PathBuf,
 }
 
-impl Tls {
+impl ClientTls {
     /// Trusts the authorities in a PEM file, or those that this machine trusts.
     pub(super) fn new(
         authorities: Option<&Path>,
@@ -152,7 +152,7 @@ impl ServerCertVerifier for PinnedCertificate {
     }
 }
 
-impl<T: Transport> Connector<T> for Tls {
+impl<T: Transport> Connector<T> for ClientTls {
     type Out = Either<T, Encrypted<T>>;
 
     fn connect(

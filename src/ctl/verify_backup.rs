@@ -9,7 +9,7 @@ use super::error::CtlError;
 use super::{output, progress};
 use crate::format::Kind;
 use crate::format::api::answers::Position;
-use crate::format::digest::{Digest, Digester};
+use crate::format::digest::{Digester, RowsDigest};
 use crate::format::idempotency;
 use crate::format::sqlite::backup::{self, Contents};
 use crate::fs::{durable, names, shell};
@@ -125,7 +125,7 @@ pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     })
 }
 
-fn digest_of_pairs(source: &Source) -> Result<Digest, SourceError> {
+fn digest_of_pairs(source: &Source) -> Result<RowsDigest, SourceError> {
     let (mut pairs, bar) = (Digester::default(), progress::keys());
     source.scan(&mut |key, value| {
         pairs.row(key.as_bytes(), value.as_bytes());

@@ -17,20 +17,20 @@ const DRAIN_BYTES: usize = 64 << 10;
 
 /// The digest of a number of rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Digest {
+pub struct RowsDigest {
     /// How many rows.
     pub rows: u64,
     /// xxh3-128 of all of them.
     pub hash: u128,
 }
 
-impl fmt::Display for Digest {
+impl fmt::Display for RowsDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.hash)
     }
 }
 
-/// Computes a [`Digest`] row by row.
+/// Computes a [`RowsDigest`] row by row.
 #[derive(Default)]
 pub struct Digester {
     rows: u64,
@@ -48,7 +48,7 @@ impl Digester {
     }
 
     /// If a batch is long enough, adds its rows and empties it. Else does nothing.
-    pub fn drain(&mut self, batch: &mut Batch) {
+    pub fn drain(&mut self, batch: &mut RowBatch) {
         if batch.bytes() >= DRAIN_BYTES {
             self.batch(batch);
             batch.clear(2 * DRAIN_BYTES);
@@ -56,15 +56,15 @@ impl Digester {
     }
 
     /// Adds the rows of a batch. Its bytes are already in the form that is hashed.
-    pub fn batch(&mut self, batch: &Batch) {
+    pub fn batch(&mut self, batch: &RowBatch) {
         self.rows += batch.rows.len() as u64;
         self.hash.update(&batch.bytes);
     }
 
     /// The digest of all rows added so far.
     #[must_use]
-    pub fn finish(&self) -> Digest {
-        Digest {
+    pub fn finish(&self) -> RowsDigest {
+        RowsDigest {
             rows: self.rows,
             hash: self.hash.digest128(),
         }
@@ -75,13 +75,13 @@ impl Digester {
 /// [`Digester`] hashes. Hashing the whole buffer is ten times faster than hashing each row in four
 /// small pieces.
 #[derive(Default)]
-pub struct Batch {
+pub struct RowBatch {
     bytes: Vec<u8>,
     /// For each row, where its key ends and where its value ends.
     rows: Vec<(usize, usize)>,
 }
 
-impl Batch {
+impl RowBatch {
     /// Appends a row; key and value are UTF-8.
     pub fn push(&mut self, key: &[u8], value: &[u8]) {
         self.bytes
@@ -144,8 +144,11 @@ mod tests {
             ("b\0c", "värde"),
             ("long", &"x".repeat(3000)),
         ];
-        let (mut by_row, mut by_batch, mut batch) =
-            (Digester::default(), Digester::default(), Batch::default());
+        let (mut by_row, mut by_batch, mut batch) = (
+            Digester::default(),
+            Digester::default(),
+            RowBatch::default(),
+        );
         for (key, value) in rows {
             by_row.row(key.as_bytes(), value.as_bytes());
             batch.push(key.as_bytes(), value.as_bytes());

@@ -1,4 +1,4 @@
-//! The records of the Raft log, encoded as [`record`]'s are:
+//! The records of the Raft log, encoded as [`raft_metadata`]'s are:
 //! bincode 1.3, little-endian, fixed-width, enum variants as `u32` in the order
 //! below. Legacy nodes wrote the first variants; later ones are only ever
 //! appended, so that every log ever written still reads.
@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::record::{self, LogId, Membership, RecordError};
+use super::raft_metadata::{self, LogId, Membership, RecordError};
 
 /// Key of the vote in the log's metadata table: a [`Vote`].
 pub const VOTE: &str = "vote";
@@ -136,7 +136,7 @@ impl Idempotent {
     /// # Errors
     /// Never in practice, though bincode's functions can fail.
     pub fn new(key: String, change: Plain) -> Result<Self, RecordError> {
-        let fingerprint = xxhash_rust::xxh3::xxh3_128(&record::encode("request", &change)?);
+        let fingerprint = xxhash_rust::xxh3::xxh3_128(&raft_metadata::encode("request", &change)?);
         Ok(Self {
             key,
             fingerprint,
@@ -285,7 +285,7 @@ impl Entry {
     /// # Errors
     /// Never in practice, though bincode's functions can fail.
     pub fn encode(&self) -> Result<Vec<u8>, RecordError> {
-        record::encode("entry", self)
+        raft_metadata::encode("entry", self)
     }
 
     /// Reads an entry.
@@ -293,7 +293,7 @@ impl Entry {
     /// # Errors
     /// When the bytes are not exactly one entry.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        record::decode("entry", bytes)
+        raft_metadata::decode("entry", bytes)
     }
 }
 
@@ -303,7 +303,7 @@ impl Vote {
     /// # Errors
     /// Never in practice, as for [`Entry::encode`].
     pub fn encode(&self) -> Result<Vec<u8>, RecordError> {
-        record::encode(VOTE, self)
+        raft_metadata::encode(VOTE, self)
     }
 
     /// Reads a vote.
@@ -311,7 +311,7 @@ impl Vote {
     /// # Errors
     /// When the bytes are not exactly one vote.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        record::decode(VOTE, bytes)
+        raft_metadata::decode(VOTE, bytes)
     }
 }
 
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn every_entry_has_these_bytes_for_ever() {
+    fn the_encoding_of_every_entry_is_stable() {
         let normal = |kind: u32| [1_u32.to_le_bytes(), kind.to_le_bytes()].concat();
         let one = 1_u64.to_le_bytes();
         let (key, value) = ("k".to_owned(), "vv".to_owned());
@@ -412,7 +412,7 @@ mod tests {
 
     /// A record that nests without end would be read until the stack is used up.
     #[test]
-    fn a_request_that_is_to_happen_once_holds_a_plain_one() {
+    fn an_idempotent_request_cannot_be_nested() {
         let idempotent = [&5_u32.to_le_bytes()[..], &text(""), &[0; 16]].concat();
         let nested = [
             position(),

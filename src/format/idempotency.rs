@@ -7,14 +7,14 @@
 //! record has running totals. The difference between the totals of the newest and the oldest record
 //! gives the current number and size.
 //!
-//! The encoding is [`record`]'s; variants are only ever appended. Keys are looked up and
+//! The encoding is [`raft_metadata`]'s; variants are only ever appended. Keys are looked up and
 //! remembered in `src/storage/apply.rs`.
 
 use serde::{Deserialize, Serialize};
 
 use super::digest::Digester;
 use super::entry::Outcome;
-use super::record::{self, RecordError};
+use super::raft_metadata::{self, RecordError};
 
 /// Maximum number of records. At 10,000 a second, these are the writes of the last 26 s: more than
 /// twice the time in which a node tries to confirm a write. With usual keys they take about 40 MB in a
@@ -104,7 +104,7 @@ impl IdempotencyRecord {
     /// # Errors
     /// Never in practice, though bincode's functions can fail.
     pub fn encode(&self) -> Result<Vec<u8>, RecordError> {
-        record::encode("idempotent write", self)
+        raft_metadata::encode("idempotent write", self)
     }
 
     /// Reads a record.
@@ -112,7 +112,7 @@ impl IdempotencyRecord {
     /// # Errors
     /// When the bytes are not exactly one record.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        record::decode("idempotent write", bytes)
+        raft_metadata::decode("idempotent write", bytes)
     }
 }
 
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn every_record_has_these_bytes_for_ever() {
+    fn the_encoding_of_every_record_is_stable() {
         let head = [
             &7_u128.to_le_bytes()[..],
             &2_u64.to_le_bytes(),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_goes_when_there_are_too_many_or_they_are_too_long() {
+    fn the_oldest_record_is_evicted_when_count_or_size_exceeds_its_limit() {
         let first = IdempotencyRecord::after(None, "k", 0, RecordedOutcome::Applied { deleted: 0 });
         assert_eq!((first.total_count, first.total_bytes), (1, 65));
         let nth = |total_count, total_bytes| IdempotencyRecord {

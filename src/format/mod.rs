@@ -13,7 +13,7 @@ mod file_kind;
 pub mod idempotency;
 pub mod limits;
 pub mod peer;
-pub mod record;
+pub mod raft_metadata;
 pub mod redb_header;
 pub mod redb_leaves;
 mod redb_page;

@@ -1,7 +1,7 @@
-//! The messages between nodes, in the encoding of [`record`]: bincode 1.3, little-endian, fixed-width.
-//! The protocol has [versions](super::versions). Two nodes use the highest version that both support,
-//! so that neither has to guess the format of a message. Variants are only ever appended, and are sent
-//! only to peers whose version has them.
+//! The messages between nodes, in the encoding of [`raft_metadata`]: bincode 1.3, little-endian,
+//! fixed-width. The protocol has [versions](super::versions). Two nodes use the highest version
+//! that both support, so that neither has to guess the format of a message. Variants are only ever
+//! appended, and are sent only to peers whose version has them.
 //!
 //! Decoding checks only the structure of a message: its content may still be false.
 
@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Entry, Request, Vote};
-use super::record::{self, LogId, RecordError, StoredMembership};
+use super::raft_metadata::{self, LogId, RecordError, StoredMembership};
 use super::write_result::WriteResult;
 
 /// From this version on, a node reports its last vote: [`Call::ReadIndexWithVote`] and
@@ -399,7 +399,7 @@ pub enum SnapshotAnswer {
 /// # Errors
 /// Never in practice, though bincode's functions can fail.
 pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, RecordError> {
-    record::encode("message", message)
+    raft_metadata::encode("message", message)
 }
 
 /// Reads a message.
@@ -407,7 +407,7 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, RecordError> {
 /// # Errors
 /// When the bytes are not exactly one such message.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RecordError> {
-    record::decode("message from a peer", bytes)
+    raft_metadata::decode("message from a peer", bytes)
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@
 //! half as many bytes as with 8 KiB.
 
 pub mod backup;
-pub mod commit_count;
 pub mod schema;
+pub mod wal_matches_database;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::types::{Type, ValueRef};
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _, ffi};
 
-use super::record::MetadataSize;
+use super::raft_metadata::MetadataSize;
 use crate::exit::Exit;
 use crate::fs::names::{unused, with_suffix};
 use crate::fs::{durable, shell};
@@ -31,7 +31,7 @@ use crate::resources::{Exhausted, cure};
 
 /// Keys and values.
 pub const KV: &str = "state_machine_kv";
-/// Raft metadata, as [`record`](super::record) encodes it.
+/// Raft metadata, as [`raft_metadata`](super::raft_metadata) encodes it.
 pub const META: &str = "state_machine_meta";
 /// Snapshots that a legacy node took; nothing reads them any more.
 pub const SNAPSHOTS: &str = "snapshots";

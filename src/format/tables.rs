@@ -2,7 +2,7 @@
 
 /// Keys and values: `&str` to `&str`.
 pub const KV: &str = "sm_kv";
-/// Raft metadata, as [`record`](super::record) encodes it: `&str` to `&[u8]`.
+/// Raft metadata, as [`raft_metadata`](super::raft_metadata) encodes it: `&str` to `&[u8]`.
 pub const META: &str = "sm_meta";
 /// Snapshots: `&str` to `&[u8]`. Derived data, and wrong in every legacy file
 /// (the recorded log id is shifted by one byte), so nothing reads it.

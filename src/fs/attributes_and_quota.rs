@@ -10,7 +10,7 @@ use std::path::Path;
 use nix::libc;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use super::directory::{self, Entry};
+use super::directory::{self, DirectoryEntry};
 use super::durable::{FILE_MODE, parent};
 
 /// Why a file can be neither renamed, removed nor replaced.
@@ -82,7 +82,7 @@ fn attributes(path: &Path) -> Option<StatxAttributes> {
 }
 
 fn refused(path: &Path) -> Option<Obstacle> {
-    let asked = Entry::of(path).and_then(|entry| entry.may_unlink());
+    let asked = DirectoryEntry::of(path).and_then(|entry| entry.may_unlink());
     // EACCES is about the directory, which is checked separately.
     let is_refused = asked.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM));
     let dir = directory::open_directory(parent(path)).and_then(|dir| dir.metadata());
@@ -97,7 +97,7 @@ fn refused(path: &Path) -> Option<Obstacle> {
 /// creating the link `spare` and removing it at once.
 #[must_use]
 pub fn link_error(file: &File, spare: &Path) -> Option<io::Error> {
-    let tried = Entry::of(spare).and_then(|spare| {
+    let tried = DirectoryEntry::of(spare).and_then(|spare| {
         spare.link_to(file)?;
         spare.unlink()
     });

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crate::blocking::assert_may_wait;
+use crate::blocking_pool::assert_may_wait;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, RenameFlags, openat, readlinkat, renameat2};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, linkat, unlinkat};
@@ -131,7 +131,7 @@ fn metadata_at(dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<Metadata> {
 /// file, unless an operation of this module made the change. Does nothing if the directory is not held
 /// or the name does not exist.
 pub(super) fn watch(path: &Path) -> io::Result<()> {
-    let entry = Entry::of(path)?;
+    let entry = DirectoryEntry::of(path)?;
     if let Directory::Held(_) = entry.directory {
         let mut watched = WATCHED.lock();
         match entry.metadata() {
@@ -149,7 +149,7 @@ pub(super) fn watch(path: &Path) -> io::Result<()> {
 #[allow(clippy::disallowed_methods)] // the path of a directory may contain links, as /proc does
 pub(super) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf> {
     static KEPT: Mutex<Vec<File>> = Mutex::new(Vec::new());
-    let entry = Entry::of(path)?;
+    let entry = DirectoryEntry::of(path)?;
     let full = super::durable::parent(path)
         .canonicalize()?
         .join(entry.name);
@@ -238,12 +238,12 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<OsString>> {
 }
 
 /// A name in a directory, whatever it leads to.
-pub(super) struct Entry<'p> {
+pub(super) struct DirectoryEntry<'p> {
     directory: Directory,
     name: &'p OsStr,
 }
 
-impl<'p> Entry<'p> {
+impl<'p> DirectoryEntry<'p> {
     /// Finds the directory that holds `path`.
     pub(super) fn of(path: &'p Path) -> io::Result<Self> {
         let name = path
@@ -409,7 +409,7 @@ impl<'p> Entry<'p> {
 
     /// Renames it to `to`. If `to` exists: without flags it is replaced, `RENAME_NOREPLACE` fails,
     /// and `RENAME_EXCHANGE` swaps the two.
-    pub(super) fn rename(&self, to: &Entry<'_>, flags: RenameFlags) -> io::Result<()> {
+    pub(super) fn rename(&self, to: &DirectoryEntry<'_>, flags: RenameFlags) -> io::Result<()> {
         let (old, new, metadata) = (self.key()?, to.key()?, self.metadata()?);
         let mut watched = WATCHED.lock();
         renameat2(self.dir(), self.name, to.dir(), to.name, flags)?;

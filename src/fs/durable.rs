@@ -30,8 +30,8 @@ use nix::sys::time::TimeSpec;
 
 pub use self::reflink::reflink;
 pub use self::write_behind::WriteBehind;
-use super::directory::{self, Entry};
-use crate::blocking::assert_may_wait;
+use super::directory::{self, DirectoryEntry};
+use crate::blocking_pool::assert_may_wait;
 use crate::exit::Exit;
 use crate::resources::Exhausted;
 
@@ -155,7 +155,7 @@ pub fn create_new(path: &Path) -> Result<File> {
 }
 
 fn create(path: &Path) -> io::Result<File> {
-    Entry::of(path)?.create(OFlag::O_RDWR, FILE_MODE)
+    DirectoryEntry::of(path)?.create(OFlag::O_RDWR, FILE_MODE)
 }
 
 /// Makes a file in `dir` that has no name. It is gone once it is closed, however the process ends.
@@ -199,7 +199,7 @@ fn require_name_of(path: &Path, examined: &File) -> io::Result<()> {
 /// When something else has the name, which then stays, or it cannot be removed.
 pub fn remove_examined(path: &Path, examined: &File) -> Result<()> {
     crash_point("remove", path);
-    let removed = require_name_of(path, examined).and_then(|()| Entry::of(path)?.unlink());
+    let removed = require_name_of(path, examined).and_then(|()| DirectoryEntry::of(path)?.unlink());
     context(removed, "remove", path)
 }
 
@@ -238,7 +238,7 @@ pub fn remove_spare(path: &Path) -> Result<()> {
 
 /// Removes `path`, and returns whether it existed.
 fn unlink(path: &Path) -> io::Result<bool> {
-    match Entry::of(path).and_then(|entry| entry.unlink()) {
+    match DirectoryEntry::of(path).and_then(|entry| entry.unlink()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
@@ -255,7 +255,7 @@ pub fn create_dir(path: &Path) -> Result<()> {
     }
     create_dir(parent(path))?;
     crash_point("create directory", path);
-    let created = Entry::of(path).and_then(|entry| entry.create_dir(DIR_MODE));
+    let created = DirectoryEntry::of(path).and_then(|entry| entry.create_dir(DIR_MODE));
     context(created, "create directory", path)?;
     fsync_parent(path)
 }
@@ -318,7 +318,7 @@ pub fn parent(path: &Path) -> &Path {
 pub fn rename_new(from: &Path, to: &Path) -> Result<()> {
     crash_point("rename", to);
     let renamed = (|| {
-        let (from, to) = (Entry::of(from)?, Entry::of(to)?);
+        let (from, to) = (DirectoryEntry::of(from)?, DirectoryEntry::of(to)?);
         let renamed = from.rename(&to, RenameFlags::RENAME_NOREPLACE);
         let lacks_flag =
             |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS));
@@ -337,8 +337,8 @@ pub fn rename_new(from: &Path, to: &Path) -> Result<()> {
 /// Renames, replacing whatever `to` is: the caller has checked that. Durable after [`fsync_parent`].
 pub(super) fn rename_over(from: &Path, to: &Path) -> Result<()> {
     crash_point("rename over", to);
-    let renamed =
-        Entry::of(from).and_then(|from| from.rename(&Entry::of(to)?, RenameFlags::empty()));
+    let renamed = DirectoryEntry::of(from)
+        .and_then(|from| from.rename(&DirectoryEntry::of(to)?, RenameFlags::empty()));
     context(renamed, "rename over", to)
 }
 

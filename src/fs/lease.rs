@@ -42,7 +42,7 @@ mod tests {
     use crate::fs::durable;
 
     #[test]
-    fn a_file_that_somebody_else_may_write_to_is_told_from_one_that_others_only_read() {
+    fn a_file_that_others_may_write_is_distinguished_from_one_that_they_only_read() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, "data").unwrap();
@@ -57,7 +57,7 @@ mod tests {
 
     /// Samba and NFS servers have leases, and give them up when the kernel asks.
     #[test]
-    fn a_file_that_another_program_has_a_lease_on_is_opened_when_it_gives_that_up() {
+    fn a_leased_file_is_opened_when_the_other_program_releases_the_lease() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, "data").unwrap();

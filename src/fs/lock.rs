@@ -16,7 +16,7 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::libc::{SEEK_SET, flock};
 
 use crate::exit::Exit;
-use crate::fs::directory::{Entry, HeldDirectory};
+use crate::fs::directory::{DirectoryEntry, HeldDirectory};
 use crate::fs::durable::{self, FILE_MODE};
 use crate::fs::names::DataDir;
 use crate::resources::cure;
@@ -193,7 +193,7 @@ impl LockedDir {
 /// Opens the lock file for writing, or for reading if it belongs to another user: that is enough to
 /// lock it.
 fn open(path: &Path) -> io::Result<File> {
-    let entry = Entry::of(path)?;
+    let entry = DirectoryEntry::of(path)?;
     match entry.open_or_create(OFlag::O_RDWR, FILE_MODE) {
         Err(denied) if denied.kind() == io::ErrorKind::PermissionDenied => {
             match entry.open(OFlag::O_RDONLY) {
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_second_owner_is_told_of_the_first() {
+    fn the_error_for_a_second_owner_names_the_first() {
         let dir = tempfile::tempdir().unwrap();
         let first = LockedDir::take(DataDir::new(dir.path()), "aspen-node").unwrap();
         let second = LockedDir::take(DataDir::new(dir.path()), "aspen-migrate").unwrap_err();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_who_may_not_write_opens_the_lock_file_to_read_or_is_told_of_the_permission() {
+    fn a_user_who_may_not_write_opens_the_lock_file_read_only_or_gets_a_permission_error() {
         use std::os::unix::fs::PermissionsExt as _;
 
         use crate::config::tests::unprivileged;

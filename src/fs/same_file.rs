@@ -12,7 +12,7 @@ use std::path::Path;
 use nix::fcntl::RenameFlags;
 use nix::libc::{EINVAL, ENOSYS};
 
-use super::directory::Entry;
+use super::directory::DirectoryEntry;
 use super::durable::{self, DurableError, FILE_MODE, context, crash_point};
 
 /// Device and inode: as long as the file is open, no other file has the same pair.
@@ -88,7 +88,7 @@ impl ExaminedFile {
     /// not link the file.
     pub fn link(&self, to: &Path) -> Result<(), DurableError> {
         crash_point("link", to);
-        let linked = Entry::of(to).and_then(|to| to.link_to(&self.file));
+        let linked = DirectoryEntry::of(to).and_then(|to| to.link_to(&self.file));
         context(linked, "link", to)
     }
 
@@ -244,7 +244,7 @@ impl ExaminedFile {
 
 /// Exchanges the names of two files atomically.
 fn exchange(a: &Path, b: &Path) -> io::Result<()> {
-    Entry::of(a)?.rename(&Entry::of(b)?, RenameFlags::RENAME_EXCHANGE)
+    DirectoryEntry::of(a)?.rename(&DirectoryEntry::of(b)?, RenameFlags::RENAME_EXCHANGE)
 }
 
 #[cfg(test)]
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_saves_while_a_file_is_replaced_is_kept() {
+    fn a_concurrent_save_is_kept_when_a_file_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let [path, temporary, saved] = ["name", "temporary", "saved"].map(|n| dir.path().join(n));
         // Editors save in two ways: they rename a new file, or overwrite the old one.
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_puts_in_place_of_the_new_file_does_not_get_the_name() {
+    fn a_file_planted_at_the_temporary_name_is_not_published() {
         let dir = tempfile::tempdir().unwrap();
         let [path, temporary, aside] = ["name", "temporary", "aside"].map(|n| dir.path().join(n));
         write(&path, "examined").unwrap();
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_written_to_is_not_what_it_was() {
+    fn a_write_to_an_examined_file_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("name");
         write(&path, "examined").unwrap();

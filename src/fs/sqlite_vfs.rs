@@ -21,7 +21,7 @@ use nix::fcntl::OFlag;
 use nix::libc::{self, off_t};
 use rusqlite::ffi;
 
-use super::directory::{self, Entry};
+use super::directory::{self, DirectoryEntry};
 use super::durable::{self, FILE_MODE};
 use crate::resources::Exhausted;
 
@@ -208,7 +208,7 @@ unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: c_int) -> c_i
     // SQLite itself then gives the file the database's mode.
     let mode = FILE_MODE;
     let make = access & (OFlag::O_CREAT | OFlag::O_EXCL);
-    let opened = Entry::of(file).and_then(|entry| match access - make {
+    let opened = DirectoryEntry::of(file).and_then(|entry| match access - make {
         access if make.contains(OFlag::O_EXCL) => entry.create(access, mode),
         access if make.is_empty() => entry.open(access),
         access => entry.open_or_create(access, mode),
@@ -258,7 +258,11 @@ unsafe extern "C" fn open_directory(path: *const c_char, descriptor: *mut c_int)
 unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
     // SAFETY: SQLite passes a C string.
     let path = unsafe { path_of(path) };
-    answer(Entry::of(path).and_then(|entry| entry.unlink()).map(|()| 0))
+    answer(
+        DirectoryEntry::of(path)
+            .and_then(|entry| entry.unlink())
+            .map(|()| 0),
+    )
 }
 
 unsafe extern "C" fn read_at(file: c_int, out: *mut c_void, length: usize, at: off_t) -> isize {

@@ -12,16 +12,16 @@ use utoipa::ToSchema;
 
 use super::error::ApiError;
 use super::limits::Limits;
-use super::metrics::Metrics;
+use super::metrics::RequestMetrics;
 use crate::config::settings::BackupKind;
 use crate::migration::history::Record;
-use crate::raft::{Node, Status};
+use crate::raft::{Node, RaftStatus};
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// What the node is doing, as the API reports it.
 #[derive(Clone, Default)]
-pub enum Phase {
+pub enum NodePhase {
     /// Nothing is open yet.
     #[default]
     Starting,
@@ -37,7 +37,7 @@ pub enum Phase {
     Stopping,
 }
 
-impl Phase {
+impl NodePhase {
     /// The name of the phase in answers and metrics.
     pub(super) fn name(&self) -> &'static str {
         match self {
@@ -97,21 +97,21 @@ pub struct KeptFile {
 
 /// A handle that may be cloned; all clones share the same state.
 #[derive(Clone, Default)]
-pub struct AppState(Arc<Inner>);
+pub struct AppState(Arc<SharedAppState>);
 
-struct Inner {
+struct SharedAppState {
     started: Instant,
-    phase: RwLock<Phase>,
+    phase: RwLock<NodePhase>,
     migration: OnceLock<Record>,
     backup: OnceLock<BackupKind>,
     addresses: OnceLock<BTreeMap<u64, String>>,
     description: OnceLock<Bytes>,
     stop: Notify,
     limits: Limits,
-    metrics: Metrics,
+    metrics: RequestMetrics,
 }
 
-impl Default for Inner {
+impl Default for SharedAppState {
     fn default() -> Self {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         Self {
@@ -123,20 +123,20 @@ impl Default for Inner {
             description: OnceLock::new(),
             stop: Notify::new(),
             limits: Limits::default(),
-            metrics: Metrics::new(VERSION, now.unwrap_or_default().as_secs_f64()),
+            metrics: RequestMetrics::new(VERSION, now.unwrap_or_default().as_secs_f64()),
         }
     }
 }
 
 impl AppState {
     /// Changes the phase.
-    pub fn set(&self, phase: Phase) {
+    pub fn set(&self, phase: NodePhase) {
         *self.0.phase.write() = phase;
     }
 
     /// The phase now.
     #[must_use]
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> NodePhase {
         self.0.phase.read().clone()
     }
 
@@ -173,21 +173,21 @@ impl AppState {
     /// The node, once it serves.
     pub(super) fn node(&self) -> Result<Node, ApiError> {
         match &*self.0.phase.read() {
-            Phase::Serving(node) | Phase::Draining(node) => Ok(node.clone()),
-            Phase::Starting => Err(ApiError::unavailable("the node is starting")),
-            Phase::Locked(lock) => Err(ApiError::unavailable(format!(
+            NodePhase::Serving(node) | NodePhase::Draining(node) => Ok(node.clone()),
+            NodePhase::Starting => Err(ApiError::unavailable("the node is starting")),
+            NodePhase::Locked(lock) => Err(ApiError::unavailable(format!(
                 "the node is starting, and waits: {lock}"
             ))),
-            Phase::Migrating(progress) => Err(ApiError::unavailable(format!(
+            NodePhase::Migrating(progress) => Err(ApiError::unavailable(format!(
                 "the node is migrating its data ({} %)",
                 progress.percent
             ))),
-            Phase::Stopping => Err(ApiError::unavailable("the node is stopping")),
+            NodePhase::Stopping => Err(ApiError::unavailable("the node is stopping")),
         }
     }
 
     /// The status of the serving node.
-    pub(super) async fn status(&self) -> Result<Status, ApiError> {
+    pub(super) async fn status(&self) -> Result<RaftStatus, ApiError> {
         let node = self.node()?;
         node.refresh_disk_usage().await;
         Ok(node.status())
@@ -220,7 +220,7 @@ impl AppState {
         &self.0.limits
     }
 
-    pub(super) fn metrics(&self) -> &Metrics {
+    pub(super) fn metrics(&self) -> &RequestMetrics {
         &self.0.metrics
     }
 }

@@ -20,7 +20,7 @@ use parking_lot::RwLock;
 use subtle::{Choice, ConstantTimeEq as _};
 
 use super::error::{ApiError, Code};
-use crate::config::settings::{Http, MAX_TOKEN, Secret};
+use crate::config::settings::{HttpSettings, MAX_TOKEN, Secret};
 
 /// A token, padded with zero bytes to one length. Tokens hold no zero byte, so that different ones
 /// stay different.
@@ -109,7 +109,7 @@ impl Tokens {
 
 impl Auth {
     /// Replaces the tokens, also for existing connections.
-    pub(super) fn set(&self, http: &Http) {
+    pub(super) fn set(&self, http: &HttpSettings) {
         let padded = |tokens: [&Option<Secret>; 2]| {
             let tokens = tokens.into_iter().flatten();
             // A secret of the configuration is never longer than the array.
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_not_named_as_open_needs_a_token() {
+    fn every_route_that_is_not_listed_as_open_needs_a_token() {
         for path in ["/", "/health", "/livez", "/readyz"] {
             assert_eq!(Requirement::of(path), Nothing);
         }
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_is_only_a_part_of_the_right_one_or_more_is_wrong() {
+    fn a_prefix_or_an_extension_of_the_token_is_refused() {
         let all = tokens(true, true);
         for wrong in ["the-token-of-client", "the-token-of-clientss", "x", ""] {
             assert_eq!(all.decide(Token, Some(&padded(wrong))), Err(Unknown));

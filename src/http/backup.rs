@@ -24,7 +24,7 @@ use super::AppState;
 use super::answer::{self, Share};
 use super::error::ApiError;
 use super::openapi::{CommonErrors, StorageErrors};
-use crate::blocking::{DropInBackground, blocking};
+use crate::blocking_pool::{DropInBackground, blocking};
 use crate::raft::RequestError;
 use crate::telemetry::{counters, events, milliseconds};
 

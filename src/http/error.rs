@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_node_refuses_has_its_status_and_says_whether_to_try_again() {
+    async fn each_refusal_has_its_status_and_says_whether_to_retry() {
         let storage = RequestError::Storage(Arc::new(StorageError::Closed));
         for (error, status, code, again) in [
             (RequestError::NoLeader, 503, "no_leader", true),

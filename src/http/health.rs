@@ -20,11 +20,11 @@ use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::error::{ApiError, RETRY_AFTER};
-use super::openapi::{LivezErrors, PublicErrors, PublicQueryErrors};
-use super::{AppState, KeptFile, Phase, Progress, Step, answer, input};
+use super::openapi::{PublicErrors, PublicQueryErrors};
+use super::{AppState, KeptFile, NodePhase, Progress, Step, answer, input};
 use crate::format::api::answers::{Check, Checks, Ready};
 use crate::format::limits::LARGE_WAL_BYTES;
-use crate::raft::{Node, RequestError, Status};
+use crate::raft::{Node, RaftStatus, RequestError};
 
 /// A node with a longer write-ahead log is unhealthy: opening and reading the database become slow.
 const WAL_UNHEALTHY_BYTES: u64 = 500_000_000;
@@ -116,7 +116,7 @@ impl Standing {
 ))]
 pub(super) async fn health(State(shared): State<AppState>) -> Result<Response, ApiError> {
     let health = match shared.phase() {
-        Phase::Serving(_) => serving(&shared.status().await?),
+        NodePhase::Serving(_) => serving(&shared.status().await?),
         phase => not_serving(phase),
     };
     Ok(probe_answer(health.status == Standing::Healthy, &health))
@@ -127,14 +127,14 @@ pub(super) async fn health(State(shared): State<AppState>) -> Result<Response, A
     params(("verbose" = Option<bool>, Query, description = "Adds details; without a value it means `true`")),
     responses(
         (status = 200, description = "The process answers", body = Live, example = json!({"status": "live"})),
-        LivezErrors,
+        PublicQueryErrors,
     ))]
 pub(super) async fn livez(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let verbose = input::verbose(uri.query())?;
     let phase = shared.phase();
     let name = phase.name();
     let (steps, files) = match phase {
-        Phase::Migrating(progress) if verbose => (progress.steps, progress.files),
+        NodePhase::Migrating(progress) if verbose => (progress.steps, progress.files),
         _ => Default::default(),
     };
     let live = Live {
@@ -161,7 +161,7 @@ pub(super) async fn livez(State(shared): State<AppState>, uri: Uri) -> Result<Re
 pub(super) async fn readyz(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let (verbose, check_restart) = input::readyz_flags(uri.query())?;
     let (is_ready, checks) = match shared.phase() {
-        Phase::Serving(node) => {
+        NodePhase::Serving(node) => {
             let restart = match check_restart {
                 true => Some(restart_obstacle(&node).await),
                 false => None,
@@ -217,7 +217,7 @@ fn probe_answer<T: Serialize>(is_ok: bool, value: &T) -> Response {
 }
 
 /// The health of a serving node.
-fn serving(status: &Status) -> Health {
+fn serving(status: &RaftStatus) -> Health {
     let (standing, checks) = checks(status, None);
     Health {
         status: standing,
@@ -229,7 +229,7 @@ fn serving(status: &Status) -> Health {
 }
 
 /// All checks, and the worst result of those that are about this node alone.
-fn checks(status: &Status, ready: Option<&Result<(), RequestError>>) -> (Standing, Checks) {
+fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Standing, Checks) {
     use Standing::{Degraded, Healthy, Unhealthy};
     let storage = match (&status.failed, ready) {
         (Some(_), _) | (None, Some(Err(RequestError::Storage(_)))) => Unhealthy,
@@ -274,11 +274,11 @@ fn checks(status: &Status, ready: Option<&Result<(), RequestError>>) -> (Standin
 }
 
 /// The health of a node that does not serve yet, or no longer.
-fn not_serving(phase: Phase) -> Health {
+fn not_serving(phase: NodePhase) -> Health {
     let name = phase.name();
     match phase {
-        Phase::Migrating(progress) => migrating(&progress),
-        Phase::Locked(lock) => {
+        NodePhase::Migrating(progress) => migrating(&progress),
+        NodePhase::Locked(lock) => {
             let mut health = not_open(Standing::Degraded, name);
             health.checks.get_or_insert_default().lock = Some(Standing::Degraded.check(Some(lock)));
             health
@@ -359,24 +359,24 @@ mod tests {
     }
 
     #[test]
-    fn what_the_node_cannot_do_is_told_by_name() {
-        let full = Status {
+    fn a_failed_check_is_reported_by_name() {
+        let full = RaftStatus {
             full: Some("no space".to_owned()),
             ..status()
         };
-        let stalled = Status {
+        let stalled = RaftStatus {
             stalled: Some("no answer".to_owned()),
             ..status()
         };
-        let locked = Status {
+        let locked = RaftStatus {
             locked: Some("by whom".to_owned()),
             ..status()
         };
-        let different = Status {
+        let different = RaftStatus {
             difference: Some("who".to_owned()),
             ..status()
         };
-        let failed = Status {
+        let failed = RaftStatus {
             failed: Some("gone".to_owned()),
             ..status()
         };
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_majority_is_told_by_readiness_and_leaves_the_node_healthy() {
+    fn a_missing_majority_fails_readiness_and_leaves_the_node_healthy() {
         let storage = RequestError::Storage(Arc::new(StorageError::Closed));
         for (ready, expected, check) in [
             (Ok(()), "healthy", "raft"),
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_migration_is_told_with_its_progress() {
+    fn a_migration_is_reported_with_its_progress() {
         let progress = Progress {
             phase: "copy",
             percent: 40,
@@ -431,7 +431,7 @@ mod tests {
 
     #[test]
     fn a_node_that_has_applied_nothing_says_so() {
-        let status = Status {
+        let status = RaftStatus {
             last_applied: None,
             ..status()
         };

@@ -14,11 +14,11 @@ use super::openapi::{
     ConsistencyParams, DeleteKeyErrors, IdempotencyKeyHeader, ReadKeyErrors, WriteKeyErrors,
 };
 use super::{AppState, answer, input};
-use crate::blocking::compute;
+use crate::blocking_pool::compute;
 use crate::format::api::answers::{self, KeyValue, Reason, Removed};
 use crate::format::api::requests;
 use crate::format::entry::{Idempotent, Outcome, Plain, Request as Write};
-use crate::raft::{Consistency, Node, RequestError, Written};
+use crate::raft::{AppliedWrite, Consistency, Node, RequestError};
 
 /// The client's name for a write, so that a retry is not applied twice
 /// (<https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/>).
@@ -248,7 +248,7 @@ pub(super) async fn submit(
     shared: &AppState,
     node: &Node,
     write: Write,
-) -> Result<Written, ApiError> {
+) -> Result<AppliedWrite, ApiError> {
     let began = Instant::now();
     let written = timeout(NODE_TIMEOUT, node.write(write)).await;
     shared.metrics().record_write(began.elapsed());

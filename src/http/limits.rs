@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_stalls_is_given_up() {
+    async fn a_body_that_stalls_times_out() {
         struct Stalled;
         impl HttpBody for Stalled {
             type Data = Bytes;
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_take_their_share_until_they_are_gone() {
+    fn answers_hold_their_memory_budget_until_they_are_dropped() {
         let limits = Limits::default();
         assert!(limits.answer(SMALL_BYTES).unwrap().is_none());
         let all = limits.answer(usize::MAX).unwrap();

@@ -26,16 +26,20 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 
-pub(super) use self::requests::{Metrics, Series, method_index};
+pub(super) use self::requests::{RequestMetrics, Series, method_index};
 use super::error::ApiError;
 use super::openapi::MetricsErrors;
-use super::{AppState, Phase, answer};
-use crate::blocking::PROCESS;
-use crate::raft::Status;
+use super::{AppState, NodePhase, answer};
+use crate::blocking_pool::PROCESS;
+use crate::raft::RaftStatus;
 
-impl Metrics {
+impl RequestMetrics {
     /// Encodes all metrics in the OpenMetrics format.
-    fn text(&self, shared: &AppState, status: Option<&Status>) -> Result<String, std::fmt::Error> {
+    fn text(
+        &self,
+        shared: &AppState,
+        status: Option<&RaftStatus>,
+    ) -> Result<String, std::fmt::Error> {
         let in_flight = shared.limits().in_flight();
         self.in_flight
             .set(i64::try_from(in_flight).unwrap_or(i64::MAX));
@@ -61,7 +65,7 @@ pub(super) async fn metrics(
 ) -> Result<Response, ApiError> {
     let status = match shared.phase() {
         // A node that has just begun to stop has no status any more.
-        Phase::Serving(_) => shared.status().await.ok(),
+        NodePhase::Serving(_) => shared.status().await.ok(),
         _ => None,
     };
     let open = format::wants_open_metrics(&headers);
@@ -87,7 +91,7 @@ mod tests {
 
     #[test]
     fn every_answer_is_counted_by_route_method_and_status() {
-        let metrics = Metrics::new("1.2.3", 1_700_000_000.5);
+        let metrics = RequestMetrics::new("1.2.3", 1_700_000_000.5);
         let shared = AppState::default();
         let _under_way = shared.limits().enter();
         let series = metrics.route("/api/kv/{key}");
@@ -134,7 +138,7 @@ mod tests {
 
     #[test]
     fn positions_and_sizes_are_reported_and_unknown_values_are_left_out() {
-        let metrics = Metrics::new("1", 0.0);
+        let metrics = RequestMetrics::new("1", 0.0);
         let text = metrics.text(&AppState::default(), Some(&status())).unwrap();
         for line in [
             "aspen_raft_term 5",
@@ -168,7 +172,7 @@ mod tests {
     #[test]
     fn a_migration_is_reported_while_it_lasts() {
         let shared = AppState::default();
-        shared.set(Phase::Migrating(crate::http::Progress {
+        shared.set(NodePhase::Migrating(crate::http::Progress {
             phase: "copy",
             percent: 37,
             done: 600,
@@ -183,14 +187,14 @@ mod tests {
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
-        shared.set(Phase::Starting);
+        shared.set(NodePhase::Starting);
         let text = shared.metrics().text(&shared, None).unwrap();
         assert!(!text.contains("aspen_migration_"), "{text}");
     }
 
     #[test]
     fn every_series_has_its_help_and_its_type_once() {
-        let text = Metrics::new("1", 0.0)
+        let text = RequestMetrics::new("1", 0.0)
             .text(&AppState::default(), Some(&status()))
             .unwrap();
         let lines = || text.lines().filter(|line| !line.starts_with('#'));

@@ -48,11 +48,11 @@ use tokio::net::TcpListener;
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
-pub use self::app_state::{AppState, KeptFile, Phase, Progress, Step};
+pub use self::app_state::{AppState, KeptFile, NodePhase, Progress, Step};
 pub use self::connection::Timeouts;
 #[doc(hidden)]
 pub use self::error::{ApiError, Code};
-pub use self::reload_tls_and_tokens::Access;
+pub use self::reload_tls_and_tokens::ListenerAccess;
 pub use self::tls::TlsError;
 
 /// The route under which metrics count requests that match none.
@@ -65,7 +65,7 @@ const NO_ROUTE: &str = "none";
 pub async fn serve(
     listener: TcpListener,
     shared: AppState,
-    access: Access,
+    access: ListenerAccess,
     stop: impl Future<Output = ()>,
 ) -> std::io::Result<()> {
     server::serve(listener, router(shared), access, Timeouts::default(), stop).await

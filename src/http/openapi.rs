@@ -27,7 +27,8 @@ use crate::format::limits::MAX_IDEMPOTENCY_KEY_BYTES;
     info(
         title = "Aspen",
         description = "A Raft key-value node.\n\n\
-            A connection over the node's limit gets 503 `too_many_connections` and is closed. \
+            A connection over the node's limit gets 503 `too_many_connections` and is closed; \
+            `/livez`, `/readyz`, `/health` and `/metrics` give their usual answer even then. \
             This document describes every answer to a well-formed HTTP request. A malformed request \
             gets 400 or 431 without a body, and the connection is closed. An unsupported method gets \
             405 with `Allow`, and an unknown path gets 404; both have the usual error body. Every path \
@@ -181,14 +182,13 @@ macro_rules! failures {
 
 failures! {
     &[];
-    /// Of routes that are open to all.
+    /// Of routes that are open to all. These describe their 503 themselves: a code with that status
+    /// in this set would replace their description.
     PublicErrors = HostNotAllowed;
     /// Of routes that are open to all and take a query.
     PublicQueryErrors = HostNotAllowed BadRequest;
-    /// Of a route that is answered in every phase.
-    LivezErrors = HostNotAllowed TooManyConnections BadRequest;
     /// Of a route that is answered in every phase and is not open to all.
-    MetricsErrors = HostNotAllowed TooManyConnections Unauthorized Forbidden Overloaded;
+    MetricsErrors = HostNotAllowed Unauthorized Forbidden Overloaded;
 }
 
 /// The errors of every route that needs a serving node.

@@ -4,34 +4,34 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::authorization::Auth;
-use super::tls::{Tls, TlsError};
-use crate::config::settings::Http;
+use super::tls::{ListenerTls, TlsError};
+use crate::config::settings::HttpSettings;
 
 /// TLS, tokens and limits of one listener. Clones share them.
 #[derive(Clone)]
-pub struct Access(Arc<Inner>);
+pub struct ListenerAccess(Arc<AccessRules>);
 
-struct Inner {
-    tls: Option<Tls>,
+struct AccessRules {
+    tls: Option<ListenerTls>,
     auth: Auth,
     max_connections: AtomicUsize,
 }
 
-impl Access {
+impl ListenerAccess {
     /// Applies the settings of `[http]`. Returns warnings about the certificate and its key, too,
     /// one sentence each.
     ///
     /// # Errors
     /// When the certificate or its key cannot be used.
-    pub fn new(settings: &Http) -> Result<(Self, Vec<String>), TlsError> {
+    pub fn new(settings: &HttpSettings) -> Result<(Self, Vec<String>), TlsError> {
         let (tls, warnings) = match settings.tls() {
             Some((certificate, key)) => {
-                let (tls, warnings) = Tls::load(certificate, key)?;
+                let (tls, warnings) = ListenerTls::load(certificate, key)?;
                 (Some(tls), warnings)
             }
             None => (None, Vec::new()),
         };
-        let access = Self(Arc::new(Inner {
+        let access = Self(Arc::new(AccessRules {
             tls,
             auth: Auth::default(),
             max_connections: AtomicUsize::default(),
@@ -47,7 +47,7 @@ impl Access {
     /// # Errors
     /// When the certificate or its key cannot be used; the current certificate then stays in use, and
     /// the other settings are applied.
-    pub fn reload(&self, settings: &Http) -> Result<Vec<String>, TlsError> {
+    pub fn reload(&self, settings: &HttpSettings) -> Result<Vec<String>, TlsError> {
         self.set(settings);
         match (&self.0.tls, settings.tls()) {
             (Some(tls), Some((certificate, key))) => tls.reload(certificate, key),
@@ -55,7 +55,7 @@ impl Access {
         }
     }
 
-    fn set(&self, settings: &Http) {
+    fn set(&self, settings: &HttpSettings) {
         self.0.auth.set(settings);
         // A limit that does not fit into `usize` is the same as no limit.
         let limit = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);
@@ -71,7 +71,7 @@ impl Access {
         }
     }
 
-    pub(super) fn tls(&self) -> Option<&Tls> {
+    pub(super) fn tls(&self) -> Option<&ListenerTls> {
         self.0.tls.as_ref()
     }
 

@@ -6,12 +6,12 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Request, Uri, header};
 
 use super::error::{ApiError, Code};
-use super::reload_tls_and_tokens::Access;
+use super::reload_tls_and_tokens::ListenerAccess;
 use super::version;
 
 /// A part of the server and not a layer of the router, so that no route can be reached without it.
 pub(super) struct RequestGuard {
-    access: Access,
+    access: ListenerAccess,
     /// Whether the request must name this machine: a web page can have its own name resolve to
     /// loopback (DNS rebinding). With TLS, the certificate is not for that name.
     local_only: bool,
@@ -20,10 +20,10 @@ pub(super) struct RequestGuard {
 }
 
 /// Monitoring paths: they are answered even above the connection limit.
-const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
+pub(super) const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
 
 impl RequestGuard {
-    pub(super) fn new(listening: SocketAddr, access: Access) -> Self {
+    pub(super) fn new(listening: SocketAddr, access: ListenerAccess) -> Self {
         let loopback = listening.ip().to_canonical().is_loopback();
         Self {
             local_only: loopback && access.tls().is_none(),
@@ -33,7 +33,7 @@ impl RequestGuard {
     }
 
     /// A guard for connections over the limit: each gets one request, and only a probe passes.
-    pub(super) fn over_the_limit(listening: SocketAddr, access: Access) -> Self {
+    pub(super) fn over_the_limit(listening: SocketAddr, access: ListenerAccess) -> Self {
         Self {
             over_the_limit: true,
             ..Self::new(listening, access)

@@ -33,7 +33,7 @@ use tokio::time::{sleep, timeout};
 use super::connection::{Timeouts, drive};
 use super::error::Code;
 use super::limits;
-use super::reload_tls_and_tokens::Access;
+use super::reload_tls_and_tokens::ListenerAccess;
 use super::request_guard::RequestGuard;
 use crate::telemetry::log_limit::RateLimit;
 use crate::telemetry::{counters, events};
@@ -54,7 +54,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) async fn serve(
     listener: TcpListener,
     router: Router,
-    access: Access,
+    access: ListenerAccess,
     timeouts: Timeouts,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
@@ -105,7 +105,7 @@ pub(super) async fn serve(
 struct ConnectionHandler {
     router: Router,
     guard: Arc<RequestGuard>,
-    access: Access,
+    access: ListenerAccess,
     timeouts: Timeouts,
 }
 

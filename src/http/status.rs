@@ -11,7 +11,7 @@ use super::{AppState, answer};
 use crate::format::api::answers;
 use crate::format::rfc3339;
 use crate::migration::history::Record;
-use crate::raft::{Member, Recovery, Status};
+use crate::raft::{RaftStatus, RecoveryRecord};
 use crate::telemetry::recent::{RecentEvent, recent};
 
 /// The state of this node, and what it knows of the others.
@@ -30,7 +30,7 @@ pub(super) async fn status(State(shared): State<AppState>) -> Result<Response, A
 }
 
 fn body(
-    status: Status,
+    status: RaftStatus,
     version: &str,
     uptime_seconds: f64,
     migration: Option<&Record>,
@@ -49,7 +49,7 @@ fn body(
         role: status.role.to_owned(),
         term: status.term,
         leader: status.leader,
-        members: status.members.into_iter().map(member).collect(),
+        members: status.members,
         last_log_index: status.last_log_index,
         last_log_term: status.last_log_origin.map(|(term, _)| term),
         last_log_leader: status.last_log_origin.map(|(_, leader)| leader),
@@ -85,22 +85,7 @@ fn event(event: RecentEvent) -> answers::Event {
     }
 }
 
-pub(super) fn member(member: Member) -> answers::Member {
-    answers::Member {
-        id: member.id,
-        address: member.address,
-        http: None,
-        voter: member.voter,
-        lag: member.lag,
-        last_heard_ms: member.last_heard_ms,
-        reachable: member.reachable,
-        protocol: member.protocol,
-        condition: None,
-        migrating: None,
-    }
-}
-
-fn recovery(recovery: Recovery) -> answers::Recovery {
+fn recovery(recovery: RecoveryRecord) -> answers::Recovery {
     answers::Recovery {
         command: recovery.command,
         program: recovery.program,

@@ -22,7 +22,7 @@ use utoipa::ToSchema;
 
 use super::error::ApiError;
 use super::openapi::PublicErrors;
-use super::{AppState, Phase, answer, input};
+use super::{AppState, NodePhase, answer, input};
 use crate::format::api::answers::Failure;
 
 const PAGE: &str = include_str!("status_page/page.html");
@@ -94,7 +94,8 @@ const INDEX: Index = Index {
 #[utoipa::path(get, path = "/", tag = "node", responses(
     (status = 200, description = "The page if `Accept` names `text/html`, otherwise a list of paths",
         content((Index = "application/json"), (String = "text/html"))),
-    (status = 503, description = "The node does not serve: the same page, which shows the progress of a migration, or an error",
+    (status = 503, description = "The node does not serve: the same page, which shows the progress of a migration, or an error.\n\n\
+        `too_many_connections`: The node has reached its connection limit.",
         content((Failure = "application/json"), (String = "text/html")),
         headers(("Retry-After" = u32, description = "Seconds after which to ask again"))),
     PublicErrors,
@@ -103,7 +104,7 @@ pub(super) async fn page(
     State(shared): State<AppState>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let serves = matches!(shared.phase(), Phase::Serving(_));
+    let serves = matches!(shared.phase(), NodePhase::Serving(_));
     let mut response = match input::accepts(&headers, "text/html") {
         true => html(),
         false => {

@@ -1,5 +1,5 @@
-//! The router as a whole, before the node serves, and its description. What a
-//! serving node answers is told by `tests/node`, with a real one.
+//! The router before the node serves, and its OpenAPI description. `tests/node` tests the answers
+//! of a serving node.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,13 +11,13 @@ use tower::ServiceExt as _;
 
 use super::*;
 use crate::format::limits;
-use crate::format::record::LogId;
-use crate::raft::{Member, Status};
+use crate::format::raft_metadata::LogId;
+use crate::raft::{Member, RaftStatus};
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::Free;
 
 /// The status of a leader that is well.
-pub(super) fn status() -> Status {
+pub(super) fn status() -> RaftStatus {
     let member = |id, address: &str, voter, lag| Member {
         id,
         address: address.to_owned(),
@@ -26,8 +26,9 @@ pub(super) fn status() -> Status {
         last_heard_ms: Some(if id == 1 { 0 } else { 11_000 }),
         reachable: Some(id == 1),
         protocol: (id == 2).then_some(2),
+        ..Member::default()
     };
-    Status {
+    RaftStatus {
         node_id: 1,
         cluster_id: "c".to_owned(),
         feature_level: 0,
@@ -124,14 +125,14 @@ async fn every_route_takes_the_methods_that_are_described_and_says_so() {
 }
 
 #[tokio::test]
-async fn before_the_node_serves_all_but_health_is_told_to_come_back() {
+async fn before_the_node_serves_all_routes_but_health_ask_for_a_retry() {
     let shared = AppState::default();
     let router = router(shared.clone());
     for phase in [
-        Phase::Starting,
-        Phase::Locked("a lock".to_owned()),
-        Phase::Migrating(Progress::default()),
-        Phase::Stopping,
+        NodePhase::Starting,
+        NodePhase::Locked("a lock".to_owned()),
+        NodePhase::Migrating(Progress::default()),
+        NodePhase::Stopping,
     ] {
         shared.set(phase);
         for (path, methods) in described() {
@@ -139,7 +140,7 @@ async fn before_the_node_serves_all_but_health_is_told_to_come_back() {
                 let method = method.parse().unwrap();
                 let path = path.replace("{key}", "a/b").replace("{id}", "7");
                 let (status, response) = ask(&router, &method, &path).await;
-                // Who watches the node watches it in every phase.
+                // Monitoring works in every phase.
                 if ["/livez", "/metrics"].contains(&path.as_str()) {
                     assert_eq!(status, StatusCode::OK);
                     continue;
@@ -147,12 +148,12 @@ async fn before_the_node_serves_all_but_health_is_told_to_come_back() {
                 assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{method} {path}");
                 assert_eq!(response.headers()[header::RETRY_AFTER], "1", "{path}");
                 let body = json(response).await;
-                let told = match path.as_str() {
+                let is_reported = match path.as_str() {
                     "/health" => body["checks"]["storage"]["status"].is_string(),
                     "/readyz" => body["status"] == "not_ready",
                     _ => body["error"]["code"] == "unavailable",
                 };
-                assert!(told, "{path}: {body}");
+                assert!(is_reported, "{path}: {body}");
             }
         }
         let (status, _) = ask(&router, &Method::GET, "/no/such/route").await;
@@ -161,7 +162,7 @@ async fn before_the_node_serves_all_but_health_is_told_to_come_back() {
 }
 
 #[tokio::test]
-async fn probes_tell_more_when_asked_and_refuse_what_they_do_not_know() {
+async fn probes_give_details_on_request_and_refuse_unknown_parameters() {
     let router = router(AppState::default());
     let (_, response) = ask(&router, &Method::GET, "/livez").await;
     assert_eq!(json(response).await, serde_json::json!({"status": "live"}));
@@ -185,20 +186,20 @@ async fn probes_tell_more_when_asked_and_refuse_what_they_do_not_know() {
 fn every_error_is_described_somewhere() {
     let text = description()["paths"].to_string();
     let missing = Code::ALL.iter().filter(|code| {
-        let told = text.contains(&format!("`{}`: {}", code.name(), code.meaning()));
-        // Answers to what is not described: no path, no method of it, no request.
+        let is_described = text.contains(&format!("`{}`: {}", code.name(), code.meaning()));
+        // These errors belong to no route: unknown path, unknown method, malformed request.
         let outside = [
             Code::NoSuchRoute,
             Code::MethodNotAllowed,
             Code::HeadTooLarge,
         ];
-        !told && !outside.contains(*code)
+        !is_described && !outside.contains(*code)
     });
     assert_eq!(missing.collect::<Vec<_>>(), [&Code::NotJson; 0]);
 }
 
 #[test]
-fn the_description_holds_together() {
+fn the_openapi_description_is_consistent() {
     let description = description();
     let mut operations = BTreeSet::new();
     for (path, item) in description["paths"].as_object().unwrap() {
@@ -232,7 +233,7 @@ fn the_description_holds_together() {
 }
 
 #[test]
-fn the_descriptions_limits_are_those_that_hold() {
+fn the_described_limits_are_the_enforced_limits() {
     let schemas = &description()["components"]["schemas"];
     assert_eq!(
         schemas["Batch"]["properties"]["set"]["maxItems"],
@@ -253,7 +254,7 @@ fn the_descriptions_limits_are_those_that_hold() {
 
 /// Generated clients decoded a backup as text, and took any word for a consistency.
 #[test]
-fn the_description_says_to_generators_what_is_binary_what_is_one_of_few_and_where_a_node_is() {
+fn the_description_declares_binary_bodies_enums_and_servers() {
     let description = description();
     let paths = &description["paths"];
     let backup = &paths["/admin/backup"]["get"]["responses"]["200"]["content"];
@@ -309,10 +310,10 @@ fn is_understood(path: &str, body: &str) -> bool {
     }
 }
 
-/// Pages that are made of the description have people begin with these. They began with
-/// `"expect": "string"`, and each write was refused.
+/// Generated documentation offers these examples as first requests. Regression test: they had
+/// `"expect": "string"`, so each write was refused.
 #[test]
-fn what_is_asked_and_answered_about_keys_and_health_has_an_example_that_holds() {
+fn requests_and_answers_about_keys_and_health_have_valid_examples() {
     let description = description();
     let operations = description["paths"].as_object().unwrap().iter();
     let operations = operations.flat_map(|(path, item)| {
@@ -325,11 +326,11 @@ fn what_is_asked_and_answered_about_keys_and_health_has_an_example_that_holds() 
     let mut count = 0;
     for (path, operation) in shown {
         let parameters = operation["parameters"].as_array().into_iter().flatten();
-        // The header that makes a write happen once has to be another one each time.
+        // The idempotency key must differ for each write.
         for parameter in parameters.filter(|parameter| parameter["in"] != "header") {
             let is_flag = parameter["schema"].to_string().contains("boolean");
-            let told = is_flag || !parameter["example"].is_null();
-            assert!(told, "{path}: {parameter}");
+            let is_described = is_flag || !parameter["example"].is_null();
+            assert!(is_described, "{path}: {parameter}");
         }
         let body = &operation["requestBody"]["content"]["application/json"];
         let taken = body.is_null() || is_understood(path, &body["example"].to_string());
@@ -348,4 +349,17 @@ fn what_is_asked_and_answered_about_keys_and_health_has_an_example_that_holds() 
         count += 1;
     }
     assert!(count > 8, "{count}");
+}
+
+/// Regression: `/` lacked this error, and `/livez` and `/metrics` had it but never give it.
+#[test]
+fn the_connection_limit_is_described_for_all_routes_except_the_probes() {
+    for (path, item) in description()["paths"].as_object().unwrap() {
+        let is_refused = !request_guard::PROBES.contains(&path.as_str());
+        for (method, operation) in item.as_object().unwrap() {
+            let text = operation["responses"]["503"]["description"].to_string();
+            let is_described = text.contains(Code::TooManyConnections.name());
+            assert_eq!(is_described, is_refused, "{method} {path}");
+        }
+    }
 }

@@ -18,9 +18,9 @@ use crate::certificate::{self, Names};
 use crate::telemetry::counters;
 
 /// The TLS configuration that a listener uses for new connections.
-pub(super) struct Tls(RwLock<Arc<ServerConfig>>);
+pub(super) struct ListenerTls(RwLock<Arc<ServerConfig>>);
 
-impl Tls {
+impl ListenerTls {
     /// Reads a certificate (with its chain) and its key. Returns warnings about them, one sentence
     /// each.
     pub(super) fn load(certificate: &Path, key: &Path) -> Result<(Self, Vec<String>), TlsError> {

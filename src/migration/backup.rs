@@ -12,7 +12,7 @@ use time::macros::format_description;
 use time::{Duration, OffsetDateTime, PrimitiveDateTime};
 
 use super::examined_source::Original;
-use super::progress::{Control, Event, Phase};
+use super::progress::{Control, MigrationEvent, Phase};
 use super::step_error::BackupError;
 use crate::config::settings::BackupKind;
 use crate::format::Kind;
@@ -215,7 +215,9 @@ pub fn make(
     })();
     match done {
         Ok(backup) => {
-            control.observer.event(&Event::Finished(Phase::Backup));
+            control
+                .observer
+                .event(&MigrationEvent::Finished(Phase::Backup));
             Ok(backup)
         }
         Err(_) if stopped() => Err(BackupError::Stopped),

@@ -23,7 +23,7 @@ use super::backup::{self, Backup};
 use super::examined_source::Original;
 use super::history::{self, Record, RunInfo, Seconds, Verified};
 use super::preflight::{self, FreeSpace, PlannedWrites, Problem, Problems};
-use super::progress::{Control, Event, Phase};
+use super::progress::{Control, MigrationEvent, Phase};
 use super::redb_progress;
 use super::temporary_file::Temporary;
 use crate::config::settings::BackupKind;
@@ -79,8 +79,8 @@ impl<'a> Conversion<'a> {
         mut seconds: Seconds,
     ) -> Record {
         let (identity, now) = (source.identity(), OffsetDateTime::now_utc());
-        seconds.total = (now - self.run_info.at()).as_seconds_f64();
-        let started_at = rfc3339(self.run_info.at());
+        seconds.total = (now - self.run_info.at).as_seconds_f64();
+        let started_at = rfc3339(self.run_info.at);
         let short: String = identity.fingerprint.chars().rev().take(8).collect();
         let host = nix::unistd::gethostname().unwrap_or_default();
         Record {
@@ -171,9 +171,11 @@ impl Unpublished {
         let backup = self.backup.take().map(NewBackup::keep);
         if let Some(Backup { path: backup, .. }) = &backup {
             let source = self.original.path();
-            control.observer.event(&Event::BackedUp { source, backup });
+            control
+                .observer
+                .event(&MigrationEvent::BackedUp { source, backup });
         }
-        control.observer.event(&Event::Published(target));
+        control.observer.event(&MigrationEvent::Published(target));
         Ok(backup)
     }
 
@@ -200,7 +202,7 @@ pub(super) struct NewBackup {
 
 impl NewBackup {
     pub(super) fn new(backup: Backup, original: &Arc<Original>, control: &Control<'_>) -> Self {
-        control.observer.event(&Event::BackupMade {
+        control.observer.event(&MigrationEvent::BackupMade {
             source: original.path(),
             backup: &backup.path,
         });
@@ -236,7 +238,7 @@ pub fn convert(
     control: &Control<'_>,
 ) -> Result<Converted, MigrationError> {
     let converted = (|| {
-        control.observer.event(&Event::Opening);
+        control.observer.event(&MigrationEvent::Opening);
         let source = redb_progress::open(request.source, control)?;
         let original = Arc::new(Original::of(&source)?);
         let retired = request.backup.is_some();
@@ -262,7 +264,7 @@ fn run(
     let mut seconds = Seconds::default();
     let cancelled = AtomicBool::new(false);
     let make_backup = || {
-        let make = |kind| backup::make(original, kind, request.run_info.at(), control, &cancelled);
+        let make = |kind| backup::make(original, kind, request.run_info.at, control, &cancelled);
         let made = request.backup.map(make).transpose();
         made.map(|backup| backup.map(|backup| NewBackup::new(backup, original, control)))
     };
@@ -323,7 +325,7 @@ fn run(
 /// When a problem would prevent the conversion.
 pub fn survey(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
     let surveyed = (|| {
-        control.observer.event(&Event::Opening);
+        control.observer.event(&MigrationEvent::Opening);
         let mut source = redb_progress::open(request.source, control)?;
         let planned = request.planned_writes();
         let (_, mut problems) = preflight::check(&source, planned)?;
@@ -331,10 +333,10 @@ pub fn survey(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record,
         problems.extend(preflight::check_rows(&mut source, planned)?);
         fail_on_problems(problems)?;
         let rows = source.rows()?;
-        control.observer.event(&Event::Counted(rows));
+        control.observer.event(&MigrationEvent::Counted(rows));
         let metadata = source.metadata()?;
         source.require_unchanged()?;
-        control.observer.event(&Event::Metadata(&metadata));
+        control.observer.event(&MigrationEvent::Metadata(&metadata));
         let mut read = ReadSummary::default();
         read.rows_digest.rows = rows;
         let mut record = request.record(&source, &read, &metadata, Seconds::default());
@@ -359,12 +361,11 @@ fn copy_and_verify(
 ) -> Result<(Temporary, ReadSummary, Metadata), MigrationError> {
     let observer = control.observer;
     let rows = source.rows()?;
-    observer.event(&Event::Counted(rows));
+    observer.event(&MigrationEvent::Counted(rows));
     let metadata = source.metadata()?;
-    observer.event(&Event::Metadata(&metadata));
-    observer.event(&Event::Creating);
+    observer.event(&MigrationEvent::Metadata(&metadata));
     observer.work(Phase::Copy, 0, rows);
-    observer.event(&Event::Copying);
+    observer.event(&MigrationEvent::Creating);
     let copy_started = Instant::now();
     let (temporary, read) = copy(source, rows, &metadata, request, control)?;
     let (wanted, found) = (rows, read.rows_digest.rows);
@@ -377,12 +378,11 @@ fn copy_and_verify(
     // Most of the data is being written back already; the rest follows during verification.
     durable::start_writeback(temporary.file(), 0, 0);
     seconds.copy = copy_started.elapsed().as_secs_f64();
-    observer.event(&Event::Finished(Phase::Copy));
-    observer.event(&Event::Copied);
+    observer.event(&MigrationEvent::Finished(Phase::Copy));
 
     let verify_started = Instant::now();
     observer.work(Phase::Verify, 0, rows);
-    observer.event(&Event::Verifying(request.verify != Verified::None));
+    observer.event(&MigrationEvent::Verifying(request.verify != Verified::None));
     let expected = Expected {
         read: &read,
         metadata: &metadata,
@@ -393,8 +393,7 @@ fn copy_and_verify(
     };
     if request.verify != Verified::None {
         verify(request, &temporary, expected, sample.as_deref(), control)?;
-        observer.event(&Event::Finished(Phase::Verify));
-        observer.event(&Event::Verified);
+        observer.event(&MigrationEvent::Finished(Phase::Verify));
     }
     temporary.lock()?;
     source.require_unchanged()?;
@@ -414,7 +413,7 @@ pub(super) fn copy(
     loop {
         if let Some(why) = source.left_to_engine() {
             let source = source.path();
-            let event = Event::ReadInKeyOrder { source, why };
+            let event = MigrationEvent::ReadInKeyOrder { source, why };
             control.observer.event(&event);
         }
         let temporary = Temporary::for_copy_of(source, request.target)?;

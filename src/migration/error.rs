@@ -2,9 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::history::HistoryError;
 use super::inspect::InspectError;
-use super::plan::Refusal;
+use super::plan::StartRefusal;
 use super::preflight::{Problem, Problems};
 use super::step_error::{BackupError, ForLegacyError, RaftLogError};
 use crate::exit::Exit;
@@ -19,7 +18,7 @@ use crate::statefile::writer::TargetError;
 #[error("{explanation}")]
 pub struct Refused {
     /// The reason.
-    pub refusal: Refusal,
+    pub refusal: StartRefusal,
     pub(super) explanation: String,
 }
 
@@ -28,11 +27,11 @@ impl Refused {
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self.refusal {
-            Refusal::Conflict
-            | Refusal::OrphanedLog
-            | Refusal::BackupInPlace
-            | Refusal::RestoreUnfinished => Exit::Data,
-            Refusal::MigratedAway | Refusal::RollbackUnfinished => Exit::Config,
+            StartRefusal::Conflict
+            | StartRefusal::OrphanedLog
+            | StartRefusal::BackupInPlace
+            | StartRefusal::RestoreUnfinished => Exit::Data,
+            StartRefusal::MigratedAway | StartRefusal::RollbackUnfinished => Exit::Config,
         }
     }
 }
@@ -53,8 +52,9 @@ pub enum MigrationError {
     /// A person must decide.
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// The preflight found problems.
-    #[error("the migration was not started: {0}")]
+    /// The preflight found problems. It measures the rows after the source is checked and sorted,
+    /// so the migration may have been running for a while.
+    #[error("the migration cannot be done, and no data was changed: {0}")]
     Preflight(Problems),
     /// A SQLite companion file appeared beside the target while the copy was made.
     #[error("{0}")]
@@ -103,9 +103,6 @@ pub enum MigrationError {
     /// A file operation failed.
     #[error(transparent)]
     Durable(#[from] DurableError),
-    /// The history could not be read or written.
-    #[error(transparent)]
-    History(#[from] HistoryError),
     /// The database cannot be opened to complete its record.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -136,7 +133,7 @@ impl MigrationError {
             Self::Refused(error) => error.exit(),
             Self::InTheWay(_) | Self::RaftLog(_) => Exit::Data,
             Self::Preflight(problems) => problems.exit(),
-            Self::DiskFull { .. } | Self::History(_) | Self::Record { .. } => Exit::Io,
+            Self::DiskFull { .. } | Self::Record { .. } => Exit::Io,
             Self::Replaced(_) => Exit::Locked,
             Self::Source(error) => error.exit(),
             Self::Target(error) => error.exit(),
@@ -230,8 +227,9 @@ impl MigrationError {
 fn space_details(why: Exhausted, needed: u64, found: Option<u64>) -> String {
     let needed = format!("; {needed} bytes were needed at most");
     match found {
-        // Byte counts would mislead: there may be more than enough bytes.
-        _ if why == Exhausted::Inodes => String::new(),
+        // Byte counts would mislead: the disk may have more than enough bytes. And a size limit
+        // holds for each file, while `needed` is the sum of all files.
+        _ if matches!(why, Exhausted::Inodes | Exhausted::FileSize) => String::new(),
         Some(found) => format!("{needed}, {found} are free now on the disk"),
         None => needed,
     }
@@ -272,6 +270,35 @@ mod tests {
         assert_eq!(
             error.to_string(),
             "no room in /data: no inodes are left on the disk (df -i); remove some files, then try again"
+        );
+    }
+
+    /// Regression test: the message gave the sum of all files as the limit that one file needs.
+    #[test]
+    fn a_file_size_limit_is_reported_without_byte_counts() {
+        let source = std::io::Error::from(std::io::ErrorKind::FileTooLarge);
+        let path = PathBuf::from("/data/state-machine.db.aspen-tmp");
+        let error = MigrationError::Target(TargetError::Open(OpenError::File { path, source }));
+        let error = error.normalize(Path::new("/data/state-machine.db"), 1 << 20);
+        let text = error.to_string();
+        assert!(text.contains("LimitFSIZE="), "{text}");
+        assert!(!text.contains("bytes"), "{text}");
+    }
+
+    /// Regression test: after minutes of sorting, the message said "was not started".
+    #[test]
+    fn a_lack_of_space_that_is_found_after_sorting_does_not_deny_the_start() {
+        let problem = Problem::Space {
+            dir: PathBuf::from("/data"),
+            needed: 2,
+            found: 1,
+            by_quota: false,
+            backup: None,
+        };
+        assert_eq!(
+            MigrationError::Preflight(Problems(vec![problem])).to_string(),
+            "the migration cannot be done, and no data was changed: not enough disk space in \
+             /data: 2 bytes are needed, 1 are free; free some space (df -h)"
         );
     }
 

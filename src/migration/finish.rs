@@ -10,9 +10,9 @@ use super::backup::{self, Backup};
 use super::backup_retention;
 use super::examined_source::Original;
 use super::history::{self, Record};
-use super::progress::{Control, Event};
-use super::{MigrationError, Options};
-use crate::config::rewrite::{Migrated, Outcome, record_migration};
+use super::progress::{Control, MigrationEvent};
+use super::{MigrationError, MigrationOptions};
+use crate::config::rewrite::{Migrated, RewriteOutcome, record_migration};
 use crate::config::settings::Backend;
 use crate::format::sqlite::{self, Access};
 use crate::fs::durable;
@@ -55,7 +55,9 @@ pub(super) fn retire_source(
         Err(error @ MigrationError::Replaced(_)) => return Err(error),
         Err(error) => {
             let (source, error) = (&redb, &error);
-            control.observer.event(&Event::NotRetired { source, error });
+            control
+                .observer
+                .event(&MigrationEvent::NotRetired { source, error });
             if found.is_none() {
                 // The source has not become its own backup.
                 record.backup = None;
@@ -64,7 +66,7 @@ pub(super) fn retire_source(
             return Ok(record);
         }
     };
-    control.observer.event(&Event::BackedUp {
+    control.observer.event(&MigrationEvent::BackedUp {
         source: &redb,
         backup: &kept,
     });
@@ -90,7 +92,7 @@ pub(super) fn finish(
     dir: &DataDir,
     database: &Path,
     mut record: Record,
-    options: &Options,
+    options: &MigrationOptions,
     control: &Control<'_>,
 ) -> Record {
     let observer = control.observer;
@@ -104,14 +106,14 @@ pub(super) fn finish(
     if (record.backup.is_some() || !durable::exists(&dir.redb()))
         && let Err(error) = history::append_once(&dir.history(), &record)
     {
-        observer.event(&Event::HistoryFailed(&error));
+        observer.event(&MigrationEvent::HistoryFailed(&error));
     }
     prune_backups(&dir.redb(), &record.source_fingerprint, options, control);
     if let Some(file) = &options.config_file {
         match record_migration(file, &config_record(&record)) {
-            Ok(Outcome::Unchanged) => {}
-            Ok(Outcome::Written) => observer.event(&Event::ConfigRewritten(file)),
-            Err(error) => observer.event(&Event::ConfigFailed(&error)),
+            Ok(RewriteOutcome::Unchanged) => {}
+            Ok(RewriteOutcome::Written) => observer.event(&MigrationEvent::ConfigRewritten(file)),
+            Err(error) => observer.event(&MigrationEvent::ConfigFailed(&error)),
         }
     }
     record
@@ -121,14 +123,16 @@ pub(super) fn finish(
 pub(super) fn prune_backups(
     source: &Path,
     current: &str,
-    options: &Options,
+    options: &MigrationOptions,
     control: &Control<'_>,
 ) {
     let now = OffsetDateTime::now_utc();
     match backup_retention::prune(source, options.keep_backups, current, now) {
         Ok(removed) if removed.is_empty() => {}
-        Ok(removed) => control.observer.event(&Event::BackupsRemoved(&removed)),
-        Err(error) => control.observer.event(&Event::PruneFailed(&error)),
+        Ok(removed) => control
+            .observer
+            .event(&MigrationEvent::BackupsRemoved(&removed)),
+        Err(error) => control.observer.event(&MigrationEvent::PruneFailed(&error)),
     }
 }
 
@@ -141,7 +145,9 @@ fn update(database: &Path, record: &Record, control: &Control<'_>) {
                 .map_err(|source| MigrationError::Record { path, source })
         });
     if let Err(error) = updated {
-        control.observer.event(&Event::RecordFailed(&error));
+        control
+            .observer
+            .event(&MigrationEvent::RecordFailed(&error));
     }
 }
 

@@ -1,8 +1,8 @@
 //! Rollback to the legacy release: makes a state machine and a Raft log that it
 //! can open, with every write since the migration.
 //!
-//! 1. [`Log::beside`] reads the node's own log: its vote, and whether it holds writes that the
-//!    state machine lacks. Those writes would be lost.
+//! 1. [`CheckedLog::beside`] reads the node's own log: its vote, and whether it holds writes that
+//!    the state machine lacks. Those writes would be lost.
 //! 2. [`convert`](super::convert::convert) makes the state machine in redb's
 //!    format v2, under a temporary name, and reads it back.
 //! 3. [`publish`] makes the log, which has no entries: it begins after the last
@@ -22,7 +22,7 @@ use super::progress::Control;
 use super::step_error::ForLegacyError;
 use super::temporary_file::Temporary;
 use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, Payload, VOTE, Vote, WAL_MARK};
-use crate::format::record::{self, LogId, RecordError};
+use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::fs::durable;
 use crate::fs::names;
 use crate::statefile::reader::{FileRole, Source, StopScan};
@@ -30,11 +30,11 @@ use crate::statefile::writer::legacy;
 
 /// The data read from the Raft log beside a state machine, if there is such a log.
 #[derive(Debug, Default)]
-pub struct Log {
+pub struct CheckedLog {
     vote: Option<Vote>,
 }
 
-impl Log {
+impl CheckedLog {
     /// Reads the log beside `source`, whose last applied entry is `applied`.
     ///
     /// # Errors
@@ -87,7 +87,7 @@ impl Log {
         let mut records = BTreeMap::new();
         if let Some(applied) = applied {
             for name in [COMMITTED, LAST_PURGED] {
-                let position = record::encode_position(name, applied)?;
+                let position = raft_metadata::encode_position(name, applied)?;
                 records.insert(name.to_owned(), position);
             }
         }
@@ -132,7 +132,7 @@ pub fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
 pub fn publish(
     converted: Converted,
     target: &Path,
-    log: &Log,
+    log: &CheckedLog,
     control: &Control<'_>,
 ) -> Result<Record, MigrationError> {
     let path = log_of(target);
@@ -189,7 +189,9 @@ mod tests {
             (vote(5, 2, false), vote(5, 2, false)),
             (vote(6, 2, false), vote(6, 2, false)),
         ] {
-            let records = Log { vote: Some(own) }.records(Some(applied)).unwrap();
+            let records = CheckedLog { vote: Some(own) }
+                .records(Some(applied))
+                .unwrap();
             assert_eq!(Vote::decode(&records[VOTE]).unwrap(), written);
         }
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
 use crate::format::Kind;
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::fs::durable::{self, DurableError};
 
 /// Bytes at the end of the history that are searched for a record before it is appended; far more
@@ -111,7 +111,8 @@ fn some_as_text<S: serde::Serializer>(
 /// The program and the start time: the part of a [`Record`] that is known beforehand.
 #[derive(Clone, Debug)]
 pub struct RunInfo {
-    at: OffsetDateTime,
+    /// When it began.
+    pub at: OffsetDateTime,
     pub(super) program: String,
 }
 
@@ -123,12 +124,6 @@ impl RunInfo {
             at: OffsetDateTime::now_utc(),
             program: program.to_owned(),
         }
-    }
-
-    /// When it began.
-    #[must_use]
-    pub fn at(&self) -> OffsetDateTime {
-        self.at
     }
 }
 
@@ -275,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_migration_stands_once_in_a_history_however_long_that_is() {
+    fn a_migration_appears_once_in_a_history_of_any_length() {
         let dir = tempfile::tempdir().unwrap();
         let history = dir.path().join("migrations.jsonl");
         let older = "{\"id\":\"older\"}\n".repeat(20_000);

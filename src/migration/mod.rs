@@ -62,7 +62,7 @@ use self::history::{Record, RunInfo, Verified};
 use self::inspect::Inventory;
 use self::plan::{Decision, decide};
 use self::preflight::RESERVE_BYTES;
-use self::progress::{Control, Event};
+use self::progress::{Control, MigrationEvent};
 use self::take_over_raft_log::LegacyLog;
 use self::temporary_file::Temporary;
 use crate::config::rewrite::records_migration;
@@ -82,7 +82,7 @@ const EMPTY_BYTES: u64 = 4 << 20;
 
 /// The options of a start.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct MigrationOptions {
     /// The configured backend.
     pub backend: Backend,
     /// How the source is backed up.
@@ -100,7 +100,7 @@ pub struct Options {
 /// Storage that may be opened.
 #[derive(Debug)]
 pub struct Prepared {
-    storage: Storage,
+    storage: StorageLocation,
     /// The migration that made it, in this start or an earlier one.
     pub record: Option<Record>,
     /// Whether this start did the migration.
@@ -109,7 +109,7 @@ pub struct Prepared {
 
 /// Where the state machine is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Storage {
+pub enum StorageLocation {
     /// In this SQLite file.
     Sqlite(PathBuf),
     /// In this redb file.
@@ -121,7 +121,7 @@ pub enum Storage {
 impl Prepared {
     /// Where the state machine is.
     #[must_use]
-    pub fn storage(&self) -> &Storage {
+    pub fn storage(&self) -> &StorageLocation {
         &self.storage
     }
 }
@@ -133,7 +133,7 @@ impl Prepared {
 /// Before the commit point everything is then as it was found.
 pub fn prepare(
     locked: &LockedDir,
-    options: &Options,
+    options: &MigrationOptions,
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
     let dir = locked.dir();
@@ -145,27 +145,27 @@ pub fn prepare(
     if !inventory.leftovers.is_empty() {
         control
             .observer
-            .event(&Event::LeftoversRemoved(&inventory.leftovers));
+            .event(&MigrationEvent::LeftoversRemoved(&inventory.leftovers));
     }
     let decision = decide(options.backend, &inventory);
     if let Decision::Refuse(refusal) = decision {
         return Err(refusal::explain(refusal, dir, &inventory).into());
     }
     if !inventory.orphans.is_empty() {
-        let event = Event::CompanionsLeft(&inventory.orphans);
+        let event = MigrationEvent::CompanionsLeft(&inventory.orphans);
         control.observer.event(&event);
     }
-    control.observer.event(&Event::Decided(&decision));
+    control.observer.event(&MigrationEvent::Decided(&decision));
     if matches!(decision, Decision::FreshSqlite | Decision::FreshRedb)
         && let Some(config) = options.config_file.as_deref()
         && records_migration(config)
     {
-        control.observer.event(&Event::DataMissing(config));
+        control.observer.event(&MigrationEvent::DataMissing(config));
     }
     let legacy_log = inventory.log.as_ref().filter(|log| log.is_legacy());
     let log = legacy_log.map(|identity| {
         let bytes = identity.length;
-        control.observer.event(&Event::LogFound { bytes });
+        control.observer.event(&MigrationEvent::LogFound { bytes });
         take_over_raft_log::examine(&dir.raft_log(), options.backup, control)
     });
     let log = log.transpose()?;
@@ -174,7 +174,9 @@ pub fn prepare(
     }
     let mut prepared = execute(decision, dir, &inventory, log, options, control)?;
     break_hard_link(&dir.raft_log(), control)?;
-    if let (Storage::Sqlite(path), Some(record)) = (&prepared.storage, prepared.record.take()) {
+    if let (StorageLocation::Sqlite(path), Some(record)) =
+        (&prepared.storage, prepared.record.take())
+    {
         prepared.record = Some(finish::finish(dir, path, record, options, control));
     }
     Ok(prepared)
@@ -187,11 +189,11 @@ fn execute(
     dir: &DataDir,
     inventory: &Inventory,
     log: Option<LegacyLog>,
-    options: &Options,
+    options: &MigrationOptions,
     control: &Control<'_>,
 ) -> Result<Prepared, MigrationError> {
     let (redb, sqlite) = (dir.redb(), dir.sqlite());
-    let run = Run {
+    let run = MigrationRun {
         info: RunInfo::now(&options.program),
         options,
         control,
@@ -212,9 +214,9 @@ fn execute(
     let earlier_record = inventory.record().cloned();
     let mut prepared = Prepared {
         storage: match options.backend {
-            Backend::Sqlite => Storage::Sqlite(sqlite.clone()),
-            Backend::Redb => Storage::Redb(redb.clone()),
-            Backend::Memory => Storage::Memory(dir.memory_snapshot()),
+            Backend::Sqlite => StorageLocation::Sqlite(sqlite.clone()),
+            Backend::Redb => StorageLocation::Redb(redb.clone()),
+            Backend::Memory => StorageLocation::Memory(dir.memory_snapshot()),
         },
         record: None,
         migrated_now: false,
@@ -243,13 +245,13 @@ fn execute(
 }
 
 /// What all conversions of one start share.
-struct Run<'a> {
+struct MigrationRun<'a> {
     info: RunInfo,
-    options: &'a Options,
+    options: &'a MigrationOptions,
     control: &'a Control<'a>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> MigrationRun<'a> {
     /// Copies `redb` into `sqlite` and retires it.
     fn migrate(
         &self,
@@ -262,14 +264,16 @@ impl<'a> Run<'a> {
         // `_source` keeps the lock until the source is retired.
         let (_source, mut record, backup) = converted.publish(sqlite, false, &control)?;
         let backup_path = backup.as_ref().and_then(Backup::path_if_present);
-        match original.retire(backup_path, || backup::free_name(redb, self.info.at())) {
+        match original.retire(backup_path, || backup::free_name(redb, self.info.at)) {
             Ok(kept) => finish::record_backup(sqlite, &mut record, kept, &control),
             // There are two state machines now, and a person has to decide.
             Err(error @ MigrationError::Replaced(_)) => return Err(error),
             // The copy is the data: the node serves it, and the next start tries again.
             Err(error) => {
                 let (source, error) = (redb, &error);
-                control.observer.event(&Event::NotRetired { source, error });
+                control
+                    .observer
+                    .event(&MigrationEvent::NotRetired { source, error });
             }
         }
         Ok(record)
@@ -320,8 +324,10 @@ impl<'a> Run<'a> {
     /// Takes `log` over. Surplus backups of the log are removed now, because a later start cannot tell
     /// which backup the log was made from.
     fn take_over(&self, log: LegacyLog) -> Result<(), MigrationError> {
-        let done = log.take_over(self.info.at(), self.control)?;
-        self.control.observer.event(&Event::LogTakenOver(&done));
+        let done = log.take_over(self.info.at, self.control)?;
+        self.control
+            .observer
+            .event(&MigrationEvent::LogTakenOver(&done));
         finish::prune_backups(&done.path, &done.fingerprint, self.options, self.control);
         Ok(())
     }
@@ -421,7 +427,7 @@ fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(
             let error = &error;
             control
                 .observer
-                .event(&Event::StaysShared { database, error });
+                .event(&MigrationEvent::StaysShared { database, error });
             Ok(())
         }
         result => result,

@@ -27,12 +27,12 @@ pub enum Decision {
     /// Back redb up, convert it to the current file format, then open it.
     UpgradeRedb,
     /// Leave everything as it is and let a person decide.
-    Refuse(Refusal),
+    Refuse(StartRefusal),
 }
 
 /// Why a start is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum StartRefusal {
     /// Two state machines, neither made from the other as it is now.
     Conflict,
     /// redb is configured, but the data has moved to SQLite.
@@ -53,26 +53,26 @@ pub enum Refusal {
 pub fn decide(backend: Backend, inventory: &Inventory) -> Decision {
     let orphans = !inventory.orphans.is_empty();
     match (backend, &inventory.redb, &inventory.sqlite) {
-        _ if inventory.restoring => Decision::Refuse(Refusal::RestoreUnfinished),
+        _ if inventory.restoring => Decision::Refuse(StartRefusal::RestoreUnfinished),
         (Backend::Memory, _, _) => Decision::Memory,
         (Backend::Sqlite, _, Some(sqlite)) if sqlite.backup => {
-            Decision::Refuse(Refusal::BackupInPlace)
+            Decision::Refuse(StartRefusal::BackupInPlace)
         }
-        (Backend::Sqlite, _, None) if orphans => Decision::Refuse(Refusal::OrphanedLog),
+        (Backend::Sqlite, _, None) if orphans => Decision::Refuse(StartRefusal::OrphanedLog),
         (Backend::Sqlite, None, None) => Decision::FreshSqlite,
         (Backend::Sqlite, None, Some(_)) => Decision::OpenSqlite,
         (Backend::Sqlite, Some(_), None) => Decision::Migrate,
         (Backend::Sqlite, Some(redb), Some(sqlite)) if made_from(sqlite, redb) => {
             Decision::FinishRetiring
         }
-        (Backend::Sqlite, Some(_), Some(_)) => Decision::Refuse(Refusal::Conflict),
+        (Backend::Sqlite, Some(_), Some(_)) => Decision::Refuse(StartRefusal::Conflict),
         (Backend::Redb, None, None) => Decision::FreshRedb,
         (Backend::Redb, Some(redb), None) if redb.identity.is_legacy() => Decision::UpgradeRedb,
         (Backend::Redb, Some(redb), None) => Decision::OpenRedb {
             hard_linked: redb.linked,
         },
-        (Backend::Redb, None, Some(_)) => Decision::Refuse(Refusal::MigratedAway),
-        (Backend::Redb, Some(_), Some(_)) => Decision::Refuse(Refusal::RollbackUnfinished),
+        (Backend::Redb, None, Some(_)) => Decision::Refuse(StartRefusal::MigratedAway),
+        (Backend::Redb, Some(_), Some(_)) => Decision::Refuse(StartRefusal::RollbackUnfinished),
     }
 }
 

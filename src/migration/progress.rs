@@ -1,6 +1,7 @@
 //! The progress that the steps report, and the flag that stops them.
 
 use std::error::Error;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,6 +10,7 @@ use std::time::Duration;
 use super::history::HistoryError;
 use super::plan::Decision;
 use crate::config::rewrite::RewriteError;
+use crate::resources::Exhausted;
 use crate::statefile::copy_control::{CopyControl, CopyObserver, VerifiedPart};
 use crate::statefile::reader::{Metadata, Unsortable};
 
@@ -120,17 +122,15 @@ pub enum Unit {
 /// Something that a reader of the output may want to know.
 #[derive(Debug)]
 #[non_exhaustive]
-pub enum Event<'a> {
+pub enum MigrationEvent<'a> {
     /// The source is about to be opened.
     Opening,
     /// The source is open, intact, and has this many rows.
     Counted(u64),
     /// Its metadata was read.
     Metadata(&'a Metadata),
-    /// The target is about to be made.
+    /// The target is about to be made and filled.
     Creating,
-    /// Rows are about to be copied.
-    Copying,
     /// Rows are copied in key order, from the first on, although the source is larger
     /// than memory.
     ReadInKeyOrder {
@@ -139,14 +139,10 @@ pub enum Event<'a> {
         /// Why the rows are not read in file order.
         why: &'a Unsortable,
     },
-    /// All rows are in the target, not yet under its name.
-    Copied,
     /// Verification begins (`true`) or is skipped (`false`).
     Verifying(bool),
     /// A part of the copy matches the source.
     PartVerified(VerifiedPart),
-    /// All verified parts match the source.
-    Verified,
     /// A backup is durable under its name. It is removed again if the migration fails.
     BackupMade {
         /// The file that was backed up.
@@ -211,6 +207,19 @@ pub enum Event<'a> {
     ConfigFailed(&'a RewriteError),
 }
 
+/// Whether the reason of a [`MigrationEvent::ReadInKeyOrder`] suggests a faulty disk or faulty
+/// memory. The source has passed its check by then, so wrong bytes come from the sorting.
+#[must_use]
+pub fn suggests_a_fault(why: &Unsortable) -> bool {
+    match why {
+        Unsortable::Different | Unsortable::OutOfOrder => true,
+        Unsortable::Io(error) => {
+            Exhausted::of(error).is_none() && error.kind() != ErrorKind::Interrupted
+        }
+        _ => false,
+    }
+}
+
 /// The result of taking over a Raft log.
 #[derive(Debug)]
 pub struct LogTakenOver {
@@ -229,7 +238,7 @@ pub struct LogTakenOver {
 /// Receives the events and progress of a migration. Several threads call it.
 pub trait Observer: Sync {
     /// Something happened.
-    fn event(&self, event: &Event<'_>);
+    fn event(&self, event: &MigrationEvent<'_>);
     /// `done` of `total` units of a phase are done; called often.
     fn work(&self, phase: Phase, done: u64, total: u64);
 }
@@ -238,9 +247,11 @@ pub trait Observer: Sync {
 pub(super) struct LogPhaseObserver<'a>(pub(super) &'a dyn Observer);
 
 impl Observer for LogPhaseObserver<'_> {
-    fn event(&self, event: &Event<'_>) {
+    fn event(&self, event: &MigrationEvent<'_>) {
         match event {
-            Event::Finished(phase) => self.0.event(&Event::Finished(phase.to_log_phase())),
+            MigrationEvent::Finished(phase) => self
+                .0
+                .event(&MigrationEvent::Finished(phase.to_log_phase())),
             event => self.0.event(event),
         }
     }
@@ -260,7 +271,7 @@ impl CopyObserver for &dyn Observer {
     }
 
     fn verified(&self, part: VerifiedPart) {
-        self.event(&Event::PartVerified(part));
+        self.event(&MigrationEvent::PartVerified(part));
     }
 }
 
@@ -304,13 +315,13 @@ mod tests {
         );
     }
 
-    /// Keeps the phases that it hears of.
+    /// Records the reported phases.
     #[derive(Default)]
     struct Phases(parking_lot::Mutex<Vec<Phase>>);
 
     impl Observer for Phases {
-        fn event(&self, event: &Event<'_>) {
-            if let Event::Finished(phase) = event {
+        fn event(&self, event: &MigrationEvent<'_>) {
+            if let MigrationEvent::Finished(phase) = event {
                 self.0.lock().push(*phase);
             }
         }
@@ -322,10 +333,10 @@ mod tests {
 
     #[test]
     fn work_on_the_raft_log_is_passed_on_as_phases_of_the_log() {
-        let heard = Phases::default();
-        LogPhaseObserver(&heard).work(Phase::Check, 1, 2);
-        LogPhaseObserver(&heard).event(&Event::Finished(Phase::Backup));
-        assert_eq!(*heard.0.lock(), [Phase::LogCheck, Phase::LogBackup]);
+        let phases = Phases::default();
+        LogPhaseObserver(&phases).work(Phase::Check, 1, 2);
+        LogPhaseObserver(&phases).event(&MigrationEvent::Finished(Phase::Backup));
+        assert_eq!(*phases.0.lock(), [Phase::LogCheck, Phase::LogBackup]);
         assert!(Phase::LogCheck.is_log_phase() && !Phase::Check.is_log_phase());
     }
 }

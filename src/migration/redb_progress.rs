@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::backup;
-use super::progress::{Control, Event, Phase};
+use super::progress::{Control, MigrationEvent, Phase};
 use crate::statefile::overlay::Overlay;
 use crate::statefile::reader::{FileRole, Identity, LockedSource, Source, SourceError};
 use crate::threads::{self, SetOnDrop};
@@ -40,11 +40,13 @@ pub(super) fn check(
         total: bytes_to_read(source.identity(), source.file()),
     };
     with_progress(probe, control, || source.check_integrity(role))?;
-    control.observer.event(&Event::Finished(Phase::Check));
+    control
+        .observer
+        .event(&MigrationEvent::Finished(Phase::Check));
     if source.rebuilt_bookkeeping() {
         control
             .observer
-            .event(&Event::BookkeepingRebuilt(source.path()));
+            .event(&MigrationEvent::BookkeepingRebuilt(source.path()));
     }
     Ok(())
 }
@@ -123,7 +125,7 @@ mod tests {
     struct Done(Sender<u64>);
 
     impl Observer for Done {
-        fn event(&self, _: &Event<'_>) {}
+        fn event(&self, _: &MigrationEvent<'_>) {}
 
         fn work(&self, _: Phase, done: u64, _: u64) {
             self.0.send(done).unwrap();

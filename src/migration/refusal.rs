@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use super::backup;
 use super::error::Refused;
 use super::inspect::Inventory;
-use super::plan::Refusal;
+use super::plan::StartRefusal;
 use crate::format::rfc3339;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
@@ -21,7 +21,7 @@ use crate::statefile::reader::Source;
 const COPY: &str = "cp -PT --remove-destination";
 
 /// Explains `refusal`. Reads, but changes nothing.
-pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) -> Refused {
+pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventory) -> Refused {
     let (redb, sqlite) = (dir.redb(), dir.sqlite());
     let (redb_name, sqlite_name) = (redb.display(), sqlite.display());
     // Paths for use in a command line.
@@ -31,7 +31,7 @@ pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) ->
     let set_sqlite_aside = format!("mkdir {aside} && mv {}* {aside}", shell::path(&sqlite));
     let (redb_arg, sqlite_arg) = (shell::path(&redb), shell::path(&sqlite));
     let explanation = match refusal {
-        Refusal::Conflict => format!(
+        StartRefusal::Conflict => format!(
             "there are two state machines, and SQLite's was not made from the other as it is now: \
              {}, and {}. \
              Nothing was changed. Decide which one holds the data, then start again. \
@@ -40,7 +40,7 @@ pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) ->
             describe(&redb),
             describe(&sqlite),
         ),
-        Refusal::MigratedAway => {
+        StartRefusal::MigratedAway => {
             let back_to_backup = backup_of(&redb, inventory).map_or_else(String::new, |backup| {
                 format!(
                     " To go back to the state before the migration: {set_sqlite_aside} && \
@@ -57,13 +57,13 @@ pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) ->
                 migrated_on(inventory),
             )
         }
-        Refusal::RollbackUnfinished => format!(
+        StartRefusal::RollbackUnfinished => format!(
             "storage_backend = \"redb\", and both {redb_name} and {sqlite_name}{} are there. \
              To finish a rollback: {set_sqlite_aside} (with what was written since the migration). \
              To go on with SQLite: set storage_backend = \"sqlite\"",
             migrated_on(inventory),
         ),
-        Refusal::BackupInPlace => format!(
+        StartRefusal::BackupInPlace => format!(
             "{sqlite_name} is a backup that was made of a running node. This node's Raft log \
              does not continue from it, and other nodes hold other data. Nothing was changed. \
              To begin a new cluster with it: aspenctl restore --from {sqlite_arg} --data-dir {} \
@@ -71,8 +71,8 @@ pub(super) fn explain(refusal: Refusal, dir: &DataDir, inventory: &Inventory) ->
              empty the directory and add the node again",
             shell::path(&names::with_suffix(dir.path(), ".restored"))
         ),
-        Refusal::RestoreUnfinished => unfinished_restore(dir),
-        Refusal::OrphanedLog => format!(
+        StartRefusal::RestoreUnfinished => unfinished_restore(dir),
+        StartRefusal::OrphanedLog => format!(
             "{}, but the database is not there ({sqlite_name}), and SQLite would replay this \
              into a new one. If the database was moved, move it back. \
              If it was removed, remove this too: {}",
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_file_belongs_to_a_database_and_two_belong() {
+    fn the_message_uses_singular_for_one_file_and_plural_for_two() {
         let files = ["a", "b"].map(PathBuf::from);
         assert_eq!(describe_orphans(&files[..1]), "a belongs to a database");
         assert_eq!(describe_orphans(&files), "a and b belong to a database");

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::exit::Exit;
-use crate::format::record::RecordError;
+use crate::format::raft_metadata::RecordError;
 use crate::fs::durable::DurableError;
 use crate::fs::names;
 

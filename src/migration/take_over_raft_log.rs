@@ -33,14 +33,14 @@ use super::backup;
 use super::convert::{NewBackup, Unpublished, fail_on_problems};
 use super::examined_source::Original;
 use super::preflight;
-use super::progress::{Control, Event, LogPhaseObserver, LogTakenOver, Phase};
+use super::progress::{Control, LogPhaseObserver, LogTakenOver, MigrationEvent, Phase};
 use super::redb_progress;
 use super::step_error::RaftLogError;
 use super::temporary_file::Temporary;
 use crate::config::settings::BackupKind;
 use crate::format::digest::Digester;
 use crate::format::entry::{COMMITTED, Entry, LAST_PURGED, VOTE, Vote};
-use crate::format::record::{self, LogId, RecordError};
+use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::fs::durable;
 use crate::statefile::reader::{FileRole, Source, StopScan};
 use crate::statefile::writer::TargetError;
@@ -115,7 +115,9 @@ fn read(source: &Source, control: &Control<'_>) -> Result<(LogContents, u64), Mi
         Ok(())
     })?;
     let entries = digester.finish();
-    control.observer.event(&Event::Finished(Phase::LogRead));
+    control
+        .observer
+        .event(&MigrationEvent::Finished(Phase::LogRead));
     Ok((LogContents { entries, records }, bytes))
 }
 
@@ -131,11 +133,12 @@ fn convert_record(name: &str, bytes: Vec<u8>) -> Result<Option<Vec<u8>>, RecordE
 }
 
 fn convert_position(name: &'static str, bytes: &[u8]) -> Result<Option<Vec<u8>>, RecordError> {
-    let id: Option<LogId> = match record::position(name, bytes) {
+    let id: Option<LogId> = match raft_metadata::position(name, bytes) {
         Ok(id) => Some(id),
-        Err(error) => record::last_applied(bytes).map_err(|_| error)?,
+        Err(error) => raft_metadata::last_applied(bytes).map_err(|_| error)?,
     };
-    id.map(|id| record::encode_position(name, id)).transpose()
+    id.map(|id| raft_metadata::encode_position(name, id))
+        .transpose()
 }
 
 /// Fails unless `bytes` encode the entry at `index`, and `index` follows `last`.
@@ -290,7 +293,9 @@ impl LegacyLog {
         writer.finish()?;
         // redb released the lock when it closed the file.
         temporary.lock()?;
-        control.observer.event(&Event::Finished(Phase::LogCopy));
+        control
+            .observer
+            .event(&MigrationEvent::Finished(Phase::LogCopy));
         Ok(temporary)
     }
 
@@ -301,7 +306,9 @@ impl LegacyLog {
             |done| tick(Phase::LogVerify, done, total, control).map_err(|_| TargetError::Stopped);
         raft_log::verify(temporary.path(), temporary.file(), &self.contents, &tick)?;
         temporary.lock()?;
-        control.observer.event(&Event::Finished(Phase::LogVerify));
+        control
+            .observer
+            .event(&MigrationEvent::Finished(Phase::LogVerify));
         Ok(())
     }
 }

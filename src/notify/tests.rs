@@ -28,7 +28,7 @@ impl Manager {
     }
 
     /// The messages that have arrived.
-    fn heard(&self) -> Vec<String> {
+    fn received(&self) -> Vec<String> {
         let mut buffer = [0; 8192];
         std::iter::from_fn(|| {
             self.socket
@@ -42,7 +42,7 @@ impl Manager {
 }
 
 #[test]
-fn a_start_and_a_stop_are_told_in_the_words_of_sd_notify() {
+fn a_start_and_a_stop_are_sent_as_sd_notify_messages() {
     let manager = Manager::new();
     let notify = manager.notify();
     notify.status("Migrating: 42 %");
@@ -50,7 +50,7 @@ fn a_start_and_a_stop_are_told_in_the_words_of_sd_notify() {
     notify.ready("Serving");
     notify.stopping("Stopping");
     assert_eq!(
-        manager.heard(),
+        manager.received(),
         [
             "STATUS=Migrating: 42 %\n",
             "EXTEND_TIMEOUT_USEC=30000000\n",
@@ -61,19 +61,19 @@ fn a_start_and_a_stop_are_told_in_the_words_of_sd_notify() {
 }
 
 #[test]
-fn a_reload_is_told_with_its_time_and_ended_with_ready() {
+fn a_reload_is_announced_with_its_time_and_ends_with_ready() {
     let manager = Manager::new();
     let notify = manager.notify();
     notify.ready("Serving");
     notify.reloading("Reloading");
     notify.reloaded("Serving");
-    let heard = manager.heard();
-    let now = heard[1]
+    let received = manager.received();
+    let now = received[1]
         .strip_prefix("RELOADING=1\nMONOTONIC_USEC=")
         .and_then(|rest| rest.strip_suffix("\nSTATUS=Reloading\n"))
         .expect("both words and a status");
     assert!(now.parse::<u64>().is_ok(), "{now}");
-    assert_eq!(heard[2], "READY=1\nSTATUS=Serving\n");
+    assert_eq!(received[2], "READY=1\nSTATUS=Serving\n");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn a_reload_during_the_start_does_not_declare_the_node_ready() {
     let notify = manager.notify();
     notify.reloading("Reloading");
     notify.reloaded("Serving");
-    assert!(manager.heard().is_empty());
+    assert!(manager.received().is_empty());
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn after_stopping_nothing_is_ready_and_no_timeout_is_extended() {
     notify.ready("Serving");
     notify.status("Checkpoint");
     assert_eq!(
-        manager.heard(),
+        manager.received(),
         ["STOPPING=1\nSTATUS=Stopping\n", "STATUS=Checkpoint\n"]
     );
 }
@@ -112,22 +112,22 @@ fn the_reason_of_a_failure_stays_the_last_status() {
         .unwrap();
     notify.ready("Serving");
     notify.stopping("Stopping");
-    assert_eq!(manager.heard(), ["STATUS=The disk is full\n"]);
+    assert_eq!(manager.received(), ["STATUS=The disk is full\n"]);
 }
 
 #[test]
 fn a_status_cannot_inject_another_assignment() {
     let manager = Manager::new();
     manager.notify().status("a\nREADY=1\r\u{1b}[2J\u{85}\0b");
-    assert_eq!(manager.heard(), ["STATUS=a READY=1  [2J  b\n"]);
+    assert_eq!(manager.received(), ["STATUS=a READY=1  [2J  b\n"]);
 }
 
 #[test]
 fn a_status_of_any_length_arrives_cut_between_characters() {
     let manager = Manager::new();
     manager.notify().ready(&format!("a{}", "é".repeat(100_000)));
-    let heard = manager.heard();
-    let status = heard[0].strip_prefix("READY=1\nSTATUS=").unwrap();
+    let received = manager.received();
+    let status = received[0].strip_prefix("READY=1\nSTATUS=").unwrap();
     assert_eq!(status, format!("a{}\n", "é".repeat((MAX_STATUS - 1) / 2)));
 }
 
@@ -135,7 +135,7 @@ fn a_status_of_any_length_arrives_cut_between_characters() {
 fn an_extension_beyond_what_a_message_can_hold_is_the_longest_that_it_can() {
     let manager = Manager::new();
     manager.notify().extend_timeout(Duration::from_secs(86_400));
-    assert_eq!(manager.heard(), ["EXTEND_TIMEOUT_USEC=4294967295\n"]);
+    assert_eq!(manager.received(), ["EXTEND_TIMEOUT_USEC=4294967295\n"]);
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn the_watchdog_is_pinged_only_where_it_is_expected() {
         assert_eq!(unexpected.watchdog(), None);
         unexpected.ping_watchdog();
     }
-    assert_eq!(manager.heard(), ["WATCHDOG=1\n"]);
+    assert_eq!(manager.received(), ["WATCHDOG=1\n"]);
 }
 
 #[test]
@@ -191,12 +191,12 @@ fn a_service_manager_that_went_away_is_no_error_and_can_come_back() {
     let manager = Manager { socket, ..manager };
     manager.socket.set_nonblocking(true).unwrap();
     notify.status("Somebody hears");
-    assert_eq!(manager.heard(), ["STATUS=Somebody hears\n"]);
+    assert_eq!(manager.received(), ["STATUS=Somebody hears\n"]);
 }
 
 /// Regression: a service manager that did not read blocked every sender, even the event loop.
 #[test]
-fn a_service_manager_that_does_not_read_keeps_nobody_waiting_and_hears_the_last_word() {
+fn a_service_manager_that_does_not_read_blocks_nobody_and_gets_the_last_message() {
     let manager = Manager::new();
     let notify = manager.notify();
     notify.ready("Serving");
@@ -208,12 +208,16 @@ fn a_service_manager_that_does_not_read_keeps_nobody_waiting_and_hears_the_last_
     notify.reloaded("Reloaded");
     notify.stopping("Stopping");
     notify.status("The last");
-    let mut heard = manager.heard();
-    assert!(!heard.iter().any(|message| message.contains("STOPPING=1")));
+    let mut received = manager.received();
+    assert!(
+        !received
+            .iter()
+            .any(|message| message.contains("STOPPING=1"))
+    );
     notify.finish();
-    heard.extend(manager.heard());
-    assert_eq!(heard[0], "READY=1\nSTATUS=Serving\n");
-    let end = &heard[heard.len() - 4..];
+    received.extend(manager.received());
+    assert_eq!(received[0], "READY=1\nSTATUS=Serving\n");
+    let end = &received[received.len() - 4..];
     assert!(end[0].starts_with("RELOADING=1\n"), "{end:?}");
     assert_eq!(
         end[1..],
@@ -257,7 +261,7 @@ fn the_environment_says_where_the_service_manager_is_and_what_it_expects() {
     run(service(&manager).env("NOTIFY_SOCKET", ""));
     run(service(&manager).env_remove("NOTIFY_SOCKET"));
     assert_eq!(
-        manager.heard(),
+        manager.received(),
         [
             "READY=1\nSTATUS=Some(60s)\n",
             "READY=1\nSTATUS=None\n",

@@ -14,7 +14,7 @@ use crate::config::visible_path;
 /// The redb file is for this release; with --for-legacy it is for the legacy one.
 #[derive(Debug, Parser)]
 #[command(name = "aspen-migrate", version, after_help = EXAMPLES)]
-pub struct Arguments {
+pub struct MigrateArguments {
     /// Path to the source database
     #[arg(long, value_name = "PATH", value_parser = visible_path())]
     pub source: PathBuf,

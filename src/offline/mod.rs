@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-pub use self::arguments::Arguments;
+pub use self::arguments::MigrateArguments;
 use self::output::Output;
 use crate::exit::Exit;
 use crate::format::Kind;
@@ -84,7 +84,7 @@ pub fn stop_on_signals() -> Arc<AtomicBool> {
 
 /// Converts as `arguments` specify, and reports on standard output and standard error.
 #[must_use]
-pub fn run(arguments: &Arguments, stop: Arc<AtomicBool>) -> Exit {
+pub fn run(arguments: &MigrateArguments, stop: Arc<AtomicBool>) -> Exit {
     if let Err(error) = resources::prepare() {
         eprintln!("Error: {error}");
         return error.exit();
@@ -103,7 +103,7 @@ pub fn run(arguments: &Arguments, stop: Arc<AtomicBool>) -> Exit {
 }
 
 fn convert_files(
-    arguments: &Arguments,
+    arguments: &MigrateArguments,
     output: &Output<'_>,
     stop: Arc<AtomicBool>,
 ) -> Result<Record, OfflineError> {
@@ -189,7 +189,7 @@ fn check_only(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record,
     };
     let record = survey(&with_log, control)?;
     if request.for_legacy {
-        for_legacy::Log::beside(request.source, record.last_applied, control)?;
+        for_legacy::CheckedLog::beside(request.source, record.last_applied, control)?;
     }
     Ok(record)
 }
@@ -203,7 +203,7 @@ fn convert_for_legacy(
     let source = Source::open(request.source, control.stop.clone())?;
     let applied = source.metadata()?.last_applied;
     drop(source);
-    let log = for_legacy::Log::beside(request.source, applied, control)?;
+    let log = for_legacy::CheckedLog::beside(request.source, applied, control)?;
     let converted = convert(request, control)?;
     for_legacy::publish(converted, request.target, &log, control)
 }

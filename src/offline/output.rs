@@ -8,10 +8,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::{Arguments, OfflineError};
+use super::{MigrateArguments, OfflineError};
 use crate::format::Kind;
 use crate::migration::history::{Record, Verified};
-use crate::migration::progress::{Event, Observer, Phase, Unit};
+use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit, suggests_a_fault};
 use crate::migration::{MigrationError, for_legacy};
 use crate::statefile::copy_control::VerifiedPart;
 use crate::statefile::writer::TargetError;
@@ -22,7 +22,7 @@ const NOT_IN_A_DRY_RUN: [&str; 4] = ["id", "completed_at", "checksum", "seconds"
 
 /// Standard output and standard error of one run.
 pub(super) struct Output<'a> {
-    arguments: &'a Arguments,
+    arguments: &'a MigrateArguments,
     /// The Raft log that is made in addition, if the target is for the legacy release.
     legacy_log: Option<PathBuf>,
     /// The engines of the source and of the target.
@@ -41,7 +41,7 @@ fn engine_name(kind: Kind) -> &'static str {
 }
 
 impl<'a> Output<'a> {
-    pub(super) fn new(arguments: &'a Arguments) -> Self {
+    pub(super) fn new(arguments: &'a MigrateArguments) -> Self {
         let legacy_log = || for_legacy::log_of(&arguments.target);
         Self {
             arguments,
@@ -65,6 +65,12 @@ impl<'a> Output<'a> {
         }
     }
 
+    /// Prints a warning on standard error, whatever the format.
+    fn warn(&self, text: &str) {
+        self.finish_bar();
+        let _ = writeln!(std::io::stderr(), "Warning: {text}");
+    }
+
     fn finish_bar(&self) {
         if let Some((_, bar)) = self.bar.lock().take() {
             bar.finish_and_clear();
@@ -78,7 +84,7 @@ impl<'a> Output<'a> {
         self.line("===================================");
         // The guide aligns neither label; both are kept as they are printed there.
         let gap = if to == Kind::Sqlite { "  " } else { " " };
-        let Arguments { source, target, .. } = self.arguments;
+        let MigrateArguments { source, target, .. } = self.arguments;
         self.line(&format!("Source ({from_label}):{gap}{}", source.display()));
         self.line(&format!("Target ({to_label}): {}", target.display()));
         self.line("");
@@ -116,7 +122,7 @@ impl<'a> Output<'a> {
 
     fn text_summary(&self, record: &Record) {
         let (_, to) = *self.engines.lock();
-        let Arguments { source, target, .. } = self.arguments;
+        let MigrateArguments { source, target, .. } = self.arguments;
         let is_verified = record.verified != Verified::None;
         self.line("");
         self.line("Migration Summary");
@@ -180,30 +186,34 @@ fn print_json(object: &serde_json::Value) {
 }
 
 impl Observer for Output<'_> {
-    fn event(&self, event: &Event<'_>) {
+    fn event(&self, event: &MigrationEvent<'_>) {
         let (from, to) = *self.engines.lock();
         let (from, to) = (engine_name(from), engine_name(to));
         match event {
-            Event::Opening => self.line(&format!("[1/6] Opening source {from} database...")),
-            Event::Counted(rows) => {
+            MigrationEvent::Opening => {
+                self.line(&format!("[1/6] Opening source {from} database..."))
+            }
+            MigrationEvent::Counted(rows) => {
                 self.line(&format!("[2/6] Reading all key-value pairs from {from}..."));
                 self.line(&format!("      Found {rows} key-value pairs"));
             }
-            Event::Metadata(metadata) => {
+            MigrationEvent::Metadata(metadata) => {
                 self.line(&format!("[3/6] Reading metadata from {from}..."));
                 match metadata.last_applied {
                     Some(id) => self.line(&format!("      Last applied log: {id}")),
                     None => self.line("      Last applied log: none"),
                 }
             }
-            Event::Creating => self.line(&format!("[4/6] Creating target {to} database...")),
-            Event::Copying => self.line(&format!("[5/6] Migrating data to {to}...")),
-            Event::Copied => self.line("      Migration complete!"),
-            Event::Verifying(true) => self.line("[6/6] Verifying migration integrity..."),
-            Event::Verifying(false) => {
+            MigrationEvent::Creating => {
+                self.line(&format!("[4/6] Creating target {to} database..."));
+                self.line(&format!("[5/6] Migrating data to {to}..."));
+            }
+            MigrationEvent::Finished(Phase::Copy) => self.line("      Migration complete!"),
+            MigrationEvent::Verifying(true) => self.line("[6/6] Verifying migration integrity..."),
+            MigrationEvent::Verifying(false) => {
                 self.line("[6/6] Skipping verification (use --verify to enable)");
             }
-            Event::PartVerified(part) => self.line(&match part {
+            MigrationEvent::PartVerified(part) => self.line(&match part {
                 VerifiedPart::Count(rows) => format!("      Count verification: {rows} keys"),
                 VerifiedPart::Rows { sampled: None, of } => {
                     format!("      Data verification: all {of} keys verified")
@@ -217,18 +227,21 @@ impl Observer for Output<'_> {
                     format!("      Checksum verification: passed ({digest})")
                 }
             }),
-            Event::Verified => self.line("      Verification passed!"),
-            Event::ReadInKeyOrder { why, .. } => self.line(&format!(
+            MigrationEvent::Finished(Phase::Verify) => self.line("      Verification passed!"),
+            MigrationEvent::ReadInKeyOrder { why, .. } if suggests_a_fault(why) => {
+                self.warn(&format!(
+                    "the source is read in key order instead, which takes longer: {}",
+                    Chain(*why)
+                ))
+            }
+            MigrationEvent::ReadInKeyOrder { why, .. } => self.line(&format!(
                 "      Larger than memory, and read in key order, which takes longer: {}",
                 Chain(*why)
             )),
-            Event::BookkeepingRebuilt(_) => {
-                let _ = writeln!(
-                    std::io::stderr(),
-                    "Warning: the source's allocator state is damaged and was rebuilt in memory; \
-                     every row passes its checksum"
-                );
-            }
+            MigrationEvent::BookkeepingRebuilt(_) => self.warn(
+                "the source's allocator state is damaged and was rebuilt in memory; \
+                 every row passes its checksum",
+            ),
             _ => {}
         }
     }

@@ -16,16 +16,16 @@ use super::election_timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
 use super::log_storage::LogStore;
 use super::network::{self, Local, Peers};
 use super::network_factory::Network;
-use super::new_cluster::{self, Recovery};
-use super::options::Options;
-use super::start::identity_records::{self, Identity};
+use super::new_cluster::{self, RecoveryRecord};
+use super::options::NodeOptions;
+use super::start::identity_records::{self, NodeIdentity};
 use super::start::{self, LogAndState, StartError};
 use super::state_machine::Machine;
 use super::types::to_membership;
 use super::{cluster_id, log_compaction};
-use crate::blocking::blocking;
+use crate::blocking_pool::blocking;
 use crate::format::entry::{Entry, Payload};
-use crate::format::record::Membership;
+use crate::format::raft_metadata::Membership;
 use crate::fs::durable;
 use crate::storage::log::Log;
 use crate::storage::{Applied, Range, StateMachine};
@@ -40,7 +40,7 @@ const READ_BYTES: u64 = 1 << 20;
 /// A log that belongs to the state machine and to this node.
 pub(super) struct OpenedLog {
     pub(super) log: Log,
-    pub(super) recorded: Option<Identity>,
+    pub(super) recorded: Option<NodeIdentity>,
     /// Whether this node is the only one of its cluster. Then no other node has seen an entry of this
     /// log.
     pub(super) alone: bool,
@@ -49,14 +49,14 @@ pub(super) struct OpenedLog {
     /// The cluster's id, if the state machine has one.
     pub(super) cluster: Option<String>,
     /// How the cluster began, if it has the data of another one.
-    pub(super) recovery: Option<Recovery>,
+    pub(super) recovery: Option<RecoveryRecord>,
 }
 
 /// Opens the log and checks it against configuration and state machine.
 pub(super) fn open_log(
     path: &Path,
     machine: &dyn StateMachine,
-    options: &Options,
+    options: &NodeOptions,
 ) -> Result<OpenedLog, StartError> {
     let (id, applied) = (options.id, machine.applied());
     let restore = || start::restore_command(path, machine.backend(), options);
@@ -173,7 +173,7 @@ fn is_unwritten(
     Ok(is_complete && !entries.iter().any(is_write))
 }
 
-fn config(options: &Options, alone: bool) -> Result<Config, StartError> {
+fn config(options: &NodeOptions, alone: bool) -> Result<Config, StartError> {
     let election = options.election_timeout;
     Config {
         cluster_name: "aspen".into(),
@@ -201,7 +201,7 @@ fn config(options: &Options, alone: bool) -> Result<Config, StartError> {
 
 /// Sets up the connections to other nodes: TLS, and the identity of this node.
 pub(super) async fn peers(
-    options: &Options,
+    options: &NodeOptions,
     opened: &OpenedLog,
     path: PathBuf,
 ) -> Result<Peers, StartError> {
@@ -233,7 +233,7 @@ pub(super) struct Startup {
     pub(super) machine: Machine,
     pub(super) opened: OpenedLog,
     pub(super) path: PathBuf,
-    pub(super) options: Options,
+    pub(super) options: NodeOptions,
 }
 
 impl Startup {
@@ -302,7 +302,7 @@ async fn establish_identity(
     opened: &OpenedLog,
     path: &Path,
     formed: Option<BTreeMap<u64, String>>,
-    options: &Options,
+    options: &NodeOptions,
     forming: &Formation,
 ) -> Result<bool, StartError> {
     let (raft, peers) = (&forming.raft, &forming.peers);
@@ -347,7 +347,7 @@ async fn establish_identity(
             addresses(membership)
         }
     };
-    let identity = Identity {
+    let identity = NodeIdentity {
         node_id: options.id,
         cluster_id: match &opened.cluster {
             Some(cluster) => cluster.clone(),

@@ -9,10 +9,10 @@ use super::Raft;
 use super::full_disk_and_locks::ApplyCondition;
 use super::log_storage::LogStore;
 use super::network::Peers;
-use super::options::Options;
+use super::options::NodeOptions;
 use super::start::{self, StartError};
 use crate::format::entry::{Entry, Payload};
-use crate::format::record::{LogId, Membership, NodeAddress};
+use crate::format::raft_metadata::{LogId, Membership, NodeAddress};
 use crate::fs::durable;
 use crate::telemetry::events;
 
@@ -21,7 +21,7 @@ use crate::telemetry::events;
 /// would ask for votes without a pre-vote, and a member that starts late would depose the leader.
 pub(super) async fn form(
     store: &LogStore,
-    options: &Options,
+    options: &NodeOptions,
 ) -> Result<BTreeMap<u64, String>, StartError> {
     let mut members = options.members.clone();
     if members.is_empty() {

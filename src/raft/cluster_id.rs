@@ -40,7 +40,7 @@ pub(super) async fn write(raft: &Raft, local: &Local) -> Result<(), StartError> 
 /// Waits for the cluster's id and records it. Proposes an id if this node leads and there is none.
 /// Does nothing while the cluster has only one member.
 pub(super) async fn agree(leader: &LeaderClient, machine: &dyn StateMachine) {
-    let (raft, local) = (&leader.raft, leader.peers.local());
+    let (raft, local) = (&leader.context.raft, leader.context.peers.local());
     let mut changes = raft.server_metrics();
     loop {
         let members = changes.borrow_watched().membership_config.clone();

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::blocking::OPERATORS;
-use crate::format::record::LogId;
+use crate::blocking_pool::OPERATORS;
+use crate::format::raft_metadata::LogId;
 use crate::storage::{StateDigests, StateMachine, StorageError};
 
 /// How long a node may take to apply the entry that it is asked about.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::WriteGate;
-use crate::blocking::SIZES;
+use crate::blocking_pool::SIZES;
 use crate::storage::disk_reserve::Free;
 use crate::storage::{Sizes, StateMachine};
 

@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Leadership;
 use super::Raft;
-use super::network::{Local, Peers};
+use super::context::Context;
+use super::network::Local;
 use super::types::{Id, Types, addresses, to_log_id};
 use crate::format::peer::{Answer, Call, Refusal};
 
@@ -191,11 +192,10 @@ fn choose_successor(
 
 /// Waits until there is a successor: a new leader has not heard from any voter yet.
 async fn wait_for_successor(
-    raft: &Raft,
-    peers: &Peers,
+    context: &Context,
     to: Option<u64>,
-    election: Duration,
 ) -> Result<(u64, RaftMetrics<Types>), Refusal> {
+    let (raft, election) = (&context.raft, context.election);
     let (began, mut silent) = (Instant::now(), BTreeSet::new());
     loop {
         let metrics = leader_metrics(raft)?;
@@ -205,7 +205,7 @@ async fn wait_for_successor(
         match choose_successor(&metrics, to, &silent, election) {
             // The successor may have died since its last answer. Then there would be no leader for
             // a while.
-            Ok(successor) if !accepts_writes(peers, &metrics, successor, election).await => {
+            Ok(successor) if !accepts_writes(context, &metrics, successor).await => {
                 silent.insert(successor);
             }
             Ok(successor) => return Ok((successor, metrics)),
@@ -218,24 +218,16 @@ async fn wait_for_successor(
     }
 }
 
-async fn accepts_writes(
-    peers: &Peers,
-    metrics: &RaftMetrics<Types>,
-    id: u64,
-    election: Duration,
-) -> bool {
+async fn accepts_writes(context: &Context, metrics: &RaftMetrics<Types>, id: u64) -> bool {
     let mut asked = addresses(&metrics.membership_config);
     asked.retain(|member, _| *member == id);
-    !writable_nodes(peers, asked, election / 2).await.is_empty()
+    !writable_nodes(context, asked).await.is_empty()
 }
 
-/// The nodes that report within `time_limit` that their disk accepts writes, each with whether it
-/// could lead.
-async fn writable_nodes(
-    peers: &Peers,
-    nodes: BTreeMap<u64, String>,
-    time_limit: Duration,
-) -> Vec<(u64, bool)> {
+/// The nodes that report within half an election timeout that their disk accepts writes, each with
+/// whether it could lead.
+async fn writable_nodes(context: &Context, nodes: BTreeMap<u64, String>) -> Vec<(u64, bool)> {
+    let (peers, time_limit) = (&context.peers, context.election / 2);
     let asked = nodes.into_iter().map(|(id, address)| async move {
         match peers.call(id, &address, &Call::Disk, time_limit).await {
             Ok(Answer::Disk { writes, leads }) if writes => Some((id, leads)),
@@ -247,7 +239,8 @@ async fn writable_nodes(
 
 /// Asks another voter to lead, if the other voters whose disks accept writes are a majority.
 /// Returns whether it asked one, without waiting: if the transfer fails, the others elect a leader.
-pub(super) async fn try_transfer(raft: &Raft, peers: &Peers, election: Duration) -> bool {
+pub(super) async fn try_transfer(context: &Context) -> bool {
+    let (raft, election) = (&context.raft, context.election);
     let metrics = raft.metrics().borrow_watched().clone();
     let membership = &metrics.membership_config;
     let mut available = addresses(membership);
@@ -255,7 +248,7 @@ pub(super) async fn try_transfer(raft: &Raft, peers: &Peers, election: Duration)
         let is_voter = membership.voter_ids().any(|voter| voter == *id);
         *id != metrics.id && is_voter && why_unavailable(&metrics, *id, election).is_none()
     });
-    let writable = writable_nodes(peers, available, election / 2).await;
+    let writable = writable_nodes(context, available).await;
     let is_majority = |voters: &BTreeSet<u64>| {
         let writable = writable.iter().filter(|(id, _)| voters.contains(id));
         writable.count() > voters.len() / 2
@@ -275,13 +268,9 @@ pub(super) async fn try_transfer(raft: &Raft, peers: &Peers, election: Duration)
 /// Hands leadership over, and returns once this node knows the new leader.
 ///
 /// Waits for an election timeout at most for a voter that is not reachable or has not caught up.
-pub(super) async fn transfer(
-    raft: &Raft,
-    peers: &Peers,
-    to: Option<u64>,
-    election: Duration,
-) -> Result<Leadership, Refusal> {
-    let (successor, metrics) = wait_for_successor(raft, peers, to, election).await?;
+pub(super) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leadership, Refusal> {
+    let (raft, election) = (&context.raft, context.election);
+    let (successor, metrics) = wait_for_successor(context, to).await?;
     let (me, term) = (metrics.id, metrics.current_term);
     if successor == me {
         return Ok(Leadership { leader: me, term });

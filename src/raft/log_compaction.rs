@@ -9,10 +9,11 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, RaftMetrics};
 use tokio::task::AbortHandle;
 
+use super::context::Context;
 use super::snapshot_files::SnapshotFiles;
 use super::start::StartError;
 use super::types::Types;
-use super::{Raft, RequestError, WriteGate};
+use super::{Raft, RequestError};
 use crate::storage::log::Log;
 
 /// How often the log's size is checked.
@@ -33,13 +34,13 @@ const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
 /// Starts the compaction task. An in-memory state machine is rebuilt from the whole log at the next
 /// start, so its log is never purged.
 pub(super) fn start(
-    raft: &Raft,
+    context: &Context,
     backend: &'static str,
     keep: u64,
     snapshots: &Arc<SnapshotFiles>,
-    gate: &Arc<WriteGate>,
 ) -> AbortHandle {
-    let (raft, snapshots, gate) = (raft.clone(), Arc::clone(snapshots), Arc::clone(gate));
+    let Context { raft, gate, .. } = context.clone();
+    let snapshots = Arc::clone(snapshots);
     let task = tokio::spawn(async move {
         if backend == "memory" {
             return;

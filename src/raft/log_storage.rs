@@ -21,7 +21,7 @@ use super::types::{
     RaftEntry, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
 };
 use super::vote_durability::Votes;
-use crate::blocking::blocking;
+use crate::blocking_pool::blocking;
 use crate::format::entry::Entry;
 use crate::storage::log::{Done, Log};
 use crate::telemetry::events;

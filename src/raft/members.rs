@@ -16,9 +16,9 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Raft;
+use super::context::Context;
 use super::leadership_transfer::{self, leader_metrics, matched, require_member, why_unavailable};
 use super::member_limits::{MAX_MEMBERS, MAX_VOTERS};
-use super::network::Peers;
 use super::types::Types;
 use super::{Member, REQUEST_TIME};
 use crate::format::peer::{MemberState, Refusal};
@@ -34,9 +34,9 @@ const QUORUM_WAIT_TIMEOUTS: u32 = 2;
 /// How long until the next check.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-type Metrics = RaftMetrics<Types>;
+type ConsensusMetrics = RaftMetrics<Types>;
 
-fn voters(metrics: &Metrics) -> BTreeSet<u64> {
+fn voters(metrics: &ConsensusMetrics) -> BTreeSet<u64> {
     metrics.membership_config.voter_ids().collect()
 }
 
@@ -53,16 +53,16 @@ pub(super) fn changes_own_address(raft: &Raft, id: u64, peer: &str) -> bool {
 }
 
 /// The members, as the leader knows them. A leader that has lost its majority answers `NotLeader`.
-pub(super) fn members(raft: &Raft, election: Duration) -> Result<(u64, Vec<MemberState>), Refusal> {
-    let metrics = leader_metrics(raft)?;
-    match leadership_transfer::time_without_majority(&metrics, election) {
+pub(super) fn members(context: &Context) -> Result<(u64, Vec<MemberState>), Refusal> {
+    let metrics = leader_metrics(&context.raft)?;
+    match leadership_transfer::time_without_majority(&metrics, context.election) {
         Some(_) => Err(Refusal::NotLeader),
         None => Ok((metrics.id, known(&metrics))),
     }
 }
 
 /// The members, as this node knows them: `lag` and `last_heard_ms` only on the leader.
-pub(super) fn known(metrics: &Metrics) -> Vec<MemberState> {
+pub(super) fn known(metrics: &ConsensusMetrics) -> Vec<MemberState> {
     let voters = voters(metrics);
     let members = metrics.membership_config.nodes();
     let members = members.map(|(id, node)| {
@@ -99,21 +99,29 @@ pub(super) fn with_reachable(
             lag: member.lag,
             last_heard_ms: member.last_heard_ms,
             reachable: from_leader.then(|| leadership_transfer::is_reachable(silence, election)),
-            protocol: None,
+            ..Member::default()
         }
     });
     members.collect()
 }
 
 /// Why each of these followers is unreachable or behind, for those that are.
-fn unavailable(metrics: &Metrics, nodes: &BTreeSet<u64>, election: Duration) -> Vec<String> {
+fn unavailable(
+    metrics: &ConsensusMetrics,
+    nodes: &BTreeSet<u64>,
+    election: Duration,
+) -> Vec<String> {
     let followers = nodes.iter().filter(|id| **id != metrics.id);
     let reasons = followers.filter_map(|id| why_unavailable(metrics, *id, election));
     reasons.collect()
 }
 
 /// Why these voters could not form a quorum now; `None` if they could.
-fn why_no_quorum(metrics: &Metrics, voters: &BTreeSet<u64>, election: Duration) -> Option<String> {
+fn why_no_quorum(
+    metrics: &ConsensusMetrics,
+    voters: &BTreeSet<u64>,
+    election: Duration,
+) -> Option<String> {
     let reasons = unavailable(metrics, voters, election);
     let available = voters.len() - reasons.len();
     let majority = voters.len() / 2 + 1;
@@ -145,12 +153,8 @@ async fn wait_for_quorum(
 }
 
 /// Why node `id` must not restart now; none if it may.
-pub(super) fn may_restart(
-    raft: &Raft,
-    id: u64,
-    election: Duration,
-) -> Result<Option<String>, Refusal> {
-    let metrics = leader_metrics(raft)?;
+pub(super) fn may_restart(context: &Context, id: u64) -> Result<Option<String>, Refusal> {
+    let metrics = leader_metrics(&context.raft)?;
     require_member(&metrics, id)?;
     if metrics.membership_config.get_joint_config().len() > 1 {
         return Ok(Some("a change of members is under way".into()));
@@ -164,18 +168,18 @@ pub(super) fn may_restart(
             others.len()
         )));
     }
-    let reasons = unavailable(&metrics, &others, election);
+    let reasons = unavailable(&metrics, &others, context.election);
     Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
 }
 
 /// Makes node `id` a learner or a voter at `peer`.
 pub(super) async fn set_member(
-    raft: &Raft,
+    context: &Context,
     id: u64,
     peer: &str,
     voter: bool,
-    election: Duration,
 ) -> Result<(), Refusal> {
+    let (raft, election) = (&context.raft, context.election);
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
     check_member(&metrics, id, peer, voter)?;
@@ -203,7 +207,12 @@ pub(super) async fn set_member(
 }
 
 /// Refuses a member that the cluster must not have.
-fn check_member(metrics: &Metrics, id: u64, peer: &str, voter: bool) -> Result<(), Refusal> {
+fn check_member(
+    metrics: &ConsensusMetrics,
+    id: u64,
+    peer: &str,
+    voter: bool,
+) -> Result<(), Refusal> {
     let refused = |why: String| Err(Refusal::Refused(why));
     let membership = metrics.membership_config.membership();
     let voters = voters(metrics);
@@ -248,12 +257,8 @@ async fn wait_for_catch_up(raft: &Raft, id: u64, election: Duration) -> Result<(
 }
 
 /// Removes node `id`. If that is the leader, it hands over first, and the next leader removes it.
-pub(super) async fn remove_member(
-    raft: &Raft,
-    peers: &Peers,
-    id: u64,
-    election: Duration,
-) -> Result<(), Refusal> {
+pub(super) async fn remove_member(context: &Context, id: u64) -> Result<(), Refusal> {
+    let (raft, election) = (&context.raft, context.election);
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
     require_member(&metrics, id)?;
@@ -267,7 +272,7 @@ pub(super) async fn remove_member(
     }
     wait_for_quorum(raft, &new_voters, election).await?;
     if id == metrics.id {
-        leadership_transfer::transfer(raft, peers, None, election).await?;
+        leadership_transfer::transfer(context, None).await?;
         return Err(Refusal::NotLeader);
     }
     tracing::info!("Removing node {id}, a voter");
@@ -288,8 +293,9 @@ async fn change(raft: &Raft, change: ChangeMembers<u64, BasicNode>) -> Result<()
     let changed = timeout(REQUEST_TIME, raft.change_membership(change, false)).await;
     let error = match changed {
         Ok(Ok(done)) => {
-            let known =
-                |metrics: &Metrics| *metrics.membership_config.log_id() >= Some(done.log_id);
+            let known = |metrics: &ConsensusMetrics| {
+                *metrics.membership_config.log_id() >= Some(done.log_id)
+            };
             let outcome = raft
                 .wait(Some(REQUEST_TIME))
                 .metrics(known, "a membership")

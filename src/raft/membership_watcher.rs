@@ -39,7 +39,7 @@ pub(super) fn start(leader: &LeaderClient, machine: &Arc<dyn StateMachine>) -> A
 /// Passes each new membership to the network layer, warns when this node is removed, and completes
 /// a change that a leader left halfway.
 async fn watch_membership(leader: &LeaderClient) {
-    let (raft, peers) = (&leader.raft, &leader.peers);
+    let (raft, peers) = (&leader.context.raft, &leader.context.peers);
     let mut changes = raft.server_metrics();
     let mut was_member = false;
     let mut previous_members = BTreeMap::new();

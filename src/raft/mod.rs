@@ -9,7 +9,7 @@
 //! - `full_disk_and_locks`: conditions that block applying. `stall`: detects a hung disk and
 //!   gives up leadership. `disk_usage`: sizes and free space.
 //! - `digests`: one number for all data at an entry. `periodic_comparison`: whether all members
-//!   hold the same data. `comparison_state`: this node's digests for that, and the last result.
+//!   hold the same data.
 //! - `start`: what is checked before consensus starts. `begin_consensus`: the cluster that it then
 //!   forms (`cluster_formation`) or finds. `new_cluster`: a cluster that begins with old data.
 //!   `cluster_id`, `raise_feature_level`: what a cluster agrees on by itself.
@@ -19,8 +19,8 @@
 //! - `members`: membership changes. `member_limits`: how many members there may be.
 //!   `membership_watcher`: what each node does after a change. `report_cluster_changes`: logs
 //!   changes of members and leader.
-//! - `node`: the node's handle, with `options` and `error`. `log_compaction`: when the log is
-//!   shortened.
+//! - `node`: the node's handle, with `options` and `error`. `context`: the handles that its tasks
+//!   share. `log_compaction`: when the log is shortened.
 //!
 //! Invariants:
 //!
@@ -38,7 +38,7 @@ mod begin_consensus;
 mod client;
 mod cluster_formation;
 mod cluster_id;
-mod comparison_state;
+mod context;
 mod digests;
 mod disk_usage;
 mod election_timing;
@@ -77,9 +77,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::full_disk_and_locks::ApplyCondition;
-use crate::blocking::DropInBackground;
+use crate::blocking_pool::DropInBackground;
 use crate::format::entry::Outcome;
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::format::write_result::WriteResult;
 use crate::resources::mapped_files;
 use crate::storage::Sizes;
@@ -90,12 +90,15 @@ pub use self::error::{CommandError, RequestError};
 pub use self::full_disk_and_locks::LockReport;
 pub use self::member_limits::MAX_VOTERS;
 pub use self::network::tls::check_protection;
-pub use self::new_cluster::{NewCluster, NewClusterError, Owner, Recovery, found_cluster, owner};
+pub use self::new_cluster::{
+    NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,
+};
 pub use self::node::Node;
-pub use self::options::Options;
+pub use self::options::NodeOptions;
 pub use self::server::announce_migration;
 pub use self::start::{StartError, new_cluster_id};
 pub use self::transport::{Connection, Listener, Tcp, Transport};
+pub use crate::format::api::answers::{Member, Members};
 pub use crate::format::peer::{MemberCondition, MigrationProgress};
 
 /// openraft's handle, with this node's types.
@@ -125,7 +128,7 @@ pub enum Consistency {
 
 /// A write that is durable on a majority and applied on the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct AppliedWrite {
     /// Its index in the log.
     pub index: u64,
     /// What it did: [`Outcome::Done`], [`Outcome::Conflict`] or [`Outcome::LargeConflict`].
@@ -134,7 +137,7 @@ pub struct Written {
     pub replayed: bool,
 }
 
-impl Written {
+impl AppliedWrite {
     /// The result of the entry at `index`, from its outcome.
     fn of(index: u64, outcome: Outcome) -> Result<Self, RequestError> {
         let (index, outcome, replayed) = match outcome {
@@ -260,25 +263,6 @@ pub struct BackupFile {
     pub last_applied: Option<LogId>,
 }
 
-/// A member of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
-    /// Its id.
-    pub id: u64,
-    /// Where its peers reach it.
-    pub address: String,
-    /// Whether it votes.
-    pub voter: bool,
-    /// How many entries of the leader's log it does not have yet; `None` where unknown.
-    pub lag: Option<u64>,
-    /// Milliseconds since its last answer to the leader; `None` if it never answered, or if unknown.
-    pub last_heard_ms: Option<u64>,
-    /// Whether that was within an election timeout; `None` where unknown.
-    pub reachable: Option<bool>,
-    /// The version of the peer protocol that this node speaks with it; `None` without a connection.
-    pub protocol: Option<u32>,
-}
-
 /// The state that a member reports on request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberReport {
@@ -288,18 +272,9 @@ pub enum MemberReport {
     Migrates(MigrationProgress),
 }
 
-/// The members, as the leader knows them; without a leader, as this node does.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Members {
-    /// Who leads, if known.
-    pub leader: Option<u64>,
-    /// By id.
-    pub members: Vec<Member>,
-}
-
 /// The state of consensus and storage, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
+pub struct RaftStatus {
     /// This node's id.
     pub node_id: u64,
     /// The cluster's id; empty while it is not known.
@@ -356,7 +331,7 @@ pub struct Status {
     /// Why other nodes could not be reached when it was last tried.
     pub peer_errors: Vec<String>,
     /// How this node's cluster began, if it has the data of another one.
-    pub recovery: Option<Recovery>,
+    pub recovery: Option<RecoveryRecord>,
     /// Why this node cannot go on, if so: it exits soon.
     pub failed: Option<String>,
 }

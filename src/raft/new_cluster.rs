@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster_formation::initial_membership;
 use super::start::StartError;
-use super::start::identity_records::{self, Identity};
+use super::start::identity_records::{self, NodeIdentity};
 use crate::exit::Exit;
 use crate::format::entry::{Entry, Payload, Request, Vote};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::storage::log::{Done, Log, LogError};
 
@@ -25,12 +25,12 @@ const FOUNDING_ENTRIES: u64 = 2;
 /// The key, in the log's metadata table, of the mark that the log began with the founding.
 const FOUNDED: &str = "founded";
 
-/// Key of the [`Recovery`], as JSON, in the log's metadata table.
+/// Key of the [`RecoveryRecord`], as JSON, in the log's metadata table.
 const RECOVERY: &str = "recovery";
 
 /// The record of how a cluster was founded on the data of another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recovery {
+pub struct RecoveryRecord {
     /// `restore` or `new-cluster`.
     pub command: String,
     /// Program and version that did it.
@@ -51,7 +51,7 @@ pub struct Recovery {
 
 /// How the cluster of this log began, if it has the data of another one. A record that does not
 /// parse comes from a later release, and is ignored.
-pub(super) fn recovery(log: &Log) -> Result<Option<Recovery>, LogError> {
+pub(super) fn recovery(log: &Log) -> Result<Option<RecoveryRecord>, LogError> {
     let record = log.meta(RECOVERY)?;
     Ok(record.and_then(|json| serde_json::from_slice(&json).ok()))
 }
@@ -141,7 +141,7 @@ pub fn found_cluster(
     applied: Option<LogId>,
     node_id: u64,
     address: &str,
-    recovery: &Recovery,
+    recovery: &RecoveryRecord,
 ) -> Result<NewCluster, NewClusterError> {
     let is_new = !durable::exists(log);
     let opened = Log::open(log, applied)?;
@@ -158,7 +158,7 @@ pub fn found_cluster(
         index: last.map_or(0, |last| last.index + 1),
     };
     let name_index = at.index + 1;
-    let identity = Identity {
+    let identity = NodeIdentity {
         node_id,
         cluster_id: recovery.cluster_id.clone(),
         provisional: false,

@@ -12,16 +12,16 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::Raft;
 use super::begin_consensus::{self, OpenedLog, Startup, open_log};
 use super::client::{Confirmation, LeaderClient};
-use super::comparison_state::ComparisonState;
+use super::context::Context;
 use super::disk_usage::DiskUsageReader;
 use super::full_disk_and_locks::ApplyCondition;
 use super::log_storage::LogStore;
-use super::network::{self, Peers, Receiver};
+use super::network::{self, Receiver};
 use super::network_factory::Network;
-use super::options::Options;
+use super::options::NodeOptions;
+use super::periodic_comparison::ComparisonState;
 use super::reads::{Reads, failed};
 use super::server::{self, Service};
 use super::snapshot_files::SnapshotFiles;
@@ -31,19 +31,19 @@ use super::state_machine::Machine;
 use super::types::to_log_id;
 use super::vote_lease::VoteLease;
 use super::{
-    BackupFile, Consistency, LEADER_TIME, Recovery, RequestError, SnapshotDone, Status, WriteGate,
-    Written, leadership_transfer, log_compaction, members, membership_watcher, periodic_comparison,
-    raise_feature_level, report_cluster_changes,
+    AppliedWrite, BackupFile, Consistency, LEADER_TIME, RaftStatus, RecoveryRecord, RequestError,
+    SnapshotDone, WriteGate, leadership_transfer, log_compaction, members, membership_watcher,
+    periodic_comparison, raise_feature_level, report_cluster_changes,
 };
-use crate::blocking::{Lane, OPERATORS, SCANS, Worker, blocking};
+use crate::blocking_pool::{Lane, OPERATORS, SCANS, Worker, blocking};
 use crate::certificate::TlsError;
 use crate::config::settings::Protection;
 use crate::format::entry::Request;
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::fs::names::DataDir;
 use crate::storage::disk_reserve::Space;
 use crate::storage::log::Log;
-use crate::storage::{Checkpoint, Page, Range, StateDigests, StateMachine, StorageError};
+use crate::storage::{Checkpoint, PairPage, Range, StateDigests, StateMachine, StorageError};
 use crate::telemetry::{counters, milliseconds};
 
 /// How often a node checks whether consensus has failed.
@@ -51,18 +51,16 @@ const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running node; a cheap handle.
 #[derive(Clone)]
-pub struct Node(Arc<Inner>);
+pub struct Node(Arc<RunningNode>);
 
-struct Inner {
-    options: Options,
-    raft: Raft,
+struct RunningNode {
+    options: NodeOptions,
+    context: Context,
     state_machine: Arc<dyn StateMachine>,
-    gate: Arc<WriteGate>,
     leader: LeaderClient,
-    peers: Peers,
     reads: Reads,
     snapshot_files: Arc<SnapshotFiles>,
-    recovery: Option<Recovery>,
+    recovery: Option<RecoveryRecord>,
     /// The tasks that a stop ends first, while peers are still served.
     maintenance_tasks: [AbortHandle; 3],
     service: Arc<Service>,
@@ -85,7 +83,7 @@ impl Node {
     pub async fn start(
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
-        options: Options,
+        options: NodeOptions,
     ) -> Result<Self, StartError> {
         let mut opened = open(dir, &state_machine, &options).await?;
         let recovery = opened.recovery.take();
@@ -115,34 +113,38 @@ impl Node {
             options: options.clone(),
         };
         let raft = startup.run_unless_disk_full(&gate).await?;
-        let leader = LeaderClient::new(raft.clone(), peers.clone(), Arc::clone(&gate), election);
+        let context = Context {
+            raft: raft.clone(),
+            peers: peers.clone(),
+            gate: Arc::clone(&gate),
+            election,
+        };
+        let leader = LeaderClient::new(context.clone());
         let receiver = Receiver::new(raft.clone(), Arc::clone(peers.local()), dir.received());
         let service = Arc::new(Service {
             disk_usage: DiskUsageReader::of(&state_machine, &gate),
             comparison: comparison.clone(),
-            raft: raft.clone(),
-            peers: peers.clone(),
+            raft,
+            peers,
             leader: leader.clone(),
             receiver: Arc::new(receiver),
             vote_lease,
             votes: votes.clone(),
             leaving: watch::Sender::new(false),
         });
-        let stall_monitor = stall::watch(&raft, &peers, &gate, vote_lease, votes, election);
+        let stall_monitor = stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let membership_watcher = membership_watcher::start(&leader, &state_machine);
         let (backend, keep) = (state_machine.backend(), options.log_keep);
-        let compaction = log_compaction::start(&raft, backend, keep, &snapshot_files, &gate);
-        let change_reporter = report_cluster_changes::start(&raft, peers.local(), election);
-        let comparing = periodic_comparison::start(&raft, &peers, &comparison, options.compare);
+        let compaction = log_compaction::start(&context, backend, keep, &snapshot_files);
+        let change_reporter = report_cluster_changes::start(&context);
+        let comparing = periodic_comparison::start(&context, &comparison, options.compare);
         let reads = Reads::start(&leader, &state_machine, &gate.condition, options.readers);
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(RunningNode {
             options,
-            raft,
+            context,
             state_machine,
-            gate,
             leader,
-            peers,
             reads,
             snapshot_files,
             recovery,
@@ -158,7 +160,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`RequestError`], which says for each error whether nothing was done.
-    pub async fn write(&self, request: Request) -> Result<Written, RequestError> {
+    pub async fn write(&self, request: Request) -> Result<AppliedWrite, RequestError> {
         self.0.leader.write(request, LEADER_TIME).await
     }
 
@@ -178,7 +180,11 @@ impl Node {
     ///
     /// # Errors
     /// See [`RequestError`].
-    pub async fn scan(&self, range: Range, consistency: Consistency) -> Result<Page, RequestError> {
+    pub async fn scan(
+        &self,
+        range: Range,
+        consistency: Consistency,
+    ) -> Result<PairPage, RequestError> {
         if let Some(confirmation) = self.0.leader.confirmation(consistency) {
             self.0.leader.confirm(confirmation, LEADER_TIME).await?;
         }
@@ -201,12 +207,12 @@ impl Node {
     /// # Errors
     /// When the state machine fails or the node stops.
     pub async fn snapshot(&self) -> Result<SnapshotDone, RequestError> {
-        let raft = &self.0.raft;
+        let raft = &self.0.context.raft;
         let applied = self.last_applied();
         tokio::select! {
             biased;
             done = log_compaction::snapshot_up_to(raft, applied.map(|id| id.index)) => done?,
-            why = self.0.gate.long_blocked() => return Err(why),
+            why = self.0.context.gate.long_blocked() => return Err(why),
         }
         let metrics = raft.metrics().borrow_watched().clone();
         Ok(SnapshotDone {
@@ -259,7 +265,7 @@ impl Node {
     /// # Errors
     /// The reason why they are not served.
     pub async fn ready(&self) -> Result<(), RequestError> {
-        if let Some(why) = self.0.gate.stalled() {
+        if let Some(why) = self.0.context.gate.stalled() {
             return Err(RequestError::Stalled(why));
         }
         let majority = Confirmation::Majority;
@@ -274,17 +280,17 @@ impl Node {
 
     /// The state of this node. The disk figures come from the last [`Self::refresh_disk_usage`].
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> RaftStatus {
         let node = &self.0;
         let disk_usage = node.service.disk_usage.last();
-        let metrics = node.raft.metrics().borrow_watched().clone();
+        let metrics = node.context.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
         let leads = metrics.state == ServerState::Leader;
         let election = node.options.election_timeout;
         let lost_majority =
             leadership_transfer::time_without_majority(&metrics, election).is_some();
-        let local = node.peers.local();
+        let local = node.context.peers.local();
         let is_member = |id: u64| membership.get_node(&id).is_some();
         let own_membership = match metrics.membership_config.log_id() {
             _ if local.barred().is_some() => "barred",
@@ -293,7 +299,7 @@ impl Node {
             Some(_) if voters.contains(&node.options.id) => "voter",
             Some(_) => "learner",
         };
-        Status {
+        RaftStatus {
             node_id: node.options.id,
             cluster_id: local.agreed_cluster().unwrap_or_default(),
             feature_level: local.feature_level(),
@@ -310,14 +316,14 @@ impl Node {
                 let known = members::known(&metrics);
                 let mut members = members::with_reachable(known, leads, election);
                 for member in &mut members {
-                    let open = node.peers.open(member.id);
+                    let open = node.context.peers.open(member.id);
                     member.protocol = open.map(|link| link.protocol());
                 }
                 members
             },
             last_log_index: metrics.last_log_index,
             last_log_origin: {
-                let last = node.gate.log.bounds().last;
+                let last = node.context.gate.log.bounds().last;
                 last.map(|last| (last.term, last.node_id))
             },
             committed: metrics.local_committed.as_ref().map(|id| id.index()),
@@ -334,10 +340,10 @@ impl Node {
             sizes: disk_usage.state_machine,
             log_bytes: disk_usage.log,
             disk: disk_usage.free,
-            full: node.gate.full(),
-            locked: node.gate.locked(),
-            stalled: node.gate.stalled(),
-            peer_errors: node.peers.failures(),
+            full: node.context.gate.full(),
+            locked: node.context.gate.locked(),
+            stalled: node.context.gate.stalled(),
+            peer_errors: node.context.peers.failures(),
             difference: node.service.comparison.difference(is_member),
             recovery: node.recovery.clone(),
             failed: metrics.running_state.err().map(|fatal| fatal.to_string()),
@@ -347,25 +353,25 @@ impl Node {
     /// This node's incarnation and session.
     #[cfg(test)]
     pub(super) fn process(&self) -> crate::format::peer::Process {
-        self.0.peers.local().process()
+        self.0.context.peers.local().process()
     }
 
     /// Whether this node has recorded member `id`, and knows its current process, that of `other`.
     #[cfg(test)]
     pub(super) fn has_met(&self, id: u64, other: &Self) -> bool {
-        let local = self.0.peers.local();
+        let local = self.0.context.peers.local();
         local.has_met(id) && local.session(id) == Some(other.process().session)
     }
 
     /// Consensus itself.
     #[cfg(test)]
-    pub(super) fn raft(&self) -> &Raft {
-        &self.0.raft
+    pub(super) fn raft(&self) -> &super::Raft {
+        &self.0.context.raft
     }
 
     /// Resolves when the node cannot go on, with the reason.
     pub async fn failed(&self) -> String {
-        let mut metrics = self.0.raft.metrics();
+        let mut metrics = self.0.context.raft.metrics();
         loop {
             let fatal = metrics.borrow_watched().running_state.clone().err();
             if let Some(fatal) = fatal {
@@ -386,7 +392,7 @@ impl Node {
     /// # Errors
     /// When a file cannot be used; the current secret or certificates stay in use.
     pub fn renew(&self, protection: &Protection) -> Result<(), TlsError> {
-        let warnings = self.0.peers.local().reload_tls(protection)?;
+        let warnings = self.0.context.peers.local().reload_tls(protection)?;
         network::log_certificate_warnings(protection, &warnings);
         Ok(())
     }
@@ -416,7 +422,7 @@ async fn blocking_step<T: Send + 'static>(
 async fn write_gate(
     dir: &DataDir,
     log: &Log,
-    options: &Options,
+    options: &NodeOptions,
 ) -> Result<Arc<WriteGate>, StartError> {
     let dir = dir.path().to_owned();
     let space = blocking_step(move || Ok(Space::watch(&dir)?)).await?;
@@ -451,7 +457,7 @@ fn machine(
 async fn open(
     dir: &DataDir,
     state_machine: &Arc<dyn StateMachine>,
-    options: &Options,
+    options: &NodeOptions,
 ) -> Result<OpenedLog, StartError> {
     let options = options.clone();
     let (path, machine) = (dir.raft_log(), Arc::clone(state_machine));

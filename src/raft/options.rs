@@ -12,7 +12,7 @@ use crate::storage::log::Disk;
 
 /// The options with which a node starts.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct NodeOptions {
     /// Its id.
     pub id: u64,
     /// The members that form a new cluster and their addresses; this node alone if empty.

@@ -6,21 +6,26 @@
 //!
 //! Every member reads all of its data once for that, on a thread of its own. However short the
 //! interval, it does so for a twentieth of the time at most.
+//!
+//! [`ComparisonTask`] is the leader's part. [`ComparisonState`] is the part of every member.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::Raft;
-use super::comparison_state::ComparisonState;
+use super::context::Context;
+use super::digests::Digests;
 use super::leadership_transfer::is_leader;
-use super::network::Peers;
 use super::types::addresses;
 use crate::format::peer::{Answer, Call, Comparison, HeldData};
+use crate::storage::StateMachine;
+use crate::telemetry::{counters, events};
 
 /// The pause until the next comparison is at least this many times the time spent reading the data.
 const PAUSE_FACTOR: u32 = 20;
@@ -38,17 +43,18 @@ const DIGEST_POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::
 const CALL_TIME: Duration = Duration::from_secs(5);
 /// How many entries are tried if a member is not at the requested entry.
 const ATTEMPTS: usize = 5;
+/// During a comparison, the leader polls at least this often. A later request belongs to a new
+/// comparison, so the data is read again.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Starts a task that compares the members at most once per `interval`, whenever this node leads.
 pub(super) fn start(
-    raft: &Raft,
-    peers: &Peers,
+    context: &Context,
     comparison: &ComparisonState,
     interval: Duration,
 ) -> AbortHandle {
     let comparing = ComparisonTask {
-        raft: raft.clone(),
-        peers: peers.clone(),
+        context: context.clone(),
         comparison: comparison.clone(),
         interval,
     };
@@ -56,8 +62,7 @@ pub(super) fn start(
 }
 
 struct ComparisonTask {
-    raft: Raft,
-    peers: Peers,
+    context: Context,
     comparison: ComparisonState,
     interval: Duration,
 }
@@ -76,7 +81,7 @@ impl ComparisonTask {
                 sleep_until(due).await;
                 continue;
             }
-            if !is_leader(&self.raft) {
+            if !is_leader(&self.context.raft) {
                 sleep(POLL_INTERVAL.min(self.interval)).await;
                 continue;
             }
@@ -91,9 +96,9 @@ impl ComparisonTask {
 
     /// The other members and their addresses.
     fn others(&self) -> Vec<(u64, String)> {
-        let metrics = self.raft.server_metrics();
+        let metrics = self.context.raft.server_metrics();
         let mut members = addresses(&metrics.borrow_watched().membership_config);
-        members.remove(&self.peers.local().id());
+        members.remove(&self.context.peers.local().id());
         members.into_iter().collect()
     }
 
@@ -129,7 +134,7 @@ impl ComparisonTask {
     /// The digests of each member at entry `at`, this node included. With `require_all`, returns
     /// `None` if a member is not at that entry.
     async fn collect_digests(&self, at: u64, require_all: bool) -> Option<Vec<(u64, HeldData)>> {
-        let own = self.peers.local().id();
+        let own = self.context.peers.local().id();
         let mut pending = self.others();
         pending.push((own, String::new()));
         let mut held = Vec::new();
@@ -155,7 +160,7 @@ impl ComparisonTask {
                     None => {}
                 }
             }
-            if !is_leader(&self.raft) {
+            if !is_leader(&self.context.raft) {
                 return None;
             }
             if pending.is_empty() {
@@ -167,7 +172,8 @@ impl ComparisonTask {
     }
 
     async fn ask(&self, id: u64, address: &str, call: &Call) -> Option<Answer> {
-        self.peers.call(id, address, call, CALL_TIME).await.ok()
+        let answer = self.context.peers.call(id, address, call, CALL_TIME);
+        answer.await.ok()
     }
 
     /// Sends the result to all members, this node included.
@@ -197,15 +203,168 @@ fn groups(held: Vec<(u64, HeldData)>) -> Vec<Vec<u64>> {
     groups
 }
 
+/// This node's digests and the result of the last comparison. Clones share the state.
+#[derive(Clone)]
+pub(super) struct ComparisonState(Arc<Inner>);
+
+struct Inner {
+    digests: Digests,
+    digest_task: Mutex<Option<DigestTask>>,
+    /// How long it took to compute the digests that were last reported.
+    digest_duration: Mutex<Duration>,
+    last_result: Mutex<Comparison>,
+    last_compared: Mutex<Option<Instant>>,
+}
+
+/// A task that computes the digests of all data at one log index.
+struct DigestTask {
+    at: u64,
+    last_polled: Instant,
+    /// The digests, and how long it took to compute them.
+    data: Arc<OnceLock<(HeldData, Duration)>>,
+    task: AbortHandle,
+}
+
+impl Drop for DigestTask {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl ComparisonState {
+    pub(super) fn new(machine: &Arc<dyn StateMachine>) -> Self {
+        Self(Arc::new(Inner {
+            digests: Digests::new(machine),
+            digest_task: Mutex::default(),
+            digest_duration: Mutex::default(),
+            last_result: Mutex::default(),
+            last_compared: Mutex::default(),
+        }))
+    }
+
+    pub(super) fn digests(&self) -> &Digests {
+        &self.0.digests
+    }
+
+    /// When this node last took part in a comparison or heard of one.
+    fn last_compared(&self) -> Option<Instant> {
+        *self.0.last_compared.lock()
+    }
+
+    /// Postpones the next comparison by a full interval.
+    fn restart_interval(&self) {
+        *self.0.last_compared.lock() = Some(Instant::now());
+    }
+
+    /// The digests of this node's data at index `at`. The first call starts to compute them, and
+    /// cancels a task for another index. A result is returned once and not cached: a faulty disk
+    /// can change the data while the index stays the same.
+    pub(super) fn at(&self, at: u64) -> HeldData {
+        self.restart_interval();
+        let mut digest_task = self.0.digest_task.lock();
+        let is_same_request = |digest_task: &&mut DigestTask| {
+            digest_task.at == at && digest_task.last_polled.elapsed() < MAX_POLL_INTERVAL
+        };
+        if let Some(running) = digest_task.as_mut().filter(is_same_request) {
+            running.last_polled = Instant::now();
+            let Some((data, digest_duration)) = running.data.get().copied() else {
+                return HeldData::Reading;
+            };
+            *digest_task = None;
+            *self.0.digest_duration.lock() = digest_duration;
+            return data;
+        }
+        let data = Arc::new(OnceLock::new());
+        let (digests, slot) = (self.0.digests.clone(), Arc::clone(&data));
+        let task = tokio::spawn(async move {
+            let result = match digests.at(at).await {
+                Ok(Some((contents, digest_duration))) => {
+                    let both = [contents.pairs, contents.idempotency];
+                    let data = HeldData::Digests(both.map(|digest| (digest.rows, digest.hash)));
+                    counters::COMPARISONS.observe(digest_duration);
+                    (data, digest_duration)
+                }
+                _ => (HeldData::NotThere, Duration::ZERO),
+            };
+            // Only this task sets the slot.
+            let _ = slot.set(result);
+        });
+        let task = task.abort_handle();
+        *digest_task = Some(DigestTask {
+            at,
+            last_polled: Instant::now(),
+            data,
+            task,
+        });
+        HeldData::Reading
+    }
+
+    /// How long this node took to read its data the last time.
+    fn digest_duration(&self) -> Duration {
+        *self.0.digest_duration.lock()
+    }
+
+    /// Stores the result of a comparison. Logs when a difference appears, changes or ends.
+    pub(super) fn record_result(&self, comparison: Comparison) {
+        self.restart_interval();
+        let before = std::mem::replace(&mut *self.0.last_result.lock(), comparison.clone());
+        match (before.groups.len() > 1, comparison.groups.len() > 1) {
+            (_, true) if before.groups != comparison.groups => tracing::error!(
+                MESSAGE_ID = events::MEMBERS_DIFFER,
+                ASPEN_INDEX = comparison.at,
+                "The members hold different data: {}",
+                describe(&comparison)
+            ),
+            (true, false) => tracing::info!(
+                MESSAGE_ID = events::MEMBERS_AGREE,
+                ASPEN_INDEX = comparison.at,
+                "All members that were compared hold the same data again"
+            ),
+            _ => {}
+        }
+    }
+
+    /// Which of these members hold different data, as far as they were compared.
+    pub(super) fn difference(&self, is_member: impl Fn(u64) -> bool) -> Option<String> {
+        let mut comparison = self.0.last_result.lock().clone();
+        for group in &mut comparison.groups {
+            group.retain(|id| is_member(*id));
+        }
+        comparison.groups.retain(|group| !group.is_empty());
+        (comparison.groups.len() > 1).then(|| describe(&comparison))
+    }
+}
+
+/// Names the groups of nodes whose data differs.
+fn describe(comparison: &Comparison) -> String {
+    let groups = comparison.groups.iter().map(|group| {
+        let ids: Vec<_> = group.iter().map(u64::to_string).collect();
+        let nodes = if group.len() == 1 { "node" } else { "nodes" };
+        format!("{nodes} {}", ids.join(", "))
+    });
+    let groups: Vec<_> = groups.collect();
+    format!("{} differ at entry {}", groups.join(" and "), comparison.at)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn those_that_hold_the_same_are_one_group_and_the_odd_one_comes_first() {
+    fn nodes_with_equal_data_form_one_group_and_the_outlier_comes_first() {
         let held = |keys| HeldData::Digests([(keys, 7), (0, 0)]);
         let found = groups(vec![(3, held(5)), (1, held(5)), (2, held(6))]);
         assert_eq!(found, [vec![2], vec![1, 3]]);
         assert_eq!(groups(vec![(1, held(5)), (2, held(5))]).len(), 1);
+    }
+
+    #[test]
+    fn a_difference_names_the_groups_of_nodes() {
+        let groups = vec![vec![2], vec![1, 3]];
+        let comparison = Comparison { at: 9, groups };
+        assert_eq!(
+            describe(&comparison),
+            "node 2 and nodes 1, 3 differ at entry 9"
+        );
     }
 }

@@ -41,7 +41,7 @@ pub(super) fn waits_for(local: &Local, members: &RaftMembers) -> Vec<u64> {
 
 /// Returns once the cluster is at the level of this release, the highest that this node allows.
 pub(super) async fn raise(leader: &LeaderClient, machine: &dyn StateMachine) {
-    let (raft, local) = (&leader.raft, leader.peers.local());
+    let (raft, local) = (&leader.context.raft, leader.context.peers.local());
     let mut before = None;
     let mut waiting = LaggingMembers::default();
     loop {

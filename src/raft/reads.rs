@@ -13,7 +13,7 @@ use tokio::task::yield_now;
 use super::client::{Confirmation, LeaderClient};
 use super::full_disk_and_locks::ApplyCondition;
 use super::{Consistency, LEADER_TIME, RequestError};
-use crate::blocking::READS;
+use crate::blocking_pool::READS;
 use crate::storage::{StateMachine, StorageError};
 use crate::telemetry::{Chain, events};
 

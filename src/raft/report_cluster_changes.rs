@@ -11,20 +11,21 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use super::Raft;
+use super::context::Context;
 use super::leadership_transfer;
 use super::network::Local;
 use super::types::RaftStoredMembers;
 use crate::telemetry::{counters, events};
 
 /// A member: where its peers reach it, and whether it votes.
-type Role = (String, bool);
+type AddressAndRole = (String, bool);
 
 /// The state that was logged last.
 #[derive(Debug, Default)]
 struct LastLogged {
     term: u64,
     leader: Option<u64>,
-    members: BTreeMap<u64, Role>,
+    members: BTreeMap<u64, AddressAndRole>,
 }
 
 /// Logs when this node, the elected leader, loses its majority, and when it regains a majority.
@@ -94,8 +95,9 @@ async fn watch_leader(raft: &Raft, local: &Local, election: Duration) {
 
 /// Starts watching. Logs the leader at the start, but not the members: each member was logged when it
 /// joined.
-pub(super) fn start(raft: &Raft, local: &Arc<Local>, election: Duration) -> AbortHandle {
-    let (raft, local, id) = (raft.clone(), Arc::clone(local), local.id());
+pub(super) fn start(context: &Context) -> AbortHandle {
+    let (raft, local) = (context.raft.clone(), Arc::clone(context.peers.local()));
+    let (id, election) = (local.id(), context.election);
     let mut metrics = raft.server_metrics();
     let leaders = async move {
         let mut logged = LastLogged {
@@ -128,7 +130,7 @@ pub(super) fn start(raft: &Raft, local: &Arc<Local>, election: Duration) -> Abor
 }
 
 /// The members; `None` during a membership change (joint consensus).
-fn members(membership: &RaftStoredMembers) -> Option<BTreeMap<u64, Role>> {
+fn members(membership: &RaftStoredMembers) -> Option<BTreeMap<u64, AddressAndRole>> {
     if membership.get_joint_config().len() > 1 {
         return None;
     }
@@ -185,7 +187,7 @@ impl LastLogged {
     }
 
     /// Logs each member that was added, changed or removed.
-    fn members(&mut self, members: BTreeMap<u64, Role>) {
+    fn members(&mut self, members: BTreeMap<u64, AddressAndRole>) {
         for (id, role) in &members {
             match self.members.get(id) {
                 Some(before) if before == role => {}
@@ -205,7 +207,7 @@ impl LastLogged {
     }
 }
 
-fn log_member(message_id: &str, verb: &str, id: u64, (address, votes): &Role) {
+fn log_member(message_id: &str, verb: &str, id: u64, (address, votes): &AddressAndRole) {
     let role = if *votes { "a voter" } else { "a learner" };
     tracing::info!(
         target: "aspen::raft",

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio::sync::Mutex;
 
-use crate::blocking::{DropInBackground, OPERATORS};
+use crate::blocking_pool::{DropInBackground, OPERATORS};
 use crate::format::sqlite;
 use crate::fs::durable;
 use crate::storage::{Applied, StateMachine, StorageError};

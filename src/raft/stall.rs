@@ -26,11 +26,9 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
-use super::Raft;
-use super::WriteGate;
+use super::context::Context;
 use super::full_disk_and_locks::{SlowDisk, Stall};
 use super::leadership_transfer::{is_leader, transfer_time, try_transfer};
-use super::network::Peers;
 use super::vote_durability::Votes;
 use super::vote_lease::VoteLease;
 use crate::storage::Work;
@@ -77,12 +75,9 @@ impl ProgressTracker {
 
 /// Watches log and state machine, and decides whether the node stands for election.
 struct Monitor {
-    raft: Raft,
-    peers: Peers,
-    gate: Arc<WriteGate>,
+    context: Context,
     vote_lease: VoteLease,
     votes: Votes,
-    election: Duration,
 }
 
 /// What one poll has found.
@@ -115,21 +110,11 @@ impl StallMonitor {
 }
 
 /// Starts to watch a node, which stands for election once `vote_lease` lets it.
-pub(super) fn watch(
-    raft: &Raft,
-    peers: &Peers,
-    gate: &Arc<WriteGate>,
-    vote_lease: VoteLease,
-    votes: Votes,
-    election: Duration,
-) -> StallMonitor {
+pub(super) fn watch(context: &Context, vote_lease: VoteLease, votes: Votes) -> StallMonitor {
     let monitor = Arc::new(Monitor {
-        raft: raft.clone(),
-        peers: peers.clone(),
-        gate: Arc::clone(gate),
+        context: context.clone(),
         vote_lease,
         votes,
-        election,
     });
     let (observed, observations) = watch::channel(Observation::default());
     StallMonitor {
@@ -140,7 +125,8 @@ pub(super) fn watch(
 
 impl Monitor {
     async fn observe(self: Arc<Self>, observed: watch::Sender<Observation>) {
-        let stall_timeout = self.election.max(MIN_STALL_TIMEOUT);
+        let gate = &self.context.gate;
+        let stall_timeout = self.context.election.max(MIN_STALL_TIMEOUT);
         let interval = stall_timeout / POLLS_PER_TIMEOUT;
         let mut log = ProgressTracker::new("the Raft log");
         let mut machine = ProgressTracker::new("the state machine");
@@ -152,8 +138,8 @@ impl Monitor {
             // Time during which this process was suspended does not count.
             let passed = (now - last_poll).min(2 * interval);
             last_poll = now;
-            let condition = &self.gate.condition;
-            log.advance(self.gate.log.work(), passed);
+            let condition = &gate.condition;
+            log.advance(gate.log.work(), passed);
             machine.advance(condition.applying.work(), passed);
             reads.advance(condition.reading.work(), passed);
             let longest_idle = max_by_key(&machine, &log, |part| part.idle);
@@ -177,24 +163,23 @@ impl Monitor {
     }
 
     async fn act(self: Arc<Self>, mut observations: watch::Receiver<Observation>) {
-        let earliest_election = self.vote_lease.earliest_election(self.election);
-        let (condition, mut next_transfer) = (&self.gate.condition, Instant::now());
+        let context = &self.context;
+        let earliest_election = self.vote_lease.earliest_election(context.election);
+        let (condition, mut next_transfer) = (&context.gate.condition, Instant::now());
         while observations.changed().await.is_ok() {
             let Observation { hangs, is_stalled } = *observations.borrow_and_update();
             let now = Instant::now();
             let must_not_campaign = earliest_election.is_some_and(|end| now < end)
                 || condition.forming_cluster.load(Ordering::Relaxed);
-            self.raft
-                .runtime_config()
-                .elect(!hangs && !must_not_campaign);
+            let may_campaign = !hangs && !must_not_campaign;
+            context.raft.runtime_config().elect(may_campaign);
             if now >= next_transfer
-                && is_leader(&self.raft)
-                && (is_stalled || self.gate.full().is_some())
+                && is_leader(&context.raft)
+                && (is_stalled || context.gate.full().is_some())
             {
-                let (raft, peers) = (&self.raft, &self.peers);
-                let pause = match try_transfer(raft, peers, self.election).await {
-                    true => transfer_time(self.election),
-                    false => self.election,
+                let pause = match try_transfer(context).await {
+                    true => transfer_time(context.election),
+                    false => context.election,
                 };
                 next_transfer = now + pause;
             }
@@ -203,14 +188,15 @@ impl Monitor {
 
     /// Records whether votes or reads are too slow, and logs when that begins and ends.
     fn report_slow_disk(&self, reads_idle: Duration) {
-        let (condition, dir) = (&self.gate.condition, self.gate.space.dir().display());
+        let Context { raft, gate, .. } = &self.context;
+        let (condition, dir) = (&gate.condition, gate.space.dir().display());
         let before = condition.disk_progress();
         // A stall or a full disk explains slow votes and reads, and has its own message.
-        if before.stall.is_some() || self.gate.waits_for_space().is_some() {
+        if before.stall.is_some() || gate.waits_for_space().is_some() {
             return;
         }
-        let leader = self.raft.server_metrics().borrow_watched().current_leader;
-        let votes = self.votes.too_slow(self.election);
+        let leader = raft.server_metrics().borrow_watched().current_leader;
+        let votes = self.votes.too_slow(self.context.election);
         let votes = votes.filter(|_| leader.is_none()).map(SlowDisk::Votes);
         let slow = votes.or((reads_idle >= SLOW_READ).then_some(SlowDisk::Reads(reads_idle)));
         match (before.slow, slow) {
@@ -233,12 +219,13 @@ impl Monitor {
 
     /// Records a stall, and logs when it begins and ends.
     fn report_stall(&self, part: &'static str, idle: Duration, hangs: bool, is_over: bool) {
-        let (condition, dir) = (&self.gate.condition, self.gate.space.dir().display());
+        let gate = &self.context.gate;
+        let (condition, dir) = (&gate.condition, gate.space.dir().display());
         let before = condition.disk_progress().stall;
         let stall = match (&before, hangs) {
             (None, false) => return,
             // A full disk and a lock are logged where they are detected.
-            (None, true) if self.gate.waits_for_space().is_some() || condition.lock().is_some() => {
+            (None, true) if gate.waits_for_space().is_some() || condition.lock().is_some() => {
                 return;
             }
             (None, true) => Some(Stall {

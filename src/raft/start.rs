@@ -10,13 +10,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use self::identity_records::Identity;
+use self::identity_records::NodeIdentity;
 use super::member_limits::MAX_VOTERS;
-use super::options::Options;
+use super::options::NodeOptions;
 use crate::certificate::TlsError;
 use crate::config;
 use crate::exit::{Exit, cannot_listen};
-use crate::format::record::{LogId, Membership, RecordError};
+use crate::format::raft_metadata::{LogId, Membership, RecordError};
 use crate::fs::{durable, names, shell};
 use crate::storage::log::{Bounds, LogError};
 use crate::storage::{Applied, StorageError};
@@ -208,7 +208,7 @@ impl StartError {
 
 /// Refuses data that was recorded as another node's.
 pub(super) fn check_identity(
-    recorded: Option<&Identity>,
+    recorded: Option<&NodeIdentity>,
     configured: u64,
     path: &Path,
 ) -> Result<(), StartError> {
@@ -244,7 +244,7 @@ pub(super) fn check_member(
 /// to other nodes were lost with the log. `None` if the node is alone.
 pub(super) fn orphan_reason(
     membership: &Membership,
-    options: &Options,
+    options: &NodeOptions,
     log: &Path,
     restore: &dyn Fn() -> String,
 ) -> Option<String> {
@@ -269,7 +269,7 @@ pub(super) fn orphan_reason(
 
 /// Refuses a state machine that belongs to a different cluster than the log, such as a backup.
 pub(super) fn check_cluster(
-    recorded: Option<&Identity>,
+    recorded: Option<&NodeIdentity>,
     applied: &Applied,
     log: &Path,
     restore: &dyn Fn() -> String,
@@ -292,7 +292,7 @@ pub(super) fn check_cluster(
 
 /// The commands that begin a new cluster with the state machine beside `log`. They move nothing
 /// until the restore has succeeded: otherwise the next start could find no data and begin empty.
-pub(super) fn restore_command(log: &Path, backend: &str, options: &Options) -> String {
+pub(super) fn restore_command(log: &Path, backend: &str, options: &NodeOptions) -> String {
     let dir = log.parent().unwrap_or(Path::new("."));
     let beside = |suffix| names::unused(names::with_suffix(dir, suffix));
     let (old, new) = (beside(".old"), beside(".restored"));

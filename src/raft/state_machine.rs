@@ -30,8 +30,10 @@ use super::digests::Barrier;
 use super::full_disk_and_locks::ApplyCondition;
 use super::log_storage::Durable;
 use super::start::identity_records;
-use super::types::{Meta, RaftLeaderId, Types, from_log_id, from_stored, to_entry, to_log_id};
-use crate::blocking::{Worker, blocking};
+use super::types::{
+    RaftLeaderId, RaftSnapshotMeta, Types, from_log_id, from_stored, to_entry, to_log_id,
+};
+use crate::blocking_pool::{Worker, blocking};
 use crate::format::entry::{Entry, Outcome};
 use crate::storage::log::Log;
 use crate::storage::{Applied, StateMachine};
@@ -164,7 +166,10 @@ impl Machine {
 }
 
 /// Persists `machine`, and returns its snapshot metadata for openraft; `None` while it is empty.
-fn persist(machine: &dyn StateMachine, condition: &ApplyCondition) -> io::Result<Option<Meta>> {
+fn persist(
+    machine: &dyn StateMachine,
+    condition: &ApplyCondition,
+) -> io::Result<Option<RaftSnapshotMeta>> {
     // Read this first: everything that is applied now is durable after `persist`.
     let applied = machine.applied();
     condition.retry_while_blocked(|| machine.persist())?;
@@ -172,22 +177,22 @@ fn persist(machine: &dyn StateMachine, condition: &ApplyCondition) -> io::Result
 }
 
 /// The snapshot metadata of `applied` for openraft; `None` if nothing was applied.
-fn meta_if_applied(applied: &Applied) -> io::Result<Option<Meta>> {
+fn meta_if_applied(applied: &Applied) -> io::Result<Option<RaftSnapshotMeta>> {
     match applied.last_applied {
         Some(_) => meta(applied).map(Some),
         None => Ok(None),
     }
 }
 
-pub(super) fn meta(applied: &Applied) -> io::Result<Meta> {
-    Ok(Meta {
+pub(super) fn meta(applied: &Applied) -> io::Result<RaftSnapshotMeta> {
+    Ok(RaftSnapshotMeta {
         last_log_id: applied.last_applied.map(from_log_id),
         last_membership: from_stored(&applied.membership)?,
     })
 }
 
 /// A snapshot whose data is copied from `machine` only when it is needed.
-fn live_snapshot(meta: Meta, machine: &Arc<dyn StateMachine>) -> RaftSnapshot {
+fn live_snapshot(meta: RaftSnapshotMeta, machine: &Arc<dyn StateMachine>) -> RaftSnapshot {
     let snapshot = SnapshotData::Live(Arc::clone(machine));
     Snapshot { meta, snapshot }
 }
@@ -236,7 +241,11 @@ impl RaftStateMachine<Types> for Machine {
 
     /// The snapshot was received and checked in `network/snapshot.rs`. The engine replaces its data
     /// with the snapshot; for SQLite, see `src/storage/sqlite/snapshot.rs`.
-    async fn install_snapshot(&mut self, meta: &Meta, data: SnapshotData) -> io::Result<()> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &RaftSnapshotMeta,
+        data: SnapshotData,
+    ) -> io::Result<()> {
         let (copy, log) = (self.copy.clone(), self.log.clone());
         let position = meta.last_log_id.as_ref().map(to_log_id);
         self.blocking(move |machine, condition| {

@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::blocking::NAMES;
+use crate::blocking_pool::NAMES;
 
 /// A connection.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}

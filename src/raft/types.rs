@@ -4,6 +4,11 @@
 //! openraft's types and the records have the same fields. The golden bytes in
 //! [`format::entry`](crate::format::entry) pin the records. The tests below check that openraft's
 //! own encoding of these types is the same.
+//!
+//! A write is encoded once and decoded once. [`to_entry`] and [`from_entry`] only move it; they
+//! copy no key or value. Our [`Entry`] cannot be openraft's entry type, because openraft borrows a
+//! leader id from each entry, and [`LogId`] has no such field. The log does not store openraft's
+//! entry either, because then a new release of openraft could change the bytes on disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +18,7 @@ use openraft::impls::{BasicNode, Vote as RaftVote};
 use openraft::{EntryPayload, LogId as RaftLogId, Membership as RaftMembership};
 
 use crate::format::entry::{Entry, Outcome, Payload, Request, Vote};
-use crate::format::record::{LogId, Membership, NodeAddress, StoredMembership};
+use crate::format::raft_metadata::{LogId, Membership, NodeAddress, StoredMembership};
 
 openraft::declare_raft_types!(
     /// Node ids are numbers, nodes have one address, requests and outcomes are ours.
@@ -27,7 +32,7 @@ pub(super) type Id = RaftLogId<RaftLeaderId>;
 pub(super) type RaftEntry = openraft::alias::EntryOf<Types>;
 pub(super) type RaftStoredMembers = openraft::StoredMembership<RaftLeaderId, u64, BasicNode>;
 pub(super) type RaftMembers = RaftMembership<u64, BasicNode>;
-pub(super) type Meta = openraft::SnapshotMeta<RaftLeaderId, u64, BasicNode>;
+pub(super) type RaftSnapshotMeta = openraft::SnapshotMeta<RaftLeaderId, u64, BasicNode>;
 
 pub(super) fn to_log_id(id: &Id) -> LogId {
     LogId {
@@ -164,7 +169,7 @@ mod tests {
         ] {
             let entry = entry(payload);
             let raft = from_entry(entry.clone()).unwrap();
-            let theirs = crate::format::record::encode_as_consensus_does(&raft).unwrap();
+            let theirs = crate::format::raft_metadata::encode_as_consensus_does(&raft).unwrap();
             assert_eq!(theirs, entry.encode().unwrap());
             assert_eq!(to_entry(raft), entry);
         }
@@ -178,7 +183,8 @@ mod tests {
                 node_id: 2,
                 committed,
             };
-            let theirs = crate::format::record::encode_as_consensus_does(&from_vote(vote)).unwrap();
+            let theirs =
+                crate::format::raft_metadata::encode_as_consensus_does(&from_vote(vote)).unwrap();
             assert_eq!(theirs, vote.encode().unwrap());
             assert_eq!(to_vote(&from_vote(vote)), vote);
         }
@@ -190,8 +196,8 @@ mod tests {
             },
         };
         let raft = from_stored(&stored).unwrap();
-        let theirs = crate::format::record::encode_as_consensus_does(&raft).unwrap();
-        let ours = crate::format::record::encode_membership(&stored).unwrap();
+        let theirs = crate::format::raft_metadata::encode_as_consensus_does(&raft).unwrap();
+        let ours = crate::format::raft_metadata::encode_membership(&stored).unwrap();
         assert_eq!(theirs, ours);
         assert_eq!(to_stored(&raft), stored);
     }

@@ -16,7 +16,7 @@ use crate::config::{self, ConfigError, Loaded, Overrides};
 /// --check-config), configuration file, defaults.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "aspen-node", version, after_help = EXAMPLES)]
-pub struct Arguments {
+pub struct NodeArguments {
     #[command(flatten)]
     overrides: Overrides,
     /// Print the effective configuration and where each value comes from, and exit
@@ -42,7 +42,7 @@ Exit status:
   bug, 74 I/O error or disk full, 75 locked (try again), 77 not permitted, 78
   configuration";
 
-impl Arguments {
+impl NodeArguments {
     pub(super) fn load(&self) -> Result<Loaded, ConfigError> {
         let file = Path::new(config::DEFAULT_FILE);
         match self.check_config {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Lifecycle;
-use crate::http::Phase;
-use crate::raft::{LockReport, Options};
+use crate::http::NodePhase;
+use crate::raft::{LockReport, NodeOptions};
 use crate::storage::StateMachine;
 
 /// How often progress is checked.
@@ -27,7 +27,7 @@ impl<'a> ReplayProgress<'a> {
     pub(super) fn new(
         service: &'a Lifecycle,
         state_machine: Arc<dyn StateMachine>,
-        options: &Options,
+        options: &NodeOptions,
     ) -> Self {
         service.watchdog.step("replay");
         Self {
@@ -47,12 +47,12 @@ impl<'a> ReplayProgress<'a> {
                 service.watchdog.step("wait for another process's lock");
             }
             service.notify.status(&format!("Waiting: {lock}"));
-            service.shared.set(Phase::Locked(lock));
+            service.shared.set(NodePhase::Locked(lock));
             return;
         }
         if std::mem::take(&mut self.was_locked) {
             service.watchdog.step("replay");
-            service.shared.set(Phase::Starting);
+            service.shared.set(NodePhase::Starting);
         }
         let now = applied(self.state_machine.as_ref());
         if let Some(index) = now

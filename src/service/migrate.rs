@@ -10,9 +10,9 @@ use super::signals::{Signal, Signals};
 use super::status_reporter::Reporter;
 use super::{Lifecycle, PROGRAM};
 use crate::fs::lock::LockedDir;
-use crate::http::Phase;
+use crate::http::NodePhase;
 use crate::migration::progress::Control;
-use crate::migration::{self, Options, Prepared};
+use crate::migration::{self, MigrationOptions, Prepared};
 use crate::raft::{self, MigrationProgress};
 use crate::threads;
 
@@ -24,7 +24,7 @@ impl Lifecycle {
         signals: &mut Signals,
     ) -> Result<Option<Prepared>, NodeError> {
         let settings = self.settings();
-        let options = Options {
+        let options = MigrationOptions {
             backend: settings.cluster.storage_backend,
             backup: settings.migration.backup,
             keep_backups: settings.migration.keep_backups,
@@ -51,7 +51,7 @@ impl Lifecycle {
         })?;
         let shared = self.shared.clone();
         let progress = move || match shared.phase() {
-            Phase::Migrating(progress) => Some(MigrationProgress {
+            NodePhase::Migrating(progress) => Some(MigrationProgress {
                 percent: progress.percent,
                 seconds_left: progress.seconds_left,
             }),

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use crate::fs::shell;
-use crate::migration::progress::{Event, LogTakenOver};
+use crate::migration::progress::{LogTakenOver, MigrationEvent, suggests_a_fault};
 use crate::statefile::reader::Unsortable;
 use crate::telemetry::{Chain, events, milliseconds};
 
@@ -33,9 +33,9 @@ fn data_missing(config: &Path, dir: &Path) {
 }
 
 /// Logs an event that does not affect the progress. `dir` is the data directory.
-pub(super) fn log(event: &Event<'_>, dir: &Path) {
+pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
     match event {
-        Event::LeftoversRemoved(paths) => tracing::info!(
+        MigrationEvent::LeftoversRemoved(paths) => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::LEFTOVERS_REMOVED,
             ASPEN_DATA_DIR = %dir.display(),
@@ -43,8 +43,8 @@ pub(super) fn log(event: &Event<'_>, dir: &Path) {
             "Removed {} partial files of an interrupted migration",
             paths.len()
         ),
-        Event::CompanionsLeft(paths) => companions_left(paths, dir),
-        Event::BackedUp { source, backup } => tracing::info!(
+        MigrationEvent::CompanionsLeft(paths) => companions_left(paths, dir),
+        MigrationEvent::BackedUp { source, backup } => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::MIGRATION_BACKUP,
             ASPEN_SOURCE = %source.display(),
@@ -53,32 +53,32 @@ pub(super) fn log(event: &Event<'_>, dir: &Path) {
             "The backup is {}",
             backup.display()
         ),
-        Event::StaysShared { database, error } => stays_shared(database, *error),
-        Event::LogTakenOver(done) => taken_over(done),
-        Event::ReadInKeyOrder { source, why } => read_in_key_order(source, why),
-        Event::BookkeepingRebuilt(path) => tracing::warn!(
+        MigrationEvent::StaysShared { database, error } => stays_shared(database, *error),
+        MigrationEvent::LogTakenOver(done) => taken_over(done),
+        MigrationEvent::ReadInKeyOrder { source, why } => read_in_key_order(source, why),
+        MigrationEvent::BookkeepingRebuilt(path) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::SOURCE_REBUILT,
             ASPEN_SOURCE = %path.display(),
             "{} has a damaged allocator state, which was rebuilt in memory; every row passes its checksum",
             path.display()
         ),
-        Event::NotRetired { source, error } => not_retired(source, *error),
-        Event::HistoryFailed(error) => tracing::warn!(
+        MigrationEvent::NotRetired { source, error } => not_retired(source, *error),
+        MigrationEvent::HistoryFailed(error) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::RECORD_NOT_WRITTEN,
             ASPEN_DATA_DIR = %dir.display(),
             "The history of migrations was not written: {}",
             Chain(*error)
         ),
-        Event::RecordFailed(error) => tracing::warn!(
+        MigrationEvent::RecordFailed(error) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::RECORD_NOT_WRITTEN,
             ASPEN_DATA_DIR = %dir.display(),
             "{}",
             Chain(*error)
         ),
-        Event::BackupsRemoved(paths) => tracing::info!(
+        MigrationEvent::BackupsRemoved(paths) => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::BACKUPS_REMOVED,
             ASPEN_DATA_DIR = %dir.display(),
@@ -86,22 +86,22 @@ pub(super) fn log(event: &Event<'_>, dir: &Path) {
             "Removed {} old backups (migration.keep_backups)",
             paths.len()
         ),
-        Event::PruneFailed(error) => tracing::warn!(
+        MigrationEvent::PruneFailed(error) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::BACKUPS_NOT_REMOVED,
             ASPEN_DATA_DIR = %dir.display(),
             "Old backups were not removed: {}",
             Chain(*error)
         ),
-        Event::DataMissing(config) => data_missing(config, dir),
-        Event::ConfigRewritten(path) => tracing::info!(
+        MigrationEvent::DataMissing(config) => data_missing(config, dir),
+        MigrationEvent::ConfigRewritten(path) => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::CONFIG_REWRITTEN,
             ASPEN_CONFIG = %path.display(),
             "{} now says storage_backend = \"sqlite\" and records the migration",
             path.display()
         ),
-        Event::ConfigFailed(error) => tracing::warn!(
+        MigrationEvent::ConfigFailed(error) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::CONFIG_NOT_REWRITTEN,
             ASPEN_CONFIG = %error.path.display(),
@@ -114,11 +114,24 @@ pub(super) fn log(event: &Event<'_>, dir: &Path) {
 }
 
 fn read_in_key_order(source: &Path, why: &Unsortable) {
+    if suggests_a_fault(why) {
+        return sorting_failed(source, why);
+    }
     let (source, why) = (source.display(), Chain(why));
     tracing::info!(
         target: "aspen::migration",
         ASPEN_SOURCE = %source,
         "{source} is larger than memory and is read in key order, which takes longer: {why}"
+    );
+}
+
+fn sorting_failed(source: &Path, why: &Unsortable) {
+    let (source, why) = (source.display(), Chain(why));
+    tracing::warn!(
+        target: "aspen::migration",
+        MESSAGE_ID = events::SORTING_FAILED,
+        ASPEN_SOURCE = %source,
+        "{source} is read in key order instead, which takes longer: {why}"
     );
 }
 
@@ -161,4 +174,28 @@ fn taken_over(done: &LogTakenOver) {
         done.entries,
         done.backup.display()
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+    use crate::telemetry::tests::text_of;
+
+    /// Regression test: a damaged file for sorting was logged like a lack of space, at `info`.
+    #[test]
+    fn damage_to_sorted_rows_is_a_warning_and_a_lack_of_space_is_not() {
+        for (why, level) in [
+            (Unsortable::Io(io::Error::other("different bytes")), " WARN"),
+            (Unsortable::Different, " WARN"),
+            (Unsortable::Io(io::ErrorKind::StorageFull.into()), " INFO"),
+            (Unsortable::NoRoom(1), " INFO"),
+        ] {
+            let source = Path::new("/data/state-machine.redb");
+            let event = MigrationEvent::ReadInKeyOrder { source, why: &why };
+            let lines = text_of("info", || log(&event, Path::new("/data")));
+            assert!(lines[0].starts_with(level), "{lines:?}");
+        }
+    }
 }

@@ -37,21 +37,21 @@ use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
-pub use self::arguments::Arguments;
+pub use self::arguments::NodeArguments;
 use self::error::NodeError;
 use self::log_replay::ReplayProgress;
 use self::reload::Configuration;
 pub use self::signals::hold_signals;
 use self::signals::{Signal, Signals};
 use self::start_watchdog::StartWatchdog;
-use crate::blocking::{MAX_THREADS, blocking};
+use crate::blocking_pool::{MAX_THREADS, blocking};
 use crate::config::ConfigError;
 use crate::config::settings::{Backend, Settings};
 use crate::exit::Exit;
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::http::{self, Access, AppState, Phase, TlsError};
+use crate::http::{self, AppState, ListenerAccess, NodePhase, TlsError};
 use crate::notify::Notify;
 use crate::raft::{self, Node};
 use crate::resources;
@@ -68,7 +68,7 @@ const PROGRAM: &str = concat!("aspen-node ", env!("CARGO_PKG_VERSION"));
 
 /// Runs a node until a stop is requested, and returns the exit code.
 #[must_use]
-pub fn run(arguments: &Arguments) -> Exit {
+pub fn run(arguments: &NodeArguments) -> Exit {
     let notify = Notify::from_env();
     // Flushes the log even if this thread panics.
     let _flush = telemetry::FlushOnDrop;
@@ -86,12 +86,12 @@ pub fn run(arguments: &Arguments) -> Exit {
 type EarlyFailure = (Box<dyn std::error::Error>, Exit);
 
 /// Steps 1 to 8. Returns an error only before logging is set up; later errors are logged.
-fn start(arguments: &Arguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
+fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
     resources::prepare().map_err(|error| (error.into(), error.exit()))?;
     let watchdog = StartWatchdog::start(notify).map_err(|error| (error.into(), Exit::Io))?;
     let loaded = arguments.load().map_err(early_failure(ConfigError::exit))?;
     let (access, warnings) =
-        Access::new(&loaded.settings.http).map_err(early_failure(TlsError::exit))?;
+        ListenerAccess::new(&loaded.settings.http).map_err(early_failure(TlsError::exit))?;
     if arguments.check_config {
         let peer_warnings = match loaded.settings.cluster.protection() {
             Some(protection) => raft::check_protection(loaded.settings.node.id, &protection)
@@ -246,8 +246,8 @@ impl Lifecycle {
             .await;
         let draining_since = Instant::now();
         self.shared.set(match &served {
-            Ok(Some(node)) => Phase::Draining(node.clone()),
-            Ok(None) | Err(_) => Phase::Stopping,
+            Ok(Some(node)) => NodePhase::Draining(node.clone()),
+            Ok(None) | Err(_) => NodePhase::Stopping,
         });
         let Some(node) = served? else {
             return Ok(());
@@ -307,7 +307,7 @@ impl Lifecycle {
         };
         signals.serving();
         self.watchdog.end();
-        self.shared.set(Phase::Serving(node.clone()));
+        self.shared.set(NodePhase::Serving(node.clone()));
         let milliseconds = telemetry::milliseconds(self.began.elapsed());
         let scheme = self.configuration.access.scheme();
         tracing::info!(
@@ -364,10 +364,10 @@ impl Lifecycle {
         Ok(None)
     }
 
-    fn node_options(&self) -> raft::Options {
+    fn node_options(&self) -> raft::NodeOptions {
         let settings = self.settings();
         let members = settings.cluster.initial_members.iter();
-        raft::Options {
+        raft::NodeOptions {
             id: settings.node.id,
             members: members
                 .map(|(id, member)| (*id, member.peer.clone()))

@@ -5,20 +5,20 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
-use super::Arguments;
+use super::NodeArguments;
 use crate::certificate;
 use crate::config::Loaded;
-use crate::config::settings::{Cluster, Http, Protection, Settings};
-use crate::http::Access;
+use crate::config::settings::{ClusterSettings, HttpSettings, Protection, Settings};
+use crate::http::ListenerAccess;
 use crate::raft::Node;
 use crate::telemetry::{self, Chain, counters, events};
 
 /// The arguments and configuration of the start, and the components that a reload updates.
 pub(super) struct Configuration {
-    pub(super) arguments: Arguments,
+    pub(super) arguments: NodeArguments,
     pub(super) loaded: Loaded,
-    pub(super) access: Access,
-    pub(super) log: telemetry::Handle,
+    pub(super) access: ListenerAccess,
+    pub(super) log: telemetry::LoggingHandle,
     /// Whether the file has ever set a value. Locked during a reload, so that the newest
     /// configuration is applied last.
     pub(super) file_had_values: Mutex<bool>,
@@ -112,7 +112,7 @@ impl Configuration {
 
     /// Applies the new certificate, tokens and limits, if nothing else in `[http]` has changed.
     /// Returns the error message, if any.
-    fn reload_tls_and_auth(&self, newer: &Http) -> Option<String> {
+    fn reload_tls_and_auth(&self, newer: &HttpSettings) -> Option<String> {
         if self.loaded.settings.http.needs_a_restart_for(newer) {
             return None;
         }
@@ -135,7 +135,7 @@ impl Configuration {
 
     /// Applies new peer certificates or a new secret. Switching between certificates and a secret
     /// needs a restart. Returns the error message, if any.
-    fn reload_peer_credentials(&self, node: &Node, newer: &Cluster) -> Option<String> {
+    fn reload_peer_credentials(&self, node: &Node, newer: &ClusterSettings) -> Option<String> {
         let own = self.loaded.settings.cluster.protection()?;
         let newer = newer.protection()?;
         if std::mem::discriminant(&own) != std::mem::discriminant(&newer) {
@@ -177,8 +177,8 @@ pub(super) fn warn_of_expiry(settings: &Settings) {
     }
 }
 
-/// Logs the warnings of [`Access`](crate::http::Access).
-pub(super) fn warn_of_certificate(http: &Http, warnings: &[String]) {
+/// Logs the warnings of [`ListenerAccess`](crate::http::ListenerAccess).
+pub(super) fn warn_of_certificate(http: &HttpSettings, warnings: &[String]) {
     for warning in warnings {
         tracing::warn!(
             MESSAGE_ID = events::CERTIFICATE_DOUBTFUL,

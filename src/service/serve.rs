@@ -9,7 +9,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, timeout};
 use super::error::NodeError;
 use super::signals::{Signal, Signals};
 use super::{Lifecycle, reload};
-use crate::blocking::blocking;
+use crate::blocking_pool::blocking;
 use crate::fs::lock::LockedDir;
 use crate::raft::Node;
 use crate::storage::StateMachine;

@@ -14,7 +14,7 @@ use crate::fs::names::DataDir;
 use crate::http::{self, AppState};
 use crate::migration::Prepared;
 use crate::migration::plan::Decision;
-use crate::migration::progress::{Event, Observer, Phase, Unit};
+use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
 use crate::notify::Notify;
 use crate::telemetry::{events, milliseconds};
 
@@ -33,7 +33,7 @@ struct PhaseProgress {
 }
 
 #[derive(Default)]
-struct State {
+struct ReporterState {
     work: BTreeMap<Phase, PhaseProgress>,
     reported: Option<Instant>,
     /// The sizes in bytes of the redb file and of the Raft log; 0 if that file is not being migrated.
@@ -43,7 +43,7 @@ struct State {
     files: Vec<http::KeptFile>,
 }
 
-impl State {
+impl ReporterState {
     /// The current phase: the earliest that is not finished.
     fn phase(&self) -> &'static str {
         let unfinished = self.work.iter().find(|(_, work)| work.ended.is_none());
@@ -135,7 +135,7 @@ pub(super) struct Reporter {
     sqlite: PathBuf,
     log: PathBuf,
     began: Instant,
-    state: Mutex<State>,
+    state: Mutex<ReporterState>,
 }
 
 impl Reporter {
@@ -240,7 +240,7 @@ impl Reporter {
     }
 
     fn report_inspecting(&self) {
-        self.shared.set(http::Phase::Migrating(http::Progress {
+        self.shared.set(http::NodePhase::Migrating(http::Progress {
             files: self.state.lock().files.clone(),
             ..http::Progress::default()
         }));
@@ -249,7 +249,7 @@ impl Reporter {
     }
 
     /// Reports the progress to `/health`, the service manager and the watchdog.
-    fn report_progress(&self, state: &State) {
+    fn report_progress(&self, state: &ReporterState) {
         let Some((&phase, work)) = state
             .work
             .iter()
@@ -264,7 +264,7 @@ impl Reporter {
         let overall = seconds_left(self.began.elapsed(), state.percent());
         // Fast earlier steps do not predict the duration of a slow one.
         let for_phase = seconds_left(work.since.elapsed(), 100.0 * fraction(work));
-        self.shared.set(http::Phase::Migrating(http::Progress {
+        self.shared.set(http::NodePhase::Migrating(http::Progress {
             phase: phase.name(),
             percent,
             seconds_left: overall.map(|overall| overall.max(for_phase.unwrap_or_default())),
@@ -336,11 +336,13 @@ fn describe(phase: Phase, work: &PhaseProgress) -> String {
 }
 
 impl Observer for Reporter {
-    fn event(&self, event: &Event<'_>) {
+    fn event(&self, event: &MigrationEvent<'_>) {
         match event {
-            Event::Decided(Decision::Migrate | Decision::UpgradeRedb) => self.began_migrating(),
-            Event::LogFound { bytes } => self.found_log(*bytes),
-            Event::Finished(phase) => {
+            MigrationEvent::Decided(Decision::Migrate | Decision::UpgradeRedb) => {
+                self.began_migrating()
+            }
+            MigrationEvent::LogFound { bytes } => self.found_log(*bytes),
+            MigrationEvent::Finished(phase) => {
                 let mut state = self.state.lock();
                 let work = state.begin_phase(*phase, 0);
                 work.ended = Some(Instant::now());
@@ -351,19 +353,14 @@ impl Observer for Reporter {
                     self.report_progress(&state);
                 }
             }
-            // Record the phase now: it may never report any progress.
-            Event::Copying => {
-                self.state.lock().begin_phase(Phase::Copy, 0);
-            }
-            Event::ReadInKeyOrder { .. } => {
+            MigrationEvent::ReadInKeyOrder { .. } => {
                 // The copy restarts. Reset the phase, so that the repeated work counts as progress.
                 self.state.lock().work.remove(&Phase::Copy);
                 log(event, &self.dir);
             }
-            Event::Verifying(true) => {
-                self.state.lock().begin_phase(Phase::Verify, 0);
+            MigrationEvent::BackupMade { source, backup } => {
+                self.state.lock().set_backup(source, backup)
             }
-            Event::BackupMade { source, backup } => self.state.lock().set_backup(source, backup),
             event => log(event, &self.dir),
         }
         self.watchdog.step(self.phase());

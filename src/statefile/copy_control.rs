@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::format::digest::Digest;
+use crate::format::digest::RowsDigest;
 
 /// A part of a copy that agrees with the source.
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +20,7 @@ pub enum VerifiedPart {
     /// The metadata.
     Metadata,
     /// The digest of all rows.
-    Digest(Digest),
+    Digest(RowsDigest),
 }
 
 /// Listens while a copy is made and verified, from several threads.

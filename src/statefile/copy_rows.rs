@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 
 use super::copy_control::CopyControl;
 use super::reader::{Source, SourceError, StopScan};
-use crate::format::digest::{Batch, Digest, Digester};
+use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
 use crate::threads;
 
@@ -23,7 +23,7 @@ pub const SAMPLE_KEYS: u64 = 100;
 
 /// What a batch holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Table {
+enum BatchContents {
     /// Keys and values.
     Pairs,
     /// Idempotent writes: the client's key, then the index of the entry (u64,
@@ -37,12 +37,12 @@ const INDEX_BYTES: usize = size_of::<u64>();
 /// The receiving end: rows in key order, until the source is exhausted or
 /// fails; then idempotent writes in the order of the log.
 pub struct Feed {
-    full: Receiver<(Table, Batch)>,
-    empty: Sender<Batch>,
-    table: Table,
+    full: Receiver<(BatchContents, RowBatch)>,
+    empty: Sender<RowBatch>,
+    table: BatchContents,
     /// The first batch of the other table.
-    peeked: Option<(Table, Batch)>,
-    batch: Batch,
+    peeked: Option<(BatchContents, RowBatch)>,
+    batch: RowBatch,
     row: usize,
 }
 
@@ -77,7 +77,7 @@ impl Feed {
     /// After the last row, moves to the next idempotent write: the index of its
     /// entry, the client's key in UTF-8, its record.
     pub fn next_idempotent(&mut self) -> Option<(u64, &[u8], &[u8])> {
-        self.table = Table::Idempotency;
+        self.table = BatchContents::Idempotency;
         if !self.advance() {
             return None;
         }
@@ -91,11 +91,11 @@ impl Feed {
 #[derive(Debug, Default)]
 pub struct ReadSummary {
     /// The digest of all rows.
-    pub rows_digest: Digest,
+    pub rows_digest: RowsDigest,
     /// The digest of all keys, each as a row without a value: what an index holds.
-    pub keys_digest: Digest,
+    pub keys_digest: RowsDigest,
     /// The digest of all idempotent writes.
-    pub idempotency_digest: Digest,
+    pub idempotency_digest: RowsDigest,
     /// Keys spread evenly over the key range, at most [`SAMPLE_KEYS`], each with its number in key
     /// order, from 1.
     pub sample: Vec<(u64, String)>,
@@ -149,9 +149,9 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
     let feed = Feed {
         full,
         empty,
-        table: Table::Pairs,
+        table: BatchContents::Pairs,
         peeked: None,
-        batch: Batch::default(),
+        batch: RowBatch::default(),
         row: 0,
     };
     std::thread::scope(|scope| {
@@ -161,9 +161,9 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
                 control,
                 full: full_sender,
                 empty: empty_receiver,
-                table: Table::Pairs,
-                batch: Batch::default(),
-                key_batch: Batch::default(),
+                table: BatchContents::Pairs,
+                batch: RowBatch::default(),
+                key_batch: RowBatch::default(),
                 done: 0,
                 pairs: Digester::default(),
                 keys: Digester::default(),
@@ -186,11 +186,11 @@ pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
 pub(crate) struct RowSender<'a> {
     rows: u64,
     control: &'a CopyControl<'a>,
-    full: SyncSender<(Table, Batch)>,
-    empty: Receiver<Batch>,
-    table: Table,
-    batch: Batch,
-    key_batch: Batch,
+    full: SyncSender<(BatchContents, RowBatch)>,
+    empty: Receiver<RowBatch>,
+    table: BatchContents,
+    batch: RowBatch,
+    key_batch: RowBatch,
     done: u64,
     pairs: Digester,
     keys: Digester,
@@ -221,11 +221,11 @@ impl RowSender<'_> {
         key: &str,
         record: &[u8],
     ) -> Result<(), StopScan> {
-        if self.table == Table::Pairs {
+        if self.table == BatchContents::Pairs {
             if !self.batch.is_empty() {
                 self.send()?;
             }
-            self.table = Table::Idempotency;
+            self.table = BatchContents::Idempotency;
         }
         idempotency::digest(&mut self.idempotency, index, key, record);
         let value = [&index.to_le_bytes(), record].concat();
@@ -241,7 +241,7 @@ impl RowSender<'_> {
     }
 
     fn send(&mut self) -> Result<(), StopScan> {
-        if self.table == Table::Pairs {
+        if self.table == BatchContents::Pairs {
             self.pairs.batch(&self.batch);
         }
         let next = self.empty.try_recv().unwrap_or_default();

@@ -27,7 +27,7 @@ use crate::resources::memory;
 /// redb's page size.
 const PAGE: u64 = 4096;
 /// One page in memory.
-type Page = [u8; 4096];
+type PageBytes = [u8; 4096];
 
 /// Most bytes that recovery may keep in memory. Recovery writes the header and
 /// the allocator's bitmaps, under 1/2,000 of the file: 64 MiB would be enough
@@ -39,24 +39,24 @@ const AHEAD_BYTES: u64 = 4 << 20;
 
 /// A cheap handle to the overlay; clones share it.
 #[derive(Clone, Debug)]
-pub struct Overlay(Arc<Inner>);
+pub struct Overlay(Arc<SharedOverlay>);
 
 #[derive(Debug)]
-struct Inner {
+struct SharedOverlay {
     source: File,
     stop: Arc<AtomicBool>,
     bytes_read: AtomicU64,
     largest_read: AtomicU64,
     /// The page layout of the file; `Some` only while children are read ahead.
     layout: RwLock<Option<Layout>>,
-    written: RwLock<Written>,
+    written: RwLock<WrittenPages>,
 }
 
 #[derive(Debug)]
-struct Written {
+struct WrittenPages {
     length: u64,
     base: u64,
-    pages: BTreeMap<u64, Box<Page>>,
+    pages: BTreeMap<u64, Box<PageBytes>>,
 }
 
 impl Overlay {
@@ -67,13 +67,13 @@ impl Overlay {
     /// When the length of the source cannot be read.
     pub fn new(source: File, stop: Arc<AtomicBool>) -> io::Result<Self> {
         let length = source.metadata()?.len();
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(SharedOverlay {
             source,
             stop,
             bytes_read: AtomicU64::new(0),
             largest_read: AtomicU64::new(0),
             layout: RwLock::default(),
-            written: RwLock::new(Written {
+            written: RwLock::new(WrittenPages {
                 length,
                 base: length,
                 pages: BTreeMap::new(),
@@ -216,9 +216,9 @@ impl Overlay {
     }
 }
 
-impl Written {
+impl WrittenPages {
     /// The page in memory, made from the source when this is its first write.
-    fn page(&mut self, source: &File, number: u64) -> io::Result<&mut Page> {
+    fn page(&mut self, source: &File, number: u64) -> io::Result<&mut PageBytes> {
         use std::collections::btree_map::Entry;
         let bytes = self.pages.len() as u64 * PAGE;
         match self.pages.entry(number) {

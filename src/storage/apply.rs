@@ -3,7 +3,7 @@
 use super::Applied;
 use crate::format::entry::{Change, Entry, Idempotent, Outcome, Payload};
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
-use crate::format::record::{self, LogId, RecordError, StoredMembership};
+use crate::format::raft_metadata::{self, LogId, RecordError, StoredMembership};
 
 /// The pairs and the records of idempotent writes of an engine, inside its open transaction. Reads
 /// see earlier writes of the same transaction.
@@ -161,20 +161,23 @@ impl MetadataChange {
     /// The metadata records that change with the rows, in the same transaction.
     pub(super) fn records(&self) -> Result<Vec<(&'static str, Vec<u8>)>, RecordError> {
         let mut records = vec![(
-            record::LAST_APPLIED,
-            record::encode_last_applied(Some(self.last))?,
+            raft_metadata::LAST_APPLIED,
+            raft_metadata::encode_last_applied(Some(self.last))?,
         )];
         if let Some(membership) = &self.membership {
             records.push((
-                record::LAST_MEMBERSHIP,
-                record::encode_membership(membership)?,
+                raft_metadata::LAST_MEMBERSHIP,
+                raft_metadata::encode_membership(membership)?,
             ));
         }
         if let Some(cluster) = &self.cluster {
-            records.push((record::CLUSTER, cluster.clone().into_bytes()));
+            records.push((raft_metadata::CLUSTER, cluster.clone().into_bytes()));
         }
         if let Some(level) = self.feature_level {
-            records.push((record::FEATURE_LEVEL, record::encode_feature_level(level)?));
+            records.push((
+                raft_metadata::FEATURE_LEVEL,
+                raft_metadata::encode_feature_level(level)?,
+            ));
         }
         Ok(records)
     }

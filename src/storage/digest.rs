@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::StateDigests;
-use crate::format::digest::{Batch, Digester};
+use crate::format::digest::{Digester, RowBatch};
 use crate::format::idempotency;
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::statefile::reader::StopScan;
 
 /// Rows between two checks whether to stop: a millisecond, if they are small.
@@ -16,7 +16,7 @@ const ROWS_PER_STOP_CHECK: u64 = 1000;
 pub(super) struct Digesting<'a> {
     stops: [&'a AtomicBool; 2],
     rows: u64,
-    batch: Batch,
+    batch: RowBatch,
     pairs: Digester,
     idempotency: Digester,
 }
@@ -26,7 +26,7 @@ impl<'a> Digesting<'a> {
         Self {
             stops,
             rows: 0,
-            batch: Batch::default(),
+            batch: RowBatch::default(),
             pairs: Digester::default(),
             idempotency: Digester::default(),
         }
@@ -52,10 +52,7 @@ impl<'a> Digesting<'a> {
 
     fn check_stop(&mut self) -> Result<(), StopScan> {
         self.rows += 1;
-        match self.rows.is_multiple_of(ROWS_PER_STOP_CHECK) && self.stopped() {
-            true => Err(StopScan),
-            false => Ok(()),
-        }
+        StopScan::when(self.rows.is_multiple_of(ROWS_PER_STOP_CHECK) && self.stopped())
     }
 
     /// Whether to stop. What was read may then be incomplete.

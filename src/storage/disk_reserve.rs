@@ -62,12 +62,12 @@ pub struct Space {
     dir: PathBuf,
     /// The last result; `None` if the file system cannot be queried.
     latest: Mutex<Option<Free>>,
-    messages: Mutex<Messages>,
+    messages: Mutex<FullDiskLogState>,
 }
 
 /// What was logged about writes.
 #[derive(Debug)]
-struct Messages {
+struct FullDiskLogState {
     limit: RateLimit,
     /// Whether the last message said that writes are refused.
     reported_full: bool,
@@ -82,7 +82,7 @@ impl Space {
         let space = Arc::new(Self {
             dir: dir.to_owned(),
             latest: Mutex::new(free(dir)),
-            messages: Mutex::new(Messages {
+            messages: Mutex::new(FullDiskLogState {
                 limit: RateLimit::new(LOG_INTERVAL),
                 reported_full: false,
             }),

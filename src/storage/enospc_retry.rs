@@ -30,12 +30,12 @@ pub(crate) struct EnospcRetry {
     stalled_text: &'static str,
     /// Log text: the work that resumes when there is space again.
     resumed_text: &'static str,
-    state: Mutex<State>,
+    state: Mutex<RetryState>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct RetryState {
     /// The threads that wait for space; all other threads get the error. `None` if all threads wait.
     threads: Option<Vec<ThreadId>>,
     /// Waiting has ended: no thread waits any more.
@@ -66,9 +66,9 @@ impl EnospcRetry {
         Self {
             stalled_text,
             resumed_text,
-            state: Mutex::new(State {
+            state: Mutex::new(RetryState {
                 threads,
-                ..State::default()
+                ..RetryState::default()
             }),
             changed: Condvar::new(),
         }
@@ -155,7 +155,7 @@ mod tests {
 
     /// Regression test: the node reported no problem, and stayed leader, while it could apply nothing.
     #[test]
-    fn the_reason_stays_for_as_long_as_anybody_waits() {
+    fn the_reason_is_reported_while_any_caller_waits() {
         let space = EnospcRetry::of_applying();
         let full = || Err::<(), _>(io::Error::from(io::ErrorKind::StorageFull));
         let (mut tries, mut waits) = (0, Vec::new());

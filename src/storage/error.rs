@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::redb::check_and_open;
 use crate::exit::Exit;
-use crate::format::record::RecordError;
+use crate::format::raft_metadata::RecordError;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::{self, DurableError};
 use crate::resources::Exhausted;

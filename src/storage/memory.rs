@@ -21,10 +21,12 @@ use parking_lot::{Mutex, RwLock};
 use super::apply::{MetadataChange, Rows, apply};
 use super::digest::Digesting;
 use super::pagination::{self, Collector};
-use super::{Applied, Page, Range, Sizes, StateDigests, StateMachine, StorageError, snapshot_file};
+use super::{
+    Applied, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError, snapshot_file,
+};
 use crate::format::entry::{Entry, Outcome};
 use crate::format::idempotency::IdempotencyRecord;
-use crate::format::record::{self, LogId};
+use crate::format::raft_metadata::{self, LogId};
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
 use crate::statefile::reader::{Metadata, StopScan};
@@ -48,14 +50,14 @@ pub(super) struct Memory {
     snapshot: PathBuf,
     /// That file, if there is one.
     file: Mutex<Option<ExaminedFile>>,
-    state: RwLock<State>,
+    state: RwLock<MemoryState>,
     /// A copy of `state.applied`, updated a moment later, so that its readers do not wait for an apply.
     applied: RwLock<Applied>,
     stop: Arc<AtomicBool>,
 }
 
 #[derive(Clone, Default)]
-struct State {
+struct MemoryState {
     data: Arc<Data>,
     applied: Applied,
 }
@@ -70,7 +72,7 @@ impl Memory {
         };
         let state = match &file {
             Some(_) => load(snapshot, &stop)?,
-            None => State::default(),
+            None => MemoryState::default(),
         };
         Ok(Self {
             snapshot: snapshot.to_owned(),
@@ -145,7 +147,7 @@ fn open_examined(path: &Path) -> Result<ExaminedFile, StorageError> {
 }
 
 /// Loads the whole snapshot at `from`.
-fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<State, StorageError> {
+fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<MemoryState, StorageError> {
     let (source, metadata) = snapshot_file::check(from, stop)?;
     let mut data = Data::default();
     source.scan(&mut |key, value| {
@@ -157,7 +159,7 @@ fn load(from: &Path, stop: &Arc<AtomicBool>) -> Result<State, StorageError> {
         let Ok(()) = data.insert_record(index, key, record);
         Ok(())
     })?;
-    Ok(State {
+    Ok(MemoryState {
         data: Arc::new(data),
         applied: Applied::from(&metadata),
     })
@@ -176,7 +178,7 @@ impl StateMachine for Memory {
         })
     }
 
-    fn scan(&self, range: &Range) -> Result<Page, StorageError> {
+    fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
         let state = self.state.read();
         let mut page = Collector::new(range);
         let rows = (Collector::start(range), Bound::Unbounded);
@@ -208,21 +210,21 @@ impl StateMachine for Memory {
     }
 
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
-        let State { data, applied } = self.state.read().clone();
+        let MemoryState { data, applied } = self.state.read().clone();
         let mut metadata = Metadata::default();
         if applied != Applied::default() {
-            let last_applied = record::encode_last_applied(applied.last_applied)?;
-            let membership = record::encode_membership(&applied.membership)?;
+            let last_applied = raft_metadata::encode_last_applied(applied.last_applied)?;
+            let membership = raft_metadata::encode_membership(&applied.membership)?;
             metadata.records = BTreeMap::from([
-                (record::LAST_APPLIED.to_owned(), last_applied),
-                (record::LAST_MEMBERSHIP.to_owned(), membership),
+                (raft_metadata::LAST_APPLIED.to_owned(), last_applied),
+                (raft_metadata::LAST_MEMBERSHIP.to_owned(), membership),
             ]);
             let cluster = applied.cluster.clone().map(String::into_bytes);
-            let cluster = cluster.map(|id| (record::CLUSTER.to_owned(), id));
+            let cluster = cluster.map(|id| (raft_metadata::CLUSTER.to_owned(), id));
             metadata.records.extend(cluster);
             if applied.feature_level > 0 {
-                let level = record::encode_feature_level(applied.feature_level)?;
-                let name = record::FEATURE_LEVEL.to_owned();
+                let level = raft_metadata::encode_feature_level(applied.feature_level)?;
+                let name = raft_metadata::FEATURE_LEVEL.to_owned();
                 metadata.records.insert(name, level);
             }
         }
@@ -247,7 +249,7 @@ impl StateMachine for Memory {
         stop: &AtomicBool,
         on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
-        let State { data, applied } = self.state.read().clone();
+        let MemoryState { data, applied } = self.state.read().clone();
         on_view_taken();
         let mut digesting = Digesting::new([stop, &self.stop]);
         for (key, value) in &data.pairs {

@@ -37,12 +37,12 @@ use std::time::Duration;
 
 pub use self::error::StorageError;
 pub use self::snapshot_file::inspect_snapshot;
-use crate::format::digest::Digest;
+use crate::format::digest::RowsDigest;
 use crate::format::entry::{Entry, Outcome};
-use crate::format::record::{LogId, StoredMembership};
+use crate::format::raft_metadata::{LogId, StoredMembership};
 use crate::fs::durable::{self, DurableError};
 use crate::fs::{attributes_and_quota, names};
-use crate::migration::{Prepared, Storage};
+use crate::migration::{Prepared, StorageLocation};
 
 /// How far a state machine has applied the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,14 +77,14 @@ pub struct StateDigests {
     /// The last applied entry; `None` before the first.
     pub last_applied: Option<LogId>,
     /// Keys and values.
-    pub pairs: Digest,
+    pub pairs: RowsDigest,
     /// Idempotent writes that are remembered.
-    pub idempotency: Digest,
+    pub idempotency: RowsDigest,
 }
 
 /// Pairs in the byte order of their keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page {
+pub struct PairPage {
     /// Keys and values.
     pub pairs: Vec<(String, String)>,
     /// Whether there are more after the last pair.
@@ -143,7 +143,7 @@ pub trait StateMachine: Send + Sync {
     ///
     /// # Errors
     /// When the file cannot be read.
-    fn scan(&self, range: &Range) -> Result<Page, StorageError>;
+    fn scan(&self, range: &Range) -> Result<PairPage, StorageError>;
 
     /// How far the state machine has applied the log. Does not access the disk.
     fn applied(&self) -> Applied;
@@ -235,14 +235,16 @@ pub trait StateMachine: Send + Sync {
 /// # Errors
 /// When the file cannot be opened, is no state machine, or is mounted without its directory.
 pub fn open(prepared: &Prepared, pool_size: u32) -> Result<Arc<dyn StateMachine>, StorageError> {
-    let (Storage::Sqlite(path) | Storage::Redb(path) | Storage::Memory(path)) = prepared.storage();
+    let (StorageLocation::Sqlite(path)
+    | StorageLocation::Redb(path)
+    | StorageLocation::Memory(path)) = prepared.storage();
     if attributes_and_quota::is_mount(path) {
         return Err(StorageError::Mounted(path.to_path_buf()));
     }
     Ok(match prepared.storage() {
-        Storage::Sqlite(path) => Arc::new(sqlite::Sqlite::open(path, pool_size)?),
-        Storage::Redb(path) => Arc::new(redb::Redb::open(path)?),
-        Storage::Memory(snapshot) => Arc::new(memory::Memory::open(snapshot)?),
+        StorageLocation::Sqlite(path) => Arc::new(sqlite::SqliteEngine::open(path, pool_size)?),
+        StorageLocation::Redb(path) => Arc::new(redb::RedbEngine::open(path)?),
+        StorageLocation::Memory(snapshot) => Arc::new(memory::Memory::open(snapshot)?),
     })
 }
 

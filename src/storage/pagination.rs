@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use super::{Page, Range};
+use super::{PairPage, Range};
 use crate::format::limits::MAX_KEY_BYTES;
 
 /// A page ends once it exceeds this size, however long its keys are.
@@ -31,7 +31,7 @@ pub(super) fn values<E>(
 /// A page being filled with rows in key order.
 pub(super) struct Collector<'a> {
     range: &'a Range,
-    page: Page,
+    page: PairPage,
     bytes: usize,
 }
 
@@ -39,7 +39,7 @@ impl<'a> Collector<'a> {
     pub(super) fn new(range: &'a Range) -> Self {
         Self {
             range,
-            page: Page::default(),
+            page: PairPage::default(),
             bytes: 0,
         }
     }
@@ -74,7 +74,7 @@ impl<'a> Collector<'a> {
         true
     }
 
-    pub(super) fn finish(self) -> Page {
+    pub(super) fn finish(self) -> PairPage {
         self.page
     }
 }

@@ -109,7 +109,7 @@ impl Drop for CountGuard {
 }
 
 /// A histogram of durations.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct DurationHistogram {
     /// One count per bucket. A time belongs to the first bound that is greater than or equal to the
     /// time. The last bucket counts the times above all bounds.
@@ -127,12 +127,6 @@ pub struct Histogram {
     /// Each bucket's upper bound in seconds, with the number of times that were above the previous
     /// bound and at most this bound. The last bound is infinite.
     pub buckets: Vec<(f64, u64)>,
-}
-
-impl Default for DurationHistogram {
-    fn default() -> Self {
-        Self::new()
-    }
 }
 
 impl DurationHistogram {
@@ -175,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_counts_where_the_first_bound_is_not_below_it() {
+    fn a_duration_counts_in_the_first_bucket_whose_bound_is_not_below_it() {
         let times = DurationHistogram::new();
         for microseconds in [0, 100, 101, 250, 31_000_000] {
             times.observe(Duration::from_micros(microseconds));
@@ -191,14 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn a_time_beyond_all_numbers_is_counted_and_stops_nobody() {
+    fn a_huge_duration_is_counted_without_a_panic() {
         let times = DurationHistogram::new();
         times.observe(Duration::MAX);
         assert_eq!(times.histogram().count, 1);
     }
 
     #[test]
-    fn what_is_held_is_counted_until_it_is_dropped() {
+    fn a_guard_is_counted_until_it_is_dropped() {
         static OPEN: Count = Count::new();
         let (first, second) = (OPEN.inc_guard(), OPEN.inc_guard());
         assert_eq!(OPEN.get(), 2);

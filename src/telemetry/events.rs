@@ -26,7 +26,7 @@
 
 /// One event: its name, its `MESSAGE_ID`, and its other journal fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Event {
+pub struct JournalEvent {
     /// The name of the constant in this module.
     pub name: &'static str,
     /// The `MESSAGE_ID`: 32 lower-case hexadecimal digits.
@@ -43,7 +43,7 @@ macro_rules! events {
         pub const $name: &str = $id;)*
 
         /// Every event in this module, in the order in which they occur during a start.
-        pub const ALL: &[Event] = &[$(Event {
+        pub const ALL: &[JournalEvent] = &[$(JournalEvent {
             name: stringify!($name),
             id: $id,
             fields: &[$(stringify!($first) $(, stringify!($field))*)?],
@@ -78,6 +78,8 @@ events! {
     MIGRATION_BACKUP = "8f8decaa1f1b4c1c9194f2ebfcaf2ba3" [ASPEN_SOURCE, ASPEN_BACKUP, ASPEN_BYTES];
     /// Damage to the source that affects no row was repaired in memory.
     SOURCE_REBUILT = "840f927ed7c547b78616c66525f801a9" [ASPEN_SOURCE];
+    /// The sorted rows of a source are damaged or unreadable, so they are not used.
+    SORTING_FAILED = "38f45ffcdd724fd1868ee4dc51f7978d" [ASPEN_SOURCE];
     /// The source of a migration is damaged.
     SOURCE_DAMAGED = "f6c616980dad4fbea332c4172ce46d8a" [ASPEN_SOURCE];
     /// The legacy Raft log is in the current file format.

@@ -20,11 +20,11 @@ const MODE: u32 = 0o640;
 #[derive(Debug)]
 pub(super) struct TextLogFile {
     path: PathBuf,
-    state: Mutex<State>,
+    state: Mutex<LogFileState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct LogFileState {
     /// Absent until it could be opened for the first time.
     file: Option<File>,
     /// Lines that were lost since the last successful write.
@@ -61,7 +61,7 @@ impl TextLogFile {
     /// Appends one line. Of consecutive failures, only the first returns an error.
     fn append(&self, line: &[u8]) -> io::Result<()> {
         let mut state = self.state.lock();
-        let State { file, lost, torn } = &mut *state;
+        let LogFileState { file, lost, torn } = &mut *state;
         let Some(file) = file else { return Ok(()) };
         let mut buffer = Vec::new();
         if *torn {

@@ -19,7 +19,7 @@ pub mod recent;
 mod text;
 
 use crate::config::log_filter::{self, FilterError};
-use crate::config::settings::{Log, LogFormat};
+use crate::config::settings::{LogFormat, LogSettings};
 use crate::exit::Exit;
 use crate::panics;
 use crate::threads::{self, NoThread};
@@ -108,12 +108,12 @@ impl fmt::Display for Chain<'_> {
 
 /// What can be changed about the log while the node runs. Clones change the same log.
 #[derive(Clone)]
-pub struct Handle {
+pub struct LoggingHandle {
     filter: reload::Handle<Targets, Registry>,
     file: Option<(Arc<TextLogFile>, Queue)>,
 }
 
-impl Handle {
+impl LoggingHandle {
     /// Replaces the filter at once.
     ///
     /// # Errors
@@ -213,13 +213,13 @@ pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
 /// Sets up the log of this process.
 ///
 /// A journal that cannot be reached is replaced by text on standard error, and a
-/// log file that cannot be opened is left out until [`Handle::reopen_file`]; each
+/// log file that cannot be opened is left out until [`LoggingHandle::reopen_file`]; each
 /// of them is logged as a warning. Panics are logged too.
 ///
 /// # Errors
 ///
 /// When the filter is invalid, the process has a log already, or the system cannot start a thread.
-pub fn init(settings: &Log) -> Result<Handle, TelemetryError> {
+pub fn init(settings: &LogSettings) -> Result<LoggingHandle, TelemetryError> {
     let filter = log_filter::parse(&settings.filter)?;
     let (main, unreachable) =
         main_output(settings.format, journal::is_stderr, journal::check_socket);
@@ -270,14 +270,14 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 
 /// The part of the subscriber that filters, on which the outputs are stacked.
 type Filtered = Layered<reload::Layer<Targets, Registry>, Registry>;
-type Output = Box<dyn Layer<Filtered> + Send + Sync>;
+type OutputLayer = Box<dyn Layer<Filtered> + Send + Sync>;
 
 /// Puts the subscriber together; the file is named in the handle and not open yet.
 fn assemble(
     filter: Targets,
-    main: Output,
+    main: OutputLayer,
     file: Option<&Path>,
-) -> Result<(impl Subscriber + Send + Sync + use<>, Handle), NoThread> {
+) -> Result<(impl Subscriber + Send + Sync + use<>, LoggingHandle), NoThread> {
     let (filter, filter_handle) = reload::Layer::new(filter);
     let file = file.map(|path| {
         let file = Arc::new(TextLogFile::new(path));
@@ -289,7 +289,7 @@ fn assemble(
         })?;
         Ok((file, queue))
     });
-    let handle = Handle {
+    let handle = LoggingHandle {
         filter: filter_handle,
         file: file.transpose()?,
     };
@@ -298,7 +298,7 @@ fn assemble(
     let outputs = [main, recent::RecentEventsLayer.boxed()]
         .into_iter()
         .chain(file);
-    let outputs: Vec<Output> = outputs.collect();
+    let outputs: Vec<OutputLayer> = outputs.collect();
     let subscriber = tracing_subscriber::registry().with(filter).with(outputs);
     Ok((subscriber, handle))
 }
@@ -330,7 +330,7 @@ fn main_output(
 }
 
 /// Starts the thread of the main output.
-fn start(main: MainOutput) -> Result<(Output, Queue), NoThread> {
+fn start(main: MainOutput) -> Result<(OutputLayer, Queue), NoThread> {
     let to_stderr = || {
         // A reader that has gone is no reason to stop.
         Queue::start("standard error", "log", |line| {
@@ -365,13 +365,13 @@ fn stderr_has_colours() -> bool {
 
 /// Lines of text. Errors of the writer are dropped: `tracing-subscriber` would report them on
 /// standard error, and panic if standard error itself has failed.
-fn text_output<W>(writer: W, colours: bool) -> Output
+fn text_output<W>(writer: W, colours: bool) -> OutputLayer
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
     lines::layer()
-        .event_format(text::Text)
-        .fmt_fields(text::Text)
+        .event_format(text::TextFormatter)
+        .fmt_fields(text::TextFormatter)
         .with_ansi(colours)
         .with_writer(writer)
         .log_internal_errors(false)
@@ -379,7 +379,7 @@ where
 }
 
 /// One JSON object a line. Errors of the writer are dropped, as for text.
-fn json_output<W>(writer: W) -> Output
+fn json_output<W>(writer: W) -> OutputLayer
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {

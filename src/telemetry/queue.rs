@@ -23,12 +23,12 @@ const MAX_BYTES: usize = 4 << 20;
 
 /// The queue of one output; clones share the queue. Its thread lives as long as the process.
 #[derive(Clone)]
-pub(super) struct Queue(Arc<Inner>);
+pub(super) struct Queue(Arc<SharedOutputQueue>);
 
-struct Inner {
+struct SharedOutputQueue {
     /// The name of the output in messages.
     output: &'static str,
-    state: Mutex<State>,
+    state: Mutex<OutputQueueState>,
     /// Signals that the queue has an item.
     not_empty: Condvar,
     /// Signals that the queue is empty and the thread is idle.
@@ -36,7 +36,7 @@ struct Inner {
 }
 
 #[derive(Default)]
-struct State {
+struct OutputQueueState {
     waiting: VecDeque<Item>,
     /// The total size of all queued lines.
     bytes: usize,
@@ -52,11 +52,11 @@ struct State {
 struct Item {
     /// The item's size in memory; `None` for an item that is never dropped.
     bytes: Option<usize>,
-    work: Work,
+    work: OutputJob,
 }
 
 /// Work for the thread. Writing a line returns whether the output has accepted the line.
-enum Work {
+enum OutputJob {
     Write(Vec<u8>),
     WriteWith(Box<dyn FnOnce() -> bool + Send>),
     Run(Box<dyn FnOnce() + Send>),
@@ -73,7 +73,7 @@ impl Queue {
         name: &'static str,
         mut write: impl FnMut(&[u8]) -> bool + Send + 'static,
     ) -> Result<Self, NoThread> {
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(SharedOutputQueue {
             output,
             state: Mutex::default(),
             not_empty: Condvar::new(),
@@ -83,9 +83,9 @@ impl Queue {
         threads::start(name, move || {
             loop {
                 match queue.next() {
-                    Work::Write(line) => queue.record_result(write(&line)),
-                    Work::WriteWith(work) => queue.record_result(work()),
-                    Work::Run(work) => work(),
+                    OutputJob::Write(line) => queue.record_result(write(&line)),
+                    OutputJob::WriteWith(work) => queue.record_result(work()),
+                    OutputJob::Run(work) => work(),
                 }
             }
         })?;
@@ -94,21 +94,21 @@ impl Queue {
 
     /// Queues a line. The thread writes the line after all earlier items.
     pub(super) fn push(&self, line: Vec<u8>) {
-        self.add(Some(line.len()), Work::Write(line));
+        self.add(Some(line.len()), OutputJob::Write(line));
     }
 
     /// Queues `work`, which writes a line of `bytes` bytes. The thread calls `work` after all earlier
     /// items. `work` returns whether the output has accepted the line.
     pub(super) fn push_work(&self, bytes: usize, work: impl FnOnce() -> bool + Send + 'static) {
-        self.add(Some(bytes), Work::WriteWith(Box::new(work)));
+        self.add(Some(bytes), OutputJob::WriteWith(Box::new(work)));
     }
 
     /// Queues a task. The thread runs the task after all earlier items. A task is never dropped.
     pub(super) fn run(&self, task: impl FnOnce() + Send + 'static) {
-        self.add(None, Work::Run(Box::new(task)));
+        self.add(None, OutputJob::Run(Box::new(task)));
     }
 
-    fn add(&self, bytes: Option<usize>, work: Work) {
+    fn add(&self, bytes: Option<usize>, work: OutputJob) {
         let mut state = self.0.state.lock();
         state.bytes += bytes.unwrap_or(0);
         state.waiting.push_back(Item { bytes, work });
@@ -153,7 +153,7 @@ impl io::Write for Queue {
     }
 }
 
-impl State {
+impl OutputQueueState {
     /// Returns false if the queue holds no line.
     fn drop_oldest_line(&mut self) -> bool {
         let oldest = self.waiting.iter().position(|item| item.bytes.is_some());
@@ -166,9 +166,9 @@ impl State {
     }
 }
 
-impl Inner {
+impl SharedOutputQueue {
     /// Waits for the next work item and returns it.
-    fn next(&self) -> Work {
+    fn next(&self) -> OutputJob {
         let mut state = self.state.lock();
         state.is_stuck = false;
         loop {

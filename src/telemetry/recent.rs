@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_events_are_remembered_and_what_is_no_event_is_not() {
+    fn the_last_events_are_remembered_and_other_lines_are_not() {
         captured("info", false, || {
             for n in 0..20 {
                 tracing::warn!(MESSAGE_ID = "0", "the event {n}");

@@ -7,11 +7,11 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard};
 
-/// A place that keeps what is written to it.
+/// A writer that keeps its output in memory.
 #[derive(Clone, Default)]
-struct Kept(Arc<Mutex<Vec<u8>>>);
+struct Buffer(Arc<Mutex<Vec<u8>>>);
 
-impl Kept {
+impl Buffer {
     fn text(&self) -> String {
         String::from_utf8(self.bytes().clone()).unwrap()
     }
@@ -21,7 +21,7 @@ impl Kept {
     }
 }
 
-impl io::Write for Kept {
+impl io::Write for Buffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bytes().write(bytes)
     }
@@ -33,7 +33,7 @@ impl io::Write for Kept {
 
 /// What text output shows of the events that `emit` emits.
 pub(super) fn captured(filter: &str, colours: bool, emit: impl FnOnce()) -> String {
-    let kept = Kept::default();
+    let kept = Buffer::default();
     let writer = kept.clone();
     let main = text_output(move || writer.clone(), colours);
     let (subscriber, _handle) = assemble(log_filter::parse(filter).unwrap(), main, None).unwrap();
@@ -53,7 +53,7 @@ fn untimed(text: &str) -> Vec<String> {
 
 #[test]
 fn the_filter_decides_by_level_and_target_and_can_be_replaced_while_running() {
-    let kept = Kept::default();
+    let kept = Buffer::default();
     let writer = kept.clone();
     let main = text_output(move || writer.clone(), false);
     let filter = log_filter::parse("warn,aspen::raft=info").unwrap();
@@ -84,7 +84,7 @@ fn the_filter_decides_by_level_and_target_and_can_be_replaced_while_running() {
 
 #[test]
 fn json_is_one_object_a_line_with_every_field() {
-    let kept = Kept::default();
+    let kept = Buffer::default();
     let writer = kept.clone();
     let main = json_output(move || writer.clone());
     let (subscriber, _handle) = assemble(log_filter::parse("info").unwrap(), main, None).unwrap();
@@ -116,7 +116,7 @@ fn json_is_one_object_a_line_with_every_field() {
 fn the_file_gets_the_same_lines_as_the_main_output_without_colours() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.log");
-    let kept = Kept::default();
+    let kept = Buffer::default();
     let writer = kept.clone();
     let main = text_output(move || writer.clone(), true);
     let (subscriber, handle) =
@@ -161,7 +161,7 @@ fn a_journal_that_can_be_reached_is_the_only_main_output() {
 }
 
 #[test]
-fn exit_codes_tell_a_wrong_filter_from_a_file_that_may_not_be_written() {
+fn exit_codes_distinguish_a_wrong_filter_from_an_unwritable_file() {
     let filter = TelemetryError::from(crate::config::log_filter::parse("inof").unwrap_err());
     assert_eq!(filter.exit(), Exit::Config);
     let file = TelemetryError::File {
@@ -189,7 +189,7 @@ fn a_process_that_logs() {
     let Some(file) = std::env::var_os("ASPEN_TEST_LOG_FILE").map(PathBuf::from) else {
         return;
     };
-    let options = Log {
+    let options = LogSettings {
         filter: "info".into(),
         format: LogFormat::Auto,
         file: Some(file),

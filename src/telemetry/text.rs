@@ -19,9 +19,9 @@ use tracing_subscriber::registry::LookupSpan;
 
 /// Formats events and the fields of spans.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Text;
+pub(super) struct TextFormatter;
 
-impl<S, N> FormatEvent<S, N> for Text
+impl<S, N> FormatEvent<S, N> for TextFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -58,7 +58,7 @@ where
     }
 }
 
-impl<'writer> FormatFields<'writer> for Text {
+impl<'writer> FormatFields<'writer> for TextFormatter {
     fn format_fields<R: RecordFields>(
         &self,
         mut writer: Writer<'writer>,
@@ -70,7 +70,8 @@ impl<'writer> FormatFields<'writer> for Text {
     }
 }
 
-/// Formats a line as [`Text`] would format one of Aspen's events, for code that cannot emit an event.
+/// Formats a line as [`TextFormatter`] would format one of Aspen's events, for code that cannot
+/// emit an event.
 pub(super) fn line(at: Level, target: &str, message: &str) -> String {
     let mut text = String::new();
     let mut writer = Writer::new(&mut text);
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_a_terminal_obeys_is_shown_as_it_is() {
+    fn terminal_control_characters_are_escaped() {
         let text = "ä \u{1b}]0;owned\u{7}\nk2\tfake \u{9b}1m \u{202e}a";
         let shown = r"ä \u{1b}]0;owned\u{7}\nk2\tfake \u{9b}1m \u{202e}a";
         assert_eq!(visible(text), shown);

@@ -1,30 +1,29 @@
 //! `aspenctl` as an operator uses it: on a running cluster, and to recover a lost cluster.
 
-mod again;
 mod backups;
-mod given;
+mod closed_output;
+mod invalid_input;
 mod members;
+mod retry;
 mod tls;
-mod unread;
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use self::again::{assert_handed_over, run_rolling, until_printed};
-use crate::common::client::{ask, put, until, value};
+use self::retry::{assert_handed_over, run_rolling, until_printed};
+use crate::common::ASPENCTL;
+use crate::common::client::{ask, put, until, value, wait_until_ready};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
 use crate::common::load::{under_load, writers};
 use crate::common::node::node_on;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_aspenctl");
-
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Runs `aspenctl` against the nodes `ids`, with `input` on its standard input.
 fn ctl(cluster: &Cluster, ids: &[u64], arguments: &[&str], input: &str) -> Output {
-    let mut command = Command::new(PROGRAM);
+    let mut command = Command::new(ASPENCTL);
     for id in ids {
         command.arg(format!("--endpoint=http://{}", cluster.address(*id)));
     }
@@ -47,7 +46,7 @@ fn run_with_input(command: &mut Command, input: &str) -> Output {
 }
 
 fn offline(arguments: &[&str]) -> Output {
-    run_with_input(Command::new(PROGRAM).args(arguments), "")
+    run_with_input(Command::new(ASPENCTL).args(arguments), "")
 }
 
 #[track_caller]
@@ -109,7 +108,7 @@ fn an_import_survives_its_leader_and_an_export_gives_it_back() {
     // The leader is the first endpoint, because it is the node that is killed.
     let mut ids = cluster.others(leader);
     ids.insert(0, leader);
-    let mut command = Command::new(PROGRAM);
+    let mut command = Command::new(ASPENCTL);
     for id in &ids {
         command.arg(format!("--endpoint=http://{}", cluster.address(*id)));
     }
@@ -213,10 +212,7 @@ fn a_survivor_forms_a_new_cluster_with_all_its_data_after_confirmation() {
     printed(&offline(&alone), 75);
     printed(&offline(&[&alone[..], &["--yes", &peer]].concat()), 0);
     let address = cluster.start(3);
-    until(
-        || ask(address, "GET", "/readyz", None),
-        |answer| answer.status == 200,
-    );
+    wait_until_ready(address);
     assert_eq!(value(address, "key").as_deref(), Some("kept"));
     put(address, "alone", "written");
     let status = cluster.status(3);
@@ -282,7 +278,7 @@ fn rolling_command(
     request_file: &Path,
     more: &[&str],
 ) -> Command {
-    let mut command = Command::new(PROGRAM);
+    let mut command = Command::new(ASPENCTL);
     let restart = format!(
         "echo {{url}} > {request_file}.new && mv {request_file}.new {request_file} && while test -e {request_file}; do sleep 0.05; done",
         request_file = request_file.display()

@@ -10,16 +10,16 @@ use std::process::Command;
 
 use crate::common::client::{Client, ask, eventually, put, until};
 use crate::common::cluster::Cluster;
-use crate::common::each;
 use crate::common::fixture::{self, Fixture};
 use crate::common::node::node_on;
+use crate::common::{ASPENCTL, each};
 use serde_json::Value;
 
 const RELEASE: &str = "release-0.1.0";
 
 /// Runs `aspenctl`, which must succeed. Returns its standard output.
 fn ctl(arguments: &[&str]) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
+    let mut command = Command::new(ASPENCTL);
     let output = command.args(arguments).output().unwrap();
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()

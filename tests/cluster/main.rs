@@ -2,19 +2,19 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod aspenctl;
-mod channel;
 #[path = "../common/mod.rs"]
 mod common;
 mod earlier_releases;
 mod interruptions;
 mod legacy_clusters;
-mod life;
+mod man_in_the_middle;
 mod members_differ;
+mod missing_raft_log;
 mod problem_reports;
 mod renewed_certificates;
+mod replication;
 mod restore;
 mod secret_rotation;
 mod stalled_disks;
-mod strangers;
 mod two_releases;
-mod without_its_log;
+mod untrusted_peers;

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::common::client::{ask, eventually, put, until};
 use crate::common::cluster::Cluster;
-use crate::common::has;
+use crate::common::{ASPENCTL, has};
 
 /// Waits until `/health` on each of `ids` has `status`, and its data check contains `expected`.
 fn wait_for_health(cluster: &Cluster, ids: &[u64], status: u16, expected: &str) {
@@ -70,7 +70,7 @@ fn a_value_that_was_changed_on_one_node_is_found_by_all_and_gone_with_that_node(
         );
     }
 
-    let mut digest = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
+    let mut digest = Command::new(ASPENCTL);
     let nodes = (1..=3).map(|id| format!("--endpoint=http://{}", cluster.address(id)));
     digest.args(nodes).arg("digest");
     // The command exits with 69 while a node is not ready.
@@ -113,7 +113,7 @@ fn a_node_that_answers_for_two_members_is_not_compared_with_itself() {
             let _ = std::io::copy(&mut node, &mut client);
         }
     });
-    let mut digest = std::process::Command::new(env!("CARGO_BIN_EXE_aspenctl"));
+    let mut digest = std::process::Command::new(ASPENCTL);
     digest.args([
         "--endpoint",
         &endpoint,

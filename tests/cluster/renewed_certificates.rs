@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use crate::common::authority::Authority;
-use crate::common::client::{ask, eventually, put, until, value};
+use crate::common::client::{ask, eventually, put, value, wait_until_ready};
 use crate::common::cluster::Cluster;
 use crate::common::node::bare_node;
 use rustls::pki_types::CertificateDer;
@@ -37,14 +37,6 @@ fn wait_for_certificate(
         found.is_some()
     });
     found.unwrap()
-}
-
-fn wait_until_ready(cluster: &Cluster, id: u64) {
-    let address = cluster.address(id);
-    until(
-        || ask(address, "GET", "/readyz", None),
-        |answer| answer.status == 200,
-    );
 }
 
 #[test]
@@ -87,7 +79,7 @@ fn running_nodes_reload_certificates_and_refuse_expired_ones() {
     cluster.environment = authority.environment(files[1].clone());
     cluster.kill(2);
     cluster.start(2);
-    wait_until_ready(&cluster, 2);
+    wait_until_ready(cluster.address(2));
     put(cluster.address(2), "key", "second");
     assert_eq!(value(cluster.address(3), "key").as_deref(), Some("second"));
 
@@ -106,7 +98,7 @@ fn running_nodes_reload_certificates_and_refuse_expired_ones() {
         cluster.start(id);
     }
     for id in [1, 2] {
-        wait_until_ready(&cluster, id);
+        wait_until_ready(cluster.address(id));
         eventually("a word about it", || {
             cluster.logged(id, "certificate expired") > 0
         });
@@ -120,7 +112,7 @@ fn running_nodes_reload_certificates_and_refuse_expired_ones() {
     // With a valid certificate the node rejoins, without a restart.
     sign(3, 4000);
     cluster.reload(3);
-    wait_until_ready(&cluster, 3);
+    wait_until_ready(cluster.address(3));
     assert_eq!(value(cluster.address(3), "key").as_deref(), Some("third"));
 }
 

@@ -11,14 +11,14 @@ use crate::common::cluster::Cluster;
 use crate::common::disk::is_root;
 use crate::common::fixture::{self, Scratch, scratch};
 use crate::common::node::{Answer, node_on};
-use crate::common::{each, has, listing};
+use crate::common::{ASPENCTL, each, has, listing};
 use serde_json::json;
 
 /// How long to wait before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn ctl(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
+    let mut command = Command::new(ASPENCTL);
     command.args(arguments);
     command
 }
@@ -375,7 +375,7 @@ fn an_interrupted_new_cluster_command_succeeds_when_it_is_run_again() {
         let mut killed = Command::new("strace");
         let kill = format!("inject=fsync,fdatasync:signal=KILL:when={}", kills + 1);
         killed.args(["-D", "-f", "-qq", "-o", "/dev/null", "-e", &kill]);
-        let killed = killed.arg(env!("CARGO_BIN_EXE_aspenctl")).args(new);
+        let killed = killed.arg(ASPENCTL).args(new);
         if killed.output().unwrap().status.success() {
             break;
         }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::client::{ask, eventually, put, until, value};
+use crate::common::client::{ask, eventually, put, until, value, wait_until_ready};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::{Scratch, scratch};
 use crate::common::node::request;
@@ -55,10 +55,7 @@ fn assert_no_request_failed(cluster: &Cluster, clients: &[Retrying]) {
     }
     for id in 1..=3 {
         let address = cluster.address(id);
-        until(
-            || ask(address, "GET", "/readyz", None),
-            |answer| answer.status == 200,
-        );
+        wait_until_ready(address);
         put(address, "after", "value");
         for client in clients {
             client.check(address);
@@ -88,14 +85,6 @@ fn a_secret_is_rotated_and_the_old_one_is_refused_afterwards() {
     assert_eq!(ask(address, "GET", "/readyz", None).status, 503);
 }
 
-fn until_ready(cluster: &Cluster, id: u64) {
-    let address = cluster.address(id);
-    until(
-        || ask(address, "GET", "/readyz", None),
-        |answer| answer.status == 200,
-    );
-}
-
 /// The HTTP status that a node returns for each of `tokens`.
 fn status_with(cluster: &Cluster, id: u64, target: &str, tokens: [&str; 2]) -> [u16; 2] {
     tokens.map(|token| {
@@ -113,7 +102,7 @@ fn tokens_are_rotated_by_reloads() {
     cluster.settings[1] = format!("token = \"{old}\"\nadmin_token = \"{old_admin}\"\n");
     let mut cluster = cluster.started();
     for id in 1..=3 {
-        until_ready(&cluster, id);
+        wait_until_ready(cluster.address(id));
     }
     let mut clients = clients(3, &[1, 2, 3].map(|id| cluster.address(id)));
     let both = format!(
@@ -161,7 +150,7 @@ fn credentials_are_rotated_by_rolling_restarts() {
     cluster.environment.push(directory);
     let mut cluster = cluster.started();
     for id in 1..=3 {
-        until_ready(&cluster, id);
+        wait_until_ready(cluster.address(id));
     }
     let mut clients = clients(3, &[1, 2, 3].map(|id| cluster.address(id)));
     for (token, credentials) in [
@@ -197,7 +186,7 @@ fn credentials_are_rotated_by_rolling_restarts() {
                 cluster.stop(id);
                 cluster.start(id);
                 for id in 1..=3 {
-                    until_ready(&cluster, id);
+                    wait_until_ready(cluster.address(id));
                 }
             }
         });

@@ -160,6 +160,14 @@ pub(crate) fn healthy(address: SocketAddr) -> Answer {
     )
 }
 
+/// Polls `/readyz` until it answers 200.
+pub(crate) fn wait_until_ready(address: SocketAddr) {
+    until(
+        || ask(address, "GET", "/readyz", None),
+        |answer| answer.status == 200,
+    );
+}
+
 /// Sets `key`, which must succeed, and returns the entry's index.
 pub(crate) fn put(address: SocketAddr, key: &str, value: &str) -> u64 {
     let body = serde_json::json!({ "value": value });

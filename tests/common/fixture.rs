@@ -62,7 +62,7 @@ pub(crate) struct Answered {
 pub(crate) struct State {
     pub(crate) rows: u64,
     pub(crate) rows_sha256: String,
-    /// The digest of the rows, where a node told it.
+    /// The digest of the rows, if a node reported it.
     pub(crate) checksum: Option<String>,
     pub(crate) last_applied: Option<Position>,
     pub(crate) membership: Option<Membership>,

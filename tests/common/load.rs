@@ -140,7 +140,7 @@ impl<F: Fn()> Drop for OnDrop<F> {
 }
 
 impl Writer {
-    /// Writes until told to stop, or until the node is gone.
+    /// Writes until it is stopped, or until the node is gone.
     fn write_until(&mut self, stop: &AtomicBool, address: SocketAddr) {
         let mut client = Client::new(address);
         while !stop.load(Ordering::Relaxed) {

@@ -36,9 +36,10 @@ use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use aspen::migration::progress::{Event, Observer, Phase};
+use aspen::migration::progress::{MigrationEvent, Observer, Phase};
 
 pub(crate) const MIGRATE: &str = env!("CARGO_BIN_EXE_aspen-migrate");
+pub(crate) const ASPENCTL: &str = env!("CARGO_BIN_EXE_aspenctl");
 
 /// The exit code of `timeout` when the program ran too long.
 const HUNG: i32 = 124;
@@ -47,7 +48,7 @@ pub(crate) const TIMEOUT: &str = "300";
 /// Checks that run at once: the machines that tests run on have at least so many cores.
 const AT_ONCE: usize = 2;
 
-/// How a program ended and what it said.
+/// The exit code and output of a program.
 #[derive(Debug)]
 pub(crate) struct Run {
     /// The exit code.
@@ -203,6 +204,6 @@ pub(crate) fn each<T: Sync>(
 pub(crate) struct Silent;
 
 impl Observer for Silent {
-    fn event(&self, _: &Event<'_>) {}
+    fn event(&self, _: &MigrationEvent<'_>) {}
     fn work(&self, _: Phase, _: u64, _: u64) {}
 }

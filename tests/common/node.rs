@@ -173,7 +173,7 @@ pub(crate) struct Node {
     _dir: tempfile::TempDir,
 }
 
-/// How a node ended and what it said.
+/// The exit status and output of a node.
 #[derive(Debug)]
 pub(crate) struct Ended {
     pub(crate) status: ExitStatus,
@@ -233,7 +233,7 @@ impl Node {
             match self.socket.recv(&mut buffer) {
                 // Happens when the machine is suspended and resumed.
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(error) => panic!("the node hangs: {error}; it said {:?}", self.notifications),
+                Err(error) => panic!("the node hangs: {error}; it sent {:?}", self.notifications),
                 Ok(length) => break length,
             }
         };

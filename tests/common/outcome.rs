@@ -39,8 +39,8 @@ const UNHASHED_FILES: [&str; 5] = [
 /// The placeholder for a timestamp in names and texts.
 const TIME: &str = "TIME";
 
-/// Looks at `root/data` and, where there is one, `root/etc/config.toml`. Names
-/// in `known` are left as they are; other backups lose their time.
+/// Reads `root/data`, and `root/etc/config.toml` if it exists. Names in `known` stay as they are.
+/// In the names of other backups, a placeholder replaces the timestamp.
 pub(crate) fn outcome(root: &Path, known: &BTreeSet<String>) -> Outcome {
     let dir = root.join("data");
     let database = dir.join("state-machine.db");

@@ -5,7 +5,7 @@
 //! time that the event loop or this thread waited for a processor (`/proc/PID/task/TID/schedstat`),
 //! and any time in which the process is stopped.
 //!
-//! A program of tests ends with a line that tells the longest answer.
+//! A test program ends with a line that reports the highest latency.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _, Write as _};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use aspen::format::Kind;
 use aspen::migration::convert::{Conversion, convert};
 use aspen::migration::history::{RunInfo, Verified};
-use aspen::migration::progress::{Control, Event, Observer, Phase};
+use aspen::migration::progress::{Control, MigrationEvent, Observer, Phase};
 use xxhash_rust::xxh3::xxh3_128;
 
 pub(crate) const PAGE: usize = 4096;
@@ -298,7 +298,7 @@ fn head(kind: u8, count: usize) -> Vec<u8> {
 struct Silent;
 
 impl Observer for Silent {
-    fn event(&self, _: &Event<'_>) {}
+    fn event(&self, _: &MigrationEvent<'_>) {}
     fn work(&self, _: Phase, _: u64, _: u64) {}
 }
 

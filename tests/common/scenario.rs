@@ -23,8 +23,8 @@ storage_backend = \"redb\"  # the old one
 backup = \"copy\"  # or \"link\"
 ";
 
-/// A directory `data` and a configuration `etc/config.toml`, as found by a
-/// start that is told `ASPEN_STORAGE_BACKEND`.
+/// A directory `data` and a configuration `etc/config.toml`, for a start with
+/// `ASPEN_STORAGE_BACKEND` set.
 pub(crate) struct Scenario {
     template: Scratch,
     backend: &'static str,

@@ -14,7 +14,7 @@ use crate::common::client::Client;
 use crate::common::history::{BatchResult, History};
 use crate::common::linearizable::{Action, Operation, Outcome, Value};
 use crate::common::node::Answer;
-use crate::site::eventually;
+use crate::testbed::eventually;
 
 /// The prefix of keys that all clients use.
 pub(crate) const CONTENDED: &str = "contended/";

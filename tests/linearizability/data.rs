@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde_json::Value as Json;
 
 use crate::common::client::{Client, ask_with_retry};
-use crate::site::{Site, eventually};
+use crate::testbed::{Testbed, eventually};
 
-impl Site {
+impl Testbed {
     /// Waits until nodes have applied the same entries; what they then hold must
     /// be the same, and is returned.
     pub(crate) fn same_data(&self) -> BTreeMap<String, String> {

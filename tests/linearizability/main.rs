@@ -21,14 +21,15 @@ mod common;
 mod data;
 mod faults;
 mod links;
+mod namespaces;
 mod run;
-mod site;
-mod spaces;
+mod testbed;
 
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use common::ASPENCTL;
 use common::disk::is_root;
 use common::fixture;
 use common::history::History;
@@ -46,9 +47,9 @@ use crate::faults::{
     ISOLATE, KILL, KILL_MANY, LOST_DISK, MEMBERS, MIGRATE, PAUSE, RESTART, SLOW, SLOW_DISK, SPLIT,
     TAMPER, TOGETHER, TRANSFER, UNPLUG,
 };
+use crate::namespaces::in_a_network_of_its_own;
 use crate::run::run;
-use crate::site::{Site, eventually};
-use crate::spaces::in_a_network_of_its_own;
+use crate::testbed::{Testbed, eventually};
 
 /// Room for a node and for what is written to it while a test runs.
 const DISK: u64 = 192 << 20;
@@ -60,31 +61,31 @@ const LIBRARIES: [&str; 2] = [
 
 #[test]
 fn three_nodes_that_are_killed_stopped_and_paused_stay_linearizable() {
-    let site = Site::new(&["sqlite", "sqlite", "redb"]).up();
-    run(site, &[KILL, KILL_MANY, RESTART, PAUSE]);
+    let testbed = Testbed::new(&["sqlite", "sqlite", "redb"]).up();
+    run(testbed, &[KILL, KILL_MANY, RESTART, PAUSE]);
 }
 
 #[test]
 fn three_nodes_with_network_partitions_stay_linearizable() {
-    let site = Site::new(&["sqlite"; 3]).up();
-    run(site, &[ISOLATE, CUT_ONE_WAY, SPLIT, SLOW]);
+    let testbed = Testbed::new(&["sqlite"; 3]).up();
+    run(testbed, &[ISOLATE, CUT_ONE_WAY, SPLIT, SLOW]);
 }
 
 #[test]
 fn three_nodes_that_are_far_from_each_other_stay_linearizable() {
-    let mut site = Site::new(&["sqlite", "sqlite", "redb"]);
-    for id in site.ids() {
+    let mut testbed = Testbed::new(&["sqlite", "sqlite", "redb"]);
+    for id in testbed.ids() {
         // Ten times the longest round trip.
         let name = "ASPEN_RAFT__ELECTION_TIMEOUT_MS".to_owned();
-        *site.environment(id) = vec![(name, "4000".to_owned())];
+        *testbed.environment(id) = vec![(name, "4000".to_owned())];
     }
-    run(site.up(), &[FAR_APART, TRANSFER, FAR_APART, KILL]);
+    run(testbed.up(), &[FAR_APART, TRANSFER, FAR_APART, KILL]);
 }
 
 #[test]
 fn three_nodes_that_are_away_until_they_need_a_snapshot_stay_linearizable() {
-    let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
-    run(site, &[AWAY, KILL]);
+    let testbed = Testbed::new(&["sqlite", "redb", "sqlite"]).up();
+    run(testbed, &[AWAY, KILL]);
 }
 
 #[test]
@@ -92,8 +93,8 @@ fn nodes_of_two_releases_that_are_upgraded_and_downgraded_stay_linearizable() {
     if !common::has_next_release() {
         return;
     }
-    let site = Site::new(&["sqlite", "sqlite", "redb"]).up();
-    run(site, &[RELEASE_AFTER, AWAY, KILL]);
+    let testbed = Testbed::new(&["sqlite", "sqlite", "redb"]).up();
+    run(testbed, &[RELEASE_AFTER, AWAY, KILL]);
 }
 
 /// Uses the real program of the previous release, not this one with other version numbers.
@@ -102,12 +103,12 @@ fn a_cluster_of_the_release_before_that_is_upgraded_and_downgraded_stays_lineari
     let Some(before) = previous_release() else {
         return;
     };
-    let mut site = Site::new(&["sqlite", "sqlite", "redb"]);
-    for slot in site.slots.values_mut() {
+    let mut testbed = Testbed::new(&["sqlite", "sqlite", "redb"]);
+    for slot in testbed.slots.values_mut() {
         slot.program.clone_from(&before);
     }
     run(
-        site.up(),
+        testbed.up(),
         &[
             RELEASE_BEFORE,
             SNAPSHOT_TO_NEWER,
@@ -120,62 +121,62 @@ fn a_cluster_of_the_release_before_that_is_upgraded_and_downgraded_stays_lineari
 
 #[test]
 fn three_nodes_whose_leadership_is_transferred_stay_linearizable() {
-    let site = Site::new(&["sqlite", "sqlite", "redb"]).up();
-    run(site, &[TRANSFER, RESTART, ISOLATE, PAUSE]);
+    let testbed = Testbed::new(&["sqlite", "sqlite", "redb"]).up();
+    run(testbed, &[TRANSFER, RESTART, ISOLATE, PAUSE]);
 }
 
 #[test]
 fn nodes_that_come_and_go_and_lose_their_disks_stay_linearizable() {
-    let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
-    run(site, &[MEMBERS, LOST_DISK, KILL, ISOLATE]);
+    let testbed = Testbed::new(&["sqlite", "redb", "sqlite"]).up();
+    run(testbed, &[MEMBERS, LOST_DISK, KILL, ISOLATE]);
 }
 
 #[test]
 fn a_cluster_whose_members_are_restored_from_old_backups_stays_linearizable() {
-    let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
-    run(site, &[OLD_BACKUP, RESTORED, KILL]);
+    let testbed = Testbed::new(&["sqlite", "redb", "sqlite"]).up();
+    run(testbed, &[OLD_BACKUP, RESTORED, KILL]);
 }
 
 #[test]
 fn members_that_return_with_old_data_or_run_twice_stay_linearizable() {
-    let site = Site::new(&["sqlite", "redb", "sqlite"]).up();
-    run(site, &[OLDER_COPY, TWIN, REMOVED, KILL]);
+    let testbed = Testbed::new(&["sqlite", "redb", "sqlite"]).up();
+    run(testbed, &[OLDER_COPY, TWIN, REMOVED, KILL]);
 }
 
 #[test]
 fn three_nodes_whose_traffic_is_tampered_with_stay_linearizable() {
-    let site = Site::encrypted(&["sqlite", "sqlite", "redb"]).up();
-    run(site, &[TAMPER, KILL, TAMPER, PAUSE]);
+    let testbed = Testbed::encrypted(&["sqlite", "sqlite", "redb"]).up();
+    run(testbed, &[TAMPER, KILL, TAMPER, PAUSE]);
 }
 
 #[test]
 fn five_nodes_with_two_faults_at_once_stay_linearizable() {
-    let site = Site::new(&["sqlite", "redb", "sqlite", "memory", "sqlite"]).up();
-    run(site, &[TOGETHER, KILL_MANY, SPLIT, PAUSE]);
+    let testbed = Testbed::new(&["sqlite", "redb", "sqlite", "memory", "sqlite"]).up();
+    run(testbed, &[TOGETHER, KILL_MANY, SPLIT, PAUSE]);
 }
 
 #[test]
 fn three_nodes_with_cables_that_are_pulled_and_packets_that_are_lost_stay_linearizable() {
     in_a_network_of_its_own("a broken network", || {
-        let site = Site::in_namespaces(&["sqlite", "sqlite", "redb"]);
-        run(site.up(), &[UNPLUG, ISOLATE, CUT_ONE_WAY, SPLIT, SLOW]);
+        let testbed = Testbed::in_namespaces(&["sqlite", "sqlite", "redb"]);
+        run(testbed.up(), &[UNPLUG, ISOLATE, CUT_ONE_WAY, SPLIT, SLOW]);
     });
 }
 
 #[test]
 fn three_nodes_whose_disks_are_full_stay_linearizable() {
     if is_root("a full disk") {
-        let site = Site::new(&["sqlite", "sqlite", "redb"]).with_disks(DISK);
-        run(site.up(), &[FULL_DISK, KILL, PAUSE]);
+        let testbed = Testbed::new(&["sqlite", "sqlite", "redb"]).with_disks(DISK);
+        run(testbed.up(), &[FULL_DISK, KILL, PAUSE]);
     }
 }
 
 #[test]
 fn three_nodes_whose_disks_hang_or_are_slow_or_locked_stay_linearizable() {
     if is_root("disks that hang") && common::has(&["fsfreeze", "setsid", "strace"]) {
-        let site = Site::new(&["sqlite"; 3]).with_disks(DISK);
+        let testbed = Testbed::new(&["sqlite"; 3]).with_disks(DISK);
         run(
-            site.up(),
+            testbed.up(),
             &[FROZEN_DISK, SLOW_DISK, FOREIGN_LOCK, FROZEN_DISKS, KILL],
         );
     }
@@ -191,23 +192,23 @@ fn three_nodes_whose_clocks_are_wrong_stay_linearizable() {
         common::skip("faketime");
         return;
     };
-    let site = Site::new(&["sqlite", "redb", "sqlite"]).with_clocks(library);
-    site.set_clock(1, 86_400 * 4000);
-    let site = site.up();
+    let testbed = Testbed::new(&["sqlite", "redb", "sqlite"]).with_clocks(library);
+    testbed.set_clock(1, 86_400 * 4000);
+    let testbed = testbed.up();
     let year = |id| {
-        let log = std::fs::read_to_string(site.log(id)).unwrap();
+        let log = std::fs::read_to_string(testbed.log(id)).unwrap();
         log[..4].parse::<u32>().unwrap()
     };
     assert!(year(1) > year(2) + 9, "the clock of a node cannot be set");
-    run(site, &[CLOCK, KILL, ISOLATE, PAUSE]);
+    run(testbed, &[CLOCK, KILL, ISOLATE, PAUSE]);
 }
 
 /// Four nodes as a legacy release left them, three of which vote.
 #[test]
 fn legacy_nodes_that_migrate_under_load_stay_linearizable_and_keep_what_they_had() {
     let legacy = fixture::one("legacy", "plain");
-    let site = Site::new(&["redb"; 4]).with_data(&legacy);
-    let others = run(site.up(), &[MIGRATE, KILL, PAUSE]);
+    let testbed = Testbed::new(&["redb"; 4]).with_data(&legacy);
+    let others = run(testbed.up(), &[MIGRATE, KILL, PAUSE]);
     let bytes = |(key, value): (String, String)| (key.into_bytes(), value.into_bytes());
     let rows = others.into_iter().map(bytes).collect();
     assert_eq!(read::rows_sha256(&rows), legacy.state().rows_sha256);
@@ -217,19 +218,19 @@ fn legacy_nodes_that_migrate_under_load_stay_linearizable_and_keep_what_they_had
 #[test]
 fn three_nodes_from_one_backup_stay_linearizable_and_keep_what_it_held() {
     let legacy = fixture::one("legacy", "plain");
-    let site = Site::new(&["sqlite"]);
-    let mut restore = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
+    let testbed = Testbed::new(&["sqlite"]);
+    let mut restore = Command::new(ASPENCTL);
     restore.args(["restore", "--node-id=1", "--from"]);
     let unpacked = legacy.unpack();
     restore.arg(unpacked.join("state-machine.redb"));
-    restore.arg("--data-dir").arg(site.data(1));
-    let restored = restore.arg(format!("--peer={}", site.peer(1))).output();
+    restore.arg("--data-dir").arg(testbed.data(1));
+    let restored = restore.arg(format!("--peer={}", testbed.peer(1))).output();
     let restored = restored.unwrap();
     assert!(restored.status.success(), "{restored:?}");
-    let mut site = site.up();
-    site.add_voter();
-    site.add_voter();
-    let others = run(site, &[KILL, ISOLATE, TRANSFER]);
+    let mut testbed = testbed.up();
+    testbed.add_voter();
+    testbed.add_voter();
+    let others = run(testbed, &[KILL, ISOLATE, TRANSFER]);
     let bytes = |(key, value): (String, String)| (key.into_bytes(), value.into_bytes());
     let rows = others.into_iter().map(bytes).collect();
     assert_eq!(read::rows_sha256(&rows), legacy.state().rows_sha256);
@@ -238,11 +239,11 @@ fn three_nodes_from_one_backup_stay_linearizable_and_keep_what_it_held() {
 /// Tests the test: the checker must detect stale reads that are recorded as linearizable.
 #[test]
 fn stale_reads_recorded_as_linearizable_are_detected() {
-    let site = Site::new(&["sqlite"; 3]).up();
-    let clients = Clients::new(site.addresses.clone());
+    let testbed = Testbed::new(&["sqlite"; 3]).up();
+    let clients = Clients::new(testbed.addresses.clone());
     let cut_off = eventually("nobody follows", || {
-        let leader = site.leader()?;
-        site.ids().into_iter().find(|id| *id != leader)
+        let leader = testbed.leader()?;
+        testbed.ids().into_iter().find(|id| *id != leader)
     });
     let mut honest = clients.client(1, Reads::Linearizable);
     let mut liar = clients.client(2, Reads::Stale(Duration::ZERO));
@@ -250,17 +251,17 @@ fn stale_reads_recorded_as_linearizable_are_detected() {
         |history: &History| Action::Put(history.next_value()),
         |_: &History| Action::Get,
     );
-    honest.go_to(site.http(cut_off));
+    honest.go_to(testbed.http(cut_off));
     honest.repeat_until_answered(0, put);
     honest.repeat_until_answered(0, get);
-    for other in site.ids() {
-        site.cut(other, cut_off);
+    for other in testbed.ids() {
+        testbed.cut(other, cut_off);
     }
-    let other = site.ids().into_iter().find(|id| *id != cut_off).unwrap();
-    honest.go_to(site.http(other));
+    let other = testbed.ids().into_iter().find(|id| *id != cut_off).unwrap();
+    honest.go_to(testbed.http(other));
     honest.repeat_until_answered(0, put);
     clients.history.is_linearizable().unwrap();
-    liar.go_to(site.http(cut_off));
+    liar.go_to(testbed.http(cut_off));
     liar.repeat_until_answered(0, get);
     let why = clients.history.is_linearizable().unwrap_err();
     assert!(why.contains("no order of its "), "{why}");
@@ -271,26 +272,26 @@ fn stale_reads_recorded_as_linearizable_are_detected() {
 #[test]
 fn stale_reads_that_exceed_their_bound_are_detected() {
     const BOUND: Duration = Duration::from_millis(300);
-    let site = Site::new(&["sqlite"; 3]).up();
-    let clients = Clients::new(site.addresses.clone());
+    let testbed = Testbed::new(&["sqlite"; 3]).up();
+    let clients = Clients::new(testbed.addresses.clone());
     let cut_off = eventually("nobody follows", || {
-        let leader = site.leader()?;
-        site.ids().into_iter().find(|id| *id != leader)
+        let leader = testbed.leader()?;
+        testbed.ids().into_iter().find(|id| *id != leader)
     });
-    for other in site.ids() {
-        site.cut(other, cut_off);
+    for other in testbed.ids() {
+        testbed.cut(other, cut_off);
     }
-    let other = site.ids().into_iter().find(|id| *id != cut_off).unwrap();
+    let other = testbed.ids().into_iter().find(|id| *id != cut_off).unwrap();
     let mut honest = clients.client(1, Reads::Linearizable);
-    honest.go_to(site.http(other));
+    honest.go_to(testbed.http(other));
     honest.repeat_until_answered(0, |history| Action::Put(history.next_value()));
     std::thread::sleep(2 * BOUND);
     let mut liar = clients.client(2, Reads::Stale(Duration::from_secs(3600)));
-    liar.go_to(site.http(cut_off));
+    liar.go_to(testbed.http(cut_off));
     liar.repeat_until_answered(0, |_| Action::Get);
     clients.history.is_linearizable().unwrap();
     let mut liar = clients.client(3, Reads::Stale(BOUND));
-    liar.go_to(site.http(cut_off));
+    liar.go_to(testbed.http(cut_off));
     liar.repeat_until_answered(0, |_| Action::Get);
     clients.history.is_linearizable().unwrap_err();
 }

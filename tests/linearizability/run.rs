@@ -11,7 +11,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::clients::{CONTENDED, Clients, Reads, WRITE_ONCE, number};
 use crate::common::load::OnDrop;
 use crate::faults::Fault;
-use crate::site::{Site, eventually};
+use crate::testbed::{Testbed, eventually};
 
 /// Clients at a time.
 const CLIENTS: u64 = 6;
@@ -44,9 +44,9 @@ fn seed() -> u64 {
 /// Runs clients on a cluster while `faults` are injected. Then every key's history must be
 /// linearizable, acknowledged writes must be stored, refused ones must not, and all nodes must hold
 /// the same data. Returns the stored pairs that these clients did not write.
-pub(crate) fn run(mut site: Site, faults: &[Fault]) -> BTreeMap<String, String> {
+pub(crate) fn run(mut testbed: Testbed, faults: &[Fault]) -> BTreeMap<String, String> {
     let seed = seed();
-    let clients = Clients::new(Arc::clone(&site.addresses));
+    let clients = Clients::new(Arc::clone(&testbed.addresses));
     let mut injected = BTreeMap::<&str, u32>::new();
     std::thread::scope(|scope| {
         for n in 0..CLIENTS {
@@ -61,20 +61,20 @@ pub(crate) fn run(mut site: Site, faults: &[Fault]) -> BTreeMap<String, String> 
             // Each once, then any.
             let any = rng.random_range(0..faults.len());
             let fault = faults.get(round).unwrap_or(&faults[any]);
-            (fault.inject)(&mut site, &mut rng);
+            (fault.inject)(&mut testbed, &mut rng);
             *injected.entry(fault.name).or_default() += 1;
             std::thread::sleep(Duration::from_millis(rng.random_range(0..500)));
             if round + 1 >= faults.len() && began.elapsed() >= time() {
                 break;
             }
         }
-        site.until_ready();
+        testbed.until_ready();
         wait_for_writes(&clients);
     });
-    let others = final_checks(&site, &clients);
+    let others = final_checks(&testbed, &clients);
     println!("{injected:?}; {}", clients.history.summary());
-    for id in site.ids() {
-        site.stop(id);
+    for id in testbed.ids() {
+        testbed.stop(id);
     }
     others
 }
@@ -86,17 +86,17 @@ fn wait_for_writes(clients: &Clients) {
     });
 }
 
-fn final_checks(site: &Site, clients: &Clients) -> BTreeMap<String, String> {
+fn final_checks(testbed: &Testbed, clients: &Clients) -> BTreeMap<String, String> {
     // Read every key once more: otherwise a lost last write would go unnoticed.
-    let (ids, mut reader) = (site.ids(), clients.client(0, Reads::Linearizable));
+    let (ids, mut reader) = (testbed.ids(), clients.client(0, Reads::Linearizable));
     for (key, id) in clients.history.keys().into_iter().zip(ids.iter().cycle()) {
-        reader.read_until_answered(site.http(*id), key);
+        reader.read_until_answered(testbed.http(*id), key);
     }
     if let Err(why) = clients.history.is_linearizable() {
         panic!("{why}");
     }
     clients.history.check_log_order();
-    let (mut batches, mut others) = (BTreeMap::<u32, usize>::new(), site.same_data());
+    let (mut batches, mut others) = (BTreeMap::<u32, usize>::new(), testbed.same_data());
     others.retain(|key, value| {
         if let Some(rest) = key.strip_prefix(WRITE_ONCE) {
             let (written, _) = rest.split_once('/').unwrap();

@@ -148,7 +148,7 @@ fn file_hashes(dir: &Path) -> BTreeSet<String> {
 }
 
 /// The files of a paused start, on which an actor works.
-struct Site<'a> {
+struct Testbed<'a> {
     copy: &'a Copy<'a>,
     disk: &'a Disk,
     outside: &'a Outside,
@@ -159,7 +159,7 @@ struct Site<'a> {
     immutable: PathBuf,
 }
 
-impl<'a> Site<'a> {
+impl<'a> Testbed<'a> {
     fn new(copy: &'a Copy<'a>, disk: &'a Disk, outside: &'a Outside, path: PathBuf) -> Self {
         let is_new = path.to_str().unwrap().contains(TEMPORARY);
         let files = [
@@ -251,26 +251,26 @@ impl Actor {
     }
 
     /// Interferes. Returns the undo action, or `None` if there is nothing to act on.
-    fn act(self, site: &Site<'_>, newer: &Path) -> Option<Undo> {
+    fn act(self, testbed: &Testbed<'_>, newer: &Path) -> Option<Undo> {
         match self {
-            Self::Renames => std::fs::rename(newer, site.file(SOURCE)).unwrap(),
-            Self::Overwrites => drop(std::fs::copy(newer, site.file(SOURCE)).unwrap()),
-            Self::Links => return site.link(),
-            Self::Locks => return site.lock(),
-            Self::FillsQuota => return Some(site.fill()),
-            Self::MakesImmutable => return Some(site.make_immutable()),
+            Self::Renames => std::fs::rename(newer, testbed.file(SOURCE)).unwrap(),
+            Self::Overwrites => drop(std::fs::copy(newer, testbed.file(SOURCE)).unwrap()),
+            Self::Links => return testbed.link(),
+            Self::Locks => return testbed.lock(),
+            Self::FillsQuota => return Some(testbed.fill()),
+            Self::MakesImmutable => return Some(testbed.make_immutable()),
         }
         Some(Box::new(|| ()))
     }
 
     /// Whether the exit code fits the interference, and the log names the cause and the file.
-    fn is_explained(self, site: &Site<'_>, code: Option<i32>, log: &str) -> bool {
+    fn is_explained(self, testbed: &Testbed<'_>, code: Option<i32>, log: &str) -> bool {
         let mentions = |path: &Path, why: &str| {
             let path = path.to_str().unwrap();
             log.lines()
                 .any(|line| line.contains(path) && line.contains(why))
         };
-        let (source, database) = (site.file(SOURCE), site.file(COPY));
+        let (source, database) = (testbed.file(SOURCE), testbed.file(COPY));
         match (self, code) {
             (Self::MakesImmutable, Some(0)) if source.exists() => {
                 mentions(&source, "cannot be taken out of the way")
@@ -279,13 +279,13 @@ impl Actor {
             (Self::Renames | Self::Overwrites, Some(75)) => {
                 mentions(&source, "was replaced or changed by another program")
             }
-            (Self::Links, Some(74 | 75 | 77)) => mentions(&site.path, ""),
+            (Self::Links, Some(74 | 75 | 77)) => mentions(&testbed.path, ""),
             (Self::Locks, Some(74 | 75)) => {
                 mentions(&database, "locked") || mentions(&database, "another pro")
             }
-            (Self::FillsQuota, Some(74)) => mentions(&site.copy.data(), "quota"),
+            (Self::FillsQuota, Some(74)) => mentions(&testbed.copy.data(), "quota"),
             (Self::MakesImmutable, Some(77)) => {
-                mentions(&site.immutable, "Operation not permitted")
+                mentions(&testbed.immutable, "Operation not permitted")
             }
             _ => false,
         }
@@ -307,9 +307,9 @@ impl Actor {
         let trace = std::fs::read_to_string(trace).unwrap();
         let mut passed = trace.lines().map(operation);
         let (_, path) = passed.find(|(passed, _)| passed == chosen).unwrap();
-        let site = Site::new(&copy, &disk, &outside, path);
+        let testbed = Testbed::new(&copy, &disk, &outside, path);
         let mut there = file_hashes(&data);
-        let Some(undo) = self.act(&site, &newer) else {
+        let Some(undo) = self.act(&testbed, &newer) else {
             return false;
         };
         if matches!(self, Self::Renames | Self::Overwrites) {
@@ -324,7 +324,7 @@ impl Actor {
         };
         let (code, log) = (ended.code(), &ended.log);
         assert!(!log.contains("panicked at"), "{log}");
-        assert!(self.is_explained(&site, code, log), "{code:?}: {log}");
+        assert!(self.is_explained(&testbed, code, log), "{code:?}: {log}");
         undo();
         if !matches!(self, Self::Renames | Self::Overwrites) {
             assert_eq!(copy.complete(), *expected, "{log}");

@@ -10,6 +10,7 @@ use crate::common::client::{Client, last_applied, put, until, value};
 use crate::common::node::get;
 use crate::common::operator::Operator;
 use crate::common::{find, listing, read};
+use crate::offline_tool::GUIDE;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -19,38 +20,6 @@ const MIGRATE: &str = r"aspen-migrate \
   --source data/node-1/state-machine.redb \
   --target data/node-1/state-machine.db \
   --verify";
-const MIGRATED: &str = "\
-Aspen State Machine Migration Tool
-===================================
-Source (redb):  data/node-1/state-machine.redb
-Target (SQLite): data/node-1/state-machine.db
-
-[1/6] Opening source redb database...
-[2/6] Reading all key-value pairs from redb...
-      Found 1234 key-value pairs
-[3/6] Reading metadata from redb...
-      Last applied log: term=5, index=1234
-[4/6] Creating target SQLite database...
-[5/6] Migrating data to SQLite...
-      Migration complete!
-[6/6] Verifying migration integrity...
-      Count verification: 1234 keys
-      Data verification: 100 of 1234 keys sampled
-      Metadata verification: passed
-      Verification passed!
-
-Migration Summary
-=================
-  Keys migrated:  1234
-  Source:         data/node-1/state-machine.redb
-  Target:         data/node-1/state-machine.db
-  Verified:       true
-
-Next steps:
-  1. Backup the original redb file
-  2. Update configuration to use SQLite storage
-  3. Restart the Aspen node
-";
 const WRITE: &str = r#"curl -X POST http://localhost:8080/api/kv/test_key \
   -H "Content-Type: application/json" \
   -d '{"value":"test_value"}'"#;
@@ -97,7 +66,9 @@ fn every_step_of_the_migration_does_what_the_guide_shows() {
     if find("rsync").is_some() {
         operator.run_ok("rsync -av data/node-1/state-machine.redb.backup-* /backup/aspen/");
     }
-    assert_eq!(operator.run_ok(MIGRATE), MIGRATED);
+    // This fixture has applied as many entries as the guide's example.
+    let expected = GUIDE.replace("index=1235", "index=1234");
+    assert_eq!(operator.run_ok(MIGRATE), expected);
     operator.set_backend("redb", "sqlite");
 
     let mut node = operator.launch().start();

@@ -18,7 +18,7 @@ use crate::common::disk::is_root;
 use crate::common::fixture::{self, Scratch, scratch};
 use crate::common::node::{bare_node, free_address, node_on};
 use crate::common::scenario::{Copy, Scenario};
-use crate::common::{Run, TIMEOUT, each, finished, listing, migrate};
+use crate::common::{ASPENCTL, Run, TIMEOUT, each, finished, listing, migrate};
 use crate::rollback::STAMP;
 
 /// The owner of the data directory, who plants the links.
@@ -196,7 +196,7 @@ fn the_tool_follows_no_planted_link() {
 
 fn ctl(arguments: &[&str]) -> Run {
     let mut command = Command::new("timeout");
-    command.args([TIMEOUT, env!("CARGO_BIN_EXE_aspenctl")]);
+    command.args([TIMEOUT, ASPENCTL]);
     finished(&command.args(arguments).output().unwrap())
 }
 

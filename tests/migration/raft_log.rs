@@ -14,7 +14,7 @@ use aspen::exit::Exit;
 use aspen::fs::lock::{LockError, LockedDir};
 use aspen::fs::names::DataDir;
 use aspen::migration::progress::Control;
-use aspen::migration::{MigrationError, Options, Prepared, prepare};
+use aspen::migration::{MigrationError, MigrationOptions, Prepared, prepare};
 
 const LOG: &str = "raft-log.redb";
 
@@ -23,7 +23,7 @@ fn start_with(
     backend: Backend,
     backup: BackupKind,
 ) -> Result<Prepared, MigrationError> {
-    let options = Options {
+    let options = MigrationOptions {
         backend,
         backup,
         keep_backups: 1,

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use aspen::config::keys_and_defaults::{ANY_ID, KEYS};
-use aspen::config::rewrite::{Migrated, Outcome, record_migration};
+use aspen::config::rewrite::{Migrated, RewriteOutcome, record_migration};
 use aspen::config::settings::Backend;
 use aspen::config::{Loaded, Overrides, load};
 
@@ -132,7 +132,7 @@ fn a_migration_turns_the_guides_configuration_to_sqlite_and_keeps_its_comments()
     };
     assert_eq!(
         record_migration(&path, &migrated).unwrap(),
-        Outcome::Written
+        RewriteOutcome::Written
     );
 
     let text = std::fs::read_to_string(&path).unwrap();
@@ -159,7 +159,7 @@ fn a_migration_turns_the_guides_configuration_to_sqlite_and_keeps_its_comments()
     );
     assert_eq!(
         record_migration(&path, &migrated).unwrap(),
-        Outcome::Written
+        RewriteOutcome::Written
     );
     assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
 }
@@ -180,7 +180,7 @@ fn a_migration_changes_nothing_of_the_packaged_template_but_adds_the_record() {
     let before = load_file(&path).settings;
     assert_eq!(
         record_migration(&path, &migrated).unwrap(),
-        Outcome::Written
+        RewriteOutcome::Written
     );
     assert!(
         std::fs::read_to_string(&path)

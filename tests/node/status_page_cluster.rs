@@ -117,6 +117,9 @@ fn a_member_that_was_removed_is_told_how_to_stop_it_and_how_to_bring_it_back() {
     let add = format!("aspenctl members add {one} HOST:PORT");
     browser.wait_for_text(&["was removed from its cluster", "systemctl disable", &add]);
     assert!(cluster.wait_for_notification(one, "STATUS=Not a member"));
+    // A reload ends with the node's current status, not with the one from its start.
+    cluster.reload(one);
+    assert!(cluster.wait_for_notification(one, "READY=1\nSTATUS=Not a member"));
     take_screenshots(&mut browser, "removed");
     browser.assert_no_errors();
 }

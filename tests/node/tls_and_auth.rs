@@ -5,6 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
+use crate::common::ASPENCTL;
 use crate::common::client::until;
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
@@ -317,7 +318,7 @@ fn the_operators_client_passes_tls_and_tokens_and_a_node_that_is_down() {
     cluster.kill(3);
     let ctl = |token: &str, arguments: &[&str]| {
         std::fs::write(dir.join("token"), format!("{token}\n")).unwrap();
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_aspenctl"));
+        let mut command = std::process::Command::new(ASPENCTL);
         // The first one is down.
         let endpoints = hosts
             .iter()

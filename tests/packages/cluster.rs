@@ -1,15 +1,16 @@
 //! A cluster whose package is upgraded, one machine after the other.
 
+use crate::artifacts::{self, Kind};
 use crate::common::client::ask;
 use crate::common::retrying::{clients, while_counting};
-use crate::made::{self, Kind};
 use crate::rig::Network;
 use crate::rig::cluster::{Cluster, IDS, api};
 
 /// The upgrade includes the migration, and no client has to ask more than two nodes.
 #[test]
 fn three_nodes_are_upgraded_and_migrated_one_after_another_and_no_client_notices() {
-    let (Some(this), Some(next)) = (made::package(Kind::Deb), made::next(Kind::Deb)) else {
+    let (Some(this), Some(next)) = (artifacts::package(Kind::Deb), artifacts::next(Kind::Deb))
+    else {
         return;
     };
     let [this, next] = [this, next].map(|package| std::fs::read(package).unwrap());
@@ -45,7 +46,7 @@ fn three_nodes_are_upgraded_and_migrated_one_after_another_and_no_client_notices
             }
         }
         let installed = cluster.on_all("dpkg-query -W -f '${Version}' aspen; dpkg --audit");
-        let version = format!("{}-1", made::NEXT_VERSION);
+        let version = format!("{}-1", artifacts::NEXT_VERSION);
         assert!(
             installed.iter().all(|found| *found == version),
             "{installed:?}"

@@ -1,7 +1,7 @@
 //! What is in the packages, and what the distributions' own checkers say of them.
 
+use crate::artifacts::{Kind, package};
 use crate::common::has;
-use crate::made::{Kind, package};
 use crate::rig::text;
 use std::collections::BTreeSet;
 use std::process::Command;

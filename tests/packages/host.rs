@@ -1,7 +1,7 @@
 //! A test machine on which packages are installed, and helpers to query it.
 
+use crate::artifacts::{self, Kind};
 use crate::common::fixture;
-use crate::made::{self, Kind};
 pub(crate) use crate::rig::node::{HEALTH, SERVES};
 use crate::rig::{Machine, text};
 use aspen::telemetry::events;
@@ -26,7 +26,7 @@ impl Deref for Host {
 impl Host {
     /// `None` where there is no package or no machine.
     pub(crate) fn boot(kind: Kind) -> Option<Self> {
-        let (package, next) = (made::package(kind)?, made::next(kind)?);
+        let (package, next) = (artifacts::package(kind)?, artifacts::next(kind)?);
         let machine = Machine::boot(&[])?;
         machine.write("/root/this", std::fs::read(package).unwrap());
         machine.write("/root/next", std::fs::read(next).unwrap());

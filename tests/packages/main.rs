@@ -4,6 +4,7 @@
 //! of machines boot one each (`tests/rig`). Nothing ever answers a prompt: standard input is empty.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod artifacts;
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
@@ -11,8 +12,7 @@ mod contents;
 mod environment;
 mod host;
 mod instances;
-mod life;
-mod made;
+mod lifecycle;
 mod planted_links;
 mod quick_starts;
 mod repository;

@@ -1,8 +1,8 @@
 //! Runs README's quick starts verbatim, as root, in a clone in which the packages were built.
 
+use crate::artifacts::{self, Kind};
 use crate::common::client::{ask, until};
 use crate::host::{HEALTH, Host, MIGRATED};
-use crate::made::{self, Kind};
 use crate::rig::cluster::{IDS, api};
 use crate::rig::{Machine, Network};
 use crate::upgrade;
@@ -20,7 +20,7 @@ fn block(what: &str) -> &'static str {
 
 /// Puts the Debian package where it lies in the clone.
 fn put_package(machine: &Machine) {
-    let package = made::package(Kind::Deb).unwrap();
+    let package = artifacts::package(Kind::Deb).unwrap();
     let name = package.file_name().unwrap().to_str().unwrap();
     let content = std::fs::read(&package).unwrap();
     machine.write(&format!("/root/aspen/target/packages/{name}"), content);
@@ -121,7 +121,7 @@ fn let_root_log_in(machines: &[Machine]) {
 
 #[test]
 fn three_machines_become_a_cluster_and_are_restarted_one_by_one() {
-    if made::package(Kind::Deb).is_none() {
+    if artifacts::package(Kind::Deb).is_none() {
         return;
     }
     Network::run(|network| {

@@ -1,8 +1,8 @@
 //! Repositories of the packages (`packaging/repository`), as machines use them: by real apt and dnf.
 
+use crate::artifacts::{Kind, NEXT_VERSION, next, package};
 use crate::common::has;
 use crate::host::Host;
-use crate::made::{Kind, NEXT_VERSION, next, package};
 use crate::rig::text;
 use std::path::Path;
 use std::process::Command;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::artifacts::{self, Kind};
 use crate::common::has;
-use crate::made::{self, Kind};
 use crate::rig::text;
 
 /// Builds the packages in a copy of the tree. cargo and rustc hang under faketime, so wrappers give
@@ -52,7 +52,7 @@ fn make(dir: &Path, how: &str) -> BTreeMap<String, PathBuf> {
         &[
             ("DIR", dir),
             ("TREE", Path::new(env!("CARGO_MANIFEST_DIR"))),
-            ("COMPILED", &made::target().join("debug")),
+            ("COMPILED", &artifacts::target().join("debug")),
         ],
     );
     let made = std::fs::read_dir(dir.join("target/packages/dev")).unwrap();
@@ -64,7 +64,7 @@ fn make(dir: &Path, how: &str) -> BTreeMap<String, PathBuf> {
 #[test]
 fn the_same_programs_make_the_same_packages_byte_for_byte_anywhere_and_at_any_time() {
     // If the packages are up to date, so are the programs that this test uses.
-    let [Some(_), Some(_)] = [Kind::Deb, Kind::Rpm].map(made::package) else {
+    let [Some(_), Some(_)] = [Kind::Deb, Kind::Rpm].map(artifacts::package) else {
         return;
     };
     if !has(&["faketime"]) {

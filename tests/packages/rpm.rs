@@ -1,7 +1,7 @@
 //! The RPM, by real rpm, with its scriptlets in rpm's order.
 
+use crate::artifacts::Kind;
 use crate::host::{HEALTH, Host, MIGRATED};
-use crate::made::Kind;
 
 #[test]
 fn installing_starts_nothing_upgrading_restarts_once_and_erasing_keeps_the_data() {
@@ -134,6 +134,6 @@ fn a_migration_that_fails_fails_no_transaction_and_says_what_to_do() {
     assert_eq!(host.property("aspen-node", "ActiveState"), "failed");
     assert_eq!(
         host.ok("rpm -q aspen | cut -d- -f2"),
-        crate::made::NEXT_VERSION
+        crate::artifacts::NEXT_VERSION
     );
 }

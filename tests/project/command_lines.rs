@@ -16,9 +16,12 @@ fn unchecked(command: &Command) -> Vec<String> {
 /// A path with a carriage return at its end leads to another file than the one that was meant.
 #[test]
 fn every_path_is_checked_for_invisible_characters() {
-    assert_eq!(unchecked(&aspen::offline::Arguments::command()), [""; 0]);
-    assert_eq!(unchecked(&aspen::ctl::Arguments::command()), [""; 0]);
+    assert_eq!(
+        unchecked(&aspen::offline::MigrateArguments::command()),
+        [""; 0]
+    );
+    assert_eq!(unchecked(&aspen::ctl::CtlArguments::command()), [""; 0]);
     // That of the configuration is checked with all that is in it (src/config/tests/invisible_characters.rs).
-    let node = aspen::service::Arguments::command();
+    let node = aspen::service::NodeArguments::command();
     assert_eq!(unchecked(&node), ["aspen-node config"]);
 }

@@ -161,9 +161,9 @@ fn with_subcommands(command: clap::Command) -> Vec<clap::Command> {
 #[test]
 fn every_option_belongs_to_one_of_the_programs() {
     let commands = [
-        aspen::service::Arguments::command(),
-        aspen::offline::Arguments::command(),
-        aspen::ctl::Arguments::command(),
+        aspen::service::NodeArguments::command(),
+        aspen::offline::MigrateArguments::command(),
+        aspen::ctl::CtlArguments::command(),
     ];
     let known: BTreeSet<_> = commands
         .into_iter()

@@ -34,12 +34,12 @@ const CHANGES_FILES: [&str; 14] = [
 const CHANGES_FILES_IMPORTED: [&str; 5] = ["rename", "remove_file", "copy", "hard_link", "write"];
 
 /// A source file.
-struct Source {
+pub(crate) struct Source {
     /// From the root of the repository.
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     text: String,
     /// The text without comments and without what only tests compile.
-    code: String,
+    pub(crate) code: String,
 }
 
 impl Source {
@@ -90,7 +90,7 @@ fn sources(dir: &str) -> Vec<Source> {
 }
 
 /// The code of the library and the programs, without their tests.
-fn code_of_src() -> Vec<Source> {
+pub(crate) fn code_of_src() -> Vec<Source> {
     let mut found = sources("src");
     let is_test = |path: &Path| {
         path.iter()
@@ -172,7 +172,7 @@ fn order() -> Vec<String> {
 }
 
 #[track_caller]
-fn assert_none(found: &[String], what: &str) {
+pub(crate) fn assert_none(found: &[String], what: &str) {
     assert!(found.is_empty(), "{what}:\n  {}", found.join("\n  "));
 }
 
@@ -261,7 +261,8 @@ fn storage_takes_from_migration_only_what_it_may_open() {
     storage.retain(|source| source.module() == "storage");
     let lines = storage.iter().flat_map(|source| source.code.lines());
     let found: Vec<_> = lines.filter(|line| line.contains("migration::")).collect();
-    assert_eq!(found, ["use crate::migration::{Prepared, Storage};"]);
+    let allowed = "use crate::migration::{Prepared, StorageLocation};";
+    assert_eq!(found, [allowed]);
 }
 
 #[test]

@@ -5,3 +5,4 @@ mod command_lines;
 mod dependencies;
 mod documentation;
 mod house_style;
+mod type_names;

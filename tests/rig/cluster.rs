@@ -3,7 +3,7 @@
 
 use super::node::{PROGRAMS, install, provision};
 use super::{Machine, Network};
-use crate::common::client::{ask, until};
+use crate::common::client::{ask, until, wait_until_ready};
 use serde_json::Value;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Index;
@@ -159,8 +159,7 @@ impl Cluster {
 
     /// Waits until the node serves and has all that was committed when this was asked.
     pub(crate) fn wait_until_caught_up(&self, id: u64) {
-        let ready = |answer: &crate::common::node::Answer| answer.status == 200;
-        until(|| ask(api(id), "GET", "/readyz", None), ready);
+        wait_until_ready(api(id));
         let committed = self.status(self.leader(id))["committed"].as_u64();
         until(
             || ask(api(id), "GET", "/status", None),

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use aspen::format::entry::{Change, Idempotent, Outcome as Applied, Plain, Request};
-use aspen::raft::{Consistency, Node, RequestError, Written};
+use aspen::raft::{AppliedWrite, Consistency, Node, RequestError};
 use aspen::storage::Range;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -160,7 +160,7 @@ impl Clients {
         }
     }
 
-    fn record_done(&self, pending: &PendingWrite, written: &Written) {
+    fn record_done(&self, pending: &PendingWrite, written: &AppliedWrite) {
         let (invoked, completed) = (pending.invoked, now());
         self.history.record_index(invoked, completed, written.index);
         let (key, action) = match pending.kind {
@@ -361,7 +361,7 @@ impl ActiveClient {
         self.record_result(written);
     }
 
-    fn record_result(&mut self, written: Result<Written, RequestError>) {
+    fn record_result(&mut self, written: Result<AppliedWrite, RequestError>) {
         let client = self.client.as_mut().unwrap();
         let Some(mut pending) = client.pending.take() else {
             return;

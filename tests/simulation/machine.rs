@@ -9,7 +9,7 @@ use aspen::config::settings::{Backend, BackupKind, Protection, Secret, Verify};
 use aspen::fs::lock::LockedDir;
 use aspen::fs::names::DataDir;
 use aspen::migration::progress::Control;
-use aspen::migration::{self, Options};
+use aspen::migration::{self, MigrationOptions};
 use aspen::raft::{self, CommandError, Consistency, Node};
 use aspen::storage::{self, StateDigests, StateMachine};
 use futures_util::future::join_all;
@@ -177,7 +177,7 @@ impl Machine {
 
     fn open(&self, dir: &DataDir) -> (LockedDir, Arc<dyn StateMachine>) {
         let locked = LockedDir::take(dir.clone(), "simulation").unwrap();
-        let options = Options {
+        let options = MigrationOptions {
             backend: self.backend,
             backup: BackupKind::Copy,
             keep_backups: 1,
@@ -193,8 +193,8 @@ impl Machine {
         (locked, storage::open(&prepared, 2).unwrap())
     }
 
-    fn options(&self) -> raft::Options {
-        raft::Options {
+    fn options(&self) -> raft::NodeOptions {
+        raft::NodeOptions {
             id: self.id,
             members: self.members.clone(),
             join: self.members.is_empty(),

@@ -16,7 +16,6 @@
 //! acknowledged write is lost, and in the end all nodes hold the same data.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-mod chance;
 mod clients;
 mod clock;
 #[path = "../common/mod.rs"]
@@ -26,6 +25,7 @@ mod faults;
 mod log;
 mod machine;
 mod network;
+mod random;
 mod run;
 
 use std::process::{Command, Output};

@@ -13,13 +13,13 @@ use rand::{RngExt as _, SeedableRng as _};
 use turmoil::Sim;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::chance;
 use crate::clients::Clients;
 use crate::clock;
 use crate::disk::{QUICK, SimulatedDisk};
 use crate::faults::{FAULTS, Fault, each_pair, off};
 use crate::log;
 use crate::machine::{Command, Machine, address, peer};
+use crate::random;
 
 /// One step of simulated time. A message takes at least this long.
 pub(crate) const TICK: Duration = Duration::from_millis(1);
@@ -64,7 +64,7 @@ pub(crate) struct World {
 fn simulate(seed: u64, run: Run, body: impl FnOnce(&mut World) + Send + 'static) {
     // A new thread has not seeded any random generator yet.
     let running = std::thread::spawn(move || {
-        chance::set_seed(seed);
+        random::set_seed(seed);
         clock::set(Duration::ZERO);
         log::init();
         let mut world = World::new(seed, &run);

@@ -1,7 +1,7 @@
 //! Two of three disks are gone: by the commands in docs/operations.md, the third
 //! node begins a new cluster with all that it holds, and the others join it.
 
-use crate::common::client::{ask, until};
+use crate::common::client::{ask, until, wait_until_ready};
 use crate::common::retrying::clients;
 use crate::rig::Network;
 use crate::rig::cluster::{Cluster, IDS, api};
@@ -44,10 +44,7 @@ fn a_cluster_of_which_one_disk_is_left_begins_anew_with_what_is_on_it() {
         cluster.systemctl("stop", 3);
 
         cluster[3].ok(&commands("aspenctl new-cluster"));
-        until(
-            || ask(api(3), "GET", "/readyz", None),
-            |answer| answer.status == 200,
-        );
+        wait_until_ready(api(3));
         for id in [1, 2] {
             let join = commands("aspenctl --endpoint");
             let join = join.replace(

@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::common::client::{ask, until};
 use crate::common::read::{Table, rows_sha256};
 use crate::common::retrying::{Retrying, clients, pairs, while_counting};
-use crate::common::{finished, fixture};
+use crate::common::{ASPENCTL, finished, fixture};
 use crate::rig::cluster::{Cluster, IDS, LEADER, api};
 use crate::rig::{Network, exec_prefix};
 use serde_json::json;
@@ -148,7 +148,7 @@ fn a_cluster_is_migrated_by_the_script_that_restarts_it_and_no_client_notices() 
         let leader = cluster.leader(1);
         let script = |restart: &str| {
             let nodes = IDS.map(|id| format!("--endpoint=http://{}", api(id)));
-            let mut command = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
+            let mut command = Command::new(ASPENCTL);
             command.args(nodes).arg("rolling-restart");
             let command = command.args(["--timeout", "60", "--restart", restart]);
             finished(&command.output().unwrap())

@@ -199,7 +199,7 @@ pub(crate) async fn measure(
     })
 }
 
-/// Tells which histogram a request belongs to while the load goes on.
+/// Selects the histogram for each request while the load runs.
 pub(crate) struct Windows {
     now: AtomicU8,
     count: u8,
@@ -264,7 +264,7 @@ impl Windows {
 pub(crate) struct Load(JoinSet<std::result::Result<Vec<Latencies>, Failure>>);
 
 impl Load {
-    /// Connects, to the servers in turn, and begins.
+    /// Connects to the servers in round-robin order, and starts the load.
     pub(crate) async fn start(
         servers: &[&Server],
         shape: Shape,

@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use toml_edit::{Document, InlineTable, Item, Table, TableLike, Value};
 
-use super::{Failure, Migrated};
+use super::{Migrated, RewriteFailure};
 
 const CLUSTER: &str = "cluster";
 const BACKEND: &str = "storage_backend";
@@ -25,9 +25,9 @@ const RECORD_HEADER: &[&str] = &[
 ];
 
 /// A key and the value that it should have.
-type Row = (&'static str, Value);
+type KeyAndValue = (&'static str, Value);
 
-fn record(migrated: &Migrated) -> Vec<Row> {
+fn record(migrated: &Migrated) -> Vec<KeyAndValue> {
     // No disk can hold a count that exceeds TOML's integers.
     let number = |n: u64| Value::from(i64::try_from(n).unwrap_or(i64::MAX));
     let mut rows = vec![
@@ -47,11 +47,11 @@ fn record(migrated: &Migrated) -> Vec<Row> {
     rows
 }
 
-fn backend(migrated: &Migrated) -> Row {
+fn backend(migrated: &Migrated) -> KeyAndValue {
     (BACKEND, migrated.to.name().into())
 }
 
-fn line((key, value): &Row) -> String {
+fn line((key, value): &KeyAndValue) -> String {
     format!("{key} = {value}")
 }
 
@@ -77,7 +77,7 @@ pub(super) fn has_record(text: &str) -> bool {
 ///
 /// # Errors
 /// When `text` is not valid TOML, or has `cluster` in a form that cannot be extended.
-pub(super) fn edit(text: &str, migrated: &Migrated) -> Result<String, Failure> {
+pub(super) fn edit(text: &str, migrated: &Migrated) -> Result<String, RewriteFailure> {
     let document = parse(text)?;
     let cluster = Form::of(document.get(CLUSTER), CLUSTER)?;
     let old_record = cluster.table().and_then(|table| table.get(MIGRATED));
@@ -104,10 +104,10 @@ pub(super) fn edit(text: &str, migrated: &Migrated) -> Result<String, Failure> {
     Ok(new)
 }
 
-fn parse(text: &str) -> Result<Document<&str>, Failure> {
+fn parse(text: &str) -> Result<Document<&str>, RewriteFailure> {
     Document::parse(text).map_err(|error| {
         let start = error.span().map_or(text.len(), |span| span.start);
-        Failure::Parse {
+        RewriteFailure::Parse {
             line: text.get(..start).unwrap_or(text).matches('\n').count() + 1,
             message: error.message().replace('\n', ", "),
         }
@@ -128,7 +128,7 @@ enum Form<'a> {
 }
 
 impl<'a> Form<'a> {
-    fn of(item: Option<&'a Item>, key: &'static str) -> Result<Self, Failure> {
+    fn of(item: Option<&'a Item>, key: &'static str) -> Result<Self, RewriteFailure> {
         match (item, item.and_then(Item::span)) {
             (None, _) => Ok(Self::Absent),
             (Some(Item::Table(table)), _) if table.is_dotted() => Ok(Self::Dotted(table)),
@@ -137,7 +137,7 @@ impl<'a> Form<'a> {
             (Some(Item::Value(Value::InlineTable(table))), Some(span)) if !table.is_dotted() => {
                 Ok(Self::Inline(table, span.start))
             }
-            _ => Err(Failure::Form { key }),
+            _ => Err(RewriteFailure::Form { key }),
         }
     }
 
@@ -172,17 +172,22 @@ impl<'a> Edits<'a> {
 
     /// Sets the keys of a table to these values. If the table has to be created, it begins with the
     /// lines of `header`.
-    fn set(&mut self, form: &Form<'_>, header: &[&str], rows: &[Row]) -> Result<(), Failure> {
+    fn set(
+        &mut self,
+        form: &Form<'_>,
+        header: &[&str],
+        rows: &[KeyAndValue],
+    ) -> Result<(), RewriteFailure> {
         let mut missing = Vec::new();
         for row in rows {
             match form.table().and_then(|table| table.get(row.0)) {
                 None => missing.push(line(row)),
                 Some(Item::Value(old)) if same(old, &row.1) => {}
                 Some(item @ Item::Value(_)) => {
-                    let span = item.span().ok_or(Failure::Form { key: row.0 })?;
+                    let span = item.span().ok_or(RewriteFailure::Form { key: row.0 })?;
                     self.splices.push((span, row.1.to_string()));
                 }
-                Some(_) => return Err(Failure::Form { key: row.0 }),
+                Some(_) => return Err(RewriteFailure::Form { key: row.0 }),
             }
         }
         if missing.is_empty() {
@@ -228,12 +233,16 @@ impl<'a> Edits<'a> {
     }
 
     /// Inserts `lines` before the table's first key, with the same dotted prefix.
-    fn insert_dotted(&mut self, table: &dyn TableLike, lines: &[String]) -> Result<(), Failure> {
+    fn insert_dotted(
+        &mut self,
+        table: &dyn TableLike,
+        lines: &[String],
+    ) -> Result<(), RewriteFailure> {
         let first = table
             .iter()
             .next()
             .and_then(|(name, _)| table.key(name)?.span());
-        let key = first.ok_or(Failure::Form { key: CLUSTER })?;
+        let key = first.ok_or(RewriteFailure::Form { key: CLUSTER })?;
         let start = self.line_start(key.start);
         let prefix = self.text.get(start..key.start).unwrap_or_default();
         let insert = lines
@@ -313,15 +322,15 @@ fn same(a: &Value, b: &Value) -> bool {
 
 /// The last check before the file is replaced: the new text has the backend and the record, and all
 /// other values are exactly as in the old text.
-pub(super) fn check(old: &str, new: &str, migrated: &Migrated) -> Result<(), Failure> {
-    let form = |key| Failure::Form { key };
+pub(super) fn check(old: &str, new: &str, migrated: &Migrated) -> Result<(), RewriteFailure> {
+    let form = |key| RewriteFailure::Form { key };
     let (old_document, new_document) = (parse(old)?, parse(new).map_err(|_| form(CLUSTER))?);
     if leaves(old, &old_document) != leaves(new, &new_document) {
         return Err(form(CLUSTER));
     }
     let cluster = new_document.get(CLUSTER).and_then(Item::as_table_like);
     let cluster = cluster.ok_or(form(CLUSTER))?;
-    let has_row = |table: &dyn TableLike, row: &Row| {
+    let has_row = |table: &dyn TableLike, row: &KeyAndValue| {
         let value = table.get(row.0).and_then(Item::as_value);
         value.is_some_and(|value| same(value, &row.1))
     };

@@ -67,7 +67,7 @@ fn a_migration_is_written_once_and_then_nothing_is_touched() {
     let (dir, path) = file(CONFIG);
     assert_eq!(
         record_migration(&path, &migrated()).unwrap(),
-        Outcome::Written
+        RewriteOutcome::Written
     );
     assert_eq!(std::fs::read_to_string(&path).unwrap(), expected());
 
@@ -81,7 +81,7 @@ fn a_migration_is_written_once_and_then_nothing_is_touched() {
     let before = path.metadata().unwrap();
     assert_eq!(
         record_migration(&path, &migrated()).unwrap(),
-        Outcome::Unchanged
+        RewriteOutcome::Unchanged
     );
     let after = path.metadata().unwrap();
     assert_eq!((before.dev(), before.ino()), (after.dev(), after.ino()));
@@ -114,7 +114,7 @@ fn mode_and_owner_are_kept() {
 
 const USER: u32 = 4242;
 
-fn give(path: &Path, mode: u32, user: u32) {
+fn set_mode_and_owner(path: &Path, mode: u32, user: u32) {
     std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap();
     // Without root these tests end before this would matter.
     let _ = nix::unistd::chown(path, Some(Uid::from_raw(user)), None);
@@ -123,8 +123,8 @@ fn give(path: &Path, mode: u32, user: u32) {
 #[test]
 fn a_file_whose_owner_could_not_be_kept_stays_as_it_was() {
     let (dir, path) = file(CONFIG);
-    give(dir.path(), 0o755, USER);
-    give(&path, 0o666, 0);
+    set_mode_and_owner(dir.path(), 0o755, USER);
+    set_mode_and_owner(&path, 0o666, 0);
     let Some(error) = unprivileged(USER, || failure(&path)) else {
         return;
     };
@@ -146,14 +146,14 @@ fn a_file_or_directory_that_may_not_be_written_to_stays_as_it_was() {
     // The first is what a packaged file that belongs to root looks like to a service.
     for (dir_user, mode, file_user) in [(USER, 0o644, 0), (0, 0o600, USER)] {
         let (dir, path) = file(CONFIG);
-        give(dir.path(), 0o755, dir_user);
-        give(&path, mode, file_user);
+        set_mode_and_owner(dir.path(), 0o755, dir_user);
+        set_mode_and_owner(&path, mode, file_user);
         let Some(error) = unprivileged(USER, || failure(&path)) else {
             return;
         };
         match error.failure {
-            Failure::Write { .. } => assert_eq!(file_user, 0),
-            Failure::Replace { .. } => assert_eq!(dir_user, 0),
+            RewriteFailure::Write { .. } => assert_eq!(file_user, 0),
+            RewriteFailure::Replace { .. } => assert_eq!(dir_user, 0),
             _ => panic!("{error:?}"),
         }
         assert_eq!(error.exit(), Exit::Permission);
@@ -165,10 +165,10 @@ fn a_file_or_directory_that_may_not_be_written_to_stays_as_it_was() {
 #[test]
 fn a_service_rewrites_its_own_file_without_any_privilege() {
     let (dir, path) = file(CONFIG);
-    give(dir.path(), 0o755, USER);
-    give(&path, 0o640, USER);
+    set_mode_and_owner(dir.path(), 0o755, USER);
+    set_mode_and_owner(&path, 0o640, USER);
     if let Some(outcome) = unprivileged(USER, || record_migration(&path, &migrated()).unwrap()) {
-        assert_eq!(outcome, Outcome::Written);
+        assert_eq!(outcome, RewriteOutcome::Written);
         let after = path.metadata().unwrap();
         assert_eq!((after.uid(), after.mode() & 0o7777), (USER, 0o640));
     }
@@ -227,7 +227,7 @@ fn a_symbolic_link_stays_and_the_file_that_it_names_is_rewritten() {
 }
 
 #[test]
-fn what_a_killed_run_left_behind_is_removed_whether_or_not_there_is_more_to_do() {
+fn leftovers_of_a_killed_run_are_removed_even_if_nothing_else_changes() {
     let (dir, path) = file(CONFIG);
     let leftover = dir.path().join(".config.toml.aspen-tmp");
     std::fs::write(&leftover, "half a fi").unwrap();
@@ -238,7 +238,7 @@ fn what_a_killed_run_left_behind_is_removed_whether_or_not_there_is_more_to_do()
     std::fs::write(&leftover, "half a fi").unwrap();
     assert_eq!(
         record_migration(&path, &migrated()).unwrap(),
-        Outcome::Unchanged
+        RewriteOutcome::Unchanged
     );
     assert_eq!(names(dir.path()), ["config.toml"]);
 }
@@ -257,7 +257,7 @@ fn a_link_planted_at_the_temporary_name_is_not_written_through() {
 #[test]
 fn a_failure_says_what_to_write_by_hand() {
     let error = failure(Path::new("/nowhere/config.toml"));
-    assert!(matches!(error.failure, Failure::Find { .. }));
+    assert!(matches!(error.failure, RewriteFailure::Find { .. }));
     assert_eq!(error.exit(), Exit::Config);
     let table = TABLE.lines().skip(1).collect::<Vec<_>>().join("\n");
     assert_eq!(
@@ -277,7 +277,7 @@ fn a_failure_says_what_to_write_by_hand() {
     let (_dir, path) = file(&by_hand);
     assert_eq!(
         record_migration(&path, &migrated()).unwrap(),
-        Outcome::Unchanged
+        RewriteOutcome::Unchanged
     );
 }
 
@@ -288,7 +288,7 @@ fn a_read_only_file_is_respected_unless_nothing_has_to_change() {
     let error = failure(&path);
     assert!(matches!(
         error.failure,
-        Failure::ReadOnly { mode: 0o444, .. }
+        RewriteFailure::ReadOnly { mode: 0o444, .. }
     ));
     assert_eq!(error.exit(), Exit::Permission);
     assert_eq!(std::fs::read_to_string(&path).unwrap(), CONFIG);
@@ -298,7 +298,7 @@ fn a_read_only_file_is_respected_unless_nothing_has_to_change() {
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o444)).unwrap();
     assert_eq!(
         record_migration(&path, &migrated()).unwrap(),
-        Outcome::Unchanged
+        RewriteOutcome::Unchanged
     );
 }
 
@@ -308,7 +308,7 @@ fn a_file_that_cannot_be_replaced_stays_as_it_was() {
     std::fs::create_dir(dir.path().join(".config.toml.aspen-tmp")).unwrap();
     let error = failure(&path);
     assert!(
-        matches!(error.failure, Failure::Replace { .. }),
+        matches!(error.failure, RewriteFailure::Replace { .. }),
         "{:?}",
         error.failure
     );
@@ -317,20 +317,32 @@ fn a_file_that_cannot_be_replaced_stays_as_it_was() {
 }
 
 #[test]
-fn what_is_no_configuration_is_left_alone() {
+fn an_invalid_configuration_is_not_changed() {
     let (_dir, path) = file("[cluster\n");
     let error = failure(&path);
-    assert!(matches!(error.failure, Failure::Parse { line: 1, .. }));
+    assert!(matches!(
+        error.failure,
+        RewriteFailure::Parse { line: 1, .. }
+    ));
     assert_eq!(error.exit(), Exit::Config);
 
     let (_dir, path) = file("");
     std::fs::write(&path, b"# \xff\n").unwrap();
-    assert!(matches!(failure(&path).failure, Failure::Read { .. }));
+    assert!(matches!(
+        failure(&path).failure,
+        RewriteFailure::Read { .. }
+    ));
 
     let large = "#".repeat(usize::try_from(MAX_FILE).unwrap() + 1);
     let (_dir, path) = file(&large);
-    assert!(matches!(failure(&path).failure, Failure::Read { .. }));
+    assert!(matches!(
+        failure(&path).failure,
+        RewriteFailure::Read { .. }
+    ));
 
     let dir = tempfile::tempdir().unwrap();
-    assert!(matches!(failure(dir.path()).failure, Failure::Read { .. }));
+    assert!(matches!(
+        failure(dir.path()).failure,
+        RewriteFailure::Read { .. }
+    ));
 }

@@ -1,11 +1,11 @@
-//! Characters that nobody sees.
+//! Invisible characters in settings.
 
 use super::*;
 
 /// A file of settings with Windows line ends made `/data\r` of `/data`: the node began a new store
 /// beside the data, and was healthy.
 #[test]
-fn a_character_that_nobody_sees_is_refused_in_every_value_by_name() {
+fn an_invisible_character_is_refused_by_name_in_every_value() {
     let dir = |value: &str| Given::nothing().env("ASPEN_DATA_DIR", value).problems();
     for (value, shown, invisible) in [
         (
@@ -36,11 +36,11 @@ fn a_character_that_nobody_sees_is_refused_in_every_value_by_name() {
             "contains a control character (U+001B)",
         ),
     ] {
-        let told = format!(
+        let expected = format!(
             "environment ASPEN_DATA_DIR: node.data_dir: found {shown}, which {invisible}; remove that, \
              expected a path"
         );
-        assert_eq!(dir(value), [told]);
+        assert_eq!(dir(value), [expected]);
     }
     let mut given = Given::file(
         "log.file = \"/log\\n\"\n[cluster.initial_members]\n1 = { peer = \"a:1\", http = \"b:2\\u00a0\" }\n",
@@ -63,32 +63,32 @@ fn a_character_that_nobody_sees_is_refused_in_every_value_by_name() {
 
     let mut given = Given::file("node.id = 2");
     given.overrides.config = Some(format!("{}\r", given.path().display()).into());
-    let told = &given.problems()[0];
+    let problem = &given.problems()[0];
     assert!(
-        told.starts_with("--config: found") && told.contains("U+000D"),
-        "{told}"
+        problem.starts_with("--config: found") && problem.contains("U+000D"),
+        "{problem}"
     );
 }
 
-/// Whatever reads a file of variables may take such a character for a part of a name. The variable was
-/// ignored, or refused with the advice to call it what it seemed to be called.
+/// A program that reads an environment file may keep such a character in a name. Regression test:
+/// the variable was ignored, or the error suggested a name that appeared to be the same.
 #[test]
-fn a_character_that_nobody_sees_is_refused_in_the_name_of_a_variable() {
+fn an_invisible_character_is_refused_in_a_variable_name() {
     for (name, invisible) in [
         ("\u{feff}ASPEN_DATA_DIR", "begins with a byte order mark"),
         ("ASPEN_DATA_DIR\u{200b}", "ends in a zero width space"),
         ("ASPEN_CLUSTER__SQLITE__POOL_SIZE ", "ends in a blank"),
     ] {
-        let told = &Given::nothing().env(name, "/data").problems()[0];
+        let problem = &Given::nothing().env(name, "/data").problems()[0];
         assert!(
-            told.contains(&format!("unknown name, which {invisible}")),
-            "{told}"
+            problem.contains(&format!("unknown name, which {invisible}")),
+            "{problem}"
         );
     }
 }
 
 #[test]
-fn a_character_that_nobody_sees_is_refused_in_a_secret_file_unless_it_ends_the_line() {
+fn an_invisible_character_is_refused_in_a_secret_file_unless_it_ends_the_line() {
     let secret = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
     let given = |content: String| {
         let given = Given::nothing();
@@ -98,14 +98,17 @@ fn a_character_that_nobody_sees_is_refused_in_a_secret_file_unless_it_ends_the_l
     };
     let cluster = given(format!("{secret}\r\n")).settings().cluster;
     assert_eq!(cluster.secret, Some(Secret::new(secret)));
-    let told = &given(format!("\u{feff}{secret}\n")).problems()[0];
+    let problem = &given(format!("\u{feff}{secret}\n")).problems()[0];
     let named = "not shown, which begins with a byte order mark (U+FEFF)";
-    assert!(told.contains(named) && !told.contains(secret), "{told}");
+    assert!(
+        problem.contains(named) && !problem.contains(secret),
+        "{problem}"
+    );
 }
 
-/// Names of people and places, and blanks between words, are seen.
+/// Non-ASCII letters and spaces between words count as visible.
 #[test]
-fn a_path_may_hold_every_character_that_is_seen() {
+fn a_path_may_contain_every_visible_character() {
     for path in [
         "/data dir/node 1",
         "/Öl/ζ/数据/данные",

@@ -1,4 +1,4 @@
-//! What is refused, and in which words.
+//! Invalid settings, and their error messages.
 
 use std::os::unix::ffi::OsStringExt as _;
 
@@ -33,18 +33,18 @@ fn a_file_that_is_named_must_be_there_and_readable() {
     given.overrides.config = Some(given.dir.path().into());
     let error = given.load().unwrap_err();
     assert!(matches!(error, ConfigError::Read { .. }), "{error}");
-    // No restart makes a file of a directory.
+    // The error is permanent: a restart finds the same directory.
     assert_eq!(error.exit(), Exit::Config);
 }
 
-/// The link's file system is not mounted, say. Without its settings, the node would be another one,
-/// and would migrate what they tell it to leave alone.
+/// For example, the target's file system is not mounted. Without its settings the node would have
+/// another identity, and could migrate data that the settings protect.
 #[test]
-fn a_link_that_leads_nowhere_is_no_missing_file() {
+fn a_dangling_link_is_not_treated_as_a_missing_file() {
     let mut given = Given::nothing();
     let link = given.path();
     std::os::unix::fs::symlink(given.dir.path().join("nowhere"), &link).unwrap();
-    let told = format!(
+    let expected = format!(
         "the configuration file {} is a symbolic link to a file that does not exist; \
          create or mount that file, or remove the link",
         link.display()
@@ -52,13 +52,13 @@ fn a_link_that_leads_nowhere_is_no_missing_file() {
     for named in [None, Some(link)] {
         given.overrides.config = named;
         let error = given.load().unwrap_err();
-        assert_eq!(error.to_string(), told);
+        assert_eq!(error.to_string(), expected);
         assert_eq!(error.exit(), Exit::Config);
     }
 }
 
 #[test]
-fn a_file_that_may_not_be_read_is_a_matter_of_permission() {
+fn an_unreadable_file_is_a_permission_error() {
     use std::os::unix::fs::PermissionsExt as _;
     let given = Given::file("node.id = 2");
     let open = std::fs::Permissions::from_mode(0o755);
@@ -171,7 +171,7 @@ fn a_number_out_of_range_is_refused() {
 }
 
 #[test]
-fn a_name_that_is_no_choice_is_refused_with_the_closest_one() {
+fn an_unknown_choice_is_refused_with_the_closest_one() {
     assert_eq!(
         wrong("[cluster]\nstorage_backend = \"sqllite\" # oh\n"),
         [
@@ -189,7 +189,7 @@ fn a_name_that_is_no_choice_is_refused_with_the_closest_one() {
 }
 
 #[test]
-fn an_address_that_is_none_is_refused() {
+fn an_invalid_address_is_refused() {
     for bad in [
         "localhost:8080",
         "127.0.0.1",
@@ -213,7 +213,7 @@ fn an_address_that_is_none_is_refused() {
 }
 
 #[test]
-fn members_must_be_complete_and_apart() {
+fn members_must_be_complete_and_distinct() {
     assert_eq!(
         wrong(
             "[cluster.initial_members]\n1 = { peer = \"a:1\" }\n01 = { peer = \"b:1\", http = \"b:2\" }\n\
@@ -244,7 +244,7 @@ fn a_log_filter_that_does_not_parse_is_refused() {
 
 /// In a namespace with a service called "aspen", no node started.
 #[test]
-fn what_kubernetes_sets_for_a_service_is_passed_over_and_told() {
+fn kubernetes_service_variables_are_ignored_and_reported() {
     let given = Given::nothing().env("ASPEN_PORT", "tcp://10.0.0.11:8080");
     let report = given.load().unwrap().report();
     let note = "# Note: ASPEN_PORT is ignored: Kubernetes or Docker sets it for a network service";
@@ -254,7 +254,7 @@ fn what_kubernetes_sets_for_a_service_is_passed_over_and_told() {
 }
 
 #[test]
-fn a_syntax_error_is_told_by_line_and_column() {
+fn a_syntax_error_is_reported_with_line_and_column() {
     assert_eq!(
         wrong("[node]\nid = 3\n[cluster\nstorage_backend = \"redb\"\n"),
         ["file FILE line 3 column 9: not valid TOML: unclosed table, expected `]`"]
@@ -272,7 +272,7 @@ fn a_syntax_error_is_told_by_line_and_column() {
 }
 
 #[test]
-fn a_file_that_is_not_text_is_told_by_line_and_column() {
+fn a_file_that_is_not_text_is_reported_with_line_and_column() {
     assert_eq!(
         Given::file(b"[node]\nid = \xff\n").problems(),
         ["file FILE line 2 column 6: found a byte that is not UTF-8, expected TOML"]
@@ -307,7 +307,7 @@ fn an_unknown_name_in_the_environment_is_refused() {
 }
 
 #[test]
-fn what_is_not_unicode_is_refused_by_name() {
+fn invalid_unicode_is_refused_by_name() {
     let not_unicode = || OsString::from_vec(b"/data/\xff".to_vec());
     let mut given = Given::nothing()
         .env("ASPEN_DATA_DIR", not_unicode())
@@ -332,7 +332,7 @@ fn what_is_not_unicode_is_refused_by_name() {
 }
 
 #[test]
-fn bounds_of_raft_hold_each_for_itself_and_together() {
+fn raft_settings_are_checked_alone_and_against_each_other() {
     assert_eq!(
         wrong("[raft]\nlog_keep = \"1KiB\"\nelection_timeout_ms = 49\n"),
         [
@@ -360,7 +360,7 @@ fn the_two_listeners_need_an_address_each() {
 }
 
 #[test]
-fn all_problems_of_all_sources_are_told_at_once() {
+fn all_problems_of_all_sources_are_reported_at_once() {
     let mut given = Given::file("[node]\nid = 0\n[cluster]\nbackend = \"redb\"\n")
         .env("ASPEN_NOD_ID", "3")
         .env("ASPEN_STORAGE_BACKEND", "oracle");
@@ -420,7 +420,7 @@ backup = 'link'
 filter = """info"""
 "#;
 
-/// Changes to a text: at a place, some bytes go and others come.
+/// Random edits: each removes and inserts bytes at one position.
 fn damage() -> impl Strategy<Value = Vec<(prop::sample::Index, usize, Vec<u8>)>> {
     let bytes = prop_oneof![
         prop::collection::vec(any::<u8>(), 0..4),
@@ -443,7 +443,7 @@ proptest! {
             let end = (start + gone).min(bytes.len());
             bytes.splice(start..end, come);
         }
-        let source = Source::file(Path::new("/etc/c.toml"), &bytes);
+        let source = ConfigSource::file(Path::new("/etc/c.toml"), &bytes);
         for problem in source.problems {
             let place = problem.place.strip_prefix("file /etc/c.toml line ").expect("file and line");
             let line: usize = place.split(' ').next().and_then(|n| n.parse().ok()).expect("a line");

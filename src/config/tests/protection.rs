@@ -1,4 +1,4 @@
-//! TLS, tokens and where they come from; what an address that others reach needs.
+//! TLS, tokens, their sources, and the protection that a non-loopback address needs.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn wrong(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn an_address_that_others_reach_needs_an_explicit_word() {
+fn a_non_loopback_address_needs_an_explicit_setting() {
     let open = "[http]\nlisten = \"0.0.0.0:8080\"\n";
     assert_eq!(
         wrong(open),
@@ -30,7 +30,7 @@ fn an_address_that_others_reach_needs_an_explicit_word() {
 }
 
 #[test]
-fn tls_and_a_token_protect_an_address_that_others_reach_and_nothing_less_does() {
+fn a_non_loopback_address_is_protected_only_by_both_tls_and_a_token() {
     let open = "[http]\nlisten = \"0.0.0.0:8080\"\n";
     let tls = "tls_certificate = \"c\"\ntls_key = \"k\"\n";
     let token = "token = \"0123456789abcdef\"\n";
@@ -99,7 +99,7 @@ fn credentials_win_over_the_file_and_lose_to_the_environment_and_are_never_shown
     let text = format!("[http]\ntoken = \"{in_file}\"\nadmin_token = \"{in_file}\"\n");
     let given = Given::file(text);
     let dir = given.dir.path().to_owned();
-    // An editor's line break is no part of it; what is no secret is no credential.
+    // A trailing line break is removed. Only secret settings are read from credentials.
     for name in ["http.token", "http.admin_token", "node.id"] {
         std::fs::write(dir.join(name), format!("{in_credential}\n")).unwrap();
     }
@@ -140,7 +140,7 @@ fn credentials_win_over_the_file_and_lose_to_the_environment_and_are_never_shown
 }
 
 #[test]
-fn tokens_and_limits_are_taken_over_while_the_node_runs_and_addresses_are_not() {
+fn a_reload_applies_tokens_and_limits_but_not_addresses() {
     let of = |http: &str| Given::file(format!("[http]\n{http}")).settings();
     let tls = "tls_certificate = \"c\"\ntls_key = \"k\"\n";
     let running = of("");
@@ -159,7 +159,7 @@ fn tokens_and_limits_are_taken_over_while_the_node_runs_and_addresses_are_not() 
 }
 
 #[test]
-fn secrets_and_certificates_of_nodes_are_replaced_while_the_node_runs_and_not_by_each_other() {
+fn a_reload_replaces_peer_secrets_and_certificates_but_does_not_switch_between_them() {
     let of = |cluster: &str| Given::file(format!("[cluster]\n{cluster}")).settings();
     let [old, new] = [
         "b6c5a1f0e7d24938a1b2c3d4e5f60718",
@@ -221,7 +221,8 @@ fn an_address_that_other_nodes_reach_needs_the_secret_or_all_of_tls() {
     Given::file(loopback).settings();
 }
 
-/// Beside a secret it was accepted and never read: revoked nodes stayed in.
+/// Regression test: with a shared secret, the list was accepted and never read, so revoked nodes
+/// stayed in the cluster.
 #[test]
 fn a_revocation_list_is_refused_where_nodes_have_no_certificates() {
     for secret in [

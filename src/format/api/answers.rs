@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 
 /// An answer that is an error.
 #[derive(Default, Serialize, Deserialize, ToSchema)]
@@ -209,32 +209,33 @@ pub(crate) struct Recovery {
 
 /// A member of the cluster. Only the leader knows `lag`, `last_heard_ms` and `reachable`: `/status` of
 /// other nodes has null there.
-#[derive(Clone, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Member {
-    pub(crate) id: u64,
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Member {
+    /// Its `node.id`.
+    pub id: u64,
     /// Address for other nodes.
     #[serde(alias = "peer")]
-    pub(crate) address: String,
+    pub address: String,
     /// Address for clients, if `cluster.initial_members` of this node's configuration has it.
     #[schema(required)]
     pub(crate) http: Option<String>,
     /// Whether it votes; a learner does not.
     #[serde(alias = "role", deserialize_with = "is_voter")]
-    pub(crate) voter: bool,
+    pub voter: bool,
     /// Replication lag: number of entries in the leader's Raft log that this member does not have yet.
     #[schema(required)]
-    pub(crate) lag: Option<u64>,
+    pub lag: Option<u64>,
     /// Milliseconds since the member last answered the leader; null if it never did.
     #[serde(alias = "silent_ms")]
     #[schema(required)]
-    pub(crate) last_heard_ms: Option<u64>,
+    pub last_heard_ms: Option<u64>,
     /// Whether the member has answered the leader within the last election timeout.
     #[schema(required)]
-    pub(crate) reachable: Option<bool>,
+    pub reachable: Option<bool>,
     /// The version of the peer protocol that this node and the member speak. Only in `/status`, and only
     /// while this node has a connection to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) protocol: Option<u32>,
+    pub protocol: Option<u32>,
     /// Only in `/admin/members`, and only if the member answers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) condition: Option<Condition>,
@@ -244,7 +245,7 @@ pub(crate) struct Member {
 }
 
 /// The progress of a member's migration.
-#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Migrating {
     pub(crate) percent: u8,
     /// Estimated seconds until the end; null while there is no estimate.
@@ -319,16 +320,17 @@ pub(crate) struct Migration {
 }
 
 /// The members of the cluster.
-#[derive(Default, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Members {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Members {
     /// Id of the leader, which supplied this list; null if none is known and this node supplied it.
     #[schema(required)]
-    pub(crate) leader: Option<u64>,
-    pub(crate) members: Vec<Member>,
+    pub leader: Option<u64>,
+    /// In the order of their ids.
+    pub members: Vec<Member>,
 }
 
 /// What a member reports about itself.
-#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Condition {
     pub(crate) version: String,
     /// The engine: `sqlite`, `redb` or `memory`.

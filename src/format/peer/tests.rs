@@ -1,4 +1,4 @@
-//! The bytes of all that nodes say to each other.
+//! The encoding of all messages between nodes.
 
 #![allow(clippy::unwrap_used)]
 
@@ -7,7 +7,7 @@ use std::fmt::{Debug, Write as _};
 
 use super::*;
 use crate::format::entry::Outcome;
-use crate::format::record::Membership;
+use crate::format::raft_metadata::Membership;
 
 const HELLO: &str = concat!(
     r#"{"protocols":[2,2],"cluster":"c","from":2,"to":3,"process":{"incarnation":5,"session":6,"feature_level":1,"starts":4},"#,
@@ -16,7 +16,7 @@ const HELLO: &str = concat!(
 );
 
 #[test]
-fn a_hello_is_this_text_in_every_version() {
+fn the_encoding_of_hello_is_the_same_in_every_version() {
     let hello = Hello {
         protocols: [2, 2],
         cluster: "c".into(),
@@ -48,7 +48,7 @@ fn a_hello_is_this_text_in_every_version() {
 }
 
 #[test]
-fn a_length_that_lies_asks_for_no_memory() {
+fn a_false_length_allocates_no_memory() {
     let lie = [4, 0, 0, 0, 255, 255, 255, 255, 255, 255, 255, 127];
     assert!(decode::<Call>(&lie).is_err());
     assert!(decode::<Append>(&[255; 64]).is_err());
@@ -65,7 +65,7 @@ const AT: LogId = LogId {
     index: 7,
 };
 
-/// A line for each message, which must read again as what it was.
+/// One line for each message. Each message must round-trip.
 fn lines<T>(name: &str, messages: &[T]) -> String
 where
     T: Serialize + DeserializeOwned + PartialEq + Debug,
@@ -245,15 +245,15 @@ fn snapshot() -> SnapshotHead {
     }
 }
 
-/// What each version of the protocol has brought. Whoever changes one of these lines breaks every
-/// cluster in the middle of its upgrade: what is new goes into the file of a new version.
+/// The messages that each protocol version added. A change to one of these lines breaks every
+/// cluster during its upgrade. New messages go into the file of a new version.
 const KNOWN: [&str; 2] = [
     include_str!("../../../tests/fixtures/messages/protocol-2.txt"),
     include_str!("../../../tests/fixtures/messages/protocol-3.txt"),
 ];
 
 #[test]
-fn every_message_has_the_bytes_for_ever_with_which_it_came() {
+fn the_encoding_of_every_message_is_stable() {
     let append = Append {
         vote: VOTE,
         prev: Some(AT),
@@ -306,7 +306,7 @@ fn every_message_has_the_bytes_for_ever_with_which_it_came() {
         assert_eq!(serde_json::from_str::<Verdict>(&text).unwrap(), verdict);
         format!("Verdict {text}\n")
     });
-    let said = [
+    let encoded = [
         verdicts.concat(),
         all("Call", &calls()),
         all("Command", &commands()),
@@ -325,9 +325,9 @@ fn every_message_has_the_bytes_for_ever_with_which_it_came() {
             &[SnapshotAnswer::From(9), SnapshotAnswer::Done(VOTE)],
         ),
     ];
-    let (said, known) = (said.concat(), KNOWN.concat());
+    let (encoded, known) = (encoded.concat(), KNOWN.concat());
     // Each file has all kinds of messages.
     let in_any_order =
         |text: &str| -> BTreeSet<String> { text.lines().map(str::to_owned).collect() };
-    assert!(in_any_order(&said) == in_any_order(&known), "{said}");
+    assert!(in_any_order(&encoded) == in_any_order(&known), "{encoded}");
 }

@@ -161,7 +161,7 @@ fn redb_can_go_back_only_after_a_crash_in_a_commit_of_one_phase() {
 
 /// redb takes memory for each region of a file, whatever the disk holds of it.
 #[test]
-fn a_file_that_is_a_header_and_terabytes_of_nothing_is_refused() {
+fn a_huge_sparse_file_with_only_a_header_is_refused() {
     let file = tempfile::tempfile().unwrap();
     let written = header(0, [7, 6]).bytes;
     file.write_all_at(&written, 0).unwrap();

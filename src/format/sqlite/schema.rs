@@ -31,7 +31,7 @@ CREATE TABLE sqlite_sequence(name,seq);";
 const MAX_CHARACTERS: usize = 4096;
 
 /// A row of `sqlite_schema`.
-struct Object {
+struct SchemaObject {
     kind: String,
     name: String,
     table: String,
@@ -40,7 +40,7 @@ struct Object {
     sql: Option<String>,
 }
 
-impl Object {
+impl SchemaObject {
     fn is_known(&self, known: &[Vec<String>]) -> bool {
         match &self.sql {
             // The index belongs to a constraint, and the table's own statement defines the constraints.
@@ -158,7 +158,7 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
         .map(|object| format!("the {} {:?}", object.kind, object.name))
         .collect();
     let found = names.join(", ");
-    if !unknown.iter().all(Object::is_removable) {
+    if !unknown.iter().all(SchemaObject::is_removable) {
         return foreign(found, RESTORE.to_owned());
     }
     foreign(found, removal_advice(&unknown, path))
@@ -185,7 +185,7 @@ pub fn strip(connection: &Connection) -> rusqlite::Result<()> {
 
 /// The objects that no release wrote, in an order in which they can be dropped. Objects that SQLite
 /// drops together with their table or view are left out.
-fn unknown_objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
+fn unknown_objects(connection: &Connection) -> rusqlite::Result<Vec<SchemaObject>> {
     let known = known_statements();
     let mut unknown = objects(connection)?;
     unknown.retain(|object| !object.is_known(&known));
@@ -199,9 +199,9 @@ fn unknown_objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
 }
 
 /// Advice for the operator, with the command that drops the `unknown` objects.
-fn removal_advice(unknown: &[Object], path: &Path) -> String {
+fn removal_advice(unknown: &[SchemaObject], path: &Path) -> String {
     let sqlite3 = shell::sqlite3(path);
-    let drops: Vec<_> = unknown.iter().map(Object::drop_statement).collect();
+    let drops: Vec<_> = unknown.iter().map(SchemaObject::drop_statement).collect();
     let command = format!("{sqlite3} {}", shell::word(&drops.join("; ")));
     match unknown.iter().any(|object| object.kind == "table") {
         true => format!(
@@ -211,12 +211,12 @@ fn removal_advice(unknown: &[Object], path: &Path) -> String {
     }
 }
 
-fn objects(connection: &Connection) -> rusqlite::Result<Vec<Object>> {
+fn objects(connection: &Connection) -> rusqlite::Result<Vec<SchemaObject>> {
     let limit = MAX_CHARACTERS + 1;
     let select = format!("SELECT type, name, tbl_name, substr(sql, 1, {limit}) FROM sqlite_schema");
     let mut select = connection.prepare(&select)?;
     let rows = select.query_map([], |row| {
-        Ok(Object {
+        Ok(SchemaObject {
             kind: row.get(0)?,
             name: row.get(1)?,
             table: row.get(2)?,
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_releases_write_is_known_however_it_is_spaced() {
+    fn the_schemas_of_releases_are_accepted_with_any_whitespace() {
         checked(LEGACY).unwrap();
         let ours = [SCHEMA, MIGRATIONS_SCHEMA, IDEMPOTENCY_SCHEMA].concat();
         checked(&ours).unwrap();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_else_a_definition_says_is_refused() {
+    fn any_other_definition_is_refused() {
         let definitions = [
             "(key TEXT PRIMARY KEY, value TEXT NOT NULL, extra)",
             "(key TEXT PRIMARY KEY, value TEXT NOT NULL DEFAULT 'x')",
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn the_printed_command_removes_what_is_too_much_and_nothing_else() {
+    fn the_printed_command_removes_only_the_extra_objects() {
         let added = [
             "CREATE INDEX \"by 'value'\" ON state_machine_kv(value)",
             "CREATE INDEX lower_key ON state_machine_kv(lower(key)) WHERE value > 'a'",

@@ -16,10 +16,10 @@ fn planted(name: &str) -> (tempfile::TempDir, PathBuf, PathBuf) {
 }
 
 #[test]
-fn a_link_is_named_and_not_opened_and_what_it_leads_to_stays() {
+fn a_link_is_reported_and_not_opened_and_its_target_is_unchanged() {
     let (_root, link, outside) = planted("file");
-    let said = durable::open(&link).unwrap_err().to_string();
-    assert!(said.contains(outside.to_str().unwrap()), "{said}");
+    let message = durable::open(&link).unwrap_err().to_string();
+    assert!(message.contains(outside.to_str().unwrap()), "{message}");
     assert!(durable::open_to_write(&link).is_err());
     assert!(durable::open_to_append(&link, 0o600).is_err());
     assert!(durable::append(&link, b"more").is_err());
@@ -32,15 +32,15 @@ fn a_pipe_is_refused_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("pipe");
     nix::unistd::mkfifo(&pipe, Mode::S_IRWXU).unwrap();
-    let said = durable::open(&pipe).unwrap_err().to_string();
-    assert!(said.contains("not a regular file"), "{said}");
+    let message = durable::open(&pipe).unwrap_err().to_string();
+    assert!(message.contains("not a regular file"), "{message}");
     assert!(durable::open_to_write(&pipe).is_err());
     assert!(durable::read_configured(&pipe, 9).is_err());
 }
 
 /// The node's own user could have root open `/dev/watchdog`, or read `/dev/zero` for ever.
 #[test]
-fn what_the_configuration_names_is_read_through_links_and_only_if_it_is_a_file() {
+fn a_configured_path_is_read_through_links_and_must_be_a_regular_file() {
     let (_root, link, _) = planted("tls.crt");
     assert_eq!(durable::read_configured(&link, 9).unwrap(), b"secret");
     assert_eq!(durable::read_configured(&link, 2).unwrap(), b"se");
@@ -51,8 +51,8 @@ fn what_the_configuration_names_is_read_through_links_and_only_if_it_is_a_file()
         link.parent().unwrap(),
         Path::new("/dev/zero"),
     ] {
-        let said = durable::read_configured(other, 9).unwrap_err().to_string();
-        assert!(said.contains("not a regular file"), "{said}");
+        let message = durable::read_configured(other, 9).unwrap_err().to_string();
+        assert!(message.contains("not a regular file"), "{message}");
     }
 }
 
@@ -74,7 +74,7 @@ fn a_file_that_was_replaced_after_it_was_examined_is_neither_removed_nor_renamed
 }
 
 #[test]
-fn paths_in_a_directory_that_is_held_lead_there_whatever_has_its_path() {
+fn paths_in_a_held_directory_stay_valid_when_its_path_is_reused() {
     let root = tempfile::tempdir().unwrap();
     let (data, moved) = (root.path().join("data"), root.path().join("moved"));
     std::fs::create_dir(&data).unwrap();
@@ -98,38 +98,38 @@ fn a_path_that_is_too_long_for_a_library_leads_through_a_handle() {
 }
 
 #[test]
-fn a_data_directory_that_is_a_link_to_a_disk_that_is_not_mounted_is_told_as_such() {
+fn a_data_directory_that_links_to_an_unmounted_disk_is_reported() {
     let root = tempfile::tempdir().unwrap();
     let (data, disk) = (root.path().join("data"), root.path().join("disk"));
     symlink(&disk, &data).unwrap();
-    let said = durable::create_dir(&data)
+    let message = durable::create_dir(&data)
         .unwrap_err()
         .into_io()
         .to_string();
-    assert!(said.contains(disk.to_str().unwrap()), "{said}");
+    assert!(message.contains(disk.to_str().unwrap()), "{message}");
     std::fs::create_dir(&disk).unwrap();
     durable::create_dir(&data).unwrap();
 }
 
-/// Root gives the directories that it makes to their owner: no other one, which somebody has put a link to
-/// in their place.
+/// Root changes the owner of the directories that it creates. It must not follow a link that
+/// replaced one of them.
 #[test]
 fn a_link_is_not_taken_for_a_directory_that_was_just_made() {
     let root = tempfile::tempdir().unwrap();
     let [made, link] = ["made", "link"].map(|name| root.path().join(name));
     std::fs::create_dir(&made).unwrap();
     symlink(&made, &link).unwrap();
-    Entry::of(&made).unwrap().open_dir().unwrap();
-    assert!(Entry::of(&link).unwrap().open_dir().is_err());
+    DirectoryEntry::of(&made).unwrap().open_dir().unwrap();
+    assert!(DirectoryEntry::of(&link).unwrap().open_dir().is_err());
 }
 
 #[test]
 fn to_ask_whether_a_file_can_be_renamed_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file");
-    assert!(Entry::of(&path).unwrap().may_unlink().is_err());
+    assert!(DirectoryEntry::of(&path).unwrap().may_unlink().is_err());
     std::fs::write(&path, "kept").unwrap();
-    Entry::of(&path).unwrap().may_unlink().unwrap();
+    DirectoryEntry::of(&path).unwrap().may_unlink().unwrap();
     assert_eq!(std::fs::read(&path).unwrap(), b"kept");
 }
 
@@ -160,7 +160,9 @@ fn a_watched_file_that_somebody_removes_is_lost() {
 fn a_new_file_has_the_bits_that_the_umask_would_take_away() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file");
-    let made = Entry::of(&path).unwrap().create(OFlag::O_RDWR, 0o666);
+    let made = DirectoryEntry::of(&path)
+        .unwrap()
+        .create(OFlag::O_RDWR, 0o666);
     assert_eq!(made.unwrap().metadata().unwrap().mode() & 0o777, 0o666);
 }
 
@@ -169,11 +171,11 @@ fn names_are_watched_only_while_their_directory_is_held() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file");
     std::fs::write(&path, "").unwrap();
-    let key = Entry::of(&path).unwrap().key().unwrap();
+    let key = DirectoryEntry::of(&path).unwrap().key().unwrap();
     let held = HeldDirectory::open(dir.path()).unwrap();
     watch(&path).unwrap();
     assert!(WATCHED.lock().contains_key(&key));
-    // Meanwhile no other test has the handle, as it would while it looks for its own.
+    // No other test holds the handle now. A test holds it while it searches for its own.
     let all = HELD.write();
     drop(held);
     drop(all);
@@ -203,7 +205,7 @@ fn each_directory_has_one_lasting_handle_of_its_own() {
 }
 
 #[test]
-fn a_name_that_cannot_be_looked_at_is_not_taken_for_a_missing_one() {
+fn a_name_that_cannot_be_examined_is_not_treated_as_missing() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file");
     let file = durable::create_new(&path).unwrap();

@@ -10,7 +10,7 @@ use nix::fcntl::OFlag;
 use nix::libc;
 
 use super::parent;
-use crate::fs::directory::{self, Entry};
+use crate::fs::directory::{self, DirectoryEntry};
 use crate::fs::names;
 
 /// Opens a regular file for reading. A symbolic link is refused.
@@ -18,7 +18,7 @@ use crate::fs::names;
 /// # Errors
 /// When it is missing, inaccessible, or not a regular file.
 pub fn open(path: &Path) -> io::Result<File> {
-    Entry::of(path)?.open(OFlag::O_RDONLY)
+    DirectoryEntry::of(path)?.open(OFlag::O_RDONLY)
 }
 
 /// Opens a regular file for reading and writing, which must exist.
@@ -26,7 +26,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 /// # Errors
 /// As [`open`].
 pub fn open_to_write(path: &Path) -> io::Result<File> {
-    Entry::of(path)?.open(OFlag::O_RDWR)
+    DirectoryEntry::of(path)?.open(OFlag::O_RDWR)
 }
 
 /// Opens a regular file for appending, made with `mode` when absent.
@@ -34,7 +34,7 @@ pub fn open_to_write(path: &Path) -> io::Result<File> {
 /// # Errors
 /// As [`open`], or when it cannot be made.
 pub fn open_to_append(path: &Path, mode: u32) -> io::Result<File> {
-    Entry::of(path)?.open_or_create(OFlag::O_WRONLY | OFlag::O_APPEND, mode)
+    DirectoryEntry::of(path)?.open_or_create(OFlag::O_WRONLY | OFlag::O_APPEND, mode)
 }
 
 /// Metadata of the directory entry `path`. A symbolic link is not followed.
@@ -42,7 +42,7 @@ pub fn open_to_append(path: &Path, mode: u32) -> io::Result<File> {
 /// # Errors
 /// When the entry does not exist, or its metadata cannot be read.
 pub fn metadata(path: &Path) -> io::Result<Metadata> {
-    Entry::of(path)?.metadata()
+    DirectoryEntry::of(path)?.metadata()
 }
 
 /// Fails unless `path` is a regular file. For a link, the error names its target. Call this before a
@@ -51,7 +51,7 @@ pub fn metadata(path: &Path) -> io::Result<Metadata> {
 /// # Errors
 /// When it is not a regular file, is missing, or its metadata cannot be read.
 pub fn require_file(path: &Path) -> io::Result<Metadata> {
-    Entry::of(path)?.require_file()
+    DirectoryEntry::of(path)?.require_file()
 }
 
 /// Fails if a file that SQLite keeps beside `database` is not a regular file, or is a hard link that
@@ -61,7 +61,7 @@ pub fn require_file(path: &Path) -> io::Result<Metadata> {
 /// That file, and what is wrong with it.
 pub fn require_plain_companions(database: &Path) -> Result<(), (PathBuf, io::Error)> {
     for companion in names::sqlite_companions(database) {
-        let entry = Entry::of(&companion);
+        let entry = DirectoryEntry::of(&companion);
         match entry.and_then(|entry| entry.refuse_planted(&entry.require_file()?)) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 return Err((companion, error));
@@ -118,7 +118,7 @@ pub fn follow(path: &Path) -> io::Result<PathBuf> {
     const MAX_LINKS: u32 = 40;
     let mut path = path.to_owned();
     for _ in 0..MAX_LINKS {
-        let entry = Entry::of(&path)?;
+        let entry = DirectoryEntry::of(&path)?;
         let metadata = match entry.metadata() {
             Ok(metadata) if metadata.is_symlink() => metadata,
             _ => return Ok(path),
@@ -151,7 +151,7 @@ pub fn read_given(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     if is_descriptor(&path) {
         return read(File::open(&path)?, max_bytes);
     }
-    let entry = Entry::of(&path)?;
+    let entry = DirectoryEntry::of(&path)?;
     match entry.metadata()?.file_type().is_fifo() {
         true => read(File::open(&path)?, max_bytes),
         false => read(entry.open_any(OFlag::O_RDONLY)?, max_bytes),
@@ -169,7 +169,7 @@ pub fn read_given(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
 #[allow(clippy::disallowed_methods)] // the links are followed on purpose
 pub fn read_configured(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let path = path.canonicalize()?;
-    let entry = Entry::of(&path)?;
+    let entry = DirectoryEntry::of(&path)?;
     if !entry.metadata()?.is_file() {
         let what = "it is not a regular file";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
@@ -191,7 +191,7 @@ fn read(file: File, max_bytes: u64) -> io::Result<Vec<u8>> {
 pub fn open_log(path: &Path, mode: u32) -> io::Result<File> {
     let path = follow(path)?;
     let access = OFlag::O_WRONLY | OFlag::O_APPEND;
-    match Entry::of(&path)?.open_any(access) {
+    match DirectoryEntry::of(&path)?.open_any(access) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => open_to_append(&path, mode),
         opened => opened,
     }

@@ -8,29 +8,20 @@ use crate::format::api::{answers, requests};
 use crate::http::error::{ApiError, Code};
 use crate::http::kv::json_body;
 use crate::http::openapi::{CommonErrors, RemoveMemberErrors, SetMemberErrors};
-use crate::http::{AppState, answer, input, status};
+use crate::http::{AppState, answer, input};
 use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
 
-async fn members_answer(shared: &AppState, node: Node, members: Members) -> Response {
+async fn members_answer(shared: &AppState, node: Node, mut members: Members) -> Response {
     let mut reports = node.reports(&members).await;
-    let described = members.members.into_iter().map(|member| {
-        let (condition, migrating) = match reports.remove(&member.id) {
-            Some(MemberReport::Runs(condition)) => (Some(self::condition(condition)), None),
-            Some(MemberReport::Migrates(progress)) => (None, Some(migrating(progress))),
-            None => (None, None),
-        };
-        answers::Member {
-            http: shared.address(member.id).map(str::to_owned),
-            condition,
-            migrating,
-            ..status::member(member)
+    for member in &mut members.members {
+        member.http = shared.address(member.id).map(str::to_owned);
+        match reports.remove(&member.id) {
+            Some(MemberReport::Runs(report)) => member.condition = Some(condition(report)),
+            Some(MemberReport::Migrates(progress)) => member.migrating = Some(migrating(progress)),
+            None => {}
         }
-    });
-    let body = answers::Members {
-        leader: members.leader,
-        members: described.collect(),
-    };
-    answer::json(StatusCode::OK, &body)
+    }
+    answer::json(StatusCode::OK, &members)
 }
 
 fn condition(condition: MemberCondition) -> answers::Condition {

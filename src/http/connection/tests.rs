@@ -1,5 +1,5 @@
-//! A client that takes its time, all of which is simulated: it passes only while both sides wait,
-//! however busy the machine is.
+//! Slow clients. Time is simulated: it advances only while both sides wait, so the load of the
+//! machine does not matter.
 #![allow(clippy::unwrap_used)]
 
 use std::future::pending;
@@ -11,22 +11,22 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::*;
-use crate::http::{Access, answer};
+use crate::http::{ListenerAccess, answer};
 
 const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
-/// What `client` returns, which is served by `router` with the limits that a node has.
+/// Serves `client` with `router` and a node's limits, and returns the client's result.
 async fn served<F: Future>(router: Router, client: impl FnOnce(DuplexStream) -> F) -> F::Output {
     let settings = r#"{"listen": "127.0.0.1:0", "insecure": false, "max_connections": 1}"#;
-    let (access, _) = Access::new(&serde_json::from_str(settings).unwrap()).unwrap();
+    let (access, _) = ListenerAccess::new(&serde_json::from_str(settings).unwrap()).unwrap();
     let guard = RequestGuard::new("127.0.0.1:0".parse().unwrap(), access);
     let (near, far) = duplex(1 << 10);
     let serving = drive(far, router, Arc::new(guard), Timeouts::default(), pending());
     tokio::join!(serving, client(near)).1
 }
 
-/// How many bytes come for `GET` until the other side closes, and in how many seconds, if each
-/// KiB takes one of them.
+/// Reads the answer to `GET` at one KiB per second until the server closes. Returns the number of
+/// bytes and of seconds.
 async fn slowly(mut client: DuplexStream) -> (usize, u64) {
     client.write_all(GET).await.unwrap();
     let (mut bytes, mut length, began) = ([0; 1 << 10], 0, Instant::now());
@@ -37,9 +37,10 @@ async fn slowly(mut client: DuplexStream) -> (usize, u64) {
     (length, began.elapsed().as_secs())
 }
 
-/// Each byte gave it another 45 seconds, and 64 such clients held the memory for all answers.
+/// Regression test: each byte extended the deadline by 45 seconds, and 64 such clients held the
+/// memory for all answers.
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_holds_memory_has_a_time_by_its_length() {
+async fn an_answer_that_holds_memory_has_a_deadline_that_depends_on_its_length() {
     let memory = Arc::new(Semaphore::new(1));
     let budget = Arc::clone(&memory);
     let large = move || {
@@ -52,7 +53,8 @@ async fn an_answer_that_holds_memory_has_a_time_by_its_length() {
     assert_eq!(memory.available_permits(), 1);
 }
 
-/// One was cut off when the time for a next request had passed since its answer was ready.
+/// Regression test: a slow reader was disconnected by the idle timeout, which started when its
+/// answer was ready.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_reads_slowly_gets_all_of_its_answer() {
     const LENGTH: usize = 300 << 10;
@@ -96,7 +98,7 @@ async fn bytes_of_a_body_that_come_now_and_then_are_no_stall() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_nodes_own_time_counts_against_nobody() {
+async fn the_nodes_processing_time_does_not_count_towards_a_clients_timeout() {
     let wait = || async {
         sleep(Duration::from_secs(3600)).await;
         "waited"

@@ -1,4 +1,4 @@
-//! What is taken, what is refused, and by which code.
+//! Which input is accepted, and the error code for the rest.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use proptest::prelude::*;
@@ -16,7 +16,7 @@ fn put(body: &str) -> Result<Plain, ApiError> {
 }
 
 #[test]
-fn the_guides_write_is_a_write() {
+fn the_guides_write_is_accepted() {
     let expected = Plain::Set {
         key: "test_key".to_owned(),
         value: "test_value".to_owned(),
@@ -46,7 +46,7 @@ fn an_expectation_is_a_value_or_null_and_its_absence_is_neither() {
 }
 
 #[test]
-fn a_body_that_is_not_exactly_what_is_known_is_refused() {
+fn a_body_that_does_not_match_the_schema_is_refused() {
     for bad in [
         "",
         "{",
@@ -137,8 +137,8 @@ fn a_batch_is_taken_up_to_its_limits() {
     let pair = json!({"key": "", "value": ""});
     let many = json!({"set": vec![pair; 2000], "delete": vec![""; 5000]}).to_string();
     let refused = batch(many.as_bytes()).unwrap_err();
-    let told = format!("{refused:?}");
-    assert!(told.contains("names 7000 keys"), "{told}");
+    let message = format!("{refused:?}");
+    assert!(message.contains("names 7000 keys"), "{message}");
     assert_eq!(refused.code(), Code::BatchTooLarge);
     let values = |bytes: usize| {
         let half = "v".repeat(bytes / 2 - 1);
@@ -277,44 +277,44 @@ fn other_queries_are_as_strict() {
 
 #[test]
 fn the_address_of_a_member_is_one_that_nodes_can_reach_and_readers_can_see() {
-    let told = |peer: &str| {
+    let message = |peer: &str| {
         let body = json!({"id": 4, "peer": peer, "role": "voter"}).to_string();
         format!("{:?}", member(body.as_bytes()))
     };
-    assert!(told("10.0.0.4:7000").starts_with("Ok("));
-    assert!(told("10.0.0.4").contains("not a host and a port"));
-    assert!(told("10.0.0.4:7000\u{200b}").contains("ends in a zero width space (U+200B)"));
+    assert!(message("10.0.0.4:7000").starts_with("Ok("));
+    assert!(message("10.0.0.4").contains("not a host and a port"));
+    assert!(message("10.0.0.4:7000\u{200b}").contains("ends in a zero width space (U+200B)"));
 }
 
 proptest! {
     #[test]
-    fn no_bytes_are_too_odd_to_be_judged(bytes: Vec<u8>, text: String) {
+    fn arbitrary_input_never_panics(bytes: Vec<u8>, text: String) {
         let _ = (set("k".to_owned(), &bytes), batch(&bytes), idempotency_key(&bytes));
         let _ = (key(&format!("{PREFIX}{text}")), range(Some(&text)));
     }
 
     #[test]
-    fn every_key_comes_back_from_its_path(expected in "\\PC*|.*") {
+    fn every_key_round_trips_through_its_path(expected in "\\PC*|.*") {
         let encoded: String = expected.bytes().map(|byte| format!("%{byte:02x}")).collect();
         prop_assert_eq!(key(&format!("{PREFIX}{encoded}")).unwrap(), expected);
     }
 
     #[test]
-    fn every_idempotency_key_comes_back_from_its_field(expected in "[ -~]{1,255}") {
+    fn every_idempotency_key_round_trips_through_its_header(expected in "[ -~]{1,255}") {
         let escaped = expected.replace('\\', "\\\\").replace('"', "\\\"");
         let found = idempotency_key(format!("\"{escaped}\"").as_bytes());
         prop_assert_eq!(found.unwrap(), expected);
     }
 
     #[test]
-    fn every_value_comes_back_from_its_body(value: String, expect: Option<String>) {
+    fn every_value_round_trips_through_its_body(value: String, expect: Option<String>) {
         let body = json!({"value": value, "expect": expect}).to_string();
         let request = put(&body).unwrap();
         prop_assert_eq!(request, Plain::CompareAndSet { key: "k".to_owned(), expect, value });
     }
 
     #[test]
-    fn every_batch_that_names_its_keys_once_comes_back_from_its_body(
+    fn every_batch_with_distinct_keys_round_trips_through_its_body(
         pairs in prop::collection::hash_map("[a-m]{1,9}", ".*", 0..20),
         delete in prop::collection::hash_set("[n-z]{0,9}", 0..20),
     ) {
@@ -329,7 +329,7 @@ proptest! {
     }
 
     #[test]
-    fn every_prefix_and_cursor_comes_back_from_its_query(prefix: String, after: Option<String>) {
+    fn every_prefix_and_cursor_round_trips_through_its_query(prefix: String, after: Option<String>) {
         let encode = |text: &str| percent_encoding::utf8_percent_encode(
             text, percent_encoding::NON_ALPHANUMERIC).to_string();
         let mut query = format!("prefix={}", encode(&prefix));

@@ -9,9 +9,9 @@ use prometheus_client::registry::{Registry, Unit};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::http::{AppState, Phase, Progress};
+use crate::http::{AppState, NodePhase, Progress};
 use crate::migration::history::Record;
-use crate::raft::Status;
+use crate::raft::RaftStatus;
 
 /// The phases and the Raft roles of a node.
 const PHASES: [&str; 4] = ["starting", "migrating", "serving", "stopping"];
@@ -21,16 +21,16 @@ const ROLES: [&str; 5] = ["leader", "follower", "candidate", "learner", "stopped
 type Labelled = Family<[(&'static str, String); 1], Gauge>;
 
 /// Gauges of seconds that differ in one label.
-type Seconds = Family<[(&'static str, String); 1], Gauge<f64, AtomicU64>>;
+type SecondsByLabel = Family<[(&'static str, String); 1], Gauge<f64, AtomicU64>>;
 
-pub(super) fn registry(shared: &AppState, status: Option<&Status>) -> Registry {
+pub(super) fn registry(shared: &AppState, status: Option<&RaftStatus>) -> Registry {
     let mut registry = Registry::default();
     let aspen = registry.sub_registry_with_prefix("aspen");
     let phase = shared.phase();
     let help = "The phase of the node: 1 for the current phase, 0 for the others";
     let phases = one_of("phase", &PHASES, phase.name());
     aspen.register("node_phase", help, phases);
-    if let Phase::Migrating(progress) = phase {
+    if let NodePhase::Migrating(progress) = phase {
         migrating(aspen, &progress);
     }
     if let Some(record) = shared.migration() {
@@ -90,7 +90,7 @@ fn migrated(aspen: &mut Registry, record: &Record) {
 }
 
 /// Consensus.
-fn raft(raft: &mut Registry, status: &Status) {
+fn raft(raft: &mut Registry, status: &RaftStatus) {
     let is_leader = u64::from(status.leader == Some(status.node_id));
     let has_leader = u64::from(status.leader.is_some());
     let (log, committed) = (status.last_log_index, status.committed);
@@ -124,7 +124,7 @@ fn raft(raft: &mut Registry, status: &Status) {
     members(raft, status);
 }
 
-fn members(raft: &mut Registry, status: &Status) {
+fn members(raft: &mut Registry, status: &RaftStatus) {
     let (kinds, lags) = (Labelled::default(), Labelled::default());
     for kind in ["voter", "learner"] {
         let count = status.members.iter();
@@ -135,7 +135,7 @@ fn members(raft: &mut Registry, status: &Status) {
             .set(count);
     }
     raft.register("members", "Members of the cluster", kinds);
-    let (reachable, heard) = (Labelled::default(), Seconds::default());
+    let (reachable, heard) = (Labelled::default(), SecondsByLabel::default());
     for member in &status.members {
         let label = [("member", member.id.to_string())];
         if let Some(lag) = member.lag {
@@ -162,7 +162,7 @@ fn members(raft: &mut Registry, status: &Status) {
 }
 
 /// Metrics of the storage and the disk.
-fn storage(aspen: &mut Registry, status: &Status) {
+fn storage(aspen: &mut Registry, status: &RaftStatus) {
     let engine = Info::new([("backend", status.backend)]);
     aspen.register("storage", "The engine of the state machine", engine);
     let (database, wal) = (Some(status.sizes.database), status.sizes.wal);

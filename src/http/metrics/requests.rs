@@ -36,26 +36,26 @@ struct RequestLabels {
     route: Arc<str>,
 }
 
-type Histogram = HistogramMetric<Arc<DurationHistogram>>;
-type Seconds = Family<RequestLabels, Histogram>;
+type DurationMetric = HistogramMetric<Arc<DurationHistogram>>;
+type DurationsByRequest = Family<RequestLabels, DurationMetric>;
 
 /// All request metrics.
-pub(in crate::http) struct Metrics {
+pub(in crate::http) struct RequestMetrics {
     pub(super) registry: Registry,
     requests: Family<AnswerLabels, Counter>,
-    seconds: Seconds,
-    write_seconds: Histogram,
+    seconds: DurationsByRequest,
+    write_seconds: DurationMetric,
     pub(super) in_flight: Gauge,
     /// Recent requests to routes under [`KEYS`].
     recent: Arc<RequestWindow>,
 }
 
-impl Metrics {
+impl RequestMetrics {
     /// Registers the metrics. `started` is in seconds since 1970.
     pub(in crate::http) fn new(version: &'static str, started: f64) -> Self {
         let requests = Family::<AnswerLabels, Counter>::default();
-        let seconds = Seconds::default();
-        let (write_seconds, in_flight) = (Histogram::default(), Gauge::default());
+        let seconds = DurationsByRequest::default();
+        let (write_seconds, in_flight) = (DurationMetric::default(), Gauge::default());
         let mut registry = Registry::default();
         let help = "When the process started, in seconds since 1970";
         let name = "process_start_time";
@@ -121,9 +121,9 @@ pub(in crate::http) struct Series {
 struct MethodSeries {
     labels: RequestLabels,
     requests: Family<AnswerLabels, Counter>,
-    seconds_family: Seconds,
+    seconds_family: DurationsByRequest,
     counters: Box<[OnceLock<Counter>]>,
-    seconds: OnceLock<Histogram>,
+    seconds: OnceLock<DurationMetric>,
 }
 
 impl Series {

@@ -1,5 +1,5 @@
-//! Clients of every kind against a small router. Where a limit is tested it is
-//! short and the others are hours, so that what ends is ended by that one.
+//! Clients of every kind against a small router. The timeout under test is short and the others are
+//! hours, so only that timeout can end a connection.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::config::settings::{Http, Secret};
+use crate::config::settings::{HttpSettings, Secret};
 
 /// After this long without an event a test has failed.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,8 +35,8 @@ const GET: &str = "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n";
 const POST: &str = "POST /read HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\n";
 
 /// Settings as they are by default, on any port.
-fn settings() -> Http {
-    Http {
+fn settings() -> HttpSettings {
+    HttpSettings {
         listen: "127.0.0.1:0".parse().unwrap(),
         insecure: false,
         max_connections: 1024,
@@ -49,7 +49,7 @@ fn settings() -> Http {
     }
 }
 
-/// A body without an end, which tells when it is dropped.
+/// An endless body that signals when it is dropped.
 struct Endless(mpsc::UnboundedSender<()>);
 
 impl HttpBody for Endless {
@@ -70,7 +70,7 @@ impl Drop for Endless {
     }
 }
 
-/// Whether it is what a route is told of a body that does not come.
+/// Whether this is the error that a route gets when the body does not arrive in time.
 fn timed_out(error: &(dyn std::error::Error + 'static)) -> bool {
     std::iter::successors(Some(error), |error| error.source())
         .filter_map(|error| error.downcast_ref::<io::Error>())
@@ -79,18 +79,18 @@ fn timed_out(error: &(dyn std::error::Error + 'static)) -> bool {
 
 struct Server {
     address: SocketAddr,
-    access: Access,
+    access: ListenerAccess,
     stop: oneshot::Sender<()>,
     running: JoinHandle<io::Result<()>>,
-    /// Hears of each endless body that is dropped.
+    /// Gets a signal for each endless body that is dropped.
     dropped: mpsc::UnboundedReceiver<()>,
     /// Lets `/wait` answer.
     go: Arc<Semaphore>,
-    /// Hears of each request that `/wait` has.
+    /// Gets a signal for each request to `/wait`.
     waiting: mpsc::UnboundedReceiver<()>,
 }
 
-async fn start(times: Timeouts, settings: &Http) -> Server {
+async fn start(times: Timeouts, settings: &HttpSettings) -> Server {
     let (drops, dropped) = mpsc::unbounded_channel();
     let (waits, waiting) = mpsc::unbounded_channel();
     let go = Arc::new(Semaphore::new(0));
@@ -119,7 +119,7 @@ async fn start(times: Timeouts, settings: &Http) -> Server {
         .route("/stubborn", post(stubborn));
     let listener = TcpListener::bind(settings.listen).await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (access, _) = Access::new(settings).unwrap();
+    let (access, _) = ListenerAccess::new(settings).unwrap();
     let (stop, stopped) = oneshot::channel();
     let serving = serve(listener, router, access.clone(), times, async {
         let _ = stopped.await;
@@ -207,7 +207,7 @@ async fn a_connection_without_a_next_request_is_closed() {
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_end_is_an_error_to_its_route_and_then_the_end() {
+async fn an_unfinished_body_fails_in_its_route_and_closes_the_connection() {
     let times = Timeouts {
         stall: SHORT,
         linger: SHORT,
@@ -224,7 +224,7 @@ async fn a_body_that_does_not_end_is_an_error_to_its_route_and_then_the_end() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_its_answer_is_given_up() {
+async fn a_client_that_does_not_read_its_answer_is_disconnected() {
     let times = Timeouts {
         stall: SHORT,
         ..LONG_TIMEOUTS
@@ -239,7 +239,7 @@ async fn a_client_that_does_not_read_its_answer_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_head_that_is_too_large_is_told_so_however_much_follows() {
+async fn a_head_that_is_too_large_gets_an_error_however_much_follows() {
     let server = start(LONG_TIMEOUTS, &settings()).await;
     let line = format!("x: {}\r\n", "y".repeat(1000));
     let long = format!("GET / HTTP/1.1\r\nHost: localhost\r\n{}", line.repeat(800));
@@ -257,7 +257,7 @@ async fn a_head_that_is_too_large_is_told_so_however_much_follows() {
 }
 
 #[tokio::test]
-async fn what_is_no_request_is_refused_and_the_next_is_served() {
+async fn a_malformed_request_is_refused_and_the_next_is_served() {
     let times = Timeouts {
         linger: SHORT,
         ..LONG_TIMEOUTS
@@ -288,7 +288,7 @@ async fn what_is_no_request_is_refused_and_the_next_is_served() {
 }
 
 #[tokio::test]
-async fn over_the_limit_a_connection_is_told_so_and_the_limit_can_be_raised() {
+async fn a_connection_over_the_limit_gets_an_error_and_the_limit_can_be_raised() {
     let mut settings = settings();
     settings.max_connections = 1;
     let server = start(LONG_TIMEOUTS, &settings).await;
@@ -305,15 +305,15 @@ async fn over_the_limit_a_connection_is_told_so_and_the_limit_can_be_raised() {
     server.access.reload(&settings).unwrap();
     until(&mut server.send(GET).await, "hello").await;
     drop(first);
-    // The server hears of the end when it does; until then it is full.
+    // The server notices the close a little later. Until then it is full.
     let room = async { while !server.ask("GET / HTTP/1.0\r\n\r\n").await.contains("hello") {} };
     timeout(TIMEOUT, room).await.expect("it stays full");
     server.stop().await;
 }
 
-/// They held all places, and most probes of a supervisor got no answer.
+/// Regression test: silent connections held all slots, and most health probes got no answer.
 #[tokio::test]
-async fn silent_connections_over_the_limit_keep_no_later_one_from_its_answer() {
+async fn silent_connections_over_the_limit_do_not_block_later_ones() {
     let mut settings = settings();
     settings.max_connections = 1;
     let server = start(LONG_TIMEOUTS, &settings).await;
@@ -399,7 +399,7 @@ async fn a_client_that_has_closed_its_side_is_answered() {
 }
 
 #[tokio::test]
-async fn every_answer_is_sealed_and_no_route_is_beside_the_guard() {
+async fn every_answer_has_security_headers_and_no_route_bypasses_the_guard() {
     let mut settings = settings();
     settings.token = Some(Secret::new("0123456789abcdef"));
     let server = start(LONG_TIMEOUTS, &settings).await;
@@ -427,16 +427,16 @@ async fn every_answer_is_sealed_and_no_route_is_beside_the_guard() {
     server.stop().await;
 }
 
-/// It was tried again at once, and the event loop did little else.
+/// Regression test: a failed accept was retried at once, which kept the event loop busy.
 #[tokio::test(start_paused = true)]
-async fn where_no_connection_may_be_accepted_that_is_tried_again_after_pauses() {
+async fn a_failed_accept_is_retried_with_backoff() {
     let tries = std::cell::Cell::new(0);
     let forbidden = || {
         tries.set(tries.get() + 1);
         std::future::ready(Err(Errno::EPERM.into()))
     };
-    let mut told = RateLimit::new(LOG_INTERVAL);
-    let accepted = timeout(60 * BACKOFF.1, accept(forbidden, &mut told));
+    let mut log_limit = RateLimit::new(LOG_INTERVAL);
+    let accepted = timeout(60 * BACKOFF.1, accept(forbidden, &mut log_limit));
     assert!(accepted.await.is_err());
     assert!((60..100).contains(&tries.get()), "{tries:?}");
 }

@@ -13,8 +13,8 @@ use crate::statefile::reader::tests::{scan, some_leaves, sorted};
 struct Listener(AtomicBool);
 
 impl Observer for Listener {
-    fn event(&self, event: &Event<'_>) {
-        if let Event::ReadInKeyOrder { why, .. } = event {
+    fn event(&self, event: &MigrationEvent<'_>) {
+        if let MigrationEvent::ReadInKeyOrder { why, .. } = event {
             assert!(matches!(why, Unsortable::Different), "{why}");
             self.0.store(true, Ordering::Relaxed);
         }
@@ -88,7 +88,7 @@ fn rows_that_redb_reads_differently_are_found_and_the_copy_is_made_of_those_that
 }
 
 #[test]
-fn a_damaged_source_is_told_as_such_on_a_disk_without_room_for_its_copy() {
+fn a_damaged_source_is_reported_as_damaged_on_a_disk_without_room_for_its_copy() {
     let dir = tempfile::tempdir().unwrap();
     let [path, target] =
         ["state-machine.redb", "state-machine.db"].map(|name| dir.path().join(name));

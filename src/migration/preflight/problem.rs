@@ -14,11 +14,8 @@ pub struct Problems(pub Vec<Problem>);
 
 impl std::fmt::Display for Problems {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (n, problem) in self.0.iter().enumerate() {
-            let separator = if n > 0 { "; " } else { "" };
-            write!(f, "{separator}{problem}")?;
-        }
-        Ok(())
+        let texts: Vec<_> = self.0.iter().map(Problem::to_string).collect();
+        f.write_str(&texts.join("; "))
     }
 }
 

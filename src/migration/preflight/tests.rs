@@ -1,4 +1,4 @@
-//! How much space a copy is said to take, compared with what it takes.
+//! The estimated size of a copy, compared with its real size.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
@@ -33,7 +33,7 @@ fn written(rows: u64, key: usize, value: usize) -> u64 {
 }
 
 #[test]
-fn a_copy_takes_about_as_much_as_was_said_whatever_its_rows_are() {
+fn the_size_of_a_copy_is_close_to_the_estimate_for_any_rows() {
     for (rows, key, value) in [
         (5_000, 8, 60),
         (500, 21, 4_080),

@@ -56,24 +56,23 @@ impl LeaderClient {
         match command {
             Command::Lead(to) => {
                 let Leadership { leader, term } =
-                    leadership_transfer::transfer(&self.raft, &self.peers, to, self.election)
-                        .await?;
+                    leadership_transfer::transfer(&self.context, to).await?;
                 Ok(CommandOutcome::Leadership { leader, term })
             }
             Command::Members => self.members(),
             Command::SetMember { id, peer, voter } => {
                 let _guard = self.begin_change()?;
                 self.check_incarnation(id, &peer).await?;
-                members::set_member(&self.raft, id, &peer, voter, self.election).await?;
+                members::set_member(&self.context, id, &peer, voter).await?;
                 self.members()
             }
             Command::RemoveMember(id) => {
                 let _guard = self.begin_change()?;
-                members::remove_member(&self.raft, &self.peers, id, self.election).await?;
+                members::remove_member(&self.context, id).await?;
                 self.members()
             }
             Command::MayRestart(id) => {
-                let why_not = members::may_restart(&self.raft, id, self.election)?;
+                let why_not = members::may_restart(&self.context, id)?;
                 Ok(CommandOutcome::Restart(why_not))
             }
         }
@@ -83,17 +82,17 @@ impl LeaderClient {
     /// known yet: members that knew the earlier node would never admit the new one, and would wait for
     /// it. A leader cannot check itself: it hands leadership over, and the next leader checks.
     async fn check_incarnation(&self, id: u64, peer: &str) -> Result<(), Refusal> {
-        if members::changes_own_address(&self.raft, id, peer) {
-            leadership_transfer::transfer(&self.raft, &self.peers, None, self.election).await?;
+        if members::changes_own_address(&self.context.raft, id, peer) {
+            leadership_transfer::transfer(&self.context, None).await?;
             return Err(Refusal::NotLeader);
         }
-        match self.peers.has_other_data(id, peer).await {
+        match self.context.peers.has_other_data(id, peer).await {
             Ok(false) => Ok(()),
             Ok(true) => Err(Refusal::Refused(format!(
                 "node {id} was met before, with other data than the node at {peer} has; start the \
                  new node with an id that was never used"
             ))),
-            Err(_) if members::is_member(&self.raft, id) => Ok(()),
+            Err(_) if members::is_member(&self.context.raft, id) => Ok(()),
             Err(why) => Err(Refusal::NotYet(format!(
                 "node {id} was a member before, and whether the node at {peer} has its data is not \
                  known yet: {}",
@@ -103,7 +102,7 @@ impl LeaderClient {
     }
 
     fn members(&self) -> Result<CommandOutcome, Refusal> {
-        let (leader, members) = members::members(&self.raft, self.election)?;
+        let (leader, members) = members::members(&self.context)?;
         Ok(CommandOutcome::Members { leader, members })
     }
 
@@ -117,7 +116,7 @@ impl LeaderClient {
     pub(in crate::raft) async fn complete_change(&self) {
         // If the lock is taken, the change under way completes the old one first.
         if let Ok(_guard) = self.begin_change()
-            && let Err(refusal) = members::complete_change(&self.raft).await
+            && let Err(refusal) = members::complete_change(&self.context.raft).await
         {
             tracing::debug!("A change of members is still incomplete: {refusal:?}");
         }

@@ -32,14 +32,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use self::write_batcher::PendingWrite;
-use super::Raft;
+use super::context::Context;
 use super::leadership_transfer::is_established_leader;
-use super::network::{CONNECT_TIME, PeerError, Peers};
+use super::network::{CONNECT_TIME, PeerError};
 use super::types::from_log_id;
-use super::{Consistency, REQUEST_TIME, RequestError, WriteGate, Written};
+use super::{AppliedWrite, Consistency, REQUEST_TIME, RequestError};
 use crate::format::entry::Request;
 use crate::format::peer::{Answer, Call};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::format::write_result::WriteResult;
 
 /// How long to wait before checking the leader again, if nothing has changed.
@@ -57,12 +57,9 @@ pub(super) enum Confirmation {
 /// Sends requests to the leader; a cheap handle.
 #[derive(Clone)]
 pub(super) struct LeaderClient {
-    pub(super) raft: Raft,
-    pub(super) peers: Peers,
-    gate: Arc<WriteGate>,
+    pub(super) context: Context,
     /// Bounded by the number of requests that the API lets in.
     queue: mpsc::UnboundedSender<PendingWrite>,
-    election: Duration,
     /// Has a receiver for each message of forwarded writes that is under way.
     forwarded_writes: Arc<watch::Sender<()>>,
     /// Held during a membership change.
@@ -81,14 +78,11 @@ enum KnownLeader {
 }
 
 impl LeaderClient {
-    pub(super) fn new(raft: Raft, peers: Peers, gate: Arc<WriteGate>, election: Duration) -> Self {
+    pub(super) fn new(context: Context) -> Self {
         let (queue, waiting) = mpsc::unbounded_channel();
         let leader = Self {
-            raft,
-            peers,
-            gate,
+            context,
             queue,
-            election,
             forwarded_writes: Arc::default(),
             membership_change: Arc::default(),
             last_confirmed_round: Arc::default(),
@@ -110,7 +104,7 @@ impl LeaderClient {
         &self,
         request: Request,
         time_limit: Duration,
-    ) -> Result<Written, RequestError> {
+    ) -> Result<AppliedWrite, RequestError> {
         let began = Instant::now();
         let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         let idempotent = matches!(request, Request::Idempotent(_));
@@ -140,7 +134,7 @@ impl LeaderClient {
             };
             unconfirmed |= result == WriteResult::Unconfirmed;
             let rest = match result {
-                WriteResult::Written { index, outcome } => return Written::of(index, outcome),
+                WriteResult::Written { index, outcome } => return AppliedWrite::of(index, outcome),
                 WriteResult::DiskFull(why) if !unconfirmed => {
                     return Err(RequestError::DiskFull(why));
                 }
@@ -186,7 +180,7 @@ impl LeaderClient {
 
     /// Whether this node is the only member, and has applied every entry that another node has seen.
     fn is_up_to_date_sole_member(&self) -> bool {
-        let metrics = self.raft.metrics();
+        let metrics = self.context.raft.metrics();
         let metrics = metrics.borrow_watched();
         let members = &metrics.membership_config;
         members.nodes().all(|(id, _)| *id == metrics.id)
@@ -243,18 +237,18 @@ impl LeaderClient {
     /// The state of this node's disk, as reported to peers. A node that is about to stop reports
     /// that it can neither write nor lead.
     pub(super) fn disk_state(&self) -> Answer {
-        let keeps_running = !self.gate.condition.is_about_to_stop();
+        let keeps_running = !self.context.gate.condition.is_about_to_stop();
         Answer::Disk {
-            writes: keeps_running && self.gate.can_follow(),
-            leads: keeps_running && self.gate.can_lead(),
+            writes: keeps_running && self.context.gate.can_follow(),
+            leads: keeps_running && self.context.gate.can_lead(),
         }
     }
 
     /// Returns once another node leads and the local disk hangs. Writes that this node accepted may
     /// still be committed, but this node will not learn of that soon.
     async fn until_deposed_and_stalled(&self) {
-        self.until_deposed(self.gate.id).await;
-        self.gate.condition.until_hung().await;
+        self.until_deposed(self.context.gate.id).await;
+        self.context.gate.condition.until_hung().await;
     }
 
     /// Returns once no forwarded writes are under way here.
@@ -265,15 +259,15 @@ impl LeaderClient {
     /// Why this node refuses writes at the moment, if it leads.
     fn write_refusal(&self) -> Option<WriteResult> {
         let leads = {
-            let metrics = self.raft.server_metrics();
+            let metrics = self.context.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             metrics.current_leader == Some(metrics.id)
         };
-        leads.then(|| self.gate.refusal()).flatten()
+        leads.then(|| self.context.gate.refusal()).flatten()
     }
 
     fn known_leader(&self) -> KnownLeader {
-        let metrics = self.raft.server_metrics();
+        let metrics = self.context.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
             None => KnownLeader::Unknown,
@@ -281,7 +275,7 @@ impl LeaderClient {
             Some(id) => {
                 let node = metrics.membership_config.get_node(&id);
                 let stored = node.map_or("", |node| &node.addr);
-                match self.peers.address(id, stored) {
+                match self.context.peers.address(id, stored) {
                     // A joining node hears of a leader before it has the members' addresses.
                     unknown if unknown.is_empty() => KnownLeader::Unknown,
                     address => KnownLeader::Other { id, address },
@@ -292,12 +286,12 @@ impl LeaderClient {
 
     /// Why this node is not an active member, so that waiting for a leader is useless; `None` if it is.
     pub(in crate::raft) fn why_not_member(&self) -> Option<String> {
-        let local = self.peers.local();
+        let local = self.context.peers.local();
         if let Some(why) = local.barred() {
             return Some(format!("this node takes no part in the cluster: {why}"));
         }
         let (joined, known) = {
-            let metrics = self.raft.server_metrics();
+            let metrics = self.context.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             let stored = &metrics.membership_config;
             let known = stored.get_node(&metrics.id).is_some();
@@ -321,7 +315,7 @@ impl LeaderClient {
 
     /// Returns once node `id` does not lead any more, as far as this node knows.
     async fn until_deposed(&self, id: u64) {
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics = self.context.raft.server_metrics();
         while metrics.borrow_watched().current_leader == Some(id) {
             if metrics.changed().await.is_err() {
                 return;
@@ -340,13 +334,13 @@ impl LeaderClient {
     ) -> Result<Option<Answer>, PeerError> {
         let link = tokio::select! {
             biased;
-            link = self.peers.link(id, address, CONNECT_TIME) => link,
+            link = self.context.peers.link(id, address, CONNECT_TIME) => link,
             () = self.until_deposed(id) => return Ok(None),
         };
         let answered = async { link?.call(&call, time_limit).await };
         match answered.await {
             Ok(Answer::NoMember(at)) => {
-                self.peers.local().record_removal(at);
+                self.context.peers.local().record_removal(at);
                 Ok(None)
             }
             Err(error) if error.had_no_effect() => Ok(None),
@@ -356,7 +350,7 @@ impl LeaderClient {
 
     /// Waits until the known leader may have changed, or for a short time.
     async fn wait_for_leader_change(&self, time_limit: Duration) -> Result<(), RequestError> {
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics = self.context.raft.server_metrics();
         // Changes from before this call do not count.
         let _ = metrics.changed().now_or_never();
         // The wait is short: perhaps only the other node was wrong about the leader.
@@ -375,12 +369,12 @@ impl LeaderClient {
         let wait = Linearizer::new(upto.node_id, read, None);
         tokio::select! {
             biased;
-            ready = wait.try_await_ready(&self.raft, Some(time_limit)) => match ready {
+            ready = wait.try_await_ready(&self.context.raft, Some(time_limit)) => match ready {
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(_)) => Err(RequestError::Timeout),
                 Err(_) => Err(RequestError::Stopping),
             },
-            why = self.gate.long_blocked() => Err(why),
+            why = self.context.gate.long_blocked() => Err(why),
         }
     }
 }

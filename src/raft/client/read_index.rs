@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 use super::{Confirmation, LeaderClient};
 use crate::format::entry::Vote;
 use crate::format::peer::{Answer, Call, LAST_VOTE_PROTOCOL};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::raft::election_timing::READERS_LEASE;
 use crate::raft::network::{CONNECT_TIME, Link};
 use crate::raft::types::{to_log_id, to_vote};
@@ -83,7 +83,7 @@ impl LeaderClient {
             }
             // If the answers are too old for the lease, the leader asks for new ones.
             Confirmation::Lease => {
-                let lease = Some(READERS_LEASE.of(self.election));
+                let lease = Some(READERS_LEASE.of(self.context.election));
                 self.confirm_by_heartbeats(LinearizerOption::new(lease, true))
                     .await
             }
@@ -99,7 +99,7 @@ impl LeaderClient {
     ) -> Result<Option<LogId>, RequestError> {
         if let Some(leader_view) = self.leader_view().await
             && leader_view.is_latest_for(vote)
-            && leader_view.is_majority(&BTreeSet::from([self.gate.id, from]))
+            && leader_view.is_majority(&BTreeSet::from([self.context.gate.id, from]))
         {
             return Ok(Some(leader_view.upto));
         }
@@ -108,14 +108,14 @@ impl LeaderClient {
 
     /// The vote that this node gave last.
     pub(in crate::raft) fn last_vote(&self) -> Option<Vote> {
-        self.gate.log.vote()
+        self.context.gate.log.vote()
     }
 
     async fn confirm_by_heartbeats(
         &self,
         by: LinearizerOption,
     ) -> Result<Option<LogId>, RequestError> {
-        match self.raft.get_read_linearizer(by).await {
+        match self.context.raft.get_read_linearizer(by).await {
             Ok(linearizer) => Ok(Some(to_log_id(linearizer.read_log_id().log_id()))),
             Err(error) if error.fatal().is_some() => Err(RequestError::Stopping),
             Err(_) => Ok(None),
@@ -130,10 +130,11 @@ impl LeaderClient {
         }
         let leader_view = self.leader_view().await?;
         let mut voters: BTreeSet<u64> = leader_view.voters.iter().flatten().copied().collect();
-        voters.remove(&self.gate.id);
-        let links = voters.into_iter().filter_map(|id| self.peers.open(id));
+        voters.remove(&self.context.gate.id);
+        let peers = &self.context.peers;
+        let links = voters.into_iter().filter_map(|id| peers.open(id));
         let mut answers: FuturesUnordered<_> = links.filter_map(ask_vote).collect();
-        let mut agree = BTreeSet::from([self.gate.id]);
+        let mut agree = BTreeSet::from([self.context.gate.id]);
         while !leader_view.is_majority(&agree) {
             if let Ok(Some((id, vote))) = answers.next().await?
                 && leader_view.is_latest_for(vote)
@@ -148,7 +149,7 @@ impl LeaderClient {
     /// heartbeats decide.
     async fn leader_view(&self) -> Option<LeaderView> {
         let upto = self.confirm_by_heartbeats(ReadPolicy::LeaseRead.into());
-        let state = self.raft.with_raft_state(|state| {
+        let state = self.context.raft.with_raft_state(|state| {
             let members = state.membership_state.effective().membership();
             (
                 to_vote(state.vote_ref()),
@@ -173,7 +174,7 @@ impl LeaderClient {
         // The vote must be read after the read has begun.
         let vote = self.last_vote();
         let asked = async {
-            let link = self.peers.link(id, address, CONNECT_TIME).await?;
+            let link = self.context.peers.link(id, address, CONNECT_TIME).await?;
             let call = match confirmation {
                 Confirmation::Majority if link.protocol() >= LAST_VOTE_PROTOCOL => {
                     Call::ReadIndexWithVote(vote)
@@ -192,7 +193,7 @@ impl LeaderClient {
         match answered {
             Ok(Answer::ReadIndex(upto)) => Ok(upto),
             Ok(Answer::NoMember(at)) => {
-                self.peers.local().record_removal(at);
+                self.context.peers.local().record_removal(at);
                 Ok(None)
             }
             Ok(_) => Ok(None),

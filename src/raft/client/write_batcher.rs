@@ -73,15 +73,15 @@ impl LeaderClient {
         // becomes the leader meanwhile.
         tokio::select! {
             biased;
-            _ = self.gate.condition.unlocked() => {}
-            () = self.until_deposed(self.gate.id) => {}
+            _ = self.context.gate.condition.unlocked() => {}
+            () = self.until_deposed(self.context.gate.id) => {}
         }
         if let Some(result) = self.write_refusal() {
             return vec![result; count];
         }
         let mut results = Vec::with_capacity(count);
         let proposed = async {
-            let mut written = self.raft.client_write_many(requests).await.ok()?;
+            let mut written = self.context.raft.client_write_many(requests).await.ok()?;
             while let Some(one) = written.next().await {
                 results.push(match one.ok()? {
                     Ok(written) => WriteResult::Written {
@@ -100,7 +100,7 @@ impl LeaderClient {
         tokio::select! {
             biased;
             _ = timeout(REQUEST_TIME, proposed) => {}
-            _ = self.gate.condition.long_locked() => {}
+            _ = self.context.gate.condition.long_locked() => {}
             () = self.until_deposed_and_stalled() => {}
         }
         results.resize(count, WriteResult::Unconfirmed);

@@ -21,10 +21,11 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
 
 use super::message_checks::{adoptable_vote, implausible, reverted_entry, rewritten_entry};
+use super::peer_error::encode_for;
 use super::{APPEND_TIME, Link, Local, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
 use crate::format::entry::Vote;
 use crate::format::peer::{Append, Appended, decode, encode};
-use crate::format::record::{LogId, RecordError};
+use crate::format::raft_metadata::LogId;
 use crate::raft::Raft;
 use crate::raft::types::{
     Id, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
@@ -34,13 +35,13 @@ pub(in crate::raft) type Results<'s> =
     BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
 
 /// The peer's answers.
-enum Answers {
+enum AppendAnswers {
     /// The peer has not accepted the stream yet; appends may already be in flight.
     Awaited(BoxFuture<'static, Result<Streaming<Bytes>, PeerError>>),
     Open(Box<Streaming<Bytes>>),
 }
 
-impl Answers {
+impl AppendAnswers {
     /// The next answer. Cancel-safe, but must not be called again after an error.
     async fn next(&mut self, link: &Link) -> Result<Option<Bytes>, PeerError> {
         loop {
@@ -69,7 +70,7 @@ struct AppendSender<S> {
     link: Link,
     /// `None` when there is no more to send.
     input: Option<(S, mpsc::Sender<Bytes>)>,
-    answers: Answers,
+    answers: AppendAnswers,
     pending: VecDeque<Pending>,
     bytes: usize,
     /// The time of the last answer, or the last time at which no append was pending.
@@ -91,7 +92,7 @@ where
     let stream_link = link.clone();
     let opened = async move { stream_link.stream(grpc::APPEND, messages, time_limit).await };
     let sending = AppendSender {
-        answers: Answers::Awaited(Box::pin(opened)),
+        answers: AppendAnswers::Awaited(Box::pin(opened)),
         peers,
         link,
         input: Some((input, sender)),
@@ -123,7 +124,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
                 },
                 next = next_append(&mut self.input), if window_open && self.input.is_some() => {
                     if let Err(error) = self.send(next) {
-                        return Some(Err(self.link.invalid_answer(&error)));
+                        return Some(Err(error));
                     }
                 }
                 () = sleep_until(deadline), if waiting => return Some(Err(self.link.timeout())),
@@ -134,7 +135,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
     fn send(
         &mut self,
         next: Option<(AppendEntriesRequest<Types>, mpsc::OwnedPermit<Bytes>)>,
-    ) -> Result<(), RecordError> {
+    ) -> Result<(), PeerError> {
         let Some((request, permit)) = next else {
             self.input = None;
             return Ok(());
@@ -145,7 +146,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             committed: request.leader_commit.as_ref().map(to_log_id),
             entries: request.entries.into_iter().map(to_entry).collect(),
         };
-        let message = encode(&append)?;
+        let message = encode_for(self.link.id(), &append)?;
         let last = append.entries.last().map(|entry| entry.log_id);
         if self.pending.is_empty() {
             self.last_progress = Instant::now();
@@ -157,7 +158,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
             last: last.or(append.prev),
             bytes: message.len(),
         });
-        permit.send(message.into());
+        permit.send(message);
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::CONNECT_TIME;
 use super::handshake::HandshakeError;
-use super::link::Peers;
+use super::peer_connections::Peers;
 use crate::format::peer::Purpose;
 
 impl Peers {

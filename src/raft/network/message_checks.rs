@@ -4,7 +4,7 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use crate::format::entry::{Entry, Payload, Vote};
 use crate::format::peer::Append;
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::raft::Raft;
 use crate::raft::types::{to_log_id, to_vote};
 use crate::storage::log::Log;

@@ -1,10 +1,10 @@
 //! The protocol between nodes: HTTP/2 over TCP, framed as gRPC, the messages in
 //! [`format::peer`](crate::format::peer)'s encoding.
 //!
-//! - `local_node`: this node, as its peers know it, and what it knows of them.
+//! - `own_identity`: this node, as its peers know it, and what it knows of them.
 //! - `tls`: the channel. `handshake`: identifies the peer, and decides whether it may send
 //!   requests. `peer_identities`: the known peers. All this comes before the first byte of HTTP/2.
-//! - `link`: outgoing connections. Incoming connections and their requests are in
+//! - `peer_connections`: outgoing connections. Incoming connections and their requests are in
 //!   [`server`](super::server).
 //! - `initial_members`: what nodes that are to form a cluster ask each other.
 //! - `grpc`: messages as bytes in gRPC frames, and the limits and pings of their connections.
@@ -43,9 +43,9 @@ mod certificate_from_secret;
 pub(super) mod grpc;
 pub(super) mod handshake;
 mod initial_members;
-mod link;
-mod local_node;
 pub(super) mod message_checks;
+mod own_identity;
+mod peer_connections;
 mod peer_error;
 pub(super) mod peer_identities;
 mod reachability;
@@ -55,8 +55,8 @@ pub(super) mod tls;
 
 use std::time::Duration;
 
-pub(super) use self::link::{Link, Peers};
-pub(super) use self::local_node::Local;
+pub(super) use self::own_identity::Local;
+pub(super) use self::peer_connections::{Link, Peers};
 pub(super) use self::peer_error::{PeerError, rpc_error};
 pub(super) use self::snapshot::Receiver;
 #[cfg(test)]

@@ -1,17 +1,23 @@
 //! Why a request to another node failed, and how that is reported to openraft.
 
+use std::error::Error as _;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
+use serde::Serialize;
 use tonic::Status;
 
 use super::handshake::HandshakeError;
-use crate::format::peer::MigrationProgress;
+use crate::format::peer::{MigrationProgress, encode};
 use crate::raft::types::Types;
 
 /// Why a request to a peer failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(in crate::raft) enum PeerError {
+    /// A defect of this node: the message was not sent.
+    #[error("this node cannot encode a message for node {id}: {what}")]
+    NotEncoded { id: u64, what: String },
     /// There is no connection: nothing was sent.
     #[error("node {id} at {address} cannot be reached")]
     Unreached {
@@ -39,7 +45,10 @@ pub(in crate::raft) enum PeerError {
 impl PeerError {
     /// Whether the peer certainly did not process the request.
     pub(in crate::raft) fn had_no_effect(&self) -> bool {
-        matches!(self, Self::Unreached { .. } | Self::Closing { .. })
+        matches!(
+            self,
+            Self::NotEncoded { .. } | Self::Unreached { .. } | Self::Closing { .. }
+        )
     }
 
     /// The progress of the peer's migration, if that is why there is no connection.
@@ -54,16 +63,49 @@ impl PeerError {
     }
 }
 
+/// Encodes a message for node `id`.
+pub(super) fn encode_for(id: u64, message: &impl Serialize) -> Result<Bytes, PeerError> {
+    encode(message).map(Bytes::from).map_err(|error| {
+        // Only the source fits here: the error's own text is about damaged data.
+        let what = error.source().unwrap_or(&error).to_string();
+        PeerError::NotEncoded { id, what }
+    })
+}
+
 /// Converts the error for openraft. openraft backs off before it retries, except after a lost or
 /// closing connection, where the next attempt may succeed.
 pub(in crate::raft) fn rpc_error(error: PeerError) -> RPCError<Types> {
     match error {
-        PeerError::Unreached { .. }
+        PeerError::NotEncoded { .. }
+        | PeerError::Unreached { .. }
         | PeerError::Timeout { .. }
         | PeerError::LostEntries { .. }
         | PeerError::InvalidAnswer { .. } => RPCError::Unreachable(Unreachable::new(&error)),
         PeerError::Lost { .. } | PeerError::Closing { .. } => {
             RPCError::Network(NetworkError::new(&error))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    struct Unencodable;
+
+    impl Serialize for Unencodable {
+        fn serialize<S: serde::Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
+            Err(serde::ser::Error::custom("for the test"))
+        }
+    }
+
+    /// Regression: the error said that the peer had sent an invalid answer.
+    #[test]
+    fn a_message_that_cannot_be_encoded_is_not_blamed_on_the_peer() {
+        let error = encode_for(2, &Unencodable).unwrap_err();
+        let expected = "this node cannot encode a message for node 2: for the test";
+        assert_eq!(error.to_string(), expected);
+        assert!(error.had_no_effect());
     }
 }

@@ -11,9 +11,9 @@ use crate::telemetry::log_limit::{Line, MAX_SUBJECTS, ReasonLimit, without_digit
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How the last attempt to reach each peer went.
-pub(super) struct Reachability(Mutex<State>);
+pub(super) struct Reachability(Mutex<ReachabilityState>);
 
-struct State {
+struct ReachabilityState {
     limit: ReasonLimit,
     peers: BTreeMap<String, LastAttempt>,
 }
@@ -28,7 +28,7 @@ struct LastAttempt {
 
 impl Default for Reachability {
     fn default() -> Self {
-        Self(Mutex::new(State {
+        Self(Mutex::new(ReachabilityState {
             limit: ReasonLimit::new(LOG_INTERVAL),
             peers: BTreeMap::new(),
         }))
@@ -67,7 +67,7 @@ impl Reachability {
     }
 }
 
-impl State {
+impl ReachabilityState {
     fn last_attempt(&mut self, peer: &str) -> &mut LastAttempt {
         if self.peers.len() >= MAX_SUBJECTS && !self.peers.contains_key(peer) {
             self.peers.clear();

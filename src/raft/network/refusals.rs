@@ -87,7 +87,7 @@ mod tests {
     /// Regression: a peer with an expired certificate was logged once a second for as long as it
     /// tried, because the text of the refusal contains the time.
     #[test]
-    fn a_reason_that_differs_in_numbers_only_is_said_once() {
+    fn a_reason_that_differs_in_numbers_only_is_logged_once() {
         let refusals = Refusals::default();
         let is_logged = |peer, time: u64| {
             let why = format!("certificate expired: verification time {time}");

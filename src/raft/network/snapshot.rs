@@ -39,7 +39,7 @@ pub(in crate::raft) use self::send::send;
 pub(in crate::raft) use self::send::send_as;
 use super::Local;
 use super::message_checks::implausible;
-use crate::blocking::blocking;
+use crate::blocking_pool::blocking;
 use crate::format::entry::Vote;
 use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
 use crate::fs::durable;
@@ -158,13 +158,13 @@ pub(in crate::raft) fn receive(
     Box::pin(stream::poll_fn(move |cx| outgoing.poll_recv(cx)))
 }
 
-type Answers = mpsc::Sender<Result<Bytes, Status>>;
+type AnswerSender = mpsc::Sender<Result<Bytes, Status>>;
 
 async fn receive_and_install(
     receiver: &Receiver,
     from: u64,
     mut messages: Streaming<Bytes>,
-    answers: &Answers,
+    answers: &AnswerSender,
 ) -> Result<(), Status> {
     let offer = next(&mut messages).await?;
     let head: SnapshotHead =
@@ -201,7 +201,7 @@ async fn next(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
     message.ok_or_else(|| Status::invalid_argument("the snapshot ends early"))
 }
 
-async fn send_answer(answers: &Answers, answer: SnapshotAnswer) -> Result<(), Status> {
+async fn send_answer(answers: &AnswerSender, answer: SnapshotAnswer) -> Result<(), Status> {
     let answer = encode(&answer).map_err(internal_error)?;
     let gone = |_| Status::cancelled("the sender is gone");
     answers.send(Ok(answer.into())).await.map_err(gone)

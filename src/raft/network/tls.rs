@@ -8,8 +8,8 @@
 //!
 //! - A certificate is for one node: it holds the name of that node ([`name_of`]), and is valid for
 //!   servers and clients.
-//! - Newer secrets and certificates also apply to existing connections: [`Tls::until_distrusted`]
-//!   finds the connections that would be refused now.
+//! - Newer secrets and certificates also apply to existing connections:
+//!   [`PeerTls::until_distrusted`] finds the connections that would be refused now.
 //! - No session is resumed: a ticket would outlive the certificate for which it was given.
 
 use std::io;
@@ -45,7 +45,7 @@ pub(in crate::raft) fn name_of(id: u64) -> String {
 }
 
 /// The TLS configuration for both directions; it can be replaced while connections are served.
-pub(in crate::raft) struct Tls {
+pub(in crate::raft) struct PeerTls {
     id: u64,
     by_secret: bool,
     current: watch::Sender<Arc<Current>>,
@@ -82,7 +82,7 @@ impl PeerCertificates {
     }
 }
 
-impl Tls {
+impl PeerTls {
     /// Reads the files, if there are any. Returns warnings about them, one sentence each.
     pub(in crate::raft) fn load(
         id: u64,

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::Node;
-use crate::blocking::OPERATORS;
+use crate::blocking_pool::OPERATORS;
 use crate::config::settings::BackupKind;
 use crate::format::Kind;
 use crate::format::peer::{Answer, Call, Command, CommandOutcome, MemberState};
@@ -84,7 +84,7 @@ impl Node {
                 let condition = self.0.service.condition().await;
                 return Some((member.id, MemberReport::Runs(condition)));
             }
-            let (peers, call) = (&self.0.peers, Call::Condition);
+            let (peers, call) = (&self.0.context.peers, Call::Condition);
             let asked = peers.call(member.id, &member.address, &call, CONDITION_TIME);
             match asked.await {
                 Ok(Answer::Condition(it)) => Some((member.id, MemberReport::Runs(it))),
@@ -104,7 +104,7 @@ impl Node {
             // The receiver is gone after the timeout.
             let _ = sender.send(());
         });
-        identity_records::save_last_backup(&self.0.gate.log, at, done);
+        identity_records::save_last_backup(&self.0.context.gate.log, at, done);
         let _ = timeout(RECORD_TIME, recorded).await;
     }
 
@@ -163,7 +163,7 @@ impl Node {
         if self.0.state_machine.backend() != "redb" {
             return Ok(None);
         }
-        let dir = DataDir::new(self.0.gate.space.dir());
+        let dir = DataDir::new(self.0.context.gate.space.dir());
         let rehearsed = self.run_on(&OPERATORS, move |machine| {
             let (redb, sqlite) = (dir.redb(), dir.sqlite());
             let planned = PlannedWrites {

@@ -27,8 +27,8 @@ impl Node {
     /// are answered, after some seconds at most. The node never asks for votes again.
     pub async fn prepare_to_stop(&self) {
         let node = &self.0;
-        let (raft, election) = (&node.raft, node.options.election_timeout);
-        node.gate.condition.prepare_to_stop();
+        let (raft, election) = (&node.context.raft, node.options.election_timeout);
+        node.context.gate.condition.prepare_to_stop();
         node.stall_monitor.stop_acting().await;
         raft.runtime_config().elect(false);
         // An election that this node has already started may still make it the leader.
@@ -39,7 +39,7 @@ impl Node {
         );
         // A candidate that gets no answers cannot win.
         let _ = decided.await;
-        match leadership_transfer::transfer(raft, &node.peers, None, election).await {
+        match leadership_transfer::transfer(&node.context, None).await {
             Ok(_) | Err(Refusal::NotLeader) => {}
             Err(Refusal::Refused(why)) => tracing::info!("Leadership is not handed over: {why}"),
             Err(refusal) => tracing::warn!(
@@ -69,7 +69,7 @@ impl Node {
         node.peer_server.abort();
         node.change_reporter.abort();
         node.stall_monitor.stop_acting().await;
-        node.gate.condition.stop();
+        node.context.gate.condition.stop();
         let closed = tokio::select! {
             biased;
             closed = self.close() => closed,
@@ -81,7 +81,8 @@ impl Node {
 
     /// Returns once the disk hangs, and still does [`CLOSE_TIME`] later.
     async fn give_up_on_hung_disk(&self) {
-        let (condition, dir) = (&self.0.gate.condition, self.0.gate.space.dir());
+        let gate = &self.0.context.gate;
+        let (condition, dir) = (&gate.condition, gate.space.dir());
         loop {
             condition.until_hung().await;
             sleep(CLOSE_TIME).await;
@@ -100,13 +101,14 @@ impl Node {
 
     async fn close(&self) -> Result<(), StartError> {
         let node = &self.0;
-        if node.raft.shutdown().await.is_err() {
+        if node.context.raft.shutdown().await.is_err() {
             tracing::error!(
                 MESSAGE_ID = events::REQUESTS_CUT_OFF,
                 "Consensus did not shut down cleanly"
             );
         }
-        let (log, machine) = (node.gate.log.clone(), Arc::clone(&node.state_machine));
+        let log = node.context.gate.log.clone();
+        let machine = Arc::clone(&node.state_machine);
         let closed = blocking_step(move || {
             let log = log.close();
             machine.close()?;

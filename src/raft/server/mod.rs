@@ -1,14 +1,14 @@
 //! The server for requests from other nodes.
 //!
 //! `handshake_queue`: connections whose handshake is under way. `accept_handshake`: which peers are
-//! accepted. `service`: handles the calls. `migration_notice`: answers peers while the node
+//! accepted. `service`: handles the calls. `answer_while_migrating`: answers peers while the node
 //! migrates its data, before the server starts.
 //!
 //! Connections are bounded by [`MAX_CONNECTIONS`], and the requests on each by [`MAX_STREAMS`].
 
 pub(super) mod accept_handshake;
+mod answer_while_migrating;
 mod handshake_queue;
-mod migration_notice;
 mod service;
 
 use std::net::SocketAddr;
@@ -22,8 +22,8 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+pub use self::answer_while_migrating::announce_migration;
 use self::handshake_queue::{HandshakeQueue, IdentifiedPeer};
-pub use self::migration_notice::announce_migration;
 pub(super) use self::service::Service;
 use super::network::grpc::{FLOW_WINDOW_BYTES, PING_INTERVAL, PING_TIMEOUT};
 use super::network::has_others;

@@ -20,14 +20,14 @@ use tonic::{Status, Streaming};
 
 use crate::format::limits;
 use crate::format::peer::{Answer, Call, Candidacy, MemberCondition, Transferred, decode, encode};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::raft::client::{Confirmation, LeaderClient};
-use crate::raft::comparison_state::ComparisonState;
 use crate::raft::disk_usage::DiskUsageReader;
 use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, MAX_MESSAGE_BYTES, SNAPSHOT};
 use crate::raft::network::message_checks::implausible;
 use crate::raft::network::snapshot::Receiver;
 use crate::raft::network::{Local, Peers, append, snapshot};
+use crate::raft::periodic_comparison::ComparisonState;
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::raft::vote_durability::Votes;
 use crate::raft::vote_lease::VoteLease;
@@ -60,12 +60,12 @@ struct Rpc {
     path: String,
 }
 
-type Messages = BoxStream<'static, Result<Bytes, Status>>;
-type StreamResponse = Result<tonic::Response<Messages>, Status>;
+type MessageStream = BoxStream<'static, Result<Bytes, Status>>;
+type StreamResponse = Result<tonic::Response<MessageStream>, Status>;
 
 impl StreamingService<Bytes> for Rpc {
     type Response = Bytes;
-    type ResponseStream = Messages;
+    type ResponseStream = MessageStream;
     type Future = Pin<Box<dyn Future<Output = StreamResponse> + Send>>;
 
     fn call(&mut self, request: tonic::Request<Streaming<Bytes>>) -> Self::Future {
@@ -93,7 +93,7 @@ impl StreamingService<Bytes> for Rpc {
                 }
             });
             // The stream must end with the connection, even if the other node keeps sending.
-            let answers: Messages = answers.take_until(Box::pin(closing)).boxed();
+            let answers: MessageStream = answers.take_until(Box::pin(closing)).boxed();
             Ok(tonic::Response::new(answers))
         })
     }
@@ -137,7 +137,11 @@ impl Service {
         Ok(grpc.streaming(rpc, request).await)
     }
 
-    async fn call(&self, from: u64, mut messages: Streaming<Bytes>) -> Result<Messages, Status> {
+    async fn call(
+        &self,
+        from: u64,
+        mut messages: Streaming<Bytes>,
+    ) -> Result<MessageStream, Status> {
         let message = messages.message().await?;
         let message = message.ok_or_else(|| Status::invalid_argument("no message"))?;
         let call = decode::<Call>(&message).map_err(|error| {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::StartError;
 use crate::format::peer::Process;
-use crate::format::record::{self, LogId};
+use crate::format::raft_metadata::{self, LogId};
 use crate::storage::log::{Done, Log};
 
 /// Key of the identity in the log's metadata table: JSON.
@@ -44,7 +44,7 @@ const LAST_BACKUP: &str = "last_backup";
 /// The node and cluster that own this data, recorded at the first start. A provisional cluster id
 /// is replaced later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::raft) struct Identity {
+pub(in crate::raft) struct NodeIdentity {
     pub(in crate::raft) node_id: u64,
     pub(in crate::raft) cluster_id: String,
     /// Whether the id is only derived from the initial members, until they have agreed on an id.
@@ -57,14 +57,17 @@ pub(in crate::raft) struct Identity {
 }
 
 /// The identity that the log records.
-pub(in crate::raft) fn recorded(log: &Log, path: &Path) -> Result<Option<Identity>, StartError> {
+pub(in crate::raft) fn recorded(
+    log: &Log,
+    path: &Path,
+) -> Result<Option<NodeIdentity>, StartError> {
     read_json(log, IDENTITY, path)
 }
 
 /// Records the identity.
 pub(in crate::raft) fn record(
     log: &Log,
-    identity: &Identity,
+    identity: &NodeIdentity,
     path: &Path,
 ) -> Result<(), StartError> {
     let bytes = serde_json::to_vec(identity).map_err(|source| identity_damaged(path, source))?;
@@ -171,14 +174,14 @@ fn identity_damaged(path: &Path, source: serde_json::Error) -> StartError {
 
 /// Records which snapshot is about to replace the state machine.
 pub(in crate::raft) fn record_installing(log: &Log, position: LogId) -> Result<(), StartError> {
-    let bytes = record::encode_position(INSTALLING, position)?;
+    let bytes = raft_metadata::encode_position(INSTALLING, position)?;
     Ok(log.set_meta(INSTALLING, &bytes)?)
 }
 
 /// The snapshot that was installed last, or was about to be.
 pub(in crate::raft) fn installing(log: &Log) -> Result<Option<LogId>, StartError> {
     let bytes = log.meta(INSTALLING)?;
-    let position = bytes.map(|bytes| record::position(INSTALLING, &bytes));
+    let position = bytes.map(|bytes| raft_metadata::position(INSTALLING, &bytes));
     Ok(position.transpose()?)
 }
 

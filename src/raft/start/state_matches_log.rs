@@ -10,7 +10,7 @@ use std::path::Path;
 
 use super::StartError;
 use crate::format::entry::{Change, Payload, Request};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::storage::StateMachine;
 use crate::storage::log::Log;
 

@@ -1,4 +1,4 @@
-//! What a start refuses, and what it takes.
+//! Which data and settings a start accepts, and which it refuses.
 
 #![allow(clippy::unwrap_used)]
 use std::sync::Arc;
@@ -54,7 +54,7 @@ fn a_log_that_reaches_from_before_to_behind_the_state_machine_fits() {
 }
 
 #[test]
-fn corruption_is_told_with_both_positions() {
+fn corruption_is_reported_with_both_positions() {
     let says = |result: Result<(), StartError>, parts: &[&str]| {
         let error = result.unwrap_err();
         assert_eq!(error.exit(), Exit::Data);
@@ -93,7 +93,7 @@ fn the_command_that_begins_a_new_cluster_names_an_address_for_others_and_moves_n
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("data");
     let command = |listen: &str, member: Option<&str>| {
-        let options = Options {
+        let options = NodeOptions {
             id: 2,
             members: member
                 .map(|address| (2, address.to_owned()))
@@ -169,7 +169,7 @@ fn nodes_with_the_same_members_agree_on_the_cluster_id_and_lone_nodes_do_not() {
 
 #[test]
 fn data_of_another_node_is_refused_with_both_ids() {
-    let identity = Identity {
+    let identity = NodeIdentity {
         node_id: 2,
         cluster_id: "c".into(),
         provisional: false,
@@ -208,7 +208,7 @@ fn a_cluster_is_formed_by_its_members_and_by_five_at_most() {
 /// state machine of that log.
 #[test]
 fn a_state_machine_of_another_cluster_than_the_log_is_refused_unless_a_new_one_begins_with_it() {
-    let identity = |since| Identity {
+    let identity = |since| NodeIdentity {
         node_id: 1,
         cluster_id: "ours".into(),
         provisional: false,

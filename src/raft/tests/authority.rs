@@ -1,4 +1,4 @@
-//! Who signs certificates of nodes, made on the spot.
+//! A certificate authority for tests. It signs certificates for nodes.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Nodes that were away.
+//! Nodes that were down catch up, by log entries or by a snapshot.
 
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
@@ -50,8 +50,8 @@ async fn a_node_that_was_away_gets_the_entries_it_missed() {
     assert_eq!(cluster.node(3).status().last_purged, None);
 }
 
-/// Leads to `address`, and breaks every connection after so many bytes that way.
-async fn fragile_way(address: String, bytes: u64) -> String {
+/// A relay to `address` that breaks each connection after forwarding `bytes` to it.
+async fn breaking_relay(address: String, bytes: u64) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let here = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
@@ -77,15 +77,15 @@ async fn fragile_way(address: String, bytes: u64) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_goes_on_where_its_connection_broke() {
+async fn a_snapshot_transfer_resumes_where_its_connection_broke() {
     let mut cluster = Cluster::new(&[Sqlite; 3]);
-    // A fraction of the snapshot: whoever begins anew each time never ends.
-    let way = fragile_way(cluster.addresses[&3].clone(), 600_000).await;
-    cluster.detours.insert(3, way);
+    // A fraction of the snapshot, so a transfer that restarts from zero never ends.
+    let relay = breaking_relay(cluster.addresses[&3].clone(), 600_000).await;
+    cluster.detours.insert(3, relay);
     get_by_snapshot(cluster).await;
 }
 
-/// A write that happens once.
+/// An idempotent write.
 fn once(key: &str) -> Request {
     let change = Plain::Set {
         key: key.to_owned(),
@@ -183,9 +183,9 @@ async fn a_node_in_memory_that_was_away_too_long_begins_with_its_snapshot_ever_a
     let cluster = by_snapshot(&[Sqlite, Redb, Memory]).await;
     let dir = DataDir::new(cluster.dirs[2].path());
     let options = cluster.options(3);
-    // Without the snapshot it does not pretend that the rest is all there ever was.
-    let in_background = dir.path().join("aside");
-    std::fs::rename(dir.memory_snapshot(), &in_background).unwrap();
+    // Without the snapshot the node refuses to start on the rest of its log.
+    let moved_away = dir.path().join("aside");
+    std::fs::rename(dir.memory_snapshot(), &moved_away).unwrap();
     let start = || async { Node::start(&dir, fresh(&dir, Memory), options.clone()).await };
     let Err(refused) = start().await else {
         panic!("it started")
@@ -193,7 +193,7 @@ async fn a_node_in_memory_that_was_away_too_long_begins_with_its_snapshot_ever_a
     let text = refused.to_string();
     assert!(text.starts_with("State machine corruption detected: "));
     assert!(text.contains("memory-snapshot.db"), "{text}");
-    std::fs::rename(&in_background, dir.memory_snapshot()).unwrap();
+    std::fs::rename(&moved_away, dir.memory_snapshot()).unwrap();
     start().await.unwrap().stop().await.unwrap();
     // The ways to SQLite and back that the documentation names.
     let holds = |node: Node| async move {

@@ -6,12 +6,12 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::sync::watch;
 
-use crate::blocking::{Worker, in_a_test};
+use crate::blocking_pool::{Worker, in_a_test};
 use crate::config::settings::{Backend, BackupKind, Verify};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::migration::progress::{Control, Event, Observer, Phase};
-use crate::migration::{self, Options};
+use crate::migration::progress::{Control, MigrationEvent, Observer, Phase};
+use crate::migration::{self, MigrationOptions};
 use crate::raft::full_disk_and_locks::{ApplyCondition, LockReport};
 use crate::raft::log_storage::LogStore;
 use crate::raft::state_machine::Machine;
@@ -45,7 +45,7 @@ impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for Builder {
 struct Silent;
 
 impl Observer for Silent {
-    fn event(&self, _event: &Event<'_>) {}
+    fn event(&self, _event: &MigrationEvent<'_>) {}
     fn work(&self, _phase: Phase, _done: u64, _total: u64) {}
 }
 
@@ -55,7 +55,7 @@ pub(super) fn fresh(dir: &DataDir, backend: Backend) -> Arc<dyn StateMachine> {
 
 fn opened(dir: &DataDir, backend: Backend) -> Arc<dyn StateMachine> {
     let locked = LockedDir::take(dir.clone(), "suite").unwrap();
-    let options = Options {
+    let options = MigrationOptions {
         backend,
         backup: BackupKind::Copy,
         keep_backups: 3,

@@ -1,10 +1,10 @@
-//! Who is who, where disks were lost, copied or exchanged.
+//! The identity of nodes and clusters after disks were lost, copied or swapped.
 
 use std::collections::BTreeSet;
 
 use super::members::refused;
 use super::*;
-use crate::blocking::in_a_test;
+use crate::blocking_pool::in_a_test;
 use crate::raft::CommandError;
 use crate::raft::cluster_formation::form;
 use crate::raft::log_storage::LogStore;
@@ -59,7 +59,8 @@ async fn a_node_with_data_of_a_former_cluster_of_the_same_members_is_never_mixed
     );
 }
 
-/// They formed an empty cluster beside the one that was left, and answered instead of it.
+/// Regression test: the empty nodes formed a second cluster, and served requests in place of the
+/// first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_majority_that_comes_back_without_its_disks_forms_no_cluster_beside_the_one_that_is_left()
 {
@@ -111,7 +112,7 @@ async fn new_nodes_form_no_cluster_with_one_that_has_its_own() {
     assert_eq!(get(cluster.node(1), "key").await.as_deref(), Some("value"));
 }
 
-/// The newcomer waited for ever, and nobody said why.
+/// Regression test: the new node waited for ever, and no message gave the reason.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_id_of_a_node_that_was_removed_is_not_given_to_another() {
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
@@ -166,7 +167,7 @@ async fn a_node_alone_whose_first_start_was_cut_short_writes_its_id_at_the_next(
     let mut cluster = Cluster::new(&[Backend::Sqlite]);
     let dir = DataDir::new(cluster.dirs[0].path());
     let log = in_a_test(|| Log::open(&dir.raft_log(), None)).unwrap();
-    let alone = Options {
+    let alone = NodeOptions {
         members: BTreeMap::new(),
         ..cluster.options(1)
     };

@@ -1,4 +1,4 @@
-//! Members that come and go.
+//! Adding, moving and removing members.
 
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
@@ -19,11 +19,11 @@ impl Cluster {
         id
     }
 
-    /// Starts a node that is told of no other.
+    /// Starts a node that has no other members in its configuration.
     pub(super) async fn start_alone(&mut self, id: u64, join: bool) {
         let at = usize::try_from(id).unwrap() - 1;
         let dir = DataDir::new(self.dirs[at].path());
-        let options = Options {
+        let options = NodeOptions {
             members: BTreeMap::new(),
             join,
             ..self.options(id)
@@ -40,7 +40,7 @@ impl Cluster {
             .map(|_| ())
     }
 
-    /// What comes of adding a voter, which is asked for again while it is under way.
+    /// Adds a voter and returns the result. Retries while the change is in progress.
     pub(super) async fn until_decided(&self, on: u64, id: u64) -> Result<(), CommandError> {
         let decided = async {
             loop {
@@ -62,13 +62,13 @@ impl Cluster {
     }
 }
 
-/// Who asks a node that is no member is told so. It was told that there is no
-/// leader at the moment, as if waiting helped, and only after seconds.
-pub(super) async fn is_told_to_ask_another(node: &Node, why: &str) {
-    let told = set(node, "key", "value").await.map(|written| written.index);
+/// Checks that a non-member refuses a write and gives `why` as the reason. Regression test: it
+/// answered after seconds that there was no leader, as if a retry could help.
+pub(super) async fn assert_refuses_as_non_member(node: &Node, why: &str) {
+    let result = set(node, "key", "value").await.map(|written| written.index);
     assert!(
-        matches!(&told, Err(RequestError::NoMember(text)) if text.contains(why)),
-        "{told:?}"
+        matches!(&result, Err(RequestError::NoMember(text)) if text.contains(why)),
+        "{result:?}"
     );
     let read = node
         .get("key".into(), Consistency::Linearizable)
@@ -101,7 +101,7 @@ async fn a_lone_node_grows_to_a_cluster_of_three_and_one_of_them_replaces_it() {
         ("joining", "")
     );
     assert!(cluster.node(two).ready().await.is_err());
-    is_told_to_ask_another(cluster.node(two), "waits to be added").await;
+    assert_refuses_as_non_member(cluster.node(two), "waits to be added").await;
     cluster.add(1, two, true).await.unwrap();
     assert_eq!(
         get(cluster.node(two), "key").await.as_deref(),
@@ -140,7 +140,7 @@ async fn a_lone_node_grows_to_a_cluster_of_three_and_one_of_them_replaces_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_node_is_removed_and_another_one_takes_its_place() {
     let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
-    // A node that never heard the id would be refused as one of another cluster.
+    // A node that never learned the cluster id would be refused as a node of another cluster.
     cluster.id().await;
     set(cluster.node(1), "key", "value").await.unwrap();
     let dead = cluster.follower().await;
@@ -157,12 +157,12 @@ async fn a_dead_node_is_removed_and_another_one_takes_its_place() {
         get(cluster.node(new), "key").await.as_deref(),
         Some("value")
     );
-    // The dead one comes back, is told, and disturbs nobody.
+    // The dead node returns, learns that it was removed, and does not disturb the cluster.
     let (term, leader) = (cluster.node(new).status().term, cluster.leader().await);
     cluster.start(dead).await;
     cluster.until_membership(dead, "removed").await;
     assert!(cluster.node(dead).ready().await.is_err());
-    is_told_to_ask_another(cluster.node(dead), "was removed").await;
+    assert_refuses_as_non_member(cluster.node(dead), "was removed").await;
     set(cluster.node(alive), "key", "again").await.unwrap();
     let status = cluster.node(new).status();
     assert_eq!((status.term, status.leader), (term, Some(leader)));
@@ -183,7 +183,7 @@ async fn eventually_refused(cluster: &Cluster, leader: u64, alive: u64, dead: u6
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_would_harm_the_cluster_is_refused_and_nothing_changes() {
+async fn an_unsafe_membership_change_is_refused_and_nothing_changes() {
     let mut cluster = Cluster::new(&[Backend::Memory]);
     cluster.start_alone(1, false).await;
     let node = cluster.node(1).clone();
@@ -196,8 +196,8 @@ async fn what_would_harm_the_cluster_is_refused_and_nothing_changes() {
     assert!(refused(node.set_member(2, own.clone(), false).await).contains("address of node 1"));
     assert!(refused(node.set_member(1, own, false).await).contains("is a voter"));
     // Nobody is there: it becomes a learner, and not a voter.
-    let nobody = cluster.addresses[&1].replace(".1:", ".99:");
-    let waits = node.set_member(2, nobody, true).await;
+    let unused_address = cluster.addresses[&1].replace(".1:", ".99:");
+    let waits = node.set_member(2, unused_address, true).await;
     assert!(matches!(waits, Err(CommandError::NotYet(_))), "{waits:?}");
     set(&node, "key", "value").await.unwrap();
     for id in 3..=10 {
@@ -252,7 +252,7 @@ async fn a_node_that_lost_its_disk_takes_no_part_under_its_old_id() {
     cluster.until_membership(3, "barred").await;
     let why = cluster.node(3).status().barred.unwrap();
     assert!(why.contains("aspenctl members remove 3"), "{why}");
-    is_told_to_ask_another(cluster.node(3), "takes no part").await;
+    assert_refuses_as_non_member(cluster.node(3), "takes no part").await;
     // With it there would be a majority, without it there is none.
     let other = 3 - leader;
     cluster.stop(leader).await;
@@ -261,7 +261,7 @@ async fn a_node_that_lost_its_disk_takes_no_part_under_its_old_id() {
     assert!(cluster.node(3).ready().await.is_err());
     cluster.start(leader).await;
     set(&survivor, "key", "kept").await.unwrap();
-    // The way out that it names.
+    // Follow the remedy that the message names.
     cluster.stop(3).await;
     survivor.remove_member(3).await.unwrap();
     let new = cluster.newcomer(Backend::Sqlite).await;
@@ -326,7 +326,7 @@ impl Cluster {
         .await;
     }
 
-    /// The voters that node `id` tells of.
+    /// The voters that node `id` reports.
     pub(super) async fn voters(&self, id: u64) -> Vec<u64> {
         let members = self.node(id).members().await.unwrap().members;
         let voters = members.into_iter().filter(|member| member.voter);
@@ -340,7 +340,7 @@ impl Cluster {
         .await;
     }
 
-    /// The sets of voters that node `id` goes by; two while one gives way to the other.
+    /// The sets of voters that node `id` uses: two during joint consensus.
     fn sets_of_voters(&self, id: u64) -> usize {
         let metrics = self.node(id).raft().metrics();
         let membership = metrics.borrow_watched().membership_config.clone();
@@ -350,7 +350,7 @@ impl Cluster {
 
 /// Three voters and a learner, one of each away, and a leader that has begun to make
 /// the learner a voter: the change can neither be committed nor taken back.
-async fn halfway() -> (Cluster, u64, u64) {
+async fn in_joint_consensus() -> (Cluster, u64, u64) {
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
     let leader = cluster.leader().await;
     let new = cluster.newcomer(Backend::Sqlite).await;
@@ -362,7 +362,7 @@ async fn halfway() -> (Cluster, u64, u64) {
     cluster.stop(new).await;
     let raft = cluster.node(leader).raft().clone();
     let change = ChangeMembers::AddVoterIds([new].into());
-    // As after its time: nobody waits for it any more.
+    // As after a timeout: no caller waits for the change any more.
     let asked = tokio::time::timeout(
         Duration::from_millis(300),
         raft.change_membership(change, false),
@@ -392,7 +392,7 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_a_leader_left_halfway_is_ended_by_the_next_leader() {
-    let (mut cluster, leader, away) = halfway().await;
+    let (mut cluster, leader, away) = in_joint_consensus().await;
     cluster.stop(leader).await;
     cluster.start(away).await;
     // Of three old voters two are there, of four new ones three are needed.
@@ -417,7 +417,7 @@ async fn a_change_that_a_leader_left_halfway_is_ended_by_the_next_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_took_too_long_is_ended_by_its_own_leader_and_the_next_change_follows() {
-    let (mut cluster, leader, away) = halfway().await;
+    let (mut cluster, leader, away) = in_joint_consensus().await;
     cluster.start(away).await;
     eventually("the end of the change", || {
         (cluster.sets_of_voters(leader) == 1).then_some(())

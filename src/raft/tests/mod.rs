@@ -5,16 +5,16 @@
 mod authority;
 mod catch_up;
 mod consensus_suite;
+mod damaged_snapshot;
 mod identity;
-mod leading;
-mod life;
+mod leadership;
 mod members;
 #[path = "../../../tests/common/memory.rs"]
 mod memory;
-mod received;
-mod restored;
-mod slow;
-mod strangers;
+mod replication;
+mod slow_network;
+mod stale_data;
+mod untrusted_peers;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,15 +25,15 @@ use std::time::Duration;
 use self::authority::Authority;
 use self::consensus_suite::fresh;
 use self::memory::quick_dir;
-use super::{Consistency, Node, Options, RequestError, Status, Tcp, Written};
+use super::{AppliedWrite, Consistency, Node, NodeOptions, RaftStatus, RequestError, Tcp};
 use crate::config::settings::{Backend, Protection, Secret};
 use crate::format::entry::Request;
 use crate::fs::names::DataDir;
 
-/// How long something may take that always happens in the end.
+/// The timeout for conditions that must become true eventually.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// So long an election that on a busy machine, too, nobody takes another for dead.
+/// An election timeout so long that no node suspects another, even on a busy machine.
 const SLOW_ELECTION: Duration = Duration::from_millis(2_500);
 
 const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
@@ -51,7 +51,7 @@ struct Cluster {
     /// Where the others find a node instead of where it listens.
     detours: BTreeMap<u64, String>,
     /// Where one node finds another instead.
-    ways: BTreeMap<(u64, u64), String>,
+    relays: BTreeMap<(u64, u64), String>,
 }
 
 /// Loopback addresses of this test's own, whatever else runs: 127/8 is large.
@@ -75,7 +75,7 @@ impl Cluster {
             election: Duration::from_millis(600),
             tls: None,
             detours: BTreeMap::new(),
-            ways: BTreeMap::new(),
+            relays: BTreeMap::new(),
         }
     }
 
@@ -104,12 +104,12 @@ impl Cluster {
         self
     }
 
-    fn options(&self, id: u64) -> Options {
+    fn options(&self, id: u64) -> NodeOptions {
         let mut members = self.addresses.clone();
         members.extend(self.detours.clone());
-        let ways = self.ways.iter().filter(|((from, _), _)| *from == id);
-        members.extend(ways.map(|((_, to), way)| (*to, way.clone())));
-        Options {
+        let relays = self.relays.iter().filter(|((from, _), _)| *from == id);
+        members.extend(relays.map(|((_, to), relay)| (*to, relay.clone())));
+        NodeOptions {
             id,
             members,
             join: false,
@@ -149,10 +149,11 @@ impl Cluster {
         self.running.values()
     }
 
-    /// Who leads, once all that run agree.
+    /// The leader, once all running nodes agree on it.
     async fn leader(&self) -> u64 {
         eventually("a leader", || {
-            // In one term: somebody may not have heard yet that the same one was elected again.
+            // The terms must agree, too: a node may not know yet that the same leader was elected
+            // again.
             let all = self.nodes().map(|node| node.status());
             let mut leaders: Vec<_> = all.map(|status| (status.leader, status.term)).collect();
             leaders.dedup();
@@ -175,14 +176,14 @@ impl Cluster {
         .await
     }
 
-    /// One that runs and does not lead.
+    /// A running node that is not the leader.
     async fn follower(&self) -> u64 {
         let leader = self.leader().await;
         *self.running.keys().find(|id| **id != leader).unwrap()
     }
 }
 
-/// What a node has that knows this secret.
+/// The peer settings of a node with this secret.
 fn secret(text: &str) -> Protection {
     Protection::Secret {
         own: Secret::new(text),
@@ -190,7 +191,7 @@ fn secret(text: &str) -> Protection {
     }
 }
 
-/// What `poll` returns once it is something.
+/// Polls until `poll` returns a value.
 async fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let found = async {
         loop {
@@ -215,7 +216,7 @@ async fn eventually_async<F: Future<Output = bool>>(what: &str, mut poll: impl F
     found.unwrap_or_else(|_| panic!("there never was {what}"));
 }
 
-async fn set(node: &Node, key: &str, value: &str) -> Result<Written, RequestError> {
+async fn set(node: &Node, key: &str, value: &str) -> Result<AppliedWrite, RequestError> {
     let (key, value) = (key.to_owned(), value.to_owned());
     node.write(Request::Set { key, value }).await
 }
@@ -225,6 +226,6 @@ async fn get(node: &Node, key: &str) -> Option<String> {
     got.unwrap()
 }
 
-fn applied(status: &Status) -> u64 {
+fn applied(status: &RaftStatus) -> u64 {
     status.last_applied.map_or(0, |id| id.index)
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::redb::EngineError;
 use super::sqlite::SqliteError;
 use crate::exit::Exit;
-use crate::format::record::RecordError;
+use crate::format::raft_metadata::RecordError;
 use crate::format::redb_header::HeaderError;
 use crate::format::redb_leaves::LONGEST_LEAF_BYTES;
 use crate::format::redb_tree::TreeError;

@@ -6,8 +6,8 @@ use std::path::Path;
 use time::OffsetDateTime;
 
 use super::SourceError;
-use crate::format::digest::{Digest, Digester};
-use crate::format::record::{self, LogId, RecordError, StoredMembership};
+use crate::format::digest::{Digester, RowsDigest};
+use crate::format::raft_metadata::{self, LogId, RecordError, StoredMembership};
 use crate::format::rfc3339;
 use crate::format::sqlite::backup::{self, Contents};
 
@@ -35,14 +35,18 @@ impl Metadata {
     /// When one is damaged.
     pub fn new(mut records: BTreeMap<String, Vec<u8>>) -> Result<Self, RecordError> {
         let backup = backup::take_contents(&mut records);
-        let applied = records.get(record::LAST_APPLIED);
-        let last_applied = applied.map_or(Ok(None), |bytes| record::last_applied(bytes))?;
-        let members = records.get(record::LAST_MEMBERSHIP);
-        let membership = members.map(|bytes| record::membership(bytes)).transpose()?;
-        let cluster = records.get(record::CLUSTER);
-        let cluster = cluster.map(|bytes| record::cluster(bytes)).transpose()?;
-        let level = records.get(record::FEATURE_LEVEL);
-        let feature_level = level.map_or(Ok(0), |bytes| record::feature_level(bytes))?;
+        let applied = records.get(raft_metadata::LAST_APPLIED);
+        let last_applied = applied.map_or(Ok(None), |bytes| raft_metadata::last_applied(bytes))?;
+        let members = records.get(raft_metadata::LAST_MEMBERSHIP);
+        let membership = members
+            .map(|bytes| raft_metadata::membership(bytes))
+            .transpose()?;
+        let cluster = records.get(raft_metadata::CLUSTER);
+        let cluster = cluster
+            .map(|bytes| raft_metadata::cluster(bytes))
+            .transpose()?;
+        let level = records.get(raft_metadata::FEATURE_LEVEL);
+        let feature_level = level.map_or(Ok(0), |bytes| raft_metadata::feature_level(bytes))?;
         Ok(Self {
             records,
             last_applied,
@@ -55,7 +59,7 @@ impl Metadata {
 
     /// The contents that a backup of these rows has if it is made now.
     #[must_use]
-    pub fn contents(&self, pairs: Digest, idempotency: Digest) -> Contents {
+    pub fn contents(&self, pairs: RowsDigest, idempotency: RowsDigest) -> Contents {
         let mut records = Digester::default();
         for (key, value) in &self.records {
             records.row(key.as_bytes(), value);
@@ -111,7 +115,7 @@ mod tests {
 
     #[test]
     fn the_cluster_id_of_a_backup_is_optional_and_is_not_compared() {
-        let found = Metadata::default().contents(Digest::default(), Digest::default());
+        let found = Metadata::default().contents(RowsDigest::default(), RowsDigest::default());
         let mut record = serde_json::to_value(&found).unwrap();
         record.as_object_mut().unwrap().remove("cluster_id");
         for id in [None, Some("of a node that is alone")] {

@@ -10,7 +10,7 @@ use std::fmt;
 use std::mem::ManuallyDrop;
 
 use super::{EntrySink, IdempotentSink, RowSink};
-use crate::format::record::{MetadataSize, TooMuchMetadata};
+use crate::format::raft_metadata::{MetadataSize, TooMuchMetadata};
 use crate::format::redb_tree::TreeError;
 use crate::panics;
 use crate::statefile::overlay::Overlay;

@@ -24,7 +24,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::{IdempotentSink, RowSink, StopScan};
 use crate::exit::Exit;
-use crate::format::sqlite::{self, OpenError, commit_count, schema};
+use crate::format::sqlite::{self, OpenError, schema, wal_matches_database};
 use crate::fs::{durable, names, shell};
 
 /// How every source is opened.
@@ -225,7 +225,7 @@ fn require_matching_wal(connection: &Connection, path: &Path) -> Result<(), Open
     let [log, index, _] = names::sqlite_companions(&resolved(path));
     let at_wal_start = match durable::open(&log) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened.and_then(|log| commit_count::at_wal_start(&log)),
+        opened => opened.and_then(|log| wal_matches_database::count_at_wal_start(&log)),
     };
     let at_wal_start = at_wal_start.map_err(|source| OpenError::File {
         path: log.clone(),
@@ -233,12 +233,12 @@ fn require_matching_wal(connection: &Connection, path: &Path) -> Result<(), Open
     })?;
     let without_wal = open_without_wal(path).map_err(OpenError::sqlite(path))?;
     let counts = (
-        commit_count::seen_by(&without_wal),
-        commit_count::seen_by(connection),
+        wal_matches_database::count_seen_by(&without_wal),
+        wal_matches_database::count_seen_by(connection),
     );
     // Without its log, a database may look truncated. Damage that remains with the log is found later.
     if let (Ok(in_database), Ok(with_log)) = counts
-        && !commit_count::belong_together(at_wal_start, in_database, with_log)
+        && !wal_matches_database::belong_together(at_wal_start, in_database, with_log)
     {
         return Err(OpenError::MismatchedWal {
             path: path.to_owned(),

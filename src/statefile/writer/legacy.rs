@@ -15,7 +15,7 @@ use std::sync::atomic::AtomicBool;
 use redb2::ReadableTable as _;
 
 use super::{Expected, Records, TargetError, compare_records};
-use crate::format::record;
+use crate::format::raft_metadata;
 use crate::statefile::copy_control::{CopyControl, VerifiedPart};
 use crate::statefile::copy_rows::Feed;
 use crate::statefile::reader::Metadata;
@@ -33,7 +33,9 @@ fn to_newest_error(error: redb2::Error) -> redb::Error {
 /// The metadata records that a legacy node knows.
 fn legacy_records(metadata: &Metadata) -> Records {
     let mut records = metadata.records.clone();
-    records.retain(|name, _| [record::LAST_APPLIED, record::LAST_MEMBERSHIP].contains(&&**name));
+    records.retain(|name, _| {
+        [raft_metadata::LAST_APPLIED, raft_metadata::LAST_MEMBERSHIP].contains(&&**name)
+    });
     records
 }
 

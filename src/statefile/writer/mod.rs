@@ -16,7 +16,7 @@ pub use self::error::TargetError;
 use super::copy_control::{CopyControl, VerifiedPart};
 use super::copy_rows::{ReadSummary, SampledRow};
 use super::reader::Metadata;
-use crate::format::digest::Digest;
+use crate::format::digest::RowsDigest;
 
 type Records = BTreeMap<String, Vec<u8>>;
 
@@ -40,7 +40,7 @@ impl Expected<'_> {
         Ok(())
     }
 
-    fn compare_rows(&self, found: Digest) -> Result<(), TargetError> {
+    fn compare_rows(&self, found: RowsDigest) -> Result<(), TargetError> {
         if found != self.read.rows_digest {
             let (wanted, found) = (self.read.rows_digest.to_string(), found.to_string());
             return Err(TargetError::Digest { wanted, found });
@@ -56,7 +56,7 @@ impl Expected<'_> {
         });
     }
 
-    fn compare_idempotency(&self, found: Digest) -> Result<(), TargetError> {
+    fn compare_idempotency(&self, found: RowsDigest) -> Result<(), TargetError> {
         if found != self.read.idempotency_digest {
             let (wanted, found) = (self.read.idempotency_digest.to_string(), found.to_string());
             return Err(TargetError::Idempotency { wanted, found });

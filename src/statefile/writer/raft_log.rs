@@ -11,13 +11,13 @@ use super::redb::{
 };
 use super::redb_file::TRANSACTION_BYTES;
 use super::{Records, TargetError};
-use crate::format::digest::{Digest, Digester};
+use crate::format::digest::{Digester, RowsDigest};
 
 /// The contents of a log that are compared to verify a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogContents {
     /// Number and digest of the entries; see [`add_to_digest`].
-    pub(crate) entries: Digest,
+    pub(crate) entries: RowsDigest,
     /// The metadata.
     pub(crate) records: Records,
 }

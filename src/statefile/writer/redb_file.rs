@@ -154,7 +154,7 @@ macro_rules! functions {
             database: &$redb::Database,
             of: u64,
             control: &CopyControl<'_>,
-        ) -> Result<$crate::format::digest::Digest, TargetError> {
+        ) -> Result<$crate::format::digest::RowsDigest, TargetError> {
             let found = with_context("read back", path, || {
                 let read = database.begin_read()?;
                 let mut digester = $crate::format::digest::Digester::default();

@@ -7,7 +7,7 @@ use std::sync::Weak;
 use redb::StorageBackend;
 use redb::backends::FileBackend;
 
-use super::Handle;
+use super::OpenLog;
 
 /// Decides where a log is written, and when.
 pub trait Disk: Debug + Send + Sync {
@@ -62,7 +62,7 @@ impl Disk for FileSystem {
 
 /// The handle with which a simulated disk writes the queued operations, at a moment of its choice.
 #[derive(Clone)]
-pub struct ManualWriter(pub(super) Weak<Handle>);
+pub struct ManualWriter(pub(super) Weak<OpenLog>);
 
 impl ManualWriter {
     /// Writes as many queued operations as fit into one transaction, and calls their `done`.

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_purged_or_truncated_counts_no_more() {
+    fn purged_and_truncated_entries_are_not_counted() {
         let mut sizes = EntrySizes::new(100..5100, 500_000);
         sizes.purge(1100);
         assert_eq!(sizes.index_for_last(u64::MAX), 1100);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::exit::Exit;
-use crate::format::record::RecordError;
+use crate::format::raft_metadata::RecordError;
 use crate::fs::durable::{self, DurableError};
 use crate::resources::{self, Exhausted};
 use crate::storage::redb::check_and_open;

@@ -21,11 +21,11 @@ use super::error::{cannot_open, damaged};
 use super::inspect::{LogSummary, summarize};
 use super::recent_entries::Encoded;
 use super::redb_backend::Backend;
-use super::tables::{ENTRIES, META, Meta};
+use super::tables::{ENTRIES, META, MetaTable};
 use super::wal::{self, Unflushed};
-use crate::blocking::assert_may_wait;
+use crate::blocking_pool::assert_may_wait;
 use crate::format::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
-use crate::format::record::{self, LogId};
+use crate::format::raft_metadata::{self, LogId};
 use crate::fs::durable;
 use crate::fs::names;
 use crate::storage::enospc_retry::EnospcRetry;
@@ -56,7 +56,7 @@ pub(super) struct ReadEntries {
 /// The tables in a transaction that writes.
 pub(super) struct Tables<'t> {
     pub(super) entries: Table<'t, u64, &'static [u8]>,
-    pub(super) meta: Meta<'t>,
+    pub(super) meta: MetaTable<'t>,
 }
 
 impl LogFile {
@@ -219,7 +219,7 @@ fn flush_wal(database: &Database, unflushed: &Unflushed) -> Result<(), redb::Err
 }
 
 pub(super) fn save_committed(
-    meta: &mut Meta<'_>,
+    meta: &mut MetaTable<'_>,
     committed: Option<LogId>,
 ) -> Result<(), redb::Error> {
     match committed {
@@ -232,11 +232,11 @@ pub(super) fn save_committed(
 }
 
 pub(super) fn save_position(
-    meta: &mut Meta<'_>,
+    meta: &mut MetaTable<'_>,
     name: &'static str,
     position: LogId,
 ) -> Result<(), redb::Error> {
-    let bytes = record::encode_position(name, position)
+    let bytes = raft_metadata::encode_position(name, position)
         .map_err(|error| redb::Error::Backend(Box::new(error)))?;
     meta.insert(name, bytes.as_slice())?;
     Ok(())
@@ -245,7 +245,7 @@ pub(super) fn save_position(
 /// Saves a vote for the leader that wrote the entry at `position`. Without it a new log would begin
 /// in term 0. Its node could then lead in an older term than that of the entries it has applied,
 /// and its first new entry would be ordered before them.
-fn save_term(meta: &mut Meta<'_>, position: LogId) -> Result<(), redb::Error> {
+fn save_term(meta: &mut MetaTable<'_>, position: LogId) -> Result<(), redb::Error> {
     // Not committed: otherwise a single node would go on leading in that term, and could give new
     // entries the positions of entries in the lost log.
     let vote = Vote {

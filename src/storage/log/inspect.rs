@@ -13,7 +13,7 @@ use super::tables::{ENTRIES, META, decode};
 use super::wal::{FLUSHED, MARK};
 use super::{Bounds, LogError};
 use crate::format::entry::{COMMITTED, LAST_PURGED, VOTE, Vote};
-use crate::format::record::{self, LogId, RecordError};
+use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::format::tables;
 use crate::storage::redb::check_and_open::{contained, missing_table};
 
@@ -176,6 +176,6 @@ fn sample_indexes(first: u64, last: u64) -> impl Iterator<Item = u64> {
 
 /// Decodes a position: bare, as legacy nodes wrote it, or else as an `Option`.
 fn position(name: &'static str, bytes: &[u8]) -> Result<Option<LogId>, RecordError> {
-    let bare = record::position(name, bytes).map(Some);
-    bare.or_else(|error| record::last_applied(bytes).map_err(|_| error))
+    let bare = raft_metadata::position(name, bytes).map(Some);
+    bare.or_else(|error| raft_metadata::last_applied(bytes).map_err(|_| error))
 }

@@ -56,12 +56,12 @@ use self::disk::FileSystem;
 pub use self::disk::{Disk, DiskFile, ManualWriter};
 pub use self::error::LogError;
 use self::file::LogFile;
-use self::queue::{LogChange, State, WriteQueue};
+use self::queue::{LogChange, QueuedLog, WriteQueue};
 use self::recent_entries::{Encoded, Purge, RECENT_BYTES, RecentEntries};
-use self::writer::Writer;
-use crate::blocking::assert_may_wait;
+use self::writer::QueueWriter;
+use crate::blocking_pool::assert_may_wait;
 use crate::format::entry::{Entry, VOTE, Vote};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::storage::Work;
 use crate::threads;
 
@@ -87,9 +87,9 @@ pub struct Bounds {
 /// The last handle that is dropped closes the log as [`close`](Self::close) does, but reports no
 /// error.
 #[derive(Clone)]
-pub struct Log(Arc<Handle>);
+pub struct Log(Arc<OpenLog>);
 
-struct Handle {
+struct OpenLog {
     shared: Arc<WriteQueue>,
     mode: WriterMode,
 }
@@ -99,7 +99,7 @@ enum WriterMode {
     /// A thread; `None` once closed.
     Thread(Mutex<Option<JoinHandle<Result<(), LogError>>>>),
     /// The disk decides when, and writes through a `ManualWriter`.
-    Manual(Arc<dyn Disk>, Box<Mutex<Writer>>),
+    Manual(Arc<dyn Disk>, Box<Mutex<QueueWriter>>),
 }
 
 impl Log {
@@ -122,11 +122,11 @@ impl Log {
         let (file, found) = LogFile::open(path, begins_after, disk.as_ref())?;
         let recent = RecentEntries::new(found.bounds, found.begin, found.bytes, recent_bytes);
         let shared = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
-        let writer = Writer::new(Arc::clone(&shared), disk);
+        let writer = QueueWriter::new(Arc::clone(&shared), disk);
         let thread = threads::start("raft-log", move || writer.run())
             .map_err(std::io::Error::from)
             .map_err(|error| LogError::of("start the writer of", path, error.into()))?;
-        Ok(Self(Arc::new(Handle {
+        Ok(Self(Arc::new(OpenLog {
             shared,
             mode: WriterMode::Thread(Mutex::new(Some(thread))),
         })))
@@ -144,16 +144,20 @@ impl Log {
         let (file, found) = LogFile::open(path, begins_after, disk.as_ref())?;
         let recent = RecentEntries::new(found.bounds, found.begin, found.bytes, RECENT_BYTES);
         let shared = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
-        let writer = Writer::new(Arc::clone(&shared), Arc::clone(&disk));
+        let writer = QueueWriter::new(Arc::clone(&shared), Arc::clone(&disk));
         let writer = Box::new(Mutex::new(writer));
-        Ok(Self(Arc::new(Handle {
+        Ok(Self(Arc::new(OpenLog {
             shared,
             mode: WriterMode::Manual(disk, writer),
         })))
     }
 
     /// See [`WriteQueue::enqueue`].
-    fn enqueue(&self, done: Done, change: impl FnOnce(&mut State) -> Result<LogChange, LogError>) {
+    fn enqueue(
+        &self,
+        done: Done,
+        change: impl FnOnce(&mut QueuedLog) -> Result<LogChange, LogError>,
+    ) {
         self.shared().enqueue(done, change);
         if let WriterMode::Manual(disk, _) = &self.0.mode {
             disk.on_queued(ManualWriter(Arc::downgrade(&self.0)));
@@ -430,7 +434,7 @@ impl Log {
         &self.0.shared
     }
 
-    fn record_error(&self, source: crate::format::record::RecordError) -> LogError {
+    fn record_error(&self, source: crate::format::raft_metadata::RecordError) -> LogError {
         LogError::Record {
             path: self.shared().file.path.clone(),
             source: Arc::new(source),
@@ -438,7 +442,7 @@ impl Log {
     }
 }
 
-impl Handle {
+impl OpenLog {
     fn close(&self) -> Result<(), LogError> {
         self.shared.begin_closing();
         match &self.mode {
@@ -473,7 +477,7 @@ impl Handle {
     }
 }
 
-impl Drop for Handle {
+impl Drop for OpenLog {
     fn drop(&mut self) {
         let _ = self.close();
     }

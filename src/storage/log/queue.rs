@@ -13,7 +13,7 @@ use super::recent_entries::{Encoded, RecentEntries};
 use super::wal::Wal;
 use super::{Done, LogError};
 use crate::format::entry::Vote;
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::storage::Work;
 
 /// The maximum number of entries in a transaction, unless one operation alone has more: about 20 ms
@@ -50,7 +50,7 @@ pub(super) struct Operation {
 /// The state that the handles and the writer share.
 pub(super) struct WriteQueue {
     pub(super) file: LogFile,
-    state: Mutex<State>,
+    state: Mutex<QueuedLog>,
     /// Notified when there is work for the writer.
     changed: Condvar,
     /// The number of the last operation that is durable.
@@ -58,7 +58,7 @@ pub(super) struct WriteQueue {
 }
 
 /// The log with all queued operations included, and the operations that are not yet durable.
-pub(super) struct State {
+pub(super) struct QueuedLog {
     pub(super) recent: RecentEntries,
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
@@ -99,7 +99,7 @@ impl WriteQueue {
         // The saved position may lie beyond the log's end: a majority may have had entries that
         // were not yet durable here.
         let next = recent.next().unwrap_or(0);
-        let state = State {
+        let state = QueuedLog {
             recent,
             vote,
             committed: committed.filter(|id| id.index < next),
@@ -132,7 +132,7 @@ impl WriteQueue {
         self.durable.store(count, Ordering::Relaxed);
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, QueuedLog> {
         self.state.lock()
     }
 
@@ -141,7 +141,7 @@ impl WriteQueue {
     pub(super) fn enqueue(
         &self,
         done: Done,
-        change: impl FnOnce(&mut State) -> Result<LogChange, LogError>,
+        change: impl FnOnce(&mut QueuedLog) -> Result<LogChange, LogError>,
     ) {
         let mut state = self.state();
         let open = match (&state.failed, state.closing) {
@@ -192,7 +192,7 @@ impl WriteQueue {
     }
 
     /// Waits until an operation is queued, or the flusher has finished its job.
-    pub(super) fn wait(&self, state: &mut MutexGuard<'_, State>) {
+    pub(super) fn wait(&self, state: &mut MutexGuard<'_, QueuedLog>) {
         self.changed.wait(state);
     }
 
@@ -202,7 +202,7 @@ impl WriteQueue {
     }
 }
 
-impl State {
+impl QueuedLog {
     /// The number of the operation that is being queued.
     pub(super) fn next_operation(&self) -> u64 {
         self.count + 1

@@ -14,7 +14,7 @@ pub(super) const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::RAFT_META);
 
 /// [`META`] in a transaction that writes.
-pub(super) type Meta<'t> = Table<'t, &'static str, &'static [u8]>;
+pub(super) type MetaTable<'t> = Table<'t, &'static str, &'static [u8]>;
 
 /// The entry at `index` from its bytes.
 pub(super) fn decode(path: &Path, index: u64, bytes: &[u8]) -> Result<Entry, LogError> {

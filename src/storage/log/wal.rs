@@ -46,9 +46,9 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::disk::{Disk, DiskFile};
 use super::recent_entries::Encoded;
-use super::tables::{Meta, decode};
+use super::tables::{MetaTable, decode};
 use super::{LogError, error};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names;
 use crate::storage::disk_reserve::RESERVE_BYTES;
@@ -269,7 +269,7 @@ pub(super) struct Unflushed {
 }
 
 /// Records in the file that its WAL is completely flushed and no longer counts.
-pub(super) fn retire(meta: &mut Meta<'_>) -> Result<(), redb::Error> {
+pub(super) fn retire(meta: &mut MetaTable<'_>) -> Result<(), redb::Error> {
     let id = meta
         .remove(MARK)?
         .and_then(|mark| mark.value().first_chunk::<8>().copied());

@@ -14,7 +14,7 @@ use super::file::{Tables, save_committed, save_position};
 use super::queue::{FlusherState, JobResult, LogChange, WriteQueue};
 use super::wal::{self, MARK, Mark, Wal};
 use crate::format::entry::{Entry, LAST_PURGED};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::panics;
 use crate::threads;
 
@@ -22,7 +22,7 @@ use crate::threads;
 const PURGE_STEP: u64 = 4096;
 
 /// A job for the flusher.
-pub(super) enum Job {
+pub(super) enum FlusherJob {
     CreateWal,
     Flush(FlushBatch),
 }
@@ -69,9 +69,9 @@ impl FlushBatch {
 pub(super) struct WalFlusher {
     shared: Arc<WriteQueue>,
     pub(super) disk: Arc<dyn Disk>,
-    thread: Option<(Sender<Job>, JoinHandle<()>)>,
+    thread: Option<(Sender<FlusherJob>, JoinHandle<()>)>,
     /// The pending job, if the flusher has no thread.
-    job: Option<Job>,
+    job: Option<FlusherJob>,
 }
 
 impl WalFlusher {
@@ -86,7 +86,7 @@ impl WalFlusher {
 
     /// Starts the thread that runs all later jobs.
     pub(super) fn start_thread(&mut self) -> io::Result<()> {
-        let (jobs, receiver) = channel::<Job>();
+        let (jobs, receiver) = channel::<FlusherJob>();
         let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(&self.disk));
         let work = move || {
             shared.file.enospc_retry.begin();
@@ -101,7 +101,7 @@ impl WalFlusher {
     }
 
     /// Starts a job. The previous job must have ended.
-    pub(super) fn submit(&mut self, job: Job) {
+    pub(super) fn submit(&mut self, job: FlusherJob) {
         self.shared.state().flusher_state = FlusherState::Busy;
         self.job = match &self.thread {
             Some((jobs, _)) => jobs.send(job).err().map(|unsent| unsent.0),
@@ -152,7 +152,7 @@ impl WalFlusher {
     }
 }
 
-impl Job {
+impl FlusherJob {
     fn run(self, shared: &WriteQueue, disk: &dyn Disk) -> JobResult {
         let path = &shared.file.path;
         panics::contained(|| self.execute(shared, disk)).unwrap_or_else(|reason| {

@@ -10,6 +10,7 @@
 //! purge is complete. That does no harm: a purge removes entries at the other end of the log. Only a
 //! purge of everything, after which the log continues with a gap, keeps its place in the order.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,9 +19,9 @@ use tokio::time::Instant;
 use super::disk::Disk;
 use super::queue::{Group, JobResult, LogChange, Operation, WriteQueue};
 use super::wal::Wal;
-use super::wal_flusher::{FlushBatch, Job, WalFlusher};
+use super::wal_flusher::{FlushBatch, FlusherJob, WalFlusher};
 use super::{Done, LogError};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::fs::names;
 use crate::panics;
@@ -41,7 +42,7 @@ enum WalState {
 }
 
 /// Makes the queued operations durable.
-pub(super) struct Writer {
+pub(super) struct QueueWriter {
     shared: Arc<WriteQueue>,
     flusher: WalFlusher,
     wal_state: WalState,
@@ -56,10 +57,14 @@ pub(super) struct Writer {
     /// Where the running purge is to end, and the callbacks that wait for it.
     purging: Option<LogId>,
     purge_waiters: Vec<Done>,
+    /// The callbacks of the current group: of its purges, until they join `purge_waiters`, and of
+    /// its other operations. They are not local variables, because a panic would drop those.
+    group_purge_waiters: Vec<Done>,
+    group_waiters: VecDeque<Done>,
     closed: bool,
 }
 
-impl Writer {
+impl QueueWriter {
     pub(super) fn new(shared: Arc<WriteQueue>, disk: Arc<dyn Disk>) -> Self {
         Self {
             flusher: WalFlusher::new(Arc::clone(&shared), disk),
@@ -71,31 +76,29 @@ impl Writer {
             groups: 0,
             purging: None,
             purge_waiters: Vec::new(),
+            group_purge_waiters: Vec::new(),
+            group_waiters: VecDeque::new(),
             closed: false,
         }
     }
 
     /// Writes until the log is closed. A panic ends the log as an error does: otherwise the callers
     /// that wait for this thread would wait forever.
-    pub(super) fn run(self) -> Result<(), LogError> {
-        let shared = Arc::clone(&self.shared);
+    pub(super) fn run(mut self) -> Result<(), LogError> {
         panics::contained(|| self.write_until_closed()).unwrap_or_else(|reason| {
             let error = redb::Error::Corrupted(format!("a thread panicked: {reason}"));
-            let error = LogError::of("write to", &shared.file.path, error);
-            let waiting = shared.state().fail(error.clone());
-            for done in waiting {
-                done(Err(error.clone().into()));
-            }
+            let error = LogError::of("write to", &self.shared.file.path, error);
+            self.fail(&error);
             Err(error)
         })
     }
 
-    fn write_until_closed(mut self) -> Result<(), LogError> {
+    fn write_until_closed(&mut self) -> Result<(), LogError> {
         self.shared.file.enospc_retry.begin();
         if let Err(error) = self.flusher.start_thread() {
             let path = &self.shared.file.path;
             let error = LogError::of("start a thread for", path, error.into());
-            self.fail(error, Vec::new());
+            self.fail(&error);
         }
         while let Some(group) = self.shared.next_group(self.purging.is_some()) {
             self.commit_group(group);
@@ -141,24 +144,23 @@ impl Writer {
 
     fn commit_group(&mut self, group: Group) {
         self.take_flusher_result(false);
-        let (mut changes, mut waiting) = (Vec::new(), Vec::new());
-        let (mut purge, mut purge_waiters) = (None, Vec::new());
+        let (mut changes, mut purge) = (Vec::new(), None);
         for Operation { change, done } in group.operations {
             match change {
                 LogChange::Purge { upto } => {
                     purge = Some(upto);
-                    purge_waiters.push(done);
+                    self.group_purge_waiters.push(done);
                     continue;
                 }
                 LogChange::Clear { .. } => {
                     (self.purging, purge) = (None, None);
-                    waiting.append(&mut self.purge_waiters);
-                    waiting.append(&mut purge_waiters);
+                    self.purge_waiters.append(&mut self.group_purge_waiters);
+                    self.group_waiters.extend(self.purge_waiters.drain(..));
                 }
                 _ => {}
             }
             changes.push(change);
-            waiting.push(done);
+            self.group_waiters.push_back(done);
         }
         let began = Instant::now();
         let remaining = self
@@ -167,7 +169,7 @@ impl Writer {
         // Set the purge only now. The call above may flush only the older entries, and the purge
         // may cover newer ones.
         self.purging = purge.or(self.purging);
-        self.purge_waiters.append(&mut purge_waiters);
+        self.purge_waiters.append(&mut self.group_purge_waiters);
         let written = remaining.and_then(|rest| match rest {
             Some(changes) => {
                 let committed = group.save_committed.then_some(group.committed);
@@ -175,7 +177,7 @@ impl Writer {
             }
             None => Ok(()),
         });
-        if !waiting.is_empty() {
+        if !self.group_waiters.is_empty() {
             counters::LOG_WRITES.observe(began.elapsed());
         }
         match written {
@@ -183,12 +185,12 @@ impl Writer {
                 (self.upto, self.committed) = (group.upto, group.committed);
                 self.shared.mark_durable(group.upto);
                 self.groups += 1;
-                for done in waiting {
+                while let Some(done) = self.group_waiters.pop_front() {
                     done(Ok(()));
                 }
                 self.schedule_flusher_job();
             }
-            Err(error) => self.fail(error, waiting),
+            Err(error) => self.fail(&error),
         }
     }
 
@@ -282,7 +284,7 @@ impl Writer {
                 mark: Some(wal.next_mark()),
             };
             wal.rotate();
-            self.flusher.submit(Job::Flush(batch));
+            self.flusher.submit(FlusherJob::Flush(batch));
         }
         Ok(())
     }
@@ -295,11 +297,11 @@ impl Writer {
                     && until.is_none_or(|until| until <= Instant::now()) =>
             {
                 self.wal_state = WalState::Creating;
-                self.flusher.submit(Job::CreateWal);
+                self.flusher.submit(FlusherJob::CreateWal);
             }
             WalState::Active(_) if self.purging.is_some() && self.flusher.is_idle() => {
                 if let Err(error) = self.rotate() {
-                    self.fail(error, Vec::new());
+                    self.fail(&error);
                 }
             }
             _ => {}
@@ -320,7 +322,7 @@ impl Writer {
                 self.wal_state = WalState::Absent(Some(Instant::now() + WAL_RETRY_INTERVAL));
             }
             Some(JobResult::Flushed(Ok(purged))) => self.finish_purge(purged),
-            Some(JobResult::Flushed(Err(error))) => self.fail(error, Vec::new()),
+            Some(JobResult::Flushed(Err(error))) => self.fail(&error),
         }
     }
 
@@ -345,10 +347,12 @@ impl Writer {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Ends the log. `waiting`, all queued operations and all later ones get the error.
-    fn fail(&mut self, error: LogError, mut waiting: Vec<Done>) {
+    /// Ends the log. All operations that wait, and all later ones, get the error.
+    fn fail(&mut self, error: &LogError) {
         self.purging = None;
-        waiting.append(&mut self.purge_waiters);
+        let mut waiting = std::mem::take(&mut self.group_waiters);
+        waiting.extend(self.purge_waiters.drain(..));
+        waiting.extend(self.group_purge_waiters.drain(..));
         waiting.extend(self.shared.state().fail(error.clone()));
         for done in waiting {
             done(Err(error.clone().into()));

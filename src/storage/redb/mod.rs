@@ -32,12 +32,12 @@ use super::apply::{self, MetadataChange};
 use super::digest::Digesting;
 use super::pagination::{self, Collector};
 use super::{
-    Applied, Page, Range, Sizes, StateDigests, StateMachine, StorageError, disk_reserve,
+    Applied, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError, disk_reserve,
     snapshot_file,
 };
-use crate::blocking::assert_may_wait;
+use crate::blocking_pool::assert_may_wait;
 use crate::format::entry::{Entry, Outcome, Payload};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::format::tables;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
@@ -67,11 +67,11 @@ const GROWTH: u64 = 2;
 const READ_AGAIN_BYTES: u64 = 256 << 20;
 
 /// An open database.
-pub(super) struct Redb {
+pub(super) struct RedbEngine {
     path: PathBuf,
     /// The file that is open, or was open last.
     file: Mutex<ExaminedFile>,
-    state: RwLock<State>,
+    state: RwLock<DatabaseState>,
     applied: RwLock<Applied>,
     /// Locked for reading while a snapshot is made, for writing while the file is exchanged.
     snapshots: RwLock<()>,
@@ -81,14 +81,14 @@ pub(super) struct Redb {
     sync_failed: AtomicBool,
 }
 
-enum State {
+enum DatabaseState {
     Open(Opened),
     /// It failed and has to be opened again.
     Failed,
     Closed,
 }
 
-impl Redb {
+impl RedbEngine {
     /// Opens an existing file; one that was not closed is repaired in place.
     pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
         if durable::metadata(path).is_ok_and(|metadata| metadata.len() <= READ_AGAIN_BYTES) {
@@ -104,7 +104,7 @@ impl Redb {
         Ok(Self {
             path: path.to_owned(),
             file: Mutex::new(file),
-            state: RwLock::new(State::Open(database)),
+            state: RwLock::new(DatabaseState::Open(database)),
             applied: RwLock::new(applied),
             snapshots: RwLock::new(()),
             stop: Arc::default(),
@@ -121,12 +121,12 @@ impl Redb {
         assert_may_wait();
         let mut state = self.state.read();
         // Another thread may find it failed again before this one has the lock back.
-        while matches!(*state, State::Failed) {
+        while matches!(*state, DatabaseState::Failed) {
             drop(state);
             self.open_again()?;
             state = self.state.read();
         }
-        let State::Open(database) = &*state else {
+        let DatabaseState::Open(database) = &*state else {
             return Err(StorageError::Closed);
         };
         let result = contained(|| work(database));
@@ -145,8 +145,8 @@ impl Redb {
 
     fn mark_failed(&self) {
         let mut state = self.state.write();
-        if matches!(*state, State::Open(_)) {
-            *state = State::Failed;
+        if matches!(*state, DatabaseState::Open(_)) {
+            *state = DatabaseState::Failed;
         }
     }
 
@@ -155,7 +155,7 @@ impl Redb {
         if self.sync_failed.load(Ordering::Acquire) {
             return Err(StorageError::Closed);
         }
-        if matches!(*state, State::Failed) {
+        if matches!(*state, DatabaseState::Failed) {
             let is_in_place = self.file.lock().is_at(&self.path);
             if !is_in_place.map_err(|source| StorageError::file(&self.path, source))? {
                 return Err(StorageError::Replaced(self.path.clone()));
@@ -165,7 +165,7 @@ impl Redb {
             let (database, file) = open(&self.path)?;
             self.set_applied(read_applied(&database, &self.path)?);
             *self.file.lock() = file;
-            *state = State::Open(database);
+            *state = DatabaseState::Open(database);
         }
         Ok(())
     }
@@ -234,7 +234,7 @@ fn read_applied(database: &Database, path: &Path) -> Result<Applied, StorageErro
     Ok(Applied::from(&Metadata::new(records)?))
 }
 
-impl StateMachine for Redb {
+impl StateMachine for RedbEngine {
     fn backend(&self) -> &'static str {
         "redb"
     }
@@ -249,7 +249,7 @@ impl StateMachine for Redb {
         })
     }
 
-    fn scan(&self, range: &Range) -> Result<Page, StorageError> {
+    fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
         self.with("read", |database| {
             let table = database.begin_read()?.open_table(KV)?;
             let mut page = Collector::new(range);
@@ -369,7 +369,7 @@ impl StateMachine for Redb {
             let _snapshots = self.snapshots.write();
             let (new, file) = open(&temporary)?;
             let mut state = self.state.write();
-            if matches!(*state, State::Closed) {
+            if matches!(*state, DatabaseState::Closed) {
                 return Err(StorageError::Closed);
             }
             let mut old = self.file.lock();
@@ -377,7 +377,7 @@ impl StateMachine for Redb {
                 return Err(StorageError::Replaced(self.path.clone()));
             }
             *old = file;
-            *state = State::Open(new);
+            *state = DatabaseState::Open(new);
             self.set_applied(Applied::from(&metadata));
             Ok(())
         });
@@ -401,7 +401,7 @@ impl StateMachine for Redb {
     fn close(&self) -> Result<(), StorageError> {
         self.stop.store(true, Ordering::Relaxed);
         // Closing writes what the next open needs. If that fails, the next open recovers.
-        *self.state.write() = State::Closed;
+        *self.state.write() = DatabaseState::Closed;
         Ok(())
     }
 }

@@ -27,7 +27,7 @@ fn an_open_database_can_be_recovered_after_a_crash_in_the_next_commit() {
     let flags = || std::fs::read(&path).unwrap()[FLAGS];
     assert_ne!(flags() & TWO_PHASE_COMMIT, 0, "closed");
     for _ in 0..2 {
-        let store = Redb::open(&path).unwrap();
+        let store = RedbEngine::open(&path).unwrap();
         assert_eq!(flags() & TWO_PHASE_COMMIT, 0, "open");
         store.close().unwrap();
     }
@@ -39,7 +39,7 @@ fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
     let path = dir.path().join("state-machine.redb");
     let file = durable::create_new(&path).unwrap();
     writer::redb::create_empty(&path, &file).unwrap();
-    let store = Redb::open(&path).unwrap();
+    let store = RedbEngine::open(&path).unwrap();
     store.apply(&[set(1, "a", "1")]).unwrap();
     // After a failed write, redb returns this error for every operation.
     let failed = store.with("write", |_| Err::<(), _>(redb::Error::PreviousIo));
@@ -62,6 +62,30 @@ fn a_database_that_failed_is_opened_again_with_all_that_was_committed() {
     assert!(matches!(value, Err(StorageError::Closed)));
 }
 
+/// Regression: a read found the database failed again after it had opened it, and reported that
+/// the node stops.
+#[test]
+fn a_database_that_fails_twice_in_a_row_does_not_count_as_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state-machine.redb");
+    let file = durable::create_new(&path).unwrap();
+    writer::redb::create_empty(&path, &file).unwrap();
+    let store = RedbEngine::open(&path).unwrap();
+    store.mark_failed();
+    std::thread::scope(|scope| {
+        // This lock stops the reader in `open_again`, where it holds the state for writing.
+        let stops_reader = store.file.lock();
+        let reader = scope.spawn(|| store.get(&["a".to_owned()]));
+        while !store.state.is_locked_exclusive() && !reader.is_finished() {
+            std::thread::yield_now();
+        }
+        drop(stops_reader);
+        // This call waits for the state, and usually gets it before the reader has it back.
+        store.mark_failed();
+        assert_eq!(reader.join().unwrap().unwrap(), [None]);
+    });
+}
+
 /// Between two transactions a power cut could leave one of them: an entry would be
 /// applied twice, or never.
 #[test]
@@ -70,7 +94,7 @@ fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
     let path = dir.path().join("state-machine.redb");
     let file = durable::create_new(&path).unwrap();
     writer::redb::create_empty(&path, &file).unwrap();
-    let store = Redb::open(&path).unwrap();
+    let store = RedbEngine::open(&path).unwrap();
     store.apply(&[set(1, "a", "1")]).unwrap();
     let digest = || store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
     let before = digest();
@@ -103,7 +127,7 @@ fn an_empty_file_is_no_new_database_and_stays_as_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.redb");
     drop(durable::create_new(&path).unwrap());
-    let refused = Redb::open(&path).err().unwrap();
+    let refused = RedbEngine::open(&path).err().unwrap();
     assert!(
         matches!(refused, StorageError::OpenRedb { .. }),
         "{refused}"

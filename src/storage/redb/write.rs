@@ -4,7 +4,7 @@ use redb::{AccessGuard, ReadableTable as _, Table, WriteTransaction};
 
 use super::{IDEMPOTENCY, IDEMPOTENCY_KEYS, IdempotencyRow, KV};
 use crate::format::idempotency::IdempotencyRecord;
-use crate::format::record::RecordError;
+use crate::format::raft_metadata::RecordError;
 use crate::storage::apply;
 
 /// The tables of one transaction.

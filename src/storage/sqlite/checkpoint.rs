@@ -29,9 +29,9 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
-use super::Database;
-use super::overwritten::Expected;
-use super::write::Writer;
+use super::SharedDatabase;
+use super::overwritten::ExpectedContents;
+use super::write::SqliteWriter;
 use crate::format::sqlite::{self, Access, OpenError, schema};
 use crate::fs::{durable, names, shell};
 use crate::storage::{Checkpoint, Sizes, StorageError};
@@ -74,7 +74,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct Checkpointer {
     connection: Connection,
     database: Arc<File>,
-    expected: Arc<Expected>,
+    expected: Arc<ExpectedContents>,
 }
 
 /// What `PRAGMA wal_checkpoint` answers.
@@ -87,7 +87,7 @@ struct Pass {
 }
 
 impl Checkpointer {
-    pub(super) fn open(path: &Path, writer: &Writer) -> Result<Self, OpenError> {
+    pub(super) fn open(path: &Path, writer: &SqliteWriter) -> Result<Self, OpenError> {
         let connection = sqlite::open(path, Access::Write)?;
         connection
             .busy_timeout(READER_WAIT)
@@ -122,7 +122,7 @@ pub(super) const RESTART: &str = "PRAGMA wal_checkpoint(RESTART)";
 pub(super) const TRUNCATE: &str = "PRAGMA wal_checkpoint(TRUNCATE)";
 
 /// What one checkpoint did.
-struct Done {
+struct CheckpointOutcome {
     complete: bool,
     pages: u64,
     copied: u64,
@@ -133,7 +133,7 @@ struct Done {
     held: Duration,
 }
 
-impl Done {
+impl CheckpointOutcome {
     fn count(&self) {
         // A checkpoint of an empty log takes no time, so its duration is not recorded.
         if self.complete && self.pages > 0 {
@@ -142,7 +142,7 @@ impl Done {
     }
 }
 
-impl Database {
+impl SharedDatabase {
     /// One checkpoint, in the two steps that the module describes. `last_step` is the statement of
     /// step 2. With `paced`, the pages of the first pass are written with pauses.
     fn run_checkpoint(
@@ -150,7 +150,7 @@ impl Database {
         checkpointer: &Checkpointer,
         last_step: &'static str,
         paced: bool,
-    ) -> Result<Done, StorageError> {
+    ) -> Result<CheckpointOutcome, StorageError> {
         // SQLite first writes to the index of the log, which is memory-mapped.
         durable::wait_for_disk(&checkpointer.database);
         let checkpoint = |mode| {
@@ -207,7 +207,7 @@ impl Database {
                 drop(writer);
             }
         }
-        Ok(Done {
+        Ok(CheckpointOutcome {
             complete,
             pages: pass.pages,
             copied: pass.copied,
@@ -261,7 +261,7 @@ impl Database {
         last_step: &'static str,
         paced: bool,
         began: Instant,
-    ) -> Result<Done, StorageError> {
+    ) -> Result<CheckpointOutcome, StorageError> {
         let earliest_end = Instant::now() + MIN_MANUAL_WAIT;
         loop {
             let done = self.run_checkpoint(checkpointer, last_step, paced)?;
@@ -396,7 +396,7 @@ impl Report {
         }
     }
 
-    fn record(&mut self, done: Result<Done, StorageError>, path: &Path) {
+    fn record(&mut self, done: Result<CheckpointOutcome, StorageError>, path: &Path) {
         let done = match done {
             Ok(done) => done,
             Err(error) => {

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::snapshot::Copying;
-use super::{Database, read_applied};
+use super::{SharedDatabase, read_applied};
 use crate::format::sqlite::{self, Access};
 use crate::statefile::reader::SourceError;
 use crate::statefile::reader::sqlite::SqliteReader;
@@ -14,7 +14,7 @@ use crate::storage::digest::Digesting;
 use crate::storage::{StateDigests, StorageError};
 use crate::telemetry::Chain;
 
-impl Database {
+impl SharedDatabase {
     pub(super) fn digest(
         &self,
         stop: &AtomicBool,

@@ -6,8 +6,8 @@
 //! - Rows and metadata change in one transaction; `applied` in memory is updated after the commit,
 //!   so it is never ahead of what a read finds.
 //! - The file's locks are POSIX locks: closing *any* descriptor of the file in this process drops
-//!   them. Only SQLite and [`Writer`](write::Writer) open the database here, and the writer's
-//!   descriptor outlives the connections.
+//!   them. Only SQLite and [`SqliteWriter`](write::SqliteWriter) open the database here, and the
+//!   writer's descriptor outlives the connections.
 //! - A thread that takes several locks takes them in this order: `snapshots`, `checkpointer`,
 //!   `writer`, the pool's.
 //! - The entry that [`persist`](StateMachine::persist) returns is durable: it is in the write-ahead
@@ -38,14 +38,16 @@ use rusqlite::{Connection, OptionalExtension as _, ffi};
 use self::checkpoint::Checkpointer;
 use self::pool::Pool;
 use self::wal_monitor::WalMonitor;
-use self::write::Writer;
+use self::write::SqliteWriter;
 use super::apply::MetadataChange;
 use super::pagination::{self, Collector};
-use super::{Applied, Checkpoint, Page, Range, Sizes, StateDigests, StateMachine, StorageError};
-use crate::blocking::{assert_may_wait, in_background};
+use super::{
+    Applied, Checkpoint, PairPage, Range, Sizes, StateDigests, StateMachine, StorageError,
+};
+use crate::blocking_pool::{assert_may_wait, in_background};
 use crate::exit::Exit;
 use crate::format::entry::{Entry, Outcome};
-use crate::format::record::{LogId, RecordError};
+use crate::format::raft_metadata::{LogId, RecordError};
 use crate::format::sqlite;
 use crate::fs::{durable, names};
 use crate::statefile::reader::Metadata;
@@ -64,16 +66,17 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// How long a check of the file's content waits for the writer.
 const WRITER_WAIT: Duration = Duration::from_millis(100);
 
-/// An open database.
-pub(super) struct Sqlite {
-    shared: Arc<Database>,
+/// An open database. Dropping it closes the database and ends the thread that checkpoints.
+pub(super) struct SqliteEngine {
+    shared: Arc<SharedDatabase>,
     checkpoint_thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-struct Database {
+/// The state that [`SqliteEngine`] shares with the thread that checkpoints.
+struct SharedDatabase {
     path: PathBuf,
     /// `None` once closed. This mutex is fair, so that a checkpoint gets it on a busy node too.
-    writer: Mutex<Option<Writer>>,
+    writer: Mutex<Option<SqliteWriter>>,
     checkpointer: Mutex<Option<Checkpointer>>,
     pool: Pool,
     applied: RwLock<Applied>,
@@ -88,18 +91,18 @@ struct Database {
     stop: Arc<AtomicBool>,
 }
 
-impl Sqlite {
+impl SqliteEngine {
     pub(super) fn open(path: &Path, pool_size: u32) -> Result<Self, StorageError> {
         Self::with_threshold(path, pool_size, checkpoint::THRESHOLD_BYTES)
     }
 
     fn with_threshold(path: &Path, pool_size: u32, threshold: u64) -> Result<Self, StorageError> {
         let wal_monitor = Arc::new(WalMonitor::new(threshold));
-        let writer = Writer::open(path, &wal_monitor)?;
+        let writer = SqliteWriter::open(path, &wal_monitor)?;
         let checkpointer = Checkpointer::open(path, &writer)?;
         let pool = Pool::new(path, pool_size)?;
         let applied = pool.read(read_applied)??;
-        let shared = Arc::new(Database {
+        let shared = Arc::new(SharedDatabase {
             path: path.to_owned(),
             writer: Mutex::new(Some(writer)),
             checkpointer: Mutex::new(Some(checkpointer)),
@@ -121,7 +124,7 @@ impl Sqlite {
     }
 }
 
-impl Database {
+impl SharedDatabase {
     fn failed(&self, operation: &'static str, source: rusqlite::Error) -> StorageError {
         StorageError::sqlite(operation, &self.path, source)
     }
@@ -145,51 +148,6 @@ impl Database {
             database: bytes(&self.path),
             wal: Some(bytes(&log)),
         }
-    }
-
-    fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
-        let Some(metadata_change) = MetadataChange::of(entries, &self.applied.read()) else {
-            return Ok(Vec::new());
-        };
-        let records = metadata_change.records()?;
-        assert_may_wait();
-        let writer = self.writer.lock();
-        let open = writer.as_ref().ok_or(StorageError::Closed)?;
-        let before = self.applied.read().last_applied;
-        let outcomes = open
-            .apply(before, entries, &records)
-            .map_err(|source| match is_busy(&source) {
-                true => StorageError::Locked {
-                    path: self.path.clone(),
-                    holder: lock_holders::writer(&self.path),
-                },
-                false => self.failed("write", source),
-            })??;
-        let mut applied = self.applied.write();
-        metadata_change.update(&mut applied);
-        Ok(outcomes)
-    }
-
-    /// Pauses only for this node's copies, which end soon. Other processes may read for days.
-    fn pause(&self) -> Duration {
-        if self.copying.load(Ordering::Relaxed) == 0 {
-            return Duration::ZERO;
-        }
-        let range = self.threshold.saturating_mul(THROTTLE_FACTOR);
-        let over = self.wal_monitor.bytes().saturating_sub(range).min(range);
-        LONGEST_PAUSE.mul_f64(over as f64 / range.max(1) as f64)
-    }
-
-    fn persist(&self) -> Result<Option<LogId>, StorageError> {
-        let last = self.applied.read().last_applied;
-        let [log, ..] = names::sqlite_companions(&self.path);
-        match durable::open(&log) {
-            Ok(file) => self.sync(&file, &log),
-            // Closed, or exchanged for a snapshot: all data is in the database.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(source) => return Err(StorageError::File { path: log, source }),
-        }
-        Ok(last)
     }
 
     /// The error for a failed checkpoint. If a sync has failed, ends the process instead.
@@ -241,7 +199,7 @@ impl Database {
         *self.checkpointer.lock() = None;
         let mut writer = self.writer.lock();
         self.pool.close();
-        let Some(Writer {
+        let Some(SqliteWriter {
             connection,
             database,
             expected,
@@ -264,7 +222,7 @@ impl Database {
     }
 }
 
-impl StateMachine for Sqlite {
+impl StateMachine for SqliteEngine {
     fn backend(&self) -> &'static str {
         "sqlite"
     }
@@ -285,7 +243,7 @@ impl StateMachine for Sqlite {
         })
     }
 
-    fn scan(&self, range: &Range) -> Result<Page, StorageError> {
+    fn scan(&self, range: &Range) -> Result<PairPage, StorageError> {
         let (sql, start) = match Collector::start(range) {
             Bound::Excluded(start) => (
                 "SELECT key, value FROM state_machine_kv WHERE key > ?1 ORDER BY key",
@@ -295,7 +253,7 @@ impl StateMachine for Sqlite {
                 "SELECT key, value FROM state_machine_kv WHERE key >= ?1 ORDER BY key",
                 start,
             ),
-            Bound::Unbounded => return Ok(Page::default()),
+            Bound::Unbounded => return Ok(PairPage::default()),
         };
         self.shared.pool.read(|connection| {
             let mut select = connection.prepare_cached(sql)?;
@@ -316,7 +274,27 @@ impl StateMachine for Sqlite {
     }
 
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
-        self.shared.apply(entries)
+        let database = &self.shared;
+        let Some(metadata_change) = MetadataChange::of(entries, &database.applied.read()) else {
+            return Ok(Vec::new());
+        };
+        let records = metadata_change.records()?;
+        assert_may_wait();
+        let writer = database.writer.lock();
+        let open = writer.as_ref().ok_or(StorageError::Closed)?;
+        let before = database.applied.read().last_applied;
+        let outcomes = open
+            .apply(before, entries, &records)
+            .map_err(|source| match is_busy(&source) {
+                true => StorageError::Locked {
+                    path: database.path.clone(),
+                    holder: lock_holders::writer(&database.path),
+                },
+                false => database.failed("write", source),
+            })??;
+        let mut applied = database.applied.write();
+        metadata_change.update(&mut applied);
+        Ok(outcomes)
     }
 
     fn finish_apply(&self) {
@@ -337,12 +315,29 @@ impl StateMachine for Sqlite {
         writer.expected.check(&writer.connection, applied)
     }
 
+    /// Pauses only for this node's copies, which end soon. Other processes may read for days.
     fn pause(&self) -> Duration {
-        self.shared.pause()
+        let database = &self.shared;
+        if database.copying.load(Ordering::Relaxed) == 0 {
+            return Duration::ZERO;
+        }
+        let range = database.threshold.saturating_mul(THROTTLE_FACTOR);
+        let bytes = database.wal_monitor.bytes();
+        let over = bytes.saturating_sub(range).min(range);
+        LONGEST_PAUSE.mul_f64(over as f64 / range.max(1) as f64)
     }
 
     fn persist(&self) -> Result<Option<LogId>, StorageError> {
-        self.shared.persist()
+        let database = &self.shared;
+        let last = database.applied.read().last_applied;
+        let [log, ..] = names::sqlite_companions(&database.path);
+        match durable::open(&log) {
+            Ok(file) => database.sync(&file, &log),
+            // Closed, or exchanged for a snapshot: all data is in the database.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(source) => return Err(StorageError::File { path: log, source }),
+        }
+        Ok(last)
     }
 
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
@@ -375,7 +370,7 @@ impl StateMachine for Sqlite {
     }
 }
 
-impl Drop for Sqlite {
+impl Drop for SqliteEngine {
     fn drop(&mut self) {
         let shared = Arc::clone(&self.shared);
         let thread = self.checkpoint_thread.get_mut().take();

@@ -6,8 +6,8 @@
 //! - Through SQLite, as `.restore` in its shell does. Then the database records another last applied
 //!   entry than the node remembers.
 //! - Without SQLite, as `cp` does. Connections do not see that: they have pages in their caches and in
-//!   the write-ahead log. But the [count](commit_count) in the file's header goes back, or jumps to
-//!   a number that this node has not written. Or the file is no longer in WAL mode.
+//!   the write-ahead log. But the [count](wal_matches_database) in the file's header goes back, or
+//!   jumps to a number that this node has not written. Or the file is no longer in WAL mode.
 //!
 //! Invariant: after such a change the node neither commits nor checkpoints. Both would mix pages of
 //! two states. The next start applies the missing entries from the Raft log, or fails.
@@ -19,24 +19,27 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rusqlite::Connection;
 
-use crate::format::record::LogId;
-use crate::format::sqlite::commit_count;
+use crate::format::raft_metadata::LogId;
+use crate::format::sqlite::wal_matches_database;
 use crate::storage::StorageError;
 
 /// What the open database may contain.
-pub(super) struct Expected {
+pub(super) struct ExpectedContents {
     path: PathBuf,
     file: Arc<File>,
     /// The count that the file had at the last check, and the highest that a checkpoint can bring.
     counts: Mutex<(u32, u32)>,
 }
 
-impl Expected {
+impl ExpectedContents {
     /// For a database that `connection` has just opened.
     pub(super) fn new(path: &Path, file: &Arc<File>, connection: &Connection) -> Self {
         // An error is ignored here: the next read of the database reports it.
-        let lowest = commit_count::in_file(file).ok().flatten().unwrap_or(0);
-        let highest = commit_count::seen_by(connection).unwrap_or(lowest);
+        let lowest = wal_matches_database::count_in_file(file)
+            .ok()
+            .flatten()
+            .unwrap_or(0);
+        let highest = wal_matches_database::count_seen_by(connection).unwrap_or(lowest);
         Self {
             path: path.to_owned(),
             file: Arc::clone(file),
@@ -54,8 +57,8 @@ impl Expected {
         let mut counts = self.counts.lock();
         // Twice: a checkpoint may write these bytes while they are read.
         for _ in 0..2 {
-            match commit_count::in_file(&self.file) {
-                Ok(Some(found)) if commit_count::is_between(counts.0, found, counts.1) => {
+            match wal_matches_database::count_in_file(&self.file) {
+                Ok(Some(found)) if wal_matches_database::is_between(counts.0, found, counts.1) => {
                     counts.0 = found;
                     return Ok(());
                 }
@@ -74,7 +77,7 @@ impl Expected {
         applied: Option<LogId>,
     ) -> Result<(), StorageError> {
         self.check_file()?;
-        match commit_count::last_applied(connection) {
+        match wal_matches_database::last_applied(connection) {
             Ok(found) if found != applied => Err(StorageError::Overwritten(self.path.clone())),
             // A lock or a damaged page is reported by the read or the write that it stops.
             _ => Ok(()),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::{Condvar, Mutex};
 use rusqlite::Connection;
 
-use crate::blocking::assert_may_wait;
+use crate::blocking_pool::assert_may_wait;
 use crate::format::sqlite::{self, Access, OpenError};
 use crate::storage::StorageError;
 
@@ -18,11 +18,11 @@ const CACHE_KIB: i64 = 2 * 1024;
 /// being exchanged.
 pub(super) struct Pool {
     path: PathBuf,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     returned: Condvar,
 }
 
-struct State {
+struct PoolState {
     idle: Vec<Connection>,
     /// How many connections are in use.
     used: u32,
@@ -38,7 +38,7 @@ impl Pool {
     /// When the file cannot be read.
     pub(super) fn new(path: &Path, size: u32) -> Result<Self, StorageError> {
         let size = size.max(1);
-        let state = State {
+        let state = PoolState {
             idle: (0..size).map(|_| open(path)).collect::<Result<_, _>>()?,
             used: 0,
             size,

@@ -29,8 +29,8 @@ use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
 use super::checkpoint::{Checkpointer, TRUNCATE};
-use super::write::Writer;
-use super::{Database, read_applied};
+use super::write::SqliteWriter;
+use super::{SharedDatabase, read_applied};
 use crate::format::sqlite::{self, Access, schema};
 use crate::fs::durable::{self, WriteBehind};
 use crate::fs::same_file::ExaminedFile;
@@ -41,7 +41,7 @@ use crate::storage::{Applied, StorageError, snapshot_file};
 /// Bytes copied between two checks whether to stop.
 const STEP_BYTES: u64 = 2 << 20;
 
-impl Database {
+impl SharedDatabase {
     /// Writes a copy into the empty file `to`.
     pub(super) fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
         let _blocks_install = self.snapshots.read();
@@ -157,7 +157,7 @@ impl Database {
         &self,
         from: &Path,
         checkpointer: &mut Option<Checkpointer>,
-        writer: &mut Option<Writer>,
+        writer: &mut Option<SqliteWriter>,
     ) -> Result<(), StorageError> {
         let Some(old) = writer.as_ref() else {
             return Err(StorageError::Closed);
@@ -200,9 +200,9 @@ impl Database {
     fn reopen(
         &self,
         checkpointer: &mut Option<Checkpointer>,
-        writer: &mut Option<Writer>,
+        writer: &mut Option<SqliteWriter>,
     ) -> Result<(), StorageError> {
-        let opened = Writer::open(&self.path, &self.wal_monitor)?;
+        let opened = SqliteWriter::open(&self.path, &self.wal_monitor)?;
         *checkpointer = Some(Checkpointer::open(&self.path, &opened)?);
         *writer = Some(opened);
         Ok(())

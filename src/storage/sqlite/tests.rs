@@ -15,11 +15,11 @@ use crate::statefile::writer::sqlite::create_empty;
 
 mod crashes;
 
-fn bed(threshold: u64) -> (TempDir, Sqlite) {
+fn fixture(threshold: u64) -> (TempDir, SqliteEngine) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.db");
     create_empty(&path).unwrap();
-    let store = Sqlite::with_threshold(&path, 3, threshold).unwrap();
+    let store = SqliteEngine::with_threshold(&path, 3, threshold).unwrap();
     (dir, store)
 }
 
@@ -47,7 +47,7 @@ fn the_table_of_idempotent_writes_comes_with_the_first_of_them() {
         .execute_batch("DROP TABLE aspen_idempotency")
         .unwrap();
     connection.close().unwrap();
-    let store = Sqlite::open(&path, 3).unwrap();
+    let store = SqliteEngine::open(&path, 3).unwrap();
     let has_table = || {
         store
             .shared
@@ -79,7 +79,7 @@ fn the_table_of_idempotent_writes_comes_with_the_first_of_them() {
 /// applied twice, or never.
 #[test]
 fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
-    let (dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     store.apply(&[entry(1, "a", "1")]).unwrap();
     let before = store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
     let outside = |sql: &str| {
@@ -97,11 +97,11 @@ fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
     store.close().unwrap();
 }
 
-/// Nothing looks at the schema of a file in use: what an operator adds is found at
-/// the next start, and must not keep other nodes from taking a copy meanwhile.
+/// The schema of an open file is checked only at the next start. Until then, objects that an
+/// operator adds must not keep other nodes from getting a snapshot.
 #[test]
 fn a_copy_has_none_of_what_an_operator_added_and_a_trigger_does_nothing() {
-    let (dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     let shell = Connection::open(dir.path().join("state-machine.db")).unwrap();
     let added = "CREATE INDEX i ON state_machine_kv(value); CREATE TABLE notes(a UNIQUE);\
          CREATE TRIGGER t AFTER INSERT ON state_machine_kv \
@@ -120,7 +120,7 @@ fn a_copy_has_none_of_what_an_operator_added_and_a_trigger_does_nothing() {
 }
 
 /// Sets a random-looking key for each index.
-fn load(store: &Sqlite, indexes: std::ops::Range<u64>) {
+fn load(store: &SqliteEngine, indexes: std::ops::Range<u64>) {
     for index in indexes {
         let key = format!("{:020}", index.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         store
@@ -130,20 +130,20 @@ fn load(store: &Sqlite, indexes: std::ops::Range<u64>) {
 }
 
 #[test]
-fn a_checkpoint_empties_the_log_and_tells_what_it_moved() {
-    let (_dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+fn a_checkpoint_empties_the_wal_and_reports_what_it_moved() {
+    let (_dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     load(&store, 1..300);
     let before = store.sizes();
-    let told = store.checkpoint().unwrap().unwrap();
-    assert_eq!(told.wal_bytes_before, before.wal.unwrap());
-    assert!(told.wal_bytes_before > 300 * 1000);
-    assert_eq!(told.wal_bytes_after, 0);
-    assert_eq!(told.database_bytes_before, before.database);
-    assert_eq!(told.database_bytes_after, store.sizes().database);
-    assert!(told.database_bytes_after > told.database_bytes_before);
-    assert_eq!(told.checkpointed_pages, told.wal_pages);
+    let report = store.checkpoint().unwrap().unwrap();
+    assert_eq!(report.wal_bytes_before, before.wal.unwrap());
+    assert!(report.wal_bytes_before > 300 * 1000);
+    assert_eq!(report.wal_bytes_after, 0);
+    assert_eq!(report.database_bytes_before, before.database);
+    assert_eq!(report.database_bytes_after, store.sizes().database);
+    assert!(report.database_bytes_after > report.database_bytes_before);
+    assert_eq!(report.checkpointed_pages, report.wal_pages);
     let frame = u64::from(sqlite::PAGE_BYTES) + 24;
-    assert_eq!(told.wal_bytes_before, 32 + told.wal_pages * frame);
+    assert_eq!(report.wal_bytes_before, 32 + report.wal_pages * frame);
     assert_eq!(store.sizes().wal, Some(0));
     load(&store, 300..310);
     assert_eq!(store.checkpoint().unwrap().unwrap().wal_bytes_after, 0);
@@ -152,7 +152,7 @@ fn a_checkpoint_empties_the_log_and_tells_what_it_moved() {
 /// The client of a write waits for them.
 #[test]
 fn a_new_value_adds_its_page_and_that_of_the_position_to_the_log() {
-    let (_dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+    let (_dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     store.apply(&[entry(1, "a", "1")]).unwrap();
     let before = store.sizes().wal.unwrap();
     store.apply(&[entry(2, "a", "2")]).unwrap();
@@ -163,7 +163,7 @@ fn a_new_value_adds_its_page_and_that_of_the_position_to_the_log() {
 #[test]
 fn the_log_stays_short_under_constant_load_with_readers() {
     const THRESHOLD: u64 = 1 << 20;
-    let (_dir, store) = bed(THRESHOLD);
+    let (_dir, store) = fixture(THRESHOLD);
     let (store, stop) = (&store, &AtomicBool::new(false));
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -195,7 +195,7 @@ fn the_log_stays_short_under_constant_load_with_readers() {
 
 #[test]
 fn a_reader_of_an_old_state_keeps_the_log_and_no_writer() {
-    let (dir, store) = bed(1 << 20);
+    let (dir, store) = fixture(1 << 20);
     load(&store, 1..10);
     let reader = Connection::open(dir.path().join("state-machine.db")).unwrap();
     reader.execute_batch("BEGIN").unwrap();
@@ -216,7 +216,7 @@ fn a_reader_of_an_old_state_keeps_the_log_and_no_writer() {
 
 #[test]
 fn applying_slows_down_for_a_copy_and_for_no_other_reader() {
-    let (dir, store) = bed(16 << 10);
+    let (dir, store) = fixture(16 << 10);
     let reader = Connection::open(dir.path().join("state-machine.db")).unwrap();
     reader.execute_batch("BEGIN").unwrap();
     let count = "SELECT count(*) FROM state_machine_kv";
@@ -244,7 +244,7 @@ fn applying_slows_down_for_a_copy_and_for_no_other_reader() {
 /// A checkpoint blamed another process, and the log grew without a bound.
 #[test]
 fn a_digest_holds_the_log_as_a_copy_does() {
-    let (_dir, store) = bed(16 << 10);
+    let (_dir, store) = fixture(16 << 10);
     let mut seen = None;
     let mut viewed = || {
         load(&store, 1..200);
@@ -258,7 +258,7 @@ fn a_digest_holds_the_log_as_a_copy_does() {
 
 #[test]
 fn an_operator_may_checkpoint_and_read_from_outside() {
-    let (dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     let path = dir.path().join("state-machine.db");
     let shell = |sql: &str| {
         let output = Command::new("sqlite3").arg(&path).arg(sql).output();
@@ -294,7 +294,7 @@ fn an_operator_may_checkpoint_and_read_from_outside() {
 
 #[test]
 fn a_full_disk_undoes_the_batch_and_the_same_batch_succeeds_later() {
-    let (_dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+    let (_dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     load(&store, 1..20);
     // SQLite's own limit: the same error, at the same places.
     let limit = |pages: i64| {
@@ -324,7 +324,7 @@ fn a_full_disk_undoes_the_batch_and_the_same_batch_succeeds_later() {
 
 /// The snapshot of a node with 99 keys.
 fn snapshot_in(dir: &TempDir) -> PathBuf {
-    let (_dir, node) = bed(checkpoint::THRESHOLD_BYTES);
+    let (_dir, node) = fixture(checkpoint::THRESHOLD_BYTES);
     load(&node, 1..100);
     let snapshot = dir.path().join("snapshot");
     std::fs::File::create(&snapshot).unwrap();
@@ -336,7 +336,7 @@ fn snapshot_in(dir: &TempDir) -> PathBuf {
 /// the new file, nor may closing that connection remove the new log.
 #[test]
 fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
-    let (dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     let path = dir.path().join("state-machine.db");
     let record = "INSERT INTO aspen_migrations VALUES ('id', 'then', 'fingerprint', '{}')";
     let tool = Connection::open(&path).unwrap();
@@ -355,7 +355,7 @@ fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
     assert!(store.sizes().wal.unwrap() > 0);
     store.close().unwrap();
     drop(store);
-    let reopened = Sqlite::open(&path, 2).unwrap();
+    let reopened = SqliteEngine::open(&path, 2).unwrap();
     assert_eq!(reopened.applied().last_applied.unwrap().index, 109);
     let about = reopened.shared.pool.read(|connection| {
         let records =
@@ -373,7 +373,7 @@ fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
 /// The node tries again until the lock is gone.
 #[test]
 fn a_snapshot_that_a_lock_of_others_keeps_out_is_installed_afterwards() {
-    let (dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     let snapshot = snapshot_in(&dir);
     let path = dir.path().join("state-machine.db");
     // It has no lock and no log yet. It would find the new log, and move that into the old file.
@@ -410,7 +410,7 @@ fn a_legacy_file_works_and_takes_a_snapshot() {
         .execute_batch("INSERT INTO state_machine_kv VALUES ('', 'empty'), ('a', 'b')")
         .unwrap();
     drop(legacy);
-    let store = Sqlite::open(&path, 2).unwrap();
+    let store = SqliteEngine::open(&path, 2).unwrap();
     assert_eq!(store.applied(), Applied::default());
     load(&store, 1..100);
     let snapshot = dir.path().join("snapshot");
@@ -425,7 +425,7 @@ fn a_legacy_file_works_and_takes_a_snapshot() {
 
 #[test]
 fn closing_ends_a_snapshot_that_is_being_made() {
-    let (dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     load(&store, 1..2000);
     store.shared.stop.store(true, Ordering::Relaxed);
     store.shared.wal_monitor.stop();

@@ -15,12 +15,12 @@ use nix::libc::F_WRLCK;
 use rusqlite::types::Type;
 use rusqlite::{CachedStatement, Connection, OptionalExtension as _, Row};
 
-use super::overwritten::Expected;
+use super::overwritten::ExpectedContents;
 use super::wal_monitor::WalMonitor;
 use crate::format::entry::{Entry, Outcome};
 use crate::format::idempotency::IdempotencyRecord;
-use crate::format::record::LogId;
-use crate::format::sqlite::{self, Access, OpenError, commit_count};
+use crate::format::raft_metadata::LogId;
+use crate::format::sqlite::{self, Access, OpenError, wal_matches_database};
 use crate::fs::{durable, lock, names};
 use crate::storage::StorageError;
 use crate::storage::apply::{self, Rows};
@@ -36,18 +36,19 @@ const LOG_KEPT_BYTES: i64 = 64 << 20;
 const LOCK_WAIT: Duration = Duration::from_millis(250);
 
 /// The connection, and the database's file beside it, for syncing.
-pub(super) struct Writer {
+pub(super) struct SqliteWriter {
     pub(super) connection: Connection,
     /// Closed after every connection of this process: closing any descriptor of
     /// the file drops the locks that they hold on it.
     pub(super) database: Arc<File>,
     /// Has a handle of `database`, too.
-    pub(super) expected: Arc<Expected>,
-    /// Whether the next commit may be the first of its write-ahead log: see [`commit_count`].
+    pub(super) expected: Arc<ExpectedContents>,
+    /// Whether the next commit may be the first of its write-ahead log: see
+    /// [`wal_matches_database`].
     begins_log: Cell<bool>,
 }
 
-impl Writer {
+impl SqliteWriter {
     pub(super) fn open(path: &Path, wal_monitor: &Arc<WalMonitor>) -> Result<Self, OpenError> {
         let file_error = |source| OpenError::File {
             path: path.to_owned(),
@@ -77,7 +78,7 @@ impl Writer {
             })?;
         }
         let mut writer = Self {
-            expected: Arc::new(Expected::new(path, &database, &connection)),
+            expected: Arc::new(ExpectedContents::new(path, &database, &connection)),
             connection,
             database,
             begins_log: Cell::new(true),
@@ -111,7 +112,9 @@ impl Writer {
             }
             if self.begins_log.get() {
                 self.expected
-                    .allow(commit_count::record_in_transaction(&self.connection)?);
+                    .allow(wal_matches_database::record_count_in_transaction(
+                        &self.connection,
+                    )?);
             }
             let outcomes = apply::apply(&mut Statements::prepare(&self.connection)?, entries)?;
             let mut set = self.connection.prepare_cached(

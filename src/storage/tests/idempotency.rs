@@ -1,7 +1,7 @@
 //! A request with an idempotency key happens once, on every engine, however
 //! often it is in the log; and what is remembered of it is bounded.
 
-use super::{Bed, at, digest, once, set};
+use super::{Fixture, at, digest, once, set};
 use crate::format::entry::{MAX_CONFLICT_VALUE_BYTES, Outcome, Plain};
 use crate::format::idempotency::{MAX_BYTES, MAX_RECORDS};
 
@@ -31,9 +31,9 @@ fn replayed(index: u64, deleted: u64) -> Outcome {
 }
 
 #[test]
-fn a_repetition_changes_nothing_and_tells_what_the_first_did() {
-    for mut bed in Bed::all() {
-        let first = bed.store.apply(&[
+fn a_repetition_changes_nothing_and_returns_the_first_outcome() {
+    for mut fixture in Fixture::all() {
+        let first = fixture.store.apply(&[
             once(1, "set", put("a", "1")),
             // In the same batch, as in one to come.
             once(2, "set", put("a", "1")),
@@ -53,12 +53,12 @@ fn a_repetition_changes_nothing_and_tells_what_the_first_did() {
             Outcome::Done { deleted: 1 },
             DONE,
         ];
-        assert_eq!(first.unwrap(), wanted, "{:?}", bed.engine);
-        bed.store.apply(&[set(7, "a", "later")]).unwrap();
-        if bed.engine != super::Engine::Memory {
-            bed.reopen();
+        assert_eq!(first.unwrap(), wanted, "{:?}", fixture.engine);
+        fixture.store.apply(&[set(7, "a", "later")]).unwrap();
+        if fixture.engine != super::Engine::Memory {
+            fixture.reopen();
         }
-        let second = bed.store.apply(&[
+        let second = fixture.store.apply(&[
             once(8, "set", put("a", "1")),
             once(9, "swap", swap("a", Some("1"), "2")),
             once(10, "lost", swap("a", Some("1"), "3")),
@@ -72,33 +72,33 @@ fn a_repetition_changes_nothing_and_tells_what_the_first_did() {
             replayed(5, 1),
             replayed(6, 0),
         ];
-        assert_eq!(second.unwrap(), wanted, "{:?}", bed.engine);
-        assert_eq!(bed.get("a").as_deref(), Some("later"));
-        assert_eq!(bed.store.applied().last_applied, Some(at(12)));
+        assert_eq!(second.unwrap(), wanted, "{:?}", fixture.engine);
+        assert_eq!(fixture.get("a").as_deref(), Some("later"));
+        assert_eq!(fixture.store.applied().last_applied, Some(at(12)));
     }
 }
 
 #[test]
 fn another_request_with_the_same_key_is_refused_and_does_nothing() {
-    for bed in Bed::all() {
-        let outcomes = bed.store.apply(&[
+    for fixture in Fixture::all() {
+        let outcomes = fixture.store.apply(&[
             once(1, "k", put("a", "1")),
             once(2, "k", put("a", "2")),
             once(3, "k", delete("a")),
             once(4, "k", put("a", "1")),
         ]);
         let wanted = [DONE, Outcome::KeyReused, Outcome::KeyReused, replayed(1, 0)];
-        assert_eq!(outcomes.unwrap(), wanted, "{:?}", bed.engine);
-        assert_eq!(bed.get("a").as_deref(), Some("1"));
+        assert_eq!(outcomes.unwrap(), wanted, "{:?}", fixture.engine);
+        assert_eq!(fixture.get("a").as_deref(), Some("1"));
     }
 }
 
 #[test]
-fn a_conflict_with_a_long_value_is_told_without_it() {
-    for bed in Bed::all() {
+fn a_conflict_with_a_long_value_is_reported_without_the_value() {
+    for fixture in Fixture::all() {
         let long = "x".repeat(MAX_CONFLICT_VALUE_BYTES + 1);
         let request = || swap("a", None, "2");
-        let outcomes = bed.store.apply(&[
+        let outcomes = fixture.store.apply(&[
             set(1, "a", &long),
             once(2, "k", request()),
             set(3, "a", "short"),
@@ -110,24 +110,24 @@ fn a_conflict_with_a_long_value_is_told_without_it() {
             DONE,
             Outcome::ReplayedLargeConflict { index: 2 },
         ];
-        assert_eq!(outcomes.unwrap(), wanted, "{:?}", bed.engine);
+        assert_eq!(outcomes.unwrap(), wanted, "{:?}", fixture.engine);
     }
 }
 
 #[test]
 fn the_oldest_are_forgotten_when_there_are_too_many() {
-    for bed in Bed::all() {
+    for fixture in Fixture::all() {
         let request = |n: u64| once(n, &format!("k{n}"), put("a", "1"));
         let entries: Vec<_> = (1..=MAX_RECORDS).map(request).collect();
-        bed.store.apply(&entries).unwrap();
-        assert_eq!(digest(&*bed.store).idempotency.rows, MAX_RECORDS);
+        fixture.store.apply(&entries).unwrap();
+        assert_eq!(digest(&*fixture.store).idempotency.rows, MAX_RECORDS);
         let next = MAX_RECORDS + 1;
         // A repetition is nothing new to remember: all are still there.
-        let again = bed.store.apply(&[once(next, "k1", put("a", "1"))]);
+        let again = fixture.store.apply(&[once(next, "k1", put("a", "1"))]);
         assert_eq!(again.unwrap(), [replayed(1, 0)]);
-        bed.store.apply(&[request(next + 1)]).unwrap();
-        assert_eq!(digest(&*bed.store).idempotency.rows, MAX_RECORDS);
-        let outcomes = bed.store.apply(&[
+        fixture.store.apply(&[request(next + 1)]).unwrap();
+        assert_eq!(digest(&*fixture.store).idempotency.rows, MAX_RECORDS);
+        let outcomes = fixture.store.apply(&[
             once(next + 2, "k2", put("a", "1")),
             once(next + 3, "k1", put("a", "1")),
         ]);
@@ -135,26 +135,26 @@ fn the_oldest_are_forgotten_when_there_are_too_many() {
             outcomes.unwrap(),
             [replayed(2, 0), DONE],
             "{:?}",
-            bed.engine
+            fixture.engine
         );
     }
 }
 
 #[test]
 fn the_oldest_are_forgotten_when_they_take_too_much() {
-    for bed in Bed::all() {
+    for fixture in Fixture::all() {
         let value = "x".repeat(MAX_CONFLICT_VALUE_BYTES);
-        bed.store.apply(&[set(1, "a", &value)]).unwrap();
+        fixture.store.apply(&[set(1, "a", &value)]).unwrap();
         let conflicts = MAX_BYTES / MAX_CONFLICT_VALUE_BYTES as u64 + 1;
         assert!(conflicts < MAX_RECORDS);
         let entries: Vec<_> = (2..2 + conflicts)
             .map(|n| once(n, &format!("k{n}"), swap("a", None, "1")))
             .collect();
-        bed.store.apply(&entries).unwrap();
-        let left = digest(&*bed.store).idempotency.rows;
+        fixture.store.apply(&entries).unwrap();
+        let left = digest(&*fixture.store).idempotency.rows;
         assert!(left < conflicts && left > conflicts / 2, "{left}");
         let last = 2 + conflicts;
-        let outcomes = bed.store.apply(&[once(last, "k2", put("a", "1"))]);
-        assert_eq!(outcomes.unwrap(), [DONE], "{:?}", bed.engine);
+        let outcomes = fixture.store.apply(&[once(last, "k2", put("a", "1"))]);
+        assert_eq!(outcomes.unwrap(), [DONE], "{:?}", fixture.engine);
     }
 }

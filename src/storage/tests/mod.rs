@@ -1,11 +1,11 @@
-//! What every engine promises, one suite for all three.
+//! One test suite for all three engines.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod apply_and_read;
 mod digest;
 mod idempotency;
-mod journals;
 mod model;
-mod promises;
+mod rollback_journals;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -16,11 +16,11 @@ use std::sync::atomic::AtomicBool;
 use tempfile::TempDir;
 
 use super::memory::Memory;
-use super::redb::Redb;
-use super::sqlite::Sqlite;
+use super::redb::RedbEngine;
+use super::sqlite::SqliteEngine;
 use super::{Range, StateDigests, StateMachine, StorageError};
 use crate::format::entry::{Entry, Idempotent, Payload, Plain, Request};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::statefile::writer;
 
@@ -36,13 +36,13 @@ pub(super) const ENGINES: [Engine; 3] = [Engine::Sqlite, Engine::Redb, Engine::M
 pub(super) const ON_DISK: [Engine; 2] = [Engine::Sqlite, Engine::Redb];
 
 /// A state machine in a directory of its own, gone when dropped.
-pub(super) struct Bed {
+pub(super) struct Fixture {
     pub(super) engine: Engine,
     pub(super) dir: TempDir,
     pub(super) store: Arc<dyn StateMachine>,
 }
 
-impl Bed {
+impl Fixture {
     pub(super) fn new(engine: Engine) -> Self {
         let dir = tempfile::tempdir().unwrap();
         make(engine, &file(engine, dir.path()));
@@ -103,8 +103,8 @@ pub(super) fn open(engine: Engine, dir: &Path) -> Arc<dyn StateMachine> {
 pub(super) fn try_open(engine: Engine, dir: &Path) -> Result<Arc<dyn StateMachine>, StorageError> {
     let path = file(engine, dir);
     Ok(match engine {
-        Engine::Sqlite => Arc::new(Sqlite::open(&path, 3)?),
-        Engine::Redb => Arc::new(Redb::open(&path)?),
+        Engine::Sqlite => Arc::new(SqliteEngine::open(&path, 3)?),
+        Engine::Redb => Arc::new(RedbEngine::open(&path)?),
         Engine::Memory => Arc::new(Memory::open(&path)?),
     })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::{Bed, at, contents, digest, entry};
+use super::{Fixture, at, contents, digest, entry};
 use crate::format::entry::{Idempotent, MAX_CONFLICT_VALUE_BYTES, Outcome, Plain, Request};
 use crate::format::idempotency::{MAX_BYTES, MAX_RECORDS};
 use crate::storage::Range;
@@ -153,7 +153,7 @@ proptest! {
         limit in 1_usize..5,
     ) {
         let mut digests = Vec::new();
-        for mut bed in Bed::all() {
+        for mut fixture in Fixture::all() {
             let (mut model, mut index) = (Model::default(), 0);
             for batch in &batches {
                 let entries: Vec<_> = batch.iter().map(|request| {
@@ -163,18 +163,18 @@ proptest! {
                 let wanted: Vec<_> = entries.iter().zip(batch)
                     .map(|(entry, request)| model.apply(entry.log_id.index, request))
                     .collect();
-                prop_assert_eq!(bed.store.apply(&entries).unwrap(), wanted);
+                prop_assert_eq!(fixture.store.apply(&entries).unwrap(), wanted);
             }
-            if bed.engine != super::Engine::Memory {
-                bed.reopen();
+            if fixture.engine != super::Engine::Memory {
+                fixture.reopen();
             }
-            prop_assert_eq!(bed.store.applied().last_applied, Some(at(index)));
-            prop_assert_eq!(&contents(&*bed.store), &model.pairs);
-            let digest = digest(&*bed.store);
+            prop_assert_eq!(fixture.store.applied().last_applied, Some(at(index)));
+            prop_assert_eq!(&contents(&*fixture.store), &model.pairs);
+            let digest = digest(&*fixture.store);
             prop_assert_eq!(digest.idempotency.rows, model.once.len() as u64);
             digests.push(digest);
             let range = Range { prefix: prefix.clone(), after: after.clone(), limit, max_bytes: usize::MAX };
-            let page = bed.store.scan(&range).unwrap();
+            let page = fixture.store.scan(&range).unwrap();
             let mut wanted: Vec<_> = model.pairs.iter()
                 .filter(|(key, _)| key.starts_with(&prefix) && after.as_ref().is_none_or(|after| *key > after))
                 .map(|(key, value)| (key.clone(), value.clone()))

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::{Bed, ENGINES, Engine, ON_DISK, at, contents, digest, once, set};
+use super::{ENGINES, Engine, Fixture, ON_DISK, at, contents, digest, once, set};
 use crate::format::entry::{Entry, Outcome, Payload, Plain};
-use crate::format::record::Membership;
+use crate::format::raft_metadata::Membership;
 use crate::fs::names;
 use crate::storage::{StateMachine, StorageError};
 
@@ -45,7 +45,7 @@ fn remembered(index: u64, key: &str) -> Entry {
 fn a_snapshot_of_any_engine_installs_into_any_engine() {
     for from in ENGINES {
         for to in ENGINES {
-            let (old, mut new) = (Bed::new(from), Bed::new(to));
+            let (old, mut new) = (Fixture::new(from), Fixture::new(to));
             old.store.apply(&[membership(0)]).unwrap();
             fill(&*old.store, 1, 700);
             old.store
@@ -106,11 +106,11 @@ fn earlier_snapshot(dir: &Path) -> PathBuf {
 
 #[test]
 fn a_snapshot_of_release_0_1_0_installs_into_any_engine() {
-    for bed in Bed::all() {
-        let snapshot = earlier_snapshot(bed.dir.path());
-        let applied = bed.store.install_snapshot(&snapshot).unwrap();
+    for fixture in Fixture::all() {
+        let snapshot = earlier_snapshot(fixture.dir.path());
+        let applied = fixture.store.install_snapshot(&snapshot).unwrap();
         assert_eq!(applied.last_applied.map(|last| last.index), Some(79));
-        let pairs = digest(&*bed.store).pairs;
+        let pairs = digest(&*fixture.store).pairs;
         let checksum = "578838b0c7e6b88b9253f9557882b37d";
         assert_eq!((pairs.rows, &*pairs.to_string()), (196, checksum));
     }
@@ -126,19 +126,19 @@ fn at_feature_level_0_a_snapshot_has_the_tables_of_release_0_1_0_and_no_other() 
         let statements = select.query_map([], |row| row.get::<_, String>(0));
         BTreeSet::from_iter(statements.unwrap().map(Result::unwrap))
     };
-    for bed in Bed::all() {
-        bed.store.apply(&[remembered(1, "once")]).unwrap();
-        let snapshot = bed.empty_file("snapshot");
-        bed.store.write_snapshot(&snapshot).unwrap();
-        let known = statements(&earlier_snapshot(bed.dir.path()));
+    for fixture in Fixture::all() {
+        fixture.store.apply(&[remembered(1, "once")]).unwrap();
+        let snapshot = fixture.empty_file("snapshot");
+        fixture.store.write_snapshot(&snapshot).unwrap();
+        let known = statements(&earlier_snapshot(fixture.dir.path()));
         let found = statements(&snapshot);
-        assert!(found.is_subset(&known), "{:?}: {found:#?}", bed.engine);
+        assert!(found.is_subset(&known), "{:?}: {found:#?}", fixture.engine);
     }
 }
 
 #[test]
 fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
-    let (old, mut new) = (Bed::new(Engine::Sqlite), Bed::new(Engine::Memory));
+    let (old, mut new) = (Fixture::new(Engine::Sqlite), Fixture::new(Engine::Memory));
     for round in 0..2 {
         fill(&*old.store, 1 + 100 * round, 100);
         let snapshot = new.empty_file("snapshot");
@@ -160,44 +160,44 @@ fn a_state_machine_in_memory_begins_with_the_snapshot_that_it_got_last() {
 /// An operator may put a backup in place while the node runs.
 #[test]
 fn a_snapshot_does_not_replace_what_another_program_has_put_in_place() {
-    for bed in Bed::all() {
-        let other = Bed::new(Engine::Memory);
+    for fixture in Fixture::all() {
+        let other = Fixture::new(Engine::Memory);
         fill(&*other.store, 1, 10);
-        let snapshots = ["first", "second"].map(|name| bed.empty_file(name));
+        let snapshots = ["first", "second"].map(|name| fixture.empty_file(name));
         for snapshot in &snapshots {
             other.store.write_snapshot(snapshot).unwrap();
         }
         // Only from then on does one in memory have a file.
-        bed.store.install_snapshot(&snapshots[0]).unwrap();
-        let path = super::file(bed.engine, bed.dir.path());
-        let theirs = bed.dir.path().join("theirs");
+        fixture.store.install_snapshot(&snapshots[0]).unwrap();
+        let path = super::file(fixture.engine, fixture.dir.path());
+        let theirs = fixture.dir.path().join("theirs");
         std::fs::write(&theirs, "newer").unwrap();
         std::fs::rename(&theirs, &path).unwrap();
-        let refused = bed.store.install_snapshot(&snapshots[1]).unwrap_err();
-        let is_told = matches!(refused, StorageError::Replaced(_));
-        assert!(is_told, "{:?}: {refused}", bed.engine);
+        let refused = fixture.store.install_snapshot(&snapshots[1]).unwrap_err();
+        let is_replaced = matches!(refused, StorageError::Replaced(_));
+        assert!(is_replaced, "{:?}: {refused}", fixture.engine);
         assert_eq!(std::fs::read(&path).unwrap(), b"newer");
     }
 }
 
 #[test]
 fn an_empty_state_machine_has_a_snapshot_too() {
-    for bed in Bed::all() {
-        let snapshot = bed.empty_file("snapshot");
-        let covered = bed.store.write_snapshot(&snapshot).unwrap();
-        bed.store.apply(&[set(1, "a", "1")]).unwrap();
-        assert_eq!(bed.store.install_snapshot(&snapshot).unwrap(), covered);
-        assert_eq!(contents(&*bed.store).len(), 0);
-        assert_eq!(bed.store.applied(), covered);
+    for fixture in Fixture::all() {
+        let snapshot = fixture.empty_file("snapshot");
+        let covered = fixture.store.write_snapshot(&snapshot).unwrap();
+        fixture.store.apply(&[set(1, "a", "1")]).unwrap();
+        assert_eq!(fixture.store.install_snapshot(&snapshot).unwrap(), covered);
+        assert_eq!(contents(&*fixture.store).len(), 0);
+        assert_eq!(fixture.store.applied(), covered);
     }
 }
 
 #[test]
 fn a_snapshot_can_be_read_where_nothing_may_be_written() {
-    for bed in Bed::all() {
-        fill(&*bed.store, 1, 100);
-        let snapshot = bed.empty_file("snapshot");
-        bed.store.write_snapshot(&snapshot).unwrap();
+    for fixture in Fixture::all() {
+        fill(&*fixture.store, 1, 100);
+        let snapshot = fixture.empty_file("snapshot");
+        fixture.store.write_snapshot(&snapshot).unwrap();
         let flags = rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY;
         let reader = rusqlite::Connection::open_with_flags(&snapshot, flags).unwrap();
         let mode: String = reader
@@ -215,27 +215,27 @@ fn a_snapshot_can_be_read_where_nothing_may_be_written() {
 #[test]
 fn a_snapshot_made_while_entries_are_applied_is_of_one_moment() {
     const KEYS: usize = 300;
-    for bed in Bed::all() {
-        let (bed, stop) = (&bed, &AtomicBool::new(false));
+    for fixture in Fixture::all() {
+        let (fixture, stop) = (&fixture, &AtomicBool::new(false));
         let all_equal = |index: u64| {
             let value = format!("{index:0500}");
             let pairs = (0..KEYS).map(|n| (format!("k{n}"), value.clone()));
             let pairs = pairs.collect();
             super::entry(index, super::Request::SetMulti { pairs })
         };
-        bed.store.apply(&[all_equal(1)]).unwrap();
+        fixture.store.apply(&[all_equal(1)]).unwrap();
         std::thread::scope(|scope| {
             let writer = scope.spawn(move || {
                 let mut index = 1;
                 while !stop.load(Ordering::Relaxed) {
                     index += 1;
-                    bed.store.apply(&[all_equal(index)]).unwrap();
+                    fixture.store.apply(&[all_equal(index)]).unwrap();
                 }
             });
-            let other = Bed::new(Engine::Memory);
+            let other = Fixture::new(Engine::Memory);
             for n in 0..10 {
-                let snapshot = bed.empty_file(&format!("snapshot-{n}"));
-                let covered = bed.store.write_snapshot(&snapshot).unwrap();
+                let snapshot = fixture.empty_file(&format!("snapshot-{n}"));
+                let covered = fixture.store.write_snapshot(&snapshot).unwrap();
                 assert_eq!(other.store.install_snapshot(&snapshot).unwrap(), covered);
                 let index = covered.last_applied.unwrap().index;
                 let found = contents(&*other.store);
@@ -244,7 +244,7 @@ fn a_snapshot_made_while_entries_are_applied_is_of_one_moment() {
                 assert!(
                     found.values().all(|value| *value == wanted),
                     "{:?}",
-                    bed.engine
+                    fixture.engine
                 );
             }
             stop.store(true, Ordering::Relaxed);
@@ -254,17 +254,17 @@ fn a_snapshot_made_while_entries_are_applied_is_of_one_moment() {
 }
 
 #[test]
-fn what_is_no_snapshot_is_refused_and_the_old_content_stays() {
-    for bed in Bed::all() {
-        fill(&*bed.store, 1, 300);
-        let (wanted, applied) = (contents(&*bed.store), bed.store.applied());
-        let sound = bed.empty_file("sound");
-        bed.store.write_snapshot(&sound).unwrap();
+fn an_invalid_snapshot_is_refused_and_the_old_content_stays() {
+    for fixture in Fixture::all() {
+        fill(&*fixture.store, 1, 300);
+        let (wanted, applied) = (contents(&*fixture.store), fixture.store.applied());
+        let sound = fixture.empty_file("sound");
+        fixture.store.write_snapshot(&sound).unwrap();
         let bytes = std::fs::read(&sound).unwrap();
         let mut damaged = bytes.clone();
         let middle = damaged.len() / 2;
         damaged[middle..].fill(0x55);
-        let other = bed.dir.path().join("other");
+        let other = fixture.dir.path().join("other");
         let connection = rusqlite::Connection::open(&other).unwrap();
         connection.execute_batch("CREATE TABLE t(a)").unwrap();
         drop(connection);
@@ -273,23 +273,23 @@ fn what_is_no_snapshot_is_refused_and_the_old_content_stays() {
             .into_iter()
             .enumerate()
         {
-            let snapshot = bed.dir.path().join(format!("snapshot-{n}"));
+            let snapshot = fixture.dir.path().join(format!("snapshot-{n}"));
             std::fs::write(&snapshot, content).unwrap();
-            let refused = bed.store.install_snapshot(&snapshot);
-            assert!(refused.is_err(), "{:?}: {n}", bed.engine);
+            let refused = fixture.store.install_snapshot(&snapshot);
+            assert!(refused.is_err(), "{:?}: {n}", fixture.engine);
         }
-        let missing = bed.dir.path().join("missing");
-        assert!(bed.store.install_snapshot(&missing).is_err());
-        assert_eq!(contents(&*bed.store), wanted);
-        assert_eq!(bed.store.applied(), applied);
-        bed.store.apply(&[set(301, "after", "y")]).unwrap();
-        assert_eq!(bed.get("after").as_deref(), Some("y"));
+        let missing = fixture.dir.path().join("missing");
+        assert!(fixture.store.install_snapshot(&missing).is_err());
+        assert_eq!(contents(&*fixture.store), wanted);
+        assert_eq!(fixture.store.applied(), applied);
+        fixture.store.apply(&[set(301, "after", "y")]).unwrap();
+        assert_eq!(fixture.get("after").as_deref(), Some("y"));
     }
 }
 
-/// Whoever sends it: a trigger would change what is written here from now on.
+/// The sender does not matter: a trigger would change all later writes on this node.
 #[test]
-fn a_snapshot_that_holds_more_than_a_state_machine_or_less_than_text_is_refused() {
+fn a_snapshot_with_extra_schema_objects_or_invalid_text_is_refused() {
     let changes = [
         "CREATE TRIGGER t AFTER INSERT ON state_machine_kv BEGIN DELETE FROM state_machine_kv; END",
         "CREATE VIEW v AS SELECT * FROM state_machine_kv",
@@ -298,39 +298,39 @@ fn a_snapshot_that_holds_more_than_a_state_machine_or_less_than_text_is_refused(
         "ALTER TABLE state_machine_kv ADD COLUMN more",
         "UPDATE state_machine_kv SET value = x'00'",
     ];
-    for bed in Bed::all() {
-        fill(&*bed.store, 1, 10);
-        let wanted = contents(&*bed.store);
+    for fixture in Fixture::all() {
+        fill(&*fixture.store, 1, 10);
+        let wanted = contents(&*fixture.store);
         for (n, change) in changes.iter().enumerate() {
-            let snapshot = bed.empty_file(&format!("snapshot-{n}"));
-            bed.store.write_snapshot(&snapshot).unwrap();
+            let snapshot = fixture.empty_file(&format!("snapshot-{n}"));
+            fixture.store.write_snapshot(&snapshot).unwrap();
             let connection = rusqlite::Connection::open(&snapshot).unwrap();
             connection.execute_batch(change).unwrap();
             connection.close().unwrap();
-            let refused = bed.store.install_snapshot(&snapshot);
-            assert!(refused.is_err(), "{:?}: {change}", bed.engine);
+            let refused = fixture.store.install_snapshot(&snapshot);
+            assert!(refused.is_err(), "{:?}: {change}", fixture.engine);
         }
-        assert_eq!(contents(&*bed.store), wanted);
+        assert_eq!(contents(&*fixture.store), wanted);
     }
 }
 
 /// A record that cannot be read would stop the node at the next idempotent write.
 #[test]
 fn a_snapshot_whose_idempotent_writes_are_damaged_is_refused() {
-    for bed in Bed::all() {
-        bed.store.apply(&[remembered(1, "k")]).unwrap();
-        let snapshot = bed.empty_file("snapshot");
-        bed.store.write_snapshot(&snapshot).unwrap();
+    for fixture in Fixture::all() {
+        fixture.store.apply(&[remembered(1, "k")]).unwrap();
+        let snapshot = fixture.empty_file("snapshot");
+        fixture.store.write_snapshot(&snapshot).unwrap();
         let connection = rusqlite::Connection::open(&snapshot).unwrap();
         let changed = connection.execute("UPDATE aspen_idempotency SET record = x'00'", []);
         assert_eq!(changed.unwrap(), 1);
         connection.close().unwrap();
         assert!(
-            bed.store.install_snapshot(&snapshot).is_err(),
+            fixture.store.install_snapshot(&snapshot).is_err(),
             "{:?}",
-            bed.engine
+            fixture.engine
         );
-        let again = bed.store.apply(&[remembered(2, "k")]).unwrap();
+        let again = fixture.store.apply(&[remembered(2, "k")]).unwrap();
         assert_eq!(
             again,
             [Outcome::ReplayedDone {
@@ -343,31 +343,32 @@ fn a_snapshot_whose_idempotent_writes_are_damaged_is_refused() {
 
 #[test]
 fn reads_during_an_installation_see_the_old_or_the_new_state() {
-    for bed in Bed::all() {
-        bed.store
+    for fixture in Fixture::all() {
+        fixture
+            .store
             .apply(&[set(1, "a", "0"), set(2, "b", "0")])
             .unwrap();
-        let (bed, stop) = (&bed, &AtomicBool::new(false));
+        let (fixture, stop) = (&fixture, &AtomicBool::new(false));
         std::thread::scope(|scope| {
             for _ in 0..2 {
                 scope.spawn(move || {
                     let keys = ["a".to_owned(), "b".to_owned()];
                     while !stop.load(Ordering::Relaxed) {
-                        let values = bed.store.get(&keys).unwrap();
+                        let values = fixture.store.get(&keys).unwrap();
                         assert_eq!(values[0], values[1]);
                         assert!(values[0].is_some());
                     }
                 });
             }
             for n in 1..10_u64 {
-                let other = Bed::new(Engine::Memory);
+                let other = Fixture::new(Engine::Memory);
                 let value = n.to_string();
                 let entries = [set(10 * n, "a", &value), set(10 * n + 1, "b", &value)];
                 other.store.apply(&entries).unwrap();
-                let snapshot = bed.empty_file(&format!("snapshot-{n}"));
+                let snapshot = fixture.empty_file(&format!("snapshot-{n}"));
                 other.store.write_snapshot(&snapshot).unwrap();
-                bed.store.install_snapshot(&snapshot).unwrap();
-                assert_eq!(bed.get("a"), Some(value));
+                fixture.store.install_snapshot(&snapshot).unwrap();
+                assert_eq!(fixture.get("a"), Some(value));
             }
             stop.store(true, Ordering::Relaxed);
         });
@@ -401,30 +402,31 @@ fn a_crash_during_an_installation_leaves_the_old_state_or_the_new_one() {
         let mut died = 0_u64;
         let mut new_state = false;
         for crash_at in 1.. {
-            let bed = Bed::new(engine);
-            bed.store
+            let fixture = Fixture::new(engine);
+            fixture
+                .store
                 .apply(&[set(1, "a", "old"), set(2, "b", "old")])
                 .unwrap();
-            bed.store.close().unwrap();
-            let other = Bed::new(Engine::Memory);
+            fixture.store.close().unwrap();
+            let other = Fixture::new(Engine::Memory);
             fill(&*other.store, 1, 50);
             other
                 .store
                 .apply(&[set(51, "a", "new"), set(52, "b", "new")])
                 .unwrap();
-            let snapshot = bed.empty_file("snapshot");
+            let snapshot = fixture.empty_file("snapshot");
             other.store.write_snapshot(&snapshot).unwrap();
             let name = "storage::tests::snapshots::install_in_a_process_of_its_own";
             let child = Command::new(std::env::current_exe().unwrap())
                 .args([name, "--exact", "--ignored", "--nocapture"])
-                .env("ASPEN_TEST_INSTALL_DIR", bed.dir.path())
+                .env("ASPEN_TEST_INSTALL_DIR", fixture.dir.path())
                 .env("ASPEN_TEST_ENGINE", format!("{engine:?}"))
                 .env("ASPEN_TEST_CRASH_AT", crash_at.to_string())
                 .output()
                 .unwrap();
             let killed = child.status.signal().is_some();
             assert!(killed || child.status.success(), "{child:?}");
-            let store = super::open(engine, bed.dir.path());
+            let store = super::open(engine, fixture.dir.path());
             let keys = ["a".to_owned(), "b".to_owned()];
             let found = store.get(&keys).unwrap();
             let index = store.applied().last_applied.unwrap().index;

@@ -1,16 +1,18 @@
 //! `aspenctl backup`: which old backups it removes, and how it handles failures and other files.
 
+use std::ffi::OsStr;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
 use crate::common::client::{ask, put};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
-use crate::common::listing;
+use crate::common::{ASPENCTL, listing};
 
-use super::{PROGRAM, ctl, offline, printed, run_with_input, start_ready, text};
+use super::{ctl, offline, printed, run_with_input, start_ready, text};
 
 /// A single node, with a probe that checks that it keeps answering during a backup.
 fn single_node() -> Cluster {
@@ -31,6 +33,22 @@ fn a_single_node_removes_its_own_backups_and_none_of_another_single_node() {
     let report = printed(&ctl(&one, &[1], &backup, ""), 0);
     assert_eq!(report.matches("removed ").count(), 1, "{report}");
     assert!(report.contains(&first), "{report}");
+}
+
+/// Regression: the command panicked after it had made the backup.
+#[test]
+fn paths_that_are_not_utf_8_are_reported_in_json() {
+    let (cluster, dir) = (single_node(), scratch());
+    let backups = dir.join(OsStr::from_bytes(b"backups-\xff"));
+    std::fs::create_dir(&backups).unwrap();
+    // The second report also names the first backup, as removed.
+    for paths in [1, 2] {
+        let mut command = Command::new(ASPENCTL);
+        command.arg(format!("--endpoint=http://{}", cluster.address(1)));
+        command.args(["--json", "backup", "--keep=1"]).arg(&backups);
+        let report = printed(&run_with_input(&mut command, ""), 0);
+        assert_eq!(report.matches('\u{fffd}').count(), paths, "{report}");
+    }
 }
 
 /// Regression: after one backup was named by a wrong clock, each nightly backup was removed the
@@ -105,7 +123,7 @@ fn a_backup_that_its_node_breaks_off_is_made_by_the_next_one() {
             write!(client, "{head}: {length}\r\n\r\n{body}").unwrap();
         }
     });
-    let mut command = Command::new(PROGRAM);
+    let mut command = Command::new(ASPENCTL);
     for address in [address, cluster.address(1)] {
         command.arg(format!("--endpoint=http://{address}"));
     }
@@ -162,7 +180,7 @@ fn two_concurrent_backups_both_succeed_into_a_directory_but_not_into_one_file() 
     let file = dir.join("backup.db");
     for (path, code) in [(&*dir, 0), (file.as_path(), 75)] {
         let backup = ["backup", path.to_str().unwrap()];
-        let mut first = Command::new(PROGRAM);
+        let mut first = Command::new(ASPENCTL);
         first.arg(format!("--endpoint=http://{}", cluster.address(1)));
         // At this crash point the file is complete, but does not have its final name.
         let first = first.args(backup).env("ASPEN_TEST_PAUSE_AT", "3");
@@ -197,7 +215,7 @@ fn a_backup_that_exceeds_the_file_size_limit_is_an_error() {
     let cluster = single_node();
     let dir = scratch();
     let limited = format!(
-        "ulimit -f 16; exec {PROGRAM} --endpoint=http://{} backup {}",
+        "ulimit -f 16; exec {ASPENCTL} --endpoint=http://{} backup {}",
         cluster.address(1),
         dir.join("backup.db").display()
     );

@@ -4,7 +4,7 @@ use crate::common::client::{ask, put, until};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
 
-use super::again::until_printed;
+use super::retry::until_printed;
 use super::{ctl, printed, ready_cluster, start_ready, text};
 
 #[test]

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::site::Site;
+use crate::testbed::Testbed;
 
-impl Site {
+impl Testbed {
     /// Gives every node a clock of its own, made by `library`; before the first start.
     pub(crate) fn with_clocks(mut self, library: &Path) -> Self {
         for id in self.ids() {

@@ -9,65 +9,66 @@ use nix::sys::signal::Signal;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
+use crate::common::ASPENCTL;
 use crate::common::client::Client;
 use crate::common::fixture::{Scratch, scratch};
 use crate::common::node::{Node, bare_node, exchange};
 use crate::faults::{Fault, random_duration, victim};
-use crate::site::{Site, eventually};
+use crate::testbed::{Testbed, eventually};
 
 /// A member is restored from an older copy of its directory: it takes no part, and a new node takes
 /// its place.
 pub(crate) const OLDER_COPY: Fault = Fault {
     name: "older copy",
-    inject: |site, rng| {
-        let victim = victim(site, rng);
-        site.kill(victim);
-        let copy = copy_of(&site.data(victim));
-        site.start(victim);
-        site.until_ready();
+    inject: |testbed, rng| {
+        let victim = victim(testbed, rng);
+        testbed.kill(victim);
+        let copy = copy_of(&testbed.data(victim));
+        testbed.start(victim);
+        testbed.until_ready();
         std::thread::sleep(random_duration(rng));
-        site.kill(victim);
-        std::fs::remove_dir_all(site.data(victim)).unwrap();
-        std::fs::rename(copy.join("data"), site.data(victim)).unwrap();
-        site.start(victim);
-        until_barred("an older copy", || site.status(victim));
-        replace(site, rng, victim);
+        testbed.kill(victim);
+        std::fs::remove_dir_all(testbed.data(victim)).unwrap();
+        std::fs::rename(copy.join("data"), testbed.data(victim)).unwrap();
+        testbed.start(victim);
+        until_barred("an older copy", || testbed.status(victim));
+        replace(testbed, rng, victim);
     },
 };
 
 /// A copy of a member runs beside it: neither counts until the copy is gone.
 pub(crate) const TWIN: Fault = Fault {
     name: "twin",
-    inject: |site, rng| {
-        let victim = victim(site, rng);
-        site.kill(victim);
-        let copy = copy_of(&site.data(victim));
-        site.start(victim);
-        let (twin, http) = start_beside(site, victim, &copy, &copy.join("data"), 7001);
+    inject: |testbed, rng| {
+        let victim = victim(testbed, rng);
+        testbed.kill(victim);
+        let copy = copy_of(&testbed.data(victim));
+        testbed.start(victim);
+        let (twin, http) = start_beside(testbed, victim, &copy, &copy.join("data"), 7001);
         until_barred("the copy", || {
             let answer = Client::new(http).ask("GET", "/status", None);
             answer.ok().map(|answer| answer.json())
         });
-        until_barred("the member", || site.status(victim));
+        until_barred("the member", || testbed.status(victim));
         std::thread::sleep(random_duration(rng));
         twin.signal(Signal::SIGKILL);
         twin.end().killed();
-        site.kill(victim);
-        site.start(victim);
+        testbed.kill(victim);
+        testbed.start(victim);
     },
 };
 
 /// A member that was removed is started again with what it had.
 pub(crate) const REMOVED: Fault = Fault {
     name: "removed",
-    inject: |site, rng| {
-        let victim = victim(site, rng);
-        site.kill(victim);
-        site.remove_member(victim);
-        site.start(victim);
+    inject: |testbed, rng| {
+        let victim = victim(testbed, rng);
+        testbed.kill(victim);
+        testbed.remove_member(victim);
+        testbed.start(victim);
         std::thread::sleep(random_duration(rng));
-        site.forget(victim);
-        site.add_voter();
+        testbed.forget(victim);
+        testbed.add_voter();
     },
 };
 
@@ -75,12 +76,12 @@ pub(crate) const REMOVED: Fault = Fault {
 /// without. It is refused, and the member goes on with its own data.
 pub(crate) const OLD_BACKUP: Fault = Fault {
     name: "old backup",
-    inject: |site, rng| {
-        let victim = victim(site, rng);
-        let backup = backup_of(site, victim);
+    inject: |testbed, rng| {
+        let victim = victim(testbed, rng);
+        let backup = backup_of(testbed, victim);
         std::thread::sleep(random_duration(rng));
-        site.kill(victim);
-        let (data, copy) = (site.data(victim), copy_of(&site.data(victim)));
+        testbed.kill(victim);
+        let (data, copy) = (testbed.data(victim), copy_of(&testbed.data(victim)));
         let mut replaced = vec!["state-machine.redb", "state-machine.db-wal"];
         if rng.random() {
             replaced.extend(["raft-log.redb", "raft-log.journal"]);
@@ -90,13 +91,13 @@ pub(crate) const OLD_BACKUP: Fault = Fault {
             let _ = std::fs::remove_file(data.join(name));
         }
         std::fs::write(data.join("state-machine.db"), backup).unwrap();
-        let config = site.log(victim).with_extension("toml");
+        let config = testbed.log(victim).with_extension("toml");
         let refused = bare_node().config(&config).start().end();
         // A node on redb refuses any SQLite file.
         assert!(matches!(refused.code(), Some(65 | 78)), "{refused:?}");
         std::fs::remove_dir_all(&data).unwrap();
         std::fs::rename(copy.join("data"), &data).unwrap();
-        site.start(victim);
+        testbed.start(victim);
     },
 };
 
@@ -104,22 +105,22 @@ pub(crate) const OLD_BACKUP: Fault = Fault {
 /// its own at the member's address, and nothing of it gets into the other one.
 pub(crate) const RESTORED: Fault = Fault {
     name: "restored",
-    inject: |site, rng| {
-        let victim = victim(site, rng);
-        let (dir, data) = (scratch(), site.data(victim));
+    inject: |testbed, rng| {
+        let victim = victim(testbed, rng);
+        let (dir, data) = (scratch(), testbed.data(victim));
         let backup = dir.join("backup.db");
-        std::fs::write(&backup, backup_of(site, victim)).unwrap();
+        std::fs::write(&backup, backup_of(testbed, victim)).unwrap();
         std::thread::sleep(random_duration(rng));
-        site.kill(victim);
+        testbed.kill(victim);
         std::fs::remove_dir_all(&data).unwrap();
-        let mut restore = Command::new(env!("CARGO_BIN_EXE_aspenctl"));
+        let mut restore = Command::new(ASPENCTL);
         restore.args(["restore".as_ref(), "--from".as_ref(), backup.as_os_str()]);
         restore.args(["--data-dir".as_ref(), data.as_os_str()]);
         restore.arg(format!("--node-id={victim}"));
-        restore.arg(format!("--peer={}", site.peer(victim)));
+        restore.arg(format!("--peer={}", testbed.peer(victim)));
         let restored = restore.output().unwrap();
         assert!(restored.status.success(), "{restored:?}");
-        let (node, http) = start_beside(site, victim, &dir, &data, 7000);
+        let (node, http) = start_beside(testbed, victim, &dir, &data, 7000);
         // No recorded client wrote this value: a read of it in the real cluster fails the check.
         let body = serde_json::json!({ "value": "4000000000 of another cluster" });
         let written = Client::new(http).ask("PUT", "/api/kv/contended/0", Some(&body));
@@ -127,23 +128,23 @@ pub(crate) const RESTORED: Fault = Fault {
         std::thread::sleep(random_duration(rng));
         node.signal(Signal::SIGKILL);
         node.end().killed();
-        replace(site, rng, victim);
+        replace(testbed, rng, victim);
     },
 };
 
 /// Starts a node as member `id` once more, on `data`, with its API where no client looks for it.
 fn start_beside(
-    site: &Site,
+    testbed: &Testbed,
     id: u64,
     dir: &Path,
     data: &Path,
     peer_port: u16,
 ) -> (Node, SocketAddr) {
-    let config = std::fs::read_to_string(site.log(id).with_extension("toml")).unwrap();
+    let config = std::fs::read_to_string(testbed.log(id).with_extension("toml")).unwrap();
     let config = config
-        .replace(site.data(id).to_str().unwrap(), data.to_str().unwrap())
+        .replace(testbed.data(id).to_str().unwrap(), data.to_str().unwrap())
         .replace(
-            site.log(id).to_str().unwrap(),
+            testbed.log(id).to_str().unwrap(),
             dir.join("log").to_str().unwrap(),
         );
     let is_sqlite = data.join("state-machine.db").exists();
@@ -157,7 +158,7 @@ fn start_beside(
     let lines: Vec<_> = lines.collect();
     std::fs::write(dir.join("toml"), lines.join("\n")).unwrap();
     let mut node = bare_node().config(&dir.join("toml")).start();
-    let mut http = site.http(id);
+    let mut http = testbed.http(id);
     http.set_port(8081);
     node.probe(http);
     node.ready();
@@ -165,19 +166,19 @@ fn start_beside(
 }
 
 /// What a member holds now.
-fn backup_of(site: &Site, id: u64) -> Vec<u8> {
+fn backup_of(testbed: &Testbed, id: u64) -> Vec<u8> {
     eventually("no backup is ever made", || {
-        let (head, backup) = exchange(site.http(id), "GET", "/admin/backup", &[], "");
+        let (head, backup) = exchange(testbed.http(id), "GET", "/admin/backup", &[], "");
         head.starts_with("HTTP/1.1 200").then_some(backup)
     })
 }
 
 /// A new node takes the place of a member that takes no part.
-fn replace(site: &mut Site, rng: &mut StdRng, victim: u64) {
+fn replace(testbed: &mut Testbed, rng: &mut StdRng, victim: u64) {
     std::thread::sleep(random_duration(rng));
-    site.remove_member(victim);
-    site.forget(victim);
-    site.add_voter();
+    testbed.remove_member(victim);
+    testbed.forget(victim);
+    testbed.add_voter();
 }
 
 fn copy_of(data: &Path) -> Scratch {

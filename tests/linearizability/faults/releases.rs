@@ -9,42 +9,42 @@ use rand::rngs::StdRng;
 use crate::common::node::NODE;
 use crate::common::previous_release::previous_release;
 use crate::faults::Fault;
-use crate::site::{Site, eventually};
+use crate::testbed::{Testbed, eventually};
 
 /// A node comes back as the release after this one, or as this one.
 pub(crate) const RELEASE_AFTER: Fault = Fault {
     name: "release after",
-    inject: |site, rng| {
-        let victim = stop_or_kill_one(site, rng);
+    inject: |testbed, rng| {
+        let victim = stop_or_kill_one(testbed, rng);
         let (name, ahead) = ("ASPEN_TEST_RELEASES_AHEAD", u8::from(rng.random::<bool>()));
-        *site.environment(victim) = vec![(name.to_owned(), ahead.to_string())];
-        site.start(victim);
+        *testbed.environment(victim) = vec![(name.to_owned(), ahead.to_string())];
+        testbed.start(victim);
     },
 };
 
 /// A node comes back as the release before this one, or as this one.
 pub(crate) const RELEASE_BEFORE: Fault = Fault {
     name: "release before",
-    inject: |site, rng| {
-        let victim = stop_or_kill_one(site, rng);
-        site.slots.get_mut(&victim).unwrap().program = match rng.random() {
+    inject: |testbed, rng| {
+        let victim = stop_or_kill_one(testbed, rng);
+        testbed.slots.get_mut(&victim).unwrap().program = match rng.random() {
             true => previous_program(),
             false => NODE.into(),
         };
-        site.start(victim);
+        testbed.start(victim);
     },
 };
 
 /// A new node of this release gets all data from one of the release before.
 pub(crate) const SNAPSHOT_TO_NEWER: Fault = Fault {
     name: "snapshot to the later release",
-    inject: |site, rng| replace(site, rng, &previous_program(), NODE.into()),
+    inject: |testbed, rng| replace(testbed, rng, &previous_program(), NODE.into()),
 };
 
 /// A new node of the release before gets all data from one of this release.
 pub(crate) const SNAPSHOT_TO_OLDER: Fault = Fault {
     name: "snapshot to the earlier release",
-    inject: |site, rng| replace(site, rng, Path::new(NODE), previous_program()),
+    inject: |testbed, rng| replace(testbed, rng, Path::new(NODE), previous_program()),
 };
 
 /// It was built before the first of these faults struck.
@@ -53,41 +53,41 @@ fn previous_program() -> PathBuf {
 }
 
 /// Some node but the first, which was killed or stopped.
-fn stop_or_kill_one(site: &mut Site, rng: &mut StdRng) -> u64 {
-    let ids: Vec<_> = site.ids().into_iter().filter(|id| *id != 1).collect();
+fn stop_or_kill_one(testbed: &mut Testbed, rng: &mut StdRng) -> u64 {
+    let ids: Vec<_> = testbed.ids().into_iter().filter(|id| *id != 1).collect();
     let victim = ids[rng.random_range(0..ids.len())];
     match rng.random() {
-        true => site.kill(victim),
-        false => site.stop(victim),
+        true => testbed.kill(victim),
+        false => testbed.stop(victim),
     }
     victim
 }
 
 /// Has a new node with the program `newcomer` take the place of one that has lost its disk, while
 /// one with the program `leader` leads.
-fn replace(site: &mut Site, rng: &mut StdRng, leader: &Path, newcomer: PathBuf) {
-    let victim = stop_or_kill_one(site, rng);
-    std::fs::remove_dir_all(site.data(victim)).unwrap();
-    site.remove_member(victim);
-    site.forget(victim);
-    let ids = site.ids();
-    let has_program = |id: &&u64| site.slots[*id].program == leader;
+fn replace(testbed: &mut Testbed, rng: &mut StdRng, leader: &Path, newcomer: PathBuf) {
+    let victim = stop_or_kill_one(testbed, rng);
+    std::fs::remove_dir_all(testbed.data(victim)).unwrap();
+    testbed.remove_member(victim);
+    testbed.forget(victim);
+    let ids = testbed.ids();
+    let has_program = |id: &&u64| testbed.slots[*id].program == leader;
     let leads = ids.iter().find(has_program).copied();
     let leads = leads.unwrap_or_else(|| {
         let last = ids[ids.len() - 1];
-        site.stop(last);
-        site.slots.get_mut(&last).unwrap().program = leader.to_owned();
-        site.start(last);
+        testbed.stop(last);
+        testbed.slots.get_mut(&last).unwrap().program = leader.to_owned();
+        testbed.start(last);
         last
     });
     // A log that reaches back to the first entry would do without a snapshot.
-    site.purge_beyond(0);
+    testbed.purge_beyond(0);
     eventually(&format!("node {leads} never leads"), || {
-        if site.leader() != Some(leads) {
-            site.transfer_leadership(leads, leads);
+        if testbed.leader() != Some(leads) {
+            testbed.transfer_leadership(leads, leads);
             return None;
         }
         Some(())
     });
-    site.add_voter_with(newcomer);
+    testbed.add_voter_with(newcomer);
 }

@@ -180,6 +180,16 @@ fn a_table_that_claims_trees_in_its_values_is_refused() {
     assert!(message.contains("not in the file"), "{message}");
 }
 
+/// Regression: the estimate of the space for the copy overflowed.
+#[test]
+fn a_table_that_claims_the_largest_number_of_rows_is_refused() {
+    let mut pages = plain();
+    let mut free = pages.free();
+    let root = pages.put(&mut free, &leaf(&[("a", "1"), ("z", "2")]));
+    pages.set_table(KV, TABLE, root, u64::MAX);
+    migrate(&scratch(), &pages.0).unwrap_err();
+}
+
 /// A short, seeded run of `fuzz/fuzz_targets/redb_pages.rs`.
 #[test]
 fn changed_pages_with_valid_checksums_cause_no_crash_and_no_hang() {

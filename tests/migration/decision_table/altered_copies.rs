@@ -5,17 +5,17 @@
 use std::path::Path;
 
 use aspen::config::settings::{Backend, BackupKind};
-use aspen::migration::progress::{Event, Phase};
+use aspen::migration::progress::{MigrationEvent, Phase};
 
-use super::meanwhile::start_while;
+use super::concurrent_changes::start_while;
 use crate::common::{contents, fixture, read};
 
-fn copied(event: &Event<'_>) -> bool {
-    matches!(event, Event::Verifying(true))
+fn copied(event: &MigrationEvent<'_>) -> bool {
+    matches!(event, MigrationEvent::Verifying(true))
 }
 
-fn log_copied(event: &Event<'_>) -> bool {
-    matches!(event, Event::Finished(Phase::LogCopy))
+fn log_copied(event: &MigrationEvent<'_>) -> bool {
+    matches!(event, MigrationEvent::Finished(Phase::LogCopy))
 }
 
 /// The longest value of a table that fits into one page.
@@ -54,7 +54,7 @@ fn a_copy_that_changes_before_its_verification_is_not_published_and_nothing_chan
         let mut before = contents(&dir);
         before.insert("aspen.lock".to_owned(), String::new());
         let trigger = match copy == log {
-            true => log_copied as fn(&Event<'_>) -> bool,
+            true => log_copied as fn(&MigrationEvent<'_>) -> bool,
             false => copied,
         };
         let act = || alter(&dir.join(copy), longest(table));

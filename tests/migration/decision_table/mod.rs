@@ -3,7 +3,7 @@
 
 mod altered_copies;
 mod commands;
-mod meanwhile;
+mod concurrent_changes;
 mod on_disk;
 
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use aspen::config::settings::Backend;
 use aspen::format::Kind;
 use aspen::migration::history::Record;
 use aspen::migration::inspect::{Inventory, RedbFile, SqliteFile};
-use aspen::migration::plan::{Decision, Refusal, decide};
+use aspen::migration::plan::{Decision, StartRefusal, decide};
 use aspen::statefile::reader::Identity;
 use proptest::prelude::*;
 
@@ -78,29 +78,34 @@ fn every_row_of_the_table_is_decided_as_it_says() {
         (Sqlite, redb(3, "a"), None, Migrate),
         (Sqlite, redb(2, "a"), sqlite(a), FinishRetiring),
         (Sqlite, redb(3, "a"), sqlite(a), FinishRetiring),
-        (Sqlite, redb(2, "b"), sqlite(a), refuse(Refusal::Conflict)),
+        (
+            Sqlite,
+            redb(2, "b"),
+            sqlite(a),
+            refuse(StartRefusal::Conflict),
+        ),
         (
             Sqlite,
             redb(2, "a"),
             sqlite(none),
-            refuse(Refusal::Conflict),
+            refuse(StartRefusal::Conflict),
         ),
         (Redb, None, None, FreshRedb),
         (Redb, redb(3, "a"), None, open),
         (Redb, redb(2, "a"), None, UpgradeRedb),
-        (Redb, None, sqlite(none), refuse(Refusal::MigratedAway)),
-        (Redb, None, sqlite(a), refuse(Refusal::MigratedAway)),
+        (Redb, None, sqlite(none), refuse(StartRefusal::MigratedAway)),
+        (Redb, None, sqlite(a), refuse(StartRefusal::MigratedAway)),
         (
             Redb,
             redb(2, "a"),
             sqlite(a),
-            refuse(Refusal::RollbackUnfinished),
+            refuse(StartRefusal::RollbackUnfinished),
         ),
         (
             Redb,
             redb(3, "b"),
             sqlite(none),
-            refuse(Refusal::RollbackUnfinished),
+            refuse(StartRefusal::RollbackUnfinished),
         ),
         (Memory, redb(2, "b"), sqlite(a), Decision::Memory),
         (Memory, None, None, Decision::Memory),
@@ -123,7 +128,7 @@ fn a_file_that_shares_its_blocks_with_a_backup_gets_its_own_before_redb_opens_it
 fn an_orphaned_write_ahead_log_blocks_only_a_new_sqlite_database() {
     let mut orphaned = inventory(redb(2, "a"), None);
     orphaned.orphans = vec![PathBuf::from("state-machine.db-wal")];
-    let refused = Decision::Refuse(Refusal::OrphanedLog);
+    let refused = Decision::Refuse(StartRefusal::OrphanedLog);
     assert_eq!(decide(Backend::Sqlite, &orphaned), refused);
     assert_eq!(decide(Backend::Redb, &orphaned), Decision::UpgradeRedb);
     orphaned.redb = None;
@@ -135,7 +140,7 @@ fn a_backup_under_the_name_of_the_state_machine_is_refused() {
     for redb in [None, redb(2, "a")] {
         let mut found = inventory(redb, sqlite(Some("a")));
         found.sqlite.as_mut().unwrap().backup = true;
-        let refused = Decision::Refuse(Refusal::BackupInPlace);
+        let refused = Decision::Refuse(StartRefusal::BackupInPlace);
         assert_eq!(decide(Backend::Sqlite, &found), refused);
     }
 }
@@ -145,7 +150,7 @@ fn no_node_starts_on_an_unfinished_restore() {
     for backend in [Backend::Sqlite, Backend::Redb, Backend::Memory] {
         let mut found = inventory(None, None);
         found.restoring = true;
-        let refused = Decision::Refuse(Refusal::RestoreUnfinished);
+        let refused = Decision::Refuse(StartRefusal::RestoreUnfinished);
         assert_eq!(decide(backend, &found), refused);
     }
 }
@@ -228,13 +233,13 @@ proptest! {
                 backend == Backend::Redb && !s && version == Some(2)
             }
             // Every refusal has a reason.
-            Decision::Refuse(Refusal::Conflict) => {
+            Decision::Refuse(StartRefusal::Conflict) => {
                 backend == Backend::Sqlite && r && s && !made_from(&found)
             }
-            Decision::Refuse(Refusal::MigratedAway) => backend == Backend::Redb && s && !r,
-            Decision::Refuse(Refusal::RollbackUnfinished) => backend == Backend::Redb && s && r,
-            Decision::Refuse(Refusal::BackupInPlace | Refusal::RestoreUnfinished) => false,
-            Decision::Refuse(Refusal::OrphanedLog) => {
+            Decision::Refuse(StartRefusal::MigratedAway) => backend == Backend::Redb && s && !r,
+            Decision::Refuse(StartRefusal::RollbackUnfinished) => backend == Backend::Redb && s && r,
+            Decision::Refuse(StartRefusal::BackupInPlace | StartRefusal::RestoreUnfinished) => false,
+            Decision::Refuse(StartRefusal::OrphanedLog) => {
                 backend == Backend::Sqlite && !s && !found.orphans.is_empty()
             }
         };

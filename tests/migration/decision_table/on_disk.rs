@@ -9,7 +9,7 @@ use aspen::exit::Exit;
 use aspen::fs::lock::{LockError, LockedDir};
 use aspen::fs::names::DataDir;
 use aspen::migration::progress::{Control, Observer};
-use aspen::migration::{MigrationError, Options, Prepared, Storage, prepare};
+use aspen::migration::{MigrationError, MigrationOptions, Prepared, StorageLocation, prepare};
 
 use super::{R, S};
 use crate::common::Silent;
@@ -28,7 +28,7 @@ pub(super) fn start_watched(
     keep_backups: u32,
     observer: &dyn Observer,
 ) -> Result<Prepared, MigrationError> {
-    let options = Options {
+    let options = MigrationOptions {
         backend,
         backup,
         keep_backups,
@@ -130,7 +130,7 @@ fn assert_mode(path: &Path, mode: u32) {
 fn sqlite_and_nothing_on_disk_is_a_fresh_start() {
     let dir = scratch();
     let prepared = start(&dir, Backend::Sqlite).unwrap();
-    assert_eq!(*prepared.storage(), Storage::Sqlite(dir.join(S)));
+    assert_eq!(*prepared.storage(), StorageLocation::Sqlite(dir.join(S)));
     assert!(prepared.record.is_none() && !prepared.migrated_now);
     assert_eq!(listing(&dir), ["aspen.lock", S]);
     assert_mode(&dir.join(S), 0o600);
@@ -144,7 +144,7 @@ fn sqlite_and_nothing_on_disk_is_a_fresh_start() {
 fn redb_and_nothing_on_disk_is_a_fresh_start() {
     let dir = scratch();
     let prepared = start(&dir, Backend::Redb).unwrap();
-    assert_eq!(*prepared.storage(), Storage::Redb(dir.join(R)));
+    assert_eq!(*prepared.storage(), StorageLocation::Redb(dir.join(R)));
     assert_eq!(listing(&dir), ["aspen.lock", R]);
     assert_mode(&dir.join(R), 0o600);
     let (rows, metadata) = read::redb_tables(&dir.join(R));
@@ -158,7 +158,7 @@ fn sqlite_and_a_sqlite_file_is_opened_as_it_is() {
         let mut before = contents(&dir);
         before.insert("aspen.lock".to_owned(), String::new());
         let prepared = start(&dir, Backend::Sqlite).unwrap();
-        assert_eq!(*prepared.storage(), Storage::Sqlite(dir.join(S)));
+        assert_eq!(*prepared.storage(), StorageLocation::Sqlite(dir.join(S)));
         assert!(!prepared.migrated_now);
         assert_eq!(contents(&dir), before);
     }
@@ -170,7 +170,7 @@ fn sqlite_and_a_redb_file_is_migrated_and_the_source_lives_on_as_backup() {
         let fixture = golden(name);
         let dir = fixture.unpack();
         let prepared = start(&dir, Backend::Sqlite).unwrap();
-        assert_eq!(*prepared.storage(), Storage::Sqlite(dir.join(S)));
+        assert_eq!(*prepared.storage(), StorageLocation::Sqlite(dir.join(S)));
         assert!(prepared.migrated_now);
         let after = [
             "aspen.lock",
@@ -205,7 +205,7 @@ fn sqlite_and_a_redb_file_with_its_migrated_copy_is_finished_with_one_backup() {
         }
         assert_eq!(convert(&dir.join(R), &dir.join(S), &["--verify"]).code, 0);
         let prepared = start(&dir, Backend::Sqlite).unwrap();
-        assert_eq!(*prepared.storage(), Storage::Sqlite(dir.join(S)));
+        assert_eq!(*prepared.storage(), StorageLocation::Sqlite(dir.join(S)));
         let after = [
             "aspen.lock",
             "migrations.jsonl",
@@ -282,7 +282,7 @@ fn redb_and_a_current_redb_file_is_opened_as_it_is() {
         let mut before = contents(&dir);
         before.insert("aspen.lock".to_owned(), String::new());
         let prepared = start(&dir, Backend::Redb).unwrap();
-        assert_eq!(*prepared.storage(), Storage::Redb(dir.join(R)));
+        assert_eq!(*prepared.storage(), StorageLocation::Redb(dir.join(R)));
         assert_eq!(contents(&dir), before);
     }
 }
@@ -293,7 +293,7 @@ fn redb_and_an_old_redb_file_is_brought_to_the_current_format_beside_a_backup() 
         let fixture = golden(name);
         let dir = fixture.unpack();
         let prepared = start(&dir, Backend::Redb).unwrap();
-        assert_eq!(*prepared.storage(), Storage::Redb(dir.join(R)));
+        assert_eq!(*prepared.storage(), StorageLocation::Redb(dir.join(R)));
         assert_eq!(
             names(&dir),
             ["aspen.lock", R, "state-machine.redb.backup-TIME"]
@@ -353,7 +353,7 @@ fn redb_and_only_a_sqlite_file_is_refused_with_the_date_and_working_advice() {
     assert_contains_all(&text, &parts);
     assert_eq!(
         start(&dir, Backend::Sqlite).unwrap().storage(),
-        &Storage::Sqlite(s.clone())
+        &StorageLocation::Sqlite(s.clone())
     );
 
     run_advice(&text, "To go back to the state before the migration: ");
@@ -455,7 +455,7 @@ fn memory_touches_nothing_whatever_is_there() {
     // Only the Raft log's temporary file is removed: every backend keeps its log in redb.
     std::fs::write(dir.join("raft-log.redb.aspen-tmp"), "half").unwrap();
     let prepared = start(&dir, Backend::Memory).unwrap();
-    assert!(matches!(prepared.storage(), Storage::Memory(_)));
+    assert!(matches!(prepared.storage(), StorageLocation::Memory(_)));
     assert_eq!(contents(&dir), before);
 }
 

@@ -1,6 +1,6 @@
 //! `aspen-migrate` as the guide's users see it: output, exit codes, paths, signals and locks.
 
-mod others;
+mod other_processes;
 mod output;
 mod paths;
 mod sqlite_sources;
@@ -13,7 +13,7 @@ use crate::common::fixture::{self, Scratch, scratch};
 use crate::common::{MIGRATE, finished, read};
 
 /// The guide's "Expected Output", except that the fixture has applied one more entry.
-const GUIDE: &str = "\
+pub(crate) const GUIDE: &str = "\
 Aspen State Machine Migration Tool
 ===================================
 Source (redb):  data/node-1/state-machine.redb

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::super::edit::{check, edit};
 use super::*;
-use crate::config::fragments::Source;
+use crate::config::fragments::ConfigSource;
 
 fn edited(text: &str) -> String {
     let new = edit(text, &migrated()).unwrap();
@@ -153,7 +153,7 @@ fn an_earlier_record_is_brought_up_to_date_in_place() {
     );
 }
 
-/// No form is known of which the change comes out wrong. Should there be one, this finds it.
+/// No known form is rewritten wrongly. This check would catch one.
 #[test]
 fn a_text_in_which_anything_else_changed_is_refused_before_it_is_written() {
     let old = "[node]\nid = 3\n[[more]]\na = 1\n";
@@ -188,7 +188,10 @@ fn forms_that_only_a_person_should_change_are_refused() {
     ] {
         let refused = edit(text, &migrated()).unwrap_err();
         assert!(
-            matches!(refused, Failure::Form { .. } | Failure::Parse { .. }),
+            matches!(
+                refused,
+                RewriteFailure::Form { .. } | RewriteFailure::Parse { .. }
+            ),
             "{text}: {refused}"
         );
     }
@@ -347,7 +350,7 @@ fn layout() -> impl Strategy<Value = Layout> {
 
 /// What the file sets, by path, except what a migration changes.
 fn settings(text: &str) -> Vec<(String, String)> {
-    let source = Source::file(Path::new("c"), text.as_bytes());
+    let source = ConfigSource::file(Path::new("c"), text.as_bytes());
     assert_eq!(source.problems, []);
     let others = source
         .fragments

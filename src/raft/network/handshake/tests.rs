@@ -34,27 +34,31 @@ fn peers(local: Local) -> Peers {
     Peers::new(Arc::new(local), BTreeMap::new())
 }
 
-/// What each side makes of the other: who connects, who listens.
-async fn meet(asks: &Peers, to: u64, answers: &Peers) -> (Result<(), String>, Result<u64, String>) {
+/// The result of a handshake on each side: first the client, then the server.
+async fn meet(
+    client: &Peers,
+    to: u64,
+    server: &Peers,
+) -> (Result<(), String>, Result<u64, String>) {
     let (here, there) = tokio::io::duplex(4096);
     let asking = async {
-        let (mut here, _) = asks.local().connect_tls(Box::new(here), to).await?;
-        ask(&mut here, asks.local(), to, Purpose::Requests).await
+        let (mut here, _) = client.local().connect_tls(Box::new(here), to).await?;
+        ask(&mut here, client.local(), to, Purpose::Requests).await
     };
     let answering = async {
-        let (mut there, certificates) = answers.local().accept(Box::new(there)).await?;
-        answer(&mut there, answers, certificates.as_ref()).await
+        let (mut there, certificates) = server.local().accept(Box::new(there)).await?;
+        answer(&mut there, server, certificates.as_ref()).await
     };
     let (asked, answered) = tokio::join!(asking, answering);
-    let asked = asked.map_err(|error| error.explained(asks.local()).to_string());
-    let answered = answered.map_err(|error| error.explained(answers.local()).to_string());
+    let asked = asked.map_err(|error| error.explained(client.local()).to_string());
+    let answered = answered.map_err(|error| error.explained(server.local()).to_string());
     (asked.map(drop), answered.map(|known| known.unwrap().0))
 }
 
 #[tokio::test]
 async fn nodes_of_one_cluster_know_each_other_by_either_of_two_secrets() {
     let other = "f0e7d24938a1b2c3d4e5f60718b6c5a1";
-    for (asks, answers) in [
+    for (client, server) in [
         (local(1, "c"), local(2, "c")),
         (protected(1, SECRET, None), protected(2, SECRET, None)),
         (
@@ -62,16 +66,16 @@ async fn nodes_of_one_cluster_know_each_other_by_either_of_two_secrets() {
             protected(2, other, Some(SECRET)),
         ),
     ] {
-        let met = meet(&peers(asks), 2, &peers(answers)).await;
+        let met = meet(&peers(client), 2, &peers(server)).await;
         assert_eq!(met, (Ok(()), Ok(1)));
     }
 }
 
 #[tokio::test]
-async fn whoever_does_not_know_the_secret_learns_nothing_but_that() {
-    let answers = peers(protected(2, SECRET, None));
-    let asks = peers(protected(1, &SECRET.replace('b', "c"), None));
-    let (asked, answered) = meet(&asks, 2, &answers).await;
+async fn a_peer_without_the_secret_learns_only_that_it_is_refused() {
+    let server = peers(protected(2, SECRET, None));
+    let client = peers(protected(1, &SECRET.replace('b', "c"), None));
+    let (asked, answered) = meet(&client, 2, &server).await;
     let asked = asked.unwrap_err();
     assert!(
         asked.contains("does not know this node's cluster.secret"),
@@ -80,15 +84,15 @@ async fn whoever_does_not_know_the_secret_learns_nothing_but_that() {
     let answered = answered.unwrap_err();
     assert!(answered.contains("cluster.secret differs"), "{answered}");
     // One that trusts whoever answers is not let in for that.
-    let (asked, answered) = meet(&peers(local(1, "c")), 2, &answers).await;
+    let (asked, answered) = meet(&peers(local(1, "c")), 2, &server).await;
     assert!(asked.is_err());
     let answered = answered.unwrap_err();
     assert!(answered.contains("does not speak TLS"), "{answered}");
 }
 
-/// The log said that the handshake broke off.
+/// Regression test: the log reported a broken handshake.
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_is_never_made_is_no_handshake_that_broke_off() {
+async fn a_failed_connect_is_not_reported_as_a_broken_handshake() {
     #[derive(Debug)]
     struct Silent;
     impl Transport for Silent {
@@ -108,11 +112,11 @@ async fn a_connection_that_is_never_made_is_no_handshake_that_broke_off() {
     assert!(why.contains("name resolution or the network"), "{why}");
 }
 
-/// It was told that the secrets differ.
+/// Regression test: the error said that the secrets differ.
 #[tokio::test]
-async fn a_node_at_the_address_of_another_one_is_told_so() {
-    let [asks, answers] = [1, 2].map(|id| peers(protected(id, SECRET, None)));
-    let (asked, answered) = meet(&asks, 3, &answers).await;
+async fn a_node_at_the_address_of_another_one_reports_the_mismatch() {
+    let [client, server] = [1, 2].map(|id| peers(protected(id, SECRET, None)));
+    let (asked, answered) = meet(&client, 3, &server).await;
     let (asked, answered) = (asked.unwrap_err(), answered.unwrap_err());
     assert!(asked.contains("another node answers there"), "{asked}");
     assert!(answered.contains("looks for another node"), "{answered}");
@@ -120,13 +124,13 @@ async fn a_node_at_the_address_of_another_one_is_told_so() {
 
 #[tokio::test]
 async fn another_cluster_another_node_and_oneself_are_refused_by_name() {
-    let answers = peers(local(2, "c"));
-    for (asks, to, part) in [
+    let server = peers(local(2, "c"));
+    for (client, to, part) in [
         (local(1, "d"), 2, "cluster c, not d"),
         (local(1, "c"), 3, "node 2, not node 3"),
         (local(2, "c"), 2, "node 2 itself"),
     ] {
-        let (asked, answered) = meet(&peers(asks), to, &answers).await;
+        let (asked, answered) = meet(&peers(client), to, &server).await;
         let (asked, answered) = (asked.unwrap_err(), answered.unwrap_err());
         assert!(
             asked.starts_with("refused: ") && asked.contains(part),
@@ -150,26 +154,26 @@ fn legacy(id: u64, cluster: &str, at: u64, hosts: [&str; 2]) -> Local {
 /// A legacy node that was behind when it was upgraded made another id from the
 /// older membership that it had stored, and was refused by all others for ever.
 #[tokio::test]
-async fn a_legacy_node_that_was_behind_takes_the_id_of_who_knew_more() {
+async fn a_legacy_node_that_was_behind_adopts_the_cluster_id_of_a_newer_peer() {
     let hosts = ["a", "b"];
     let pairs = [
         (legacy(1, "older", 3, hosts), legacy(2, "newer", 8, hosts)),
         (legacy(1, "newer", 8, hosts), legacy(2, "older", 3, hosts)),
     ];
-    for (asks, answers) in pairs {
-        let (asks, answers) = (peers(asks), peers(answers));
-        assert_eq!(meet(&asks, 2, &answers).await, (Ok(()), Ok(1)));
-        for node in [asks.local(), answers.local()] {
+    for (client, server) in pairs {
+        let (client, server) = (peers(client), peers(server));
+        assert_eq!(meet(&client, 2, &server).await, (Ok(()), Ok(1)));
+        for node in [client.local(), server.local()] {
             assert_eq!(node.cluster().as_deref(), Some("newer"));
             assert!(node.is_provisional());
         }
     }
     // What was confirmed counts more than what is later.
-    let (asks, answers) = (legacy(1, "c", 3, hosts), legacy(2, "d", 8, hosts));
-    asks.record_cluster("c", true).await.unwrap();
-    let (asks, answers) = (peers(asks), peers(answers));
-    assert_eq!(meet(&asks, 2, &answers).await, (Ok(()), Ok(1)));
-    assert_eq!(answers.local().cluster().as_deref(), Some("c"));
+    let (client, server) = (legacy(1, "c", 3, hosts), legacy(2, "d", 8, hosts));
+    client.record_cluster("c", true).await.unwrap();
+    let (client, server) = (peers(client), peers(server));
+    assert_eq!(meet(&client, 2, &server).await, (Ok(()), Ok(1)));
+    assert_eq!(server.local().cluster().as_deref(), Some("c"));
 }
 
 #[tokio::test]
@@ -180,17 +184,17 @@ async fn legacy_nodes_of_two_clusters_are_not_made_one() {
         legacy(2, "d", 8, ["a", "y"]),
         legacy(2, "d", 3, ["a", "b"]),
     ] {
-        let (asks, there) = (peers(here()), peers(there));
-        let (asked, answered) = meet(&asks, 2, &there).await;
+        let (client, there) = (peers(here()), peers(there));
+        let (asked, answered) = meet(&client, 2, &there).await;
         assert!(asked.unwrap_err().contains("cluster d, not c"));
         assert!(answered.is_err());
-        assert_eq!(asks.local().cluster().as_deref(), Some("c"));
+        assert_eq!(client.local().cluster().as_deref(), Some("c"));
         assert_eq!(there.local().cluster().as_deref(), Some("d"));
     }
 }
 
 #[tokio::test]
-async fn a_node_without_a_cluster_takes_that_of_who_adds_it_and_no_other_later() {
+async fn a_node_without_a_cluster_joins_the_one_that_adds_it_and_no_other_later() {
     let new = Local::new(2);
     new.wait_for_cluster();
     let new = peers(new);
@@ -202,24 +206,24 @@ async fn a_node_without_a_cluster_takes_that_of_who_adds_it_and_no_other_later()
 
 #[tokio::test]
 async fn a_member_that_comes_back_with_other_data_is_barred() {
-    let answers = local(2, "c");
-    answers.set_members(Some(1), BTreeMap::from([(1, String::new())]));
-    let answers = peers(answers);
-    assert!(meet(&peers(local(1, "c")), 2, &answers).await.0.is_ok());
+    let server = local(2, "c");
+    server.set_members(Some(1), BTreeMap::from([(1, String::new())]));
+    let server = peers(server);
+    assert!(meet(&peers(local(1, "c")), 2, &server).await.0.is_ok());
     let lost = peers(local(1, "c"));
-    let (asked, answered) = meet(&lost, 2, &answers).await;
+    let (asked, answered) = meet(&lost, 2, &server).await;
     assert!(asked.unwrap_err().contains("with other data"));
     assert!(answered.is_err());
     assert!(lost.local().barred().is_some());
     // Nor is it talked to from the other side, nor by somebody else.
-    assert!(meet(&answers, 1, &lost).await.0.is_err());
+    assert!(meet(&server, 1, &lost).await.0.is_err());
     assert!(meet(&lost, 3, &peers(local(3, "c"))).await.0.is_err());
 }
 
 /// Two processes of one node's data, as long as both live.
 #[tokio::test]
 async fn a_restart_is_let_in_and_two_processes_at_once_are_both_barred() {
-    let answers = peers(local(2, "c"));
+    let server = peers(local(2, "c"));
     let process = |session| {
         let mut local = local(1, "c");
         let incarnation = 7;
@@ -232,20 +236,20 @@ async fn a_restart_is_let_in_and_two_processes_at_once_are_both_barred() {
         peers(local)
     };
     let [first, second] = [process(1), process(2)];
-    assert!(meet(&first, 2, &answers).await.0.is_ok());
-    assert!(meet(&second, 2, &answers).await.0.is_ok());
-    let (asked, _) = meet(&first, 2, &answers).await;
+    assert!(meet(&first, 2, &server).await.0.is_ok());
+    assert!(meet(&second, 2, &server).await.0.is_ok());
+    let (asked, _) = meet(&first, 2, &server).await;
     assert!(asked.unwrap_err().contains("two processes run as node 1"));
     assert!(first.local().barred().is_some());
-    let (asked, _) = meet(&second, 2, &answers).await;
+    let (asked, _) = meet(&second, 2, &server).await;
     assert!(asked.unwrap_err().contains("two processes run as node 1"));
     assert!(second.local().barred().is_some());
-    assert!(meet(&process(3), 2, &answers).await.0.is_ok());
+    assert!(meet(&process(3), 2, &server).await.0.is_ok());
 }
 
 #[tokio::test]
-async fn nonsense_and_other_versions_are_refused() {
-    let answers = peers(local(2, "c"));
+async fn malformed_messages_and_other_versions_are_refused() {
+    let server = peers(local(2, "c"));
     let framed = |bytes: &[u8]| {
         let length = u16::try_from(bytes.len()).unwrap();
         [&length.to_le_bytes(), bytes].concat()
@@ -267,7 +271,7 @@ async fn nonsense_and_other_versions_are_refused() {
         let (mut here, mut there) = tokio::io::duplex(4096);
         here.write_all(&sent).await.unwrap();
         here.shutdown().await.unwrap();
-        let refused = answer(&mut there, &answers, None).await.unwrap_err();
+        let refused = answer(&mut there, &server, None).await.unwrap_err();
         assert!(refused.to_string().contains(part), "{refused}");
     }
 }

@@ -13,9 +13,10 @@ use tonic::{Status, Streaming};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::STALL_TIME;
-use crate::blocking::{DropInBackground, blocking};
+use crate::blocking_pool::{DropInBackground, blocking};
 use crate::format::entry::Vote;
-use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode, encode};
+use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode};
+use crate::raft::network::peer_error::encode_for;
 use crate::raft::network::{Link, PeerError, Peers, grpc};
 use crate::raft::snapshot_files::SnapshotFile;
 use crate::telemetry::{Chain, counters, events, milliseconds};
@@ -137,10 +138,10 @@ async fn send_from(
 ) -> Result<Vote, PeerError> {
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-    let offer = encode(head).map_err(|error| link.invalid_answer(&error))?;
+    let offer = encode_for(link.id(), head)?;
     let mut answers = link.stream(grpc::SNAPSHOT, messages, STALL_TIME).await?;
     let broken = |_| link.lost(stream_ended());
-    sender.send(Bytes::from(offer)).await.map_err(broken)?;
+    sender.send(offer).await.map_err(broken)?;
     let mut next = match answer(link, &mut answers, STALL_TIME).await? {
         SnapshotAnswer::From(next) => next,
         SnapshotAnswer::Done(vote) => return Ok(vote),

@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
 use super::{close, interrupt_on_stop, unless_stopped};
-use crate::format::digest::{Batch, Digest, Digester};
+use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
 use crate::format::sqlite::{self, Access};
 use crate::fs::sqlite_vfs::in_large_pieces;
@@ -149,12 +149,12 @@ fn walk(
     select: &str,
     control: &CopyControl<'_>,
     mut report: impl FnMut(u64),
-) -> Result<Digest, TargetError> {
+) -> Result<RowsDigest, TargetError> {
     let failed = unless_stopped("read back", path, &control.stop);
     let connection = open_to_verify(path, control)?;
     let mut select = connection.prepare(select).map_err(failed)?;
     let mut rows = select.query([]).map_err(failed)?;
-    let (mut digester, mut batch) = (Digester::default(), Batch::default());
+    let (mut digester, mut batch) = (Digester::default(), RowBatch::default());
     let mut done = 0_i64;
     while let Some(row) = rows.next().map_err(failed)? {
         done += 1;

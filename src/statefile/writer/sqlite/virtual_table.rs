@@ -25,7 +25,7 @@ pub(super) fn create(
     written: Option<File>,
 ) -> rusqlite::Result<impl FnOnce() -> Option<Feed>> {
     const TABLE: Module<'_, FeedTable> = Module::eponymous_only_module();
-    let shared = Arc::new(Mutex::new(Some(Rows {
+    let shared = Arc::new(Mutex::new(Some(RowsToInsert {
         feed,
         written: written.and_then(|file| {
             let behind = WriteBehind::new(file.try_clone().ok()?, memory::total() / 4);
@@ -39,7 +39,7 @@ pub(super) fn create(
 }
 
 /// The rows that SQLite is inserting.
-struct Rows {
+struct RowsToInsert {
     feed: Feed,
     /// The file being written. It is kept here to make the kernel write it to disk during the copy.
     written: Option<(File, WriteBehind)>,
@@ -47,7 +47,7 @@ struct Rows {
     at: i64,
 }
 
-impl Rows {
+impl RowsToInsert {
     fn advance(&mut self) -> bool {
         let more = self.feed.advance();
         self.at += 1;
@@ -67,14 +67,14 @@ impl Rows {
 #[repr(C)]
 struct FeedTable {
     base: ffi::sqlite3_vtab,
-    rows: Arc<Mutex<Option<Rows>>>,
+    rows: Arc<Mutex<Option<RowsToInsert>>>,
 }
 
 #[repr(C)]
 struct FeedCursor {
     base: ffi::sqlite3_vtab_cursor,
-    rows: Option<Rows>,
-    shared: Arc<Mutex<Option<Rows>>>,
+    rows: Option<RowsToInsert>,
+    shared: Arc<Mutex<Option<RowsToInsert>>>,
     more: bool,
 }
 
@@ -88,7 +88,7 @@ impl Drop for FeedCursor {
 
 // SAFETY: the struct is `repr(C)` and begins with `sqlite3_vtab`, as the trait demands.
 unsafe impl VTab<'_> for FeedTable {
-    type Aux = Arc<Mutex<Option<Rows>>>;
+    type Aux = Arc<Mutex<Option<RowsToInsert>>>;
     type Cursor = FeedCursor;
 
     fn connect(
@@ -131,7 +131,7 @@ unsafe impl VTabCursor for FeedCursor {
     }
 
     fn next(&mut self) -> rusqlite::Result<()> {
-        self.more = self.rows.as_mut().is_some_and(Rows::advance);
+        self.more = self.rows.as_mut().is_some_and(RowsToInsert::advance);
         Ok(())
     }
 

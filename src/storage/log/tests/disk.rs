@@ -1,4 +1,4 @@
-//! Full disks, failing disks, and disks that take their time.
+//! Full, failing and slow disks.
 
 use std::fs::File;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
@@ -179,7 +179,7 @@ fn on_a_full_disk_nothing_fails_and_nothing_is_lost() {
         (nix::libc::EDQUOT, "the disk quota is used up"),
     ];
     for (number, why) in full {
-        let (_dir, path) = place();
+        let (_dir, path) = log_path();
         let faults = Arc::<Faults>::default();
         // Nothing is kept in memory that is durable.
         let log = faults.open(&path, 0);
@@ -195,13 +195,16 @@ fn on_a_full_disk_nothing_fails_and_nothing_is_lost() {
         let reason = until_stalled(&log);
         assert!(reason.contains(why), "{reason}");
         for result in &results {
-            assert!(result.try_recv().is_err(), "told while the disk is full");
+            assert!(
+                result.try_recv().is_err(),
+                "confirmed while the disk is full"
+            );
         }
         // What is in the file and what is not yet there can both be read.
         assert_eq!(all(&log), entries(1, 0..2100));
         faults.write.store(0, Ordering::SeqCst);
         for result in results {
-            ended(&result).unwrap();
+            wait_for_result(&result).unwrap();
         }
         assert_eq!(log.stalled(), None);
         wait(|done| log.append(entries(1, 2100..2101), done));
@@ -212,7 +215,7 @@ fn on_a_full_disk_nothing_fails_and_nothing_is_lost() {
 
 #[test]
 fn a_file_that_may_not_grow_is_waited_for_as_well() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let faults = Arc::<Faults>::default();
     let log = faults.open(&path, u64::MAX);
     faults.grow.store(nix::libc::EDQUOT, Ordering::SeqCst);
@@ -222,14 +225,14 @@ fn a_file_that_may_not_grow_is_waited_for_as_well() {
     until_stalled(&log);
     assert_eq!(all(&log).len(), 100);
     faults.grow.store(0, Ordering::SeqCst);
-    ended(&result).unwrap();
+    wait_for_result(&result).unwrap();
     drop(log);
     assert_eq!(all(&open(&path)).len(), 100);
 }
 
 #[test]
 fn a_log_that_is_closed_while_the_disk_is_full_confirms_nothing_and_keeps_what_it_confirmed() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let faults = Arc::<Faults>::default();
     let log = faults.open(&path, 0);
     wait(|done| log.append(entries(1, 0..10), done));
@@ -238,7 +241,7 @@ fn a_log_that_is_closed_while_the_disk_is_full_confirms_nothing_and_keeps_what_i
     log.append(entries(1, 10..20), done);
     until_stalled(&log);
     assert!(log.close().is_err());
-    let error = ended(&result).unwrap_err();
+    let error = wait_for_result(&result).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     let log = open(&path);
     let there = all(&log);
@@ -247,7 +250,7 @@ fn a_log_that_is_closed_while_the_disk_is_full_confirms_nothing_and_keeps_what_i
 }
 
 #[test]
-fn an_error_of_the_device_is_final_and_everybody_is_told() {
+fn a_device_error_is_final_and_every_caller_gets_it() {
     type Fault = fn(&Faults) -> &AtomicI32;
     let faulty: [(Fault, i32); 3] = [
         (|faults| &faults.write, nix::libc::EIO),
@@ -256,14 +259,14 @@ fn an_error_of_the_device_is_final_and_everybody_is_told() {
         (|faults| &faults.sync, nix::libc::ENOSPC),
     ];
     for (fault, number) in faulty {
-        let (_dir, path) = place();
+        let (_dir, path) = log_path();
         let faults = Arc::<Faults>::default();
         let log = faults.open(&path, u64::MAX);
         wait(|done| log.append(entries(1, 0..10), done));
         fault(&faults).store(number, Ordering::SeqCst);
         let (done, result) = completion();
         log.append(entries(1, 10..20), done);
-        let error = ended(&result).unwrap_err();
+        let error = wait_for_result(&result).unwrap_err();
         assert_eq!(
             error.kind(),
             io::Error::from_raw_os_error(number).kind(),
@@ -278,7 +281,7 @@ fn an_error_of_the_device_is_final_and_everybody_is_told() {
         ] {
             let (done, result) = completion();
             ask(&log, done);
-            ended(&result).unwrap_err();
+            wait_for_result(&result).unwrap_err();
         }
         assert!(log.set_meta("x", b"y").is_err());
         // What is in memory can still be read. The newest entries are not in it if the log failed
@@ -295,7 +298,7 @@ fn an_error_of_the_device_is_final_and_everybody_is_told() {
 
 #[test]
 fn a_purge_and_its_record_survive_any_crash_together() {
-    let (dir, path) = place();
+    let (dir, path) = log_path();
     let faults = Arc::<Faults>::default();
     let log = faults.open(&path, 0);
     wait(|done| log.append(entries(1, 0..12_000), done));
@@ -332,7 +335,7 @@ fn a_purge_and_its_record_survive_any_crash_together() {
 #[test]
 fn opening_reads_few_of_the_entries_that_are_large() {
     const SIZE: usize = 256 << 10;
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let log = open(&path);
     for index in 0..64 {
         wait(|done| log.append(vec![entry(1, index, SIZE)], done));

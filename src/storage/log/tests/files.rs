@@ -40,7 +40,7 @@ fn refused(path: &Path, exit: Exit, words: &[&str]) {
 
 #[test]
 fn a_missing_log_is_made_for_its_owner_alone_and_no_leftover_is_in_its_way() {
-    let (dir, path) = place();
+    let (dir, path) = log_path();
     let leftover = crate::fs::names::temporary(&path);
     std::fs::write(leftover, "half").unwrap();
     let log = open(&path);
@@ -57,20 +57,20 @@ fn a_missing_log_is_made_for_its_owner_alone_and_no_leftover_is_in_its_way() {
 
 #[test]
 fn a_log_that_is_in_use_says_so() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let _log = open(&path);
     refused(&path, Exit::Locked, &[]);
 }
 
 #[test]
-fn what_is_no_log_is_an_error_and_never_an_empty_log() {
+fn an_invalid_file_is_an_error_and_never_an_empty_log() {
     for content in [b"".as_slice(), b"x", &[0; 8192], b"SQLite format 3\0"] {
-        let (_dir, path) = place();
+        let (_dir, path) = log_path();
         std::fs::write(&path, content).unwrap();
         refused(&path, Exit::Data, &["start again"]);
         assert_eq!(std::fs::read(&path).unwrap(), content);
     }
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let database = Database::create(&path).unwrap();
     let transaction = database.begin_write().unwrap();
     transaction.open_table(ENTRIES).unwrap();
@@ -81,14 +81,14 @@ fn what_is_no_log_is_an_error_and_never_an_empty_log() {
 
 #[test]
 fn a_file_of_the_older_format_is_not_touched_here() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     drop(redb2::Database::create(&path).unwrap());
     refused(&path, Exit::Data, &["v2", "start aspen-node"]);
 }
 
 #[test]
 fn a_truncated_file_is_an_error() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let log = open(&path);
     wait(|done| log.append(entries(1, 0..20_000), done));
     drop(log);
@@ -103,11 +103,11 @@ fn a_truncated_file_is_an_error() {
 fn gaps_and_wrong_entries_are_found_when_the_log_is_opened() {
     let entry = |index| entry(1, index, 10).encode().unwrap();
     let (zero, one, two) = (entry(0), entry(1), entry(2));
-    let purged = crate::format::record::encode_position("x", id(1, 0)).unwrap();
+    let purged = crate::format::raft_metadata::encode_position("x", id(1, 0)).unwrap();
     let purged: [(&str, &[u8]); 1] = [("last_purged_log_id", &purged)];
     type Case<'a> = (&'a [(u64, &'a [u8])], &'a [(&'a str, &'a [u8])], &'a str);
     let highest = entry(u64::MAX);
-    let almost = crate::format::record::encode_position("x", id(1, u64::MAX - 1)).unwrap();
+    let almost = crate::format::raft_metadata::encode_position("x", id(1, u64::MAX - 1)).unwrap();
     let almost: [(&str, &[u8]); 1] = [("last_purged_log_id", &almost)];
     let cases: [Case<'_>; 8] = [
         (&[(0, &zero), (2, &two)], &[], "entry 1 is missing"),
@@ -120,7 +120,7 @@ fn gaps_and_wrong_entries_are_found_when_the_log_is_opened() {
         (&[], &[("committed", b"short")], "record"),
     ];
     for (entries, meta, word) in cases {
-        let (_dir, path) = place();
+        let (_dir, path) = log_path();
         written(&path, entries, meta);
         refused(&path, Exit::Data, &[word, "start again"]);
     }
@@ -128,7 +128,7 @@ fn gaps_and_wrong_entries_are_found_when_the_log_is_opened() {
 
 #[test]
 fn a_gap_that_no_sample_meets_is_found_by_counting() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let entries: Vec<_> = (0..1000)
         .filter(|index| *index != 501)
         .map(|index| (index, entry(1, index, 10).encode().unwrap()))
@@ -144,7 +144,7 @@ fn damage_that_reaches_over_a_sixtieth_of_the_log_is_found_when_it_is_opened() {
         .map(|index| (index, entry(1, index, 10).encode().unwrap()))
         .collect();
     for from in [1, 250, 333, 500, 982] {
-        let (_dir, path) = place();
+        let (_dir, path) = log_path();
         let mut entries: Vec<_> = good.iter().map(|(i, bytes)| (*i, &**bytes)).collect();
         for entry in &mut entries[from..from + 17] {
             entry.1 = b"damaged";
@@ -156,7 +156,7 @@ fn damage_that_reaches_over_a_sixtieth_of_the_log_is_found_when_it_is_opened() {
 
 #[test]
 fn a_damaged_entry_between_others_is_named_when_it_is_read() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let good: Vec<_> = (0..1000)
         .map(|index| (index, entry(1, index, 10).encode().unwrap()))
         .collect();
@@ -179,12 +179,12 @@ fn a_damaged_entry_between_others_is_named_when_it_is_read() {
 
 #[test]
 fn positions_are_read_bare_and_as_options_and_leftovers_of_a_purge_are_passed_over() {
-    let bare = crate::format::record::encode_position("x", id(1, 1)).unwrap();
-    let option = crate::format::record::encode_last_applied(Some(id(1, 1))).unwrap();
+    let bare = crate::format::raft_metadata::encode_position("x", id(1, 1)).unwrap();
+    let option = crate::format::raft_metadata::encode_last_applied(Some(id(1, 1))).unwrap();
     let encoded: Vec<_> = (0..4).map(|i| entry(1, i, 10).encode().unwrap()).collect();
     let entries: Vec<_> = (0..4).zip(encoded.iter().map(|bytes| &**bytes)).collect();
     for bytes in [&bare, &option] {
-        let (_dir, path) = place();
+        let (_dir, path) = log_path();
         let meta = [("last_purged_log_id", &**bytes), ("committed", &**bytes)];
         written(&path, &entries, &meta);
         let log = open(&path);
@@ -195,14 +195,14 @@ fn positions_are_read_bare_and_as_options_and_leftovers_of_a_purge_are_passed_ov
         wait(|done| log.purge(id(1, 3), done));
         assert_eq!(all(&log), []);
     }
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     written(&path, &[], &[("committed", &[0])]);
     assert_eq!(open(&path).committed(), None);
 }
 
 #[test]
 fn the_size_of_the_last_entries_is_known_about_after_opening() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let log = open(&path);
     wait(|done| log.append(entries(1, 0..5000), done));
     drop(log);

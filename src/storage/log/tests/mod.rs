@@ -39,34 +39,34 @@ fn entries(term: u64, range: Range<u64>) -> Vec<Entry> {
     range.map(|index| entry(term, index, 100)).collect()
 }
 
-/// After so long the log hangs.
+/// After this time the log counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A `done`, and where its result arrives.
+/// A completion callback, and the receiver of its result.
 fn completion() -> (Done, Receiver<io::Result<()>>) {
-    let (told, result) = channel();
-    (Box::new(move |end| told.send(end).unwrap()), result)
+    let (sender, result) = channel();
+    (Box::new(move |end| sender.send(end).unwrap()), result)
 }
 
-/// A `done` for what nobody waits for.
-fn nobody() -> Done {
+/// A completion callback that ignores the result.
+fn ignore_result() -> Done {
     Box::new(|_| ())
 }
 
 /// Waits for an answer. Where there is none, a test fails rather than hangs.
-fn ended(answer: &Receiver<io::Result<()>>) -> io::Result<()> {
+fn wait_for_result(answer: &Receiver<io::Result<()>>) -> io::Result<()> {
     answer.recv_timeout(TIMEOUT).unwrap()
 }
 
-/// Asks, and waits until it is durable.
+/// Submits an operation, and waits until it is durable.
 fn wait(ask: impl FnOnce(Done)) {
     let (done, result) = completion();
     ask(done);
-    ended(&result).unwrap();
+    wait_for_result(&result).unwrap();
 }
 
 /// A directory and the log's path in it.
-fn place() -> (tempfile::TempDir, PathBuf) {
+fn log_path() -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("raft-log.redb");
     (dir, path)

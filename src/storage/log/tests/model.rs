@@ -121,7 +121,7 @@ impl Model {
         self.entries.extend(new.clone());
         match now {
             true => wait(|done| log.append(new, done)),
-            false => log.append(new, nobody()),
+            false => log.append(new, ignore_result()),
         }
     }
 
@@ -131,7 +131,7 @@ impl Model {
             .len()
             .saturating_sub(usize::try_from(count).unwrap());
         self.entries.truncate(left);
-        log.truncate_after(self.bounds().last, nobody());
+        log.truncate_after(self.bounds().last, ignore_result());
     }
 
     fn purge(&mut self, log: &Log, count: u64) {
@@ -147,7 +147,7 @@ impl Model {
         };
         self.entries.retain(|entry| entry.log_id.index > upto.index);
         self.last_purged = Some(upto);
-        log.purge(upto, nobody());
+        log.purge(upto, ignore_result());
     }
 
     fn read(&self, log: &Log, range: Range<u64>, most: u64) {
@@ -177,7 +177,7 @@ impl Model {
                     committed,
                 };
                 self.vote = Some(vote);
-                log.save_vote(vote, nobody());
+                log.save_vote(vote, ignore_result());
             }
             Step::Committed(n) => {
                 self.committed = self.position(self.begin() + n);
@@ -197,7 +197,7 @@ impl Model {
 }
 
 fn run(steps: &[Step], recent_bytes: u64) {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let faults = Arc::<Faults>::default();
     let mut log = faults.open(&path, recent_bytes);
     let mut model = Model::default();
@@ -213,7 +213,7 @@ fn run(steps: &[Step], recent_bytes: u64) {
         if matches!(step, Step::Kill) {
             // All that comes before is then durable, but for the committed position.
             wait(|done| log.append(Vec::new(), done));
-            let (_dir, copy) = place();
+            let (_dir, copy) = log_path();
             copy_of(&path, &copy);
             let survivor = open(&copy);
             model.survived(&survivor);
@@ -227,7 +227,7 @@ fn run(steps: &[Step], recent_bytes: u64) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn any_order_of_operations_leaves_what_was_asked_for(
+    fn any_sequence_of_operations_matches_the_model(
         steps in prop::collection::vec(step(), 1..60),
         recent_bytes in prop_oneof![Just(0), Just(20_000_u64), Just(u64::MAX)],
     ) {

@@ -8,7 +8,7 @@ use super::*;
 
 #[test]
 fn entries_can_be_read_at_once_and_one_sync_serves_all_that_wait() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let faults = Arc::<Faults>::default();
     // Reading the file may have to wait for what is held here.
     let log = faults.open(&path, u64::MAX);
@@ -25,34 +25,34 @@ fn entries_can_be_read_at_once_and_one_sync_serves_all_that_wait() {
     assert_eq!(log.bounds().last, Some(id(1, 499)));
     assert_eq!(all(&log), entries(1, 0..500));
     for result in &results {
-        assert!(result.try_recv().is_err(), "told before it is durable");
+        assert!(result.try_recv().is_err(), "confirmed before it is durable");
     }
     drop(held);
     for result in results {
-        ended(&result).unwrap();
+        wait_for_result(&result).unwrap();
     }
-    // One is under way when the others gather; growing the file takes more.
+    // One sync is in progress while the other appends queue up. Growing the file takes more syncs.
     let syncs = log.syncs() - before;
     assert!(syncs <= 6, "{syncs} for 499 appends");
 }
 
 #[test]
-fn what_replaces_entries_that_are_on_their_way_is_what_everybody_reads() {
-    let (_dir, path) = place();
+fn readers_see_the_entries_that_replace_pending_ones() {
+    let (_dir, path) = log_path();
     let faults = Arc::<Faults>::default();
     let log = faults.open(&path, u64::MAX);
     wait(|done| log.append(entries(1, 0..10), done));
     let held = faults.hold();
-    log.append(entries(1, 10..20), nobody());
-    log.truncate_after(Some(id(1, 14)), nobody());
-    log.append(entries(2, 15..18), nobody());
-    log.truncate_after(Some(id(1, 4)), nobody());
+    log.append(entries(1, 10..20), ignore_result());
+    log.truncate_after(Some(id(1, 14)), ignore_result());
+    log.append(entries(2, 15..18), ignore_result());
+    log.truncate_after(Some(id(1, 4)), ignore_result());
     let (done, result) = completion();
     log.append(entries(3, 5..12), done);
     let expected = [entries(1, 0..5), entries(3, 5..12)].concat();
     assert_eq!(all(&log), expected);
     drop(held);
-    ended(&result).unwrap();
+    wait_for_result(&result).unwrap();
     assert_eq!(all(&log), expected);
     drop(log);
     let log = open(&path);
@@ -62,7 +62,7 @@ fn what_replaces_entries_that_are_on_their_way_is_what_everybody_reads() {
 
 #[test]
 fn nobody_waits_behind_a_long_purge() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let faults = Arc::<Faults>::default();
     let log = faults.open(&path, 0);
     wait(|done| log.append(entries(1, 0..40_000), done));
@@ -84,7 +84,7 @@ fn nobody_waits_behind_a_long_purge() {
 
 #[test]
 fn a_reader_never_sees_two_logs_in_one_run() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let log = Arc::<Faults>::default().open(&path, 0);
     wait(|done| log.append(entries(1, 0..300), done));
     let over = AtomicBool::new(false);
@@ -103,9 +103,9 @@ fn a_reader_never_sees_two_logs_in_one_run() {
         }
         for term in 2..150 {
             let purged = term - 2;
-            log.purge(id(1, purged), nobody());
+            log.purge(id(1, purged), ignore_result());
             let keep = 150 + (term * 7) % 60;
-            log.truncate_after(Some(id(term - 1, keep - 1)), nobody());
+            log.truncate_after(Some(id(term - 1, keep - 1)), ignore_result());
             let rest = keep..keep + 150;
             wait(|done| log.append(entries(term, rest), done));
         }
@@ -114,15 +114,15 @@ fn a_reader_never_sees_two_logs_in_one_run() {
 }
 
 #[test]
-fn what_would_leave_a_gap_or_stand_on_others_is_refused_and_changes_nothing() {
-    let (_dir, path) = place();
+fn an_append_with_a_gap_or_an_overlap_is_refused_and_changes_nothing() {
+    let (_dir, path) = log_path();
     let log = open(&path);
     wait(|done| log.append(entries(1, 0..3), done));
     let gap = [entries(1, 3..4), entries(1, 5..6)].concat();
     for wrong in [entries(1, 4..5), entries(1, 2..3), gap] {
         let (done, result) = completion();
         log.append(wrong, done);
-        let error = ended(&result).unwrap_err();
+        let error = wait_for_result(&result).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
     }
     wait(|done| log.append(Vec::new(), done));
@@ -130,18 +130,18 @@ fn what_would_leave_a_gap_or_stand_on_others_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn after_closing_nothing_is_taken_and_all_that_was_asked_for_is_there() {
-    let (_dir, path) = place();
+fn a_closed_log_refuses_operations_and_keeps_all_earlier_ones() {
+    let (_dir, path) = log_path();
     let log = open(&path);
     let (done, result) = completion();
     log.append(entries(1, 0..1000), done);
     log.save_committed(Some(id(1, 998)));
     log.close().unwrap();
-    ended(&result).unwrap();
+    wait_for_result(&result).unwrap();
     log.close().unwrap();
     let (done, result) = completion();
     log.append(entries(1, 1000..1001), done);
-    ended(&result).unwrap_err();
+    wait_for_result(&result).unwrap_err();
     assert!(matches!(log.set_meta("a", b"b"), Err(LogError::Closed)));
     let log = open(&path);
     assert_eq!(log.bounds().last, Some(id(1, 999)));
@@ -149,27 +149,27 @@ fn after_closing_nothing_is_taken_and_all_that_was_asked_for_is_there() {
 }
 
 #[test]
-fn the_last_handle_may_be_dropped_by_whom_the_writer_tells() {
-    let (_dir, path) = place();
+fn the_last_handle_may_be_dropped_in_a_completion_callback() {
+    let (_dir, path) = log_path();
     let log = open(&path);
-    let (told, end) = channel();
+    let (sender, end) = channel();
     let held = log.clone();
     log.append(
         entries(1, 0..1),
         Box::new(move |result| {
             let _last = held;
-            told.send(result).unwrap();
+            sender.send(result).unwrap();
         }),
     );
     drop(log);
-    ended(&end).unwrap();
+    wait_for_result(&end).unwrap();
 }
 
 /// A record that was read kept a page of redb, but not its transaction. So the writer could free
 /// that page meanwhile. redb noticed and refused, and the log had failed for good.
 #[test]
 fn records_can_be_read_while_others_are_written() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let log = open(&path);
     log.set_meta("node", &[0]).unwrap();
     let stop = AtomicBool::new(false);
@@ -190,7 +190,7 @@ fn records_can_be_read_while_others_are_written() {
 /// Those who wait for the writer must get an error once it is gone.
 #[test]
 fn a_panic_of_the_writer_is_no_success_and_ends_the_log() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let log = open(&path);
     log.append(entries(1, 0..2), Box::new(|_| panic!("for the test")));
     for first in [2, 3] {
@@ -198,4 +198,20 @@ fn a_panic_of_the_writer_is_no_success_and_ends_the_log() {
         log.append(entries(1, first..first + 1), done);
         assert!(!matches!(result.recv(), Ok(Ok(()))));
     }
+}
+
+/// Regression: their `done` was dropped. openraft then never learned that the log had failed.
+#[test]
+fn after_a_panic_of_the_writer_the_operations_of_its_current_group_get_an_error() {
+    let (_dir, path) = log_path();
+    let log = open(&path);
+    let (same_log, (done, result)) = (log.clone(), completion());
+    // This runs on the writer's thread, so both operations are in the next group.
+    let queue_group: Done = Box::new(move |_| {
+        same_log.append(entries(1, 1..2), Box::new(|_| panic!("for the test")));
+        same_log.append(entries(1, 2..3), done);
+    });
+    log.append(entries(1, 0..1), queue_group);
+    wait_for_result(&result).unwrap_err();
+    assert!(log.close().is_err());
 }

@@ -1,4 +1,4 @@
-//! What is in the WAL and not in the file.
+//! Entries that are in the WAL and not yet flushed to the file.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,14 +31,14 @@ fn log_with_journal(path: &Path) -> (Arc<Faults>, Log) {
 
 /// The log as a process that is killed now leaves it.
 fn killed(path: &Path) -> (tempfile::TempDir, PathBuf) {
-    let (dir, copy) = place();
+    let (dir, copy) = log_path();
     copy_of(path, &copy);
     (dir, copy)
 }
 
 #[test]
-fn what_was_confirmed_is_there_after_a_kill_whatever_is_filed_and_whatever_is_not() {
-    let (_dir, path) = place();
+fn confirmed_entries_survive_a_kill_whether_flushed_or_not() {
+    let (_dir, path) = log_path();
     let (_faults, log) = log_with_journal(&path);
     let first = log.bounds().last.unwrap().index + 1;
     // Enough for several segments of the WAL.
@@ -62,8 +62,8 @@ fn what_was_confirmed_is_there_after_a_kill_whatever_is_filed_and_whatever_is_no
 }
 
 #[test]
-fn what_was_taken_off_the_log_does_not_come_back_from_the_journal() {
-    let (_dir, path) = place();
+fn removed_entries_do_not_come_back_from_the_wal() {
+    let (_dir, path) = log_path();
     let (_faults, log) = log_with_journal(&path);
     let last = log.bounds().last.unwrap().index;
     wait(|done| log.truncate_after(Some(id(1, last - 5)), done));
@@ -82,7 +82,7 @@ fn what_was_taken_off_the_log_does_not_come_back_from_the_journal() {
 
 #[test]
 fn a_log_that_was_closed_is_all_in_its_file() {
-    let (_dir, path) = place();
+    let (_dir, path) = log_path();
     let (_faults, log) = log_with_journal(&path);
     let there = all(&log);
     let foreign = path.with_extension("kept");
@@ -96,8 +96,8 @@ fn a_log_that_was_closed_is_all_in_its_file() {
 }
 
 #[test]
-fn a_log_whose_journal_is_missing_damaged_or_newer_does_not_open() {
-    let (_dir, path) = place();
+fn a_log_whose_wal_is_missing_damaged_or_newer_does_not_open() {
+    let (_dir, path) = log_path();
     let (_faults, log) = log_with_journal(&path);
     let old = killed(&path);
     let refused = |copy: &Path, word: &str| {
@@ -132,7 +132,7 @@ fn a_log_whose_journal_is_missing_damaged_or_newer_does_not_open() {
     refused(&copy, "damaged");
 
     // One of another log.
-    let (_other, foreign) = place();
+    let (_other, foreign) = log_path();
     let (_foreign_faults, _foreign_log) = log_with_journal(&foreign);
     let (_four, copy) = killed(&path);
     std::fs::copy(names::raft_log_wal(&foreign), names::raft_log_wal(&copy)).unwrap();
@@ -150,8 +150,8 @@ fn a_log_whose_journal_is_missing_damaged_or_newer_does_not_open() {
 }
 
 #[test]
-fn entries_that_are_too_large_for_the_journal_are_in_the_log_all_the_same() {
-    let (_dir, path) = place();
+fn entries_that_are_too_large_for_the_wal_are_still_stored() {
+    let (_dir, path) = log_path();
     let (_faults, log) = log_with_journal(&path);
     let first = log.bounds().last.unwrap().index + 1;
     let sizes = [1, 70_000, 1, 60_000, 300_000, 1, 1, 65_400, 1];
@@ -173,8 +173,8 @@ fn vote() -> Vote {
 }
 
 #[test]
-fn while_the_file_has_no_room_what_has_room_in_the_journal_is_confirmed() {
-    let (_dir, path) = place();
+fn entries_that_fit_in_the_wal_are_confirmed_while_the_file_has_no_room() {
+    let (_dir, path) = log_path();
     let (faults, log) = log_with_journal(&path);
     *faults.only.lock().unwrap() = Some(DiskFile::Log);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
@@ -187,10 +187,10 @@ fn while_the_file_has_no_room_what_has_room_in_the_journal_is_confirmed() {
         assert!(next < MANY, "the WAL is never full");
         let confirmed = match result.recv_timeout(Duration::from_millis(500)) {
             Err(_) if log.stalled().is_none() => result.recv().ok(),
-            told => told.ok(),
+            outcome => outcome.ok(),
         };
         match confirmed {
-            Some(told) => told.unwrap(),
+            Some(outcome) => outcome.unwrap(),
             None => break result,
         }
     };
@@ -200,15 +200,15 @@ fn while_the_file_has_no_room_what_has_room_in_the_journal_is_confirmed() {
     assert!(there.len() as u64 >= next - 1);
     assert_eq!(there, entries(1, 0..there.len() as u64));
     faults.write.store(0, Ordering::SeqCst);
-    ended(&held).unwrap();
+    wait_for_result(&held).unwrap();
     wait(|done| log.append(entries(1, next..next + 1), done));
     log.close().unwrap();
     assert_eq!(all(&open(&path)), entries(1, 0..next + 1));
 }
 
 #[test]
-fn a_log_that_is_closed_while_its_file_has_no_room_keeps_in_its_journal_what_it_confirmed() {
-    let (_dir, path) = place();
+fn a_log_that_is_closed_while_its_file_has_no_room_keeps_confirmed_entries_in_its_wal() {
+    let (_dir, path) = log_path();
     let (faults, log) = log_with_journal(&path);
     *faults.only.lock().unwrap() = Some(DiskFile::Log);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
@@ -231,7 +231,7 @@ fn an_error_of_either_file_is_final_and_what_was_confirmed_is_there_afterwards()
         (DiskFile::Wal, nix::libc::ENOSPC),
         (DiskFile::Log, nix::libc::EIO),
     ] {
-        let (_dir, path) = place();
+        let (_dir, path) = log_path();
         let (faults, log) = log_with_journal(&path);
         *faults.only.lock().unwrap() = Some(part);
         faults.sync.store(number, Ordering::SeqCst);
@@ -239,7 +239,7 @@ fn an_error_of_either_file_is_final_and_what_was_confirmed_is_there_afterwards()
         let error = loop {
             let (done, result) = completion();
             log.append(entries(1, next..next + 1), done);
-            match ended(&result) {
+            match wait_for_result(&result) {
                 Ok(()) => next += 1,
                 Err(error) => break error,
             }
@@ -251,7 +251,7 @@ fn an_error_of_either_file_is_final_and_what_was_confirmed_is_there_afterwards()
         assert!(error.to_string().contains("raft-log.redb"), "{error}");
         let (done, result) = completion();
         log.save_vote(vote(), done);
-        ended(&result).unwrap_err();
+        wait_for_result(&result).unwrap_err();
         assert!(log.close().is_err());
         faults.sync.store(0, Ordering::SeqCst);
         drop(log);
@@ -266,8 +266,8 @@ fn an_error_of_either_file_is_final_and_what_was_confirmed_is_there_afterwards()
 }
 
 #[test]
-fn a_journal_without_room_is_left_for_the_file() {
-    let (_dir, path) = place();
+fn writes_go_to_the_file_when_the_wal_has_no_room() {
+    let (_dir, path) = log_path();
     let (faults, log) = log_with_journal(&path);
     *faults.only.lock().unwrap() = Some(DiskFile::Wal);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
@@ -286,8 +286,8 @@ fn a_journal_without_room_is_left_for_the_file() {
 /// A leader can commit an entry before its own disk has it. It once saved that committed position
 /// first, and after a power cut the log could not be opened.
 #[test]
-fn what_is_said_to_be_committed_is_there() {
-    let (_dir, path) = place();
+fn the_saved_committed_position_never_exceeds_the_stored_entries() {
+    let (_dir, path) = log_path();
     let log = open(&path);
     wait(|done| log.append(entries(1, 0..3), done));
     log.save_committed(Some(id(1, 9)));

@@ -10,7 +10,7 @@ fn warnings(report: &mut Report, complete: bool, bytes: u64) -> usize {
         database: 0,
         wal: Some(bytes),
     };
-    let done = Done {
+    let done = CheckpointOutcome {
         complete,
         pages: 1,
         copied: 1,

@@ -6,7 +6,7 @@ use super::*;
 /// of that. The index outlives it while another program has the database open.
 #[test]
 fn a_start_reads_the_write_ahead_log_again_although_its_index_says_that_it_was_copied() {
-    let (dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     let path = dir.path().join("state-machine.db");
     let shell = Connection::open(&path).unwrap();
     store.apply(&[entry(1, "a", "1")]).unwrap();
@@ -16,12 +16,12 @@ fn a_start_reads_the_write_ahead_log_again_although_its_index_says_that_it_was_c
     store.close().unwrap();
     assert_ne!(std::fs::read(&path).unwrap(), on_disk);
     std::fs::write(&path, on_disk).unwrap();
-    let store = Sqlite::open(&path, 3).unwrap();
+    let store = SqliteEngine::open(&path, 3).unwrap();
     assert_eq!(store.persist().unwrap().unwrap().index, 1);
     store.checkpoint().unwrap();
     store.close().unwrap();
     drop(shell);
-    let store = Sqlite::open(&path, 3).unwrap();
+    let store = SqliteEngine::open(&path, 3).unwrap();
     let value = store.get(&["a".to_owned()]).unwrap();
     assert_eq!(value, [Some("1".to_owned())]);
 }
@@ -53,7 +53,7 @@ fn rows(connection: &Connection, like: &str) -> usize {
 }
 
 /// Makes SQLite write pages to the log in the middle of a transaction.
-fn with_a_small_cache(store: &Sqlite) {
+fn with_a_small_cache(store: &SqliteEngine) {
     let writer = store.shared.writer.lock();
     let connection = &writer.as_ref().unwrap().connection;
     connection.pragma_update(None, "cache_size", 10).unwrap();
@@ -61,7 +61,7 @@ fn with_a_small_cache(store: &Sqlite) {
 
 #[test]
 fn a_transaction_larger_than_the_page_cache_is_whole_in_the_write_ahead_log() {
-    let (dir, store) = bed(1 << 30);
+    let (dir, store) = fixture(1 << 30);
     with_a_small_cache(&store);
     let mut index = 0;
     for round in 0..5 {
@@ -83,8 +83,8 @@ fn a_transaction_larger_than_the_page_cache_is_whole_in_the_write_ahead_log() {
 }
 
 #[test]
-fn what_was_rolled_back_does_not_get_into_what_another_process_writes() {
-    let (dir, store) = bed(1 << 30);
+fn rolled_back_changes_do_not_get_into_the_writes_of_another_process() {
+    let (dir, store) = fixture(1 << 30);
     with_a_small_cache(&store);
     store.apply(&[entry(1, "ours", "1")]).unwrap();
     let at_most = |pages: u32| {
@@ -118,10 +118,11 @@ fn what_was_rolled_back_does_not_get_into_what_another_process_writes() {
 /// By this the next start knows whether the database beside the log is the one that it goes on from.
 #[test]
 fn each_log_begins_with_a_note_of_what_was_applied_before_it() {
-    let (dir, store) = bed(checkpoint::THRESHOLD_BYTES);
+    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     let log = dir.path().join("state-machine.db-wal");
     // Nobody has locks on this file, which closing it would drop.
-    let noted = || sqlite::commit_count::at_wal_start(&File::open(&log).unwrap()).unwrap();
+    let noted =
+        || sqlite::wal_matches_database::count_at_wal_start(&File::open(&log).unwrap()).unwrap();
     store.apply(&[entry(1, "a", "1")]).unwrap();
     assert_eq!(noted(), None);
     for next in [2, 3] {

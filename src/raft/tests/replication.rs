@@ -1,10 +1,10 @@
-//! Forming, writing and reading anywhere, losing the leader.
+//! Forming a cluster, writing and reading on any node, and losing the leader.
 
 use super::*;
-use crate::blocking::in_a_test;
+use crate::blocking_pool::in_a_test;
 use crate::format::entry::{Outcome, Vote};
 use crate::raft::start::cluster_id;
-use crate::raft::start::identity_records::{Identity, record};
+use crate::raft::start::identity_records::{NodeIdentity, record};
 use crate::storage::Range;
 use crate::storage::log::Log;
 
@@ -50,7 +50,7 @@ async fn a_member_that_comes_late_deposes_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_is_written_on_one_node_is_read_on_every_other_at_once() {
+async fn a_write_on_one_node_is_readable_on_every_other_at_once() {
     let cluster = Cluster::slow_to_elect(&[Backend::Sqlite, Backend::Redb, Backend::Memory]).await;
     for round in 0..20 {
         for writer in 1..=3 {
@@ -71,7 +71,7 @@ async fn whatever_is_written_on_one_node_is_read_on_every_other_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn outcomes_come_back_from_the_leader_to_who_asked() {
+async fn outcomes_of_forwarded_writes_return_to_the_caller() {
     let cluster = Cluster::slow_to_elect(&SQLITE).await;
     // Nothing else comes between the writes.
     cluster.id().await;
@@ -221,7 +221,7 @@ async fn half_formed() -> Cluster {
     let cluster = Cluster::new(&SQLITE);
     let path = DataDir::new(cluster.dirs[2].path()).raft_log();
     let log = in_a_test(|| Log::open(&path, None)).unwrap();
-    let identity = Identity {
+    let identity = NodeIdentity {
         node_id: 3,
         cluster_id: cluster_id(&cluster.addresses),
         provisional: true,

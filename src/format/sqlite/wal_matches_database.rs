@@ -24,7 +24,7 @@ use std::os::unix::fs::FileExt as _;
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension as _};
 
-use crate::format::record::{self, LogId};
+use crate::format::raft_metadata::{self, LogId};
 
 /// Where the count is in a database file: 4 bytes, big-endian.
 const OFFSET: usize = 60;
@@ -36,7 +36,7 @@ const WAL_HEADERS_BYTES: usize = 32 + 24;
 ///
 /// # Errors
 /// When it cannot be read.
-pub fn at_wal_start(log: &File) -> io::Result<Option<u32>> {
+pub fn count_at_wal_start(log: &File) -> io::Result<Option<u32>> {
     let mut bytes = [0; WAL_HEADERS_BYTES + OFFSET + 4];
     match log.read_exact_at(&mut bytes, 0) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -57,7 +57,7 @@ pub fn at_wal_start(log: &File) -> io::Result<Option<u32>> {
 ///
 /// # Errors
 /// When it cannot be read.
-pub fn in_file(database: &File) -> io::Result<Option<u32>> {
+pub fn count_in_file(database: &File) -> io::Result<Option<u32>> {
     /// The offset of the file format's write version, and its value in WAL mode.
     const WAL_MODE: (usize, u8) = (18, 2);
     let mut header = [0; OFFSET + 4];
@@ -73,8 +73,8 @@ pub fn in_file(database: &File) -> io::Result<Option<u32>> {
 pub fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> {
     const SELECT: &str = "SELECT value FROM state_machine_meta WHERE key = ?1";
     let mut select = connection.prepare_cached(SELECT)?;
-    let last = select.query_row([record::LAST_APPLIED], |row| {
-        record::last_applied(row.get_ref(0)?.as_blob()?).map_err(|error| {
+    let last = select.query_row([raft_metadata::LAST_APPLIED], |row| {
+        raft_metadata::last_applied(row.get_ref(0)?.as_blob()?).map_err(|error| {
             rusqlite::Error::FromSqlConversionFailure(0, Type::Blob, Box::new(error))
         })
     });
@@ -85,7 +85,7 @@ pub fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> 
 ///
 /// # Errors
 /// When SQLite cannot read it, or it is damaged.
-pub fn seen_by(connection: &Connection) -> rusqlite::Result<u32> {
+pub fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
     let next = last_applied(connection)?.map(|last| last.index.wrapping_add(1));
     let applied = u32::try_from(next.unwrap_or(0) & u64::from(u32::MAX)).unwrap_or(0);
     // The field never decreases, whichever program wrote it.
@@ -101,8 +101,8 @@ pub fn seen_by(connection: &Connection) -> rusqlite::Result<u32> {
 ///
 /// # Errors
 /// When SQLite cannot read or write it.
-pub fn record_in_transaction(connection: &Connection) -> rusqlite::Result<u32> {
-    let count = seen_by(connection)?;
+pub fn record_count_in_transaction(connection: &Connection) -> rusqlite::Result<u32> {
+    let count = count_seen_by(connection)?;
     connection.pragma_update(None, "user_version", count.cast_signed())?;
     Ok(count)
 }

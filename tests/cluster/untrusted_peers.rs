@@ -15,7 +15,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::common::authority::Authority;
-use crate::common::client::{ask, put, until, value};
+use crate::common::client::{ask, put, until, value, wait_until_ready};
 use crate::common::cluster::{Cluster, ELECTION};
 use crate::common::fixture::scratch;
 use crate::common::node::node_on;
@@ -95,10 +95,7 @@ fn assert_kept_out(
 /// Starts node 3 with the correct configuration, and asserts that it is admitted.
 fn assert_admitted(cluster: &mut Cluster) {
     let address = cluster.start(3);
-    until(
-        || ask(address, "GET", "/readyz", None),
-        |answer| answer.status == 200,
-    );
+    wait_until_ready(address);
     assert_eq!(value(address, "late").as_deref(), Some("value"));
 }
 

@@ -1,23 +1,23 @@
-//! A snapshot that is not what its sender said.
+//! A snapshot that does not match the digest that its sender announced.
 
 use std::fs::File;
 
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::super::network::send_snapshot_as;
-use super::strangers::stranger;
+use super::untrusted_peers::impostor;
 use super::*;
-use crate::blocking::in_a_test;
+use crate::blocking_pool::in_a_test;
 use crate::format::entry::{Entry, Payload, Vote};
 use crate::format::peer::SnapshotHead;
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 
-/// Stands in the snapshot, and is changed on the way.
+/// The value in the snapshot that the test corrupts.
 const VALUE: &str = "what the leader holds";
 
-/// A sound snapshot in which one bit of a value has changed, and what a leader with this vote has
-/// said of it before.
+/// A well-formed snapshot with one flipped bit in a value, and the head that a leader with this
+/// vote announced before the flip.
 fn changed(vote: Vote) -> (File, SnapshotHead) {
     let home = tempfile::tempdir().unwrap();
     let dir = DataDir::new(home.path());
@@ -69,14 +69,14 @@ async fn a_snapshot_that_was_changed_on_its_way_is_refused_and_the_node_goes_on(
             committed: true,
         };
         let (file, head) = changed(vote);
-        let poses = stranger(&cluster, leader, &id, SECRET);
+        let fake_leader = impostor(&cluster, leader, &id, SECRET);
         // Where another one leads by now, it is not even taken.
-        if let Err(refused) = send_snapshot_as(&poses, to, &head, file).await {
+        if let Err(refused) = send_snapshot_as(&fake_leader, to, &head, file).await {
             break (refused, to);
         }
     };
-    let told = crate::telemetry::Chain(&refused).to_string();
-    assert!(told.contains("do not give its digest"), "{told}");
+    let message = crate::telemetry::Chain(&refused).to_string();
+    assert!(message.contains("do not give its digest"), "{message}");
     let dir = cluster.dirs[usize::try_from(to).unwrap() - 1].path();
     assert!(!DataDir::new(dir).received().exists());
     set(cluster.node(to), "after", "value").await.unwrap();

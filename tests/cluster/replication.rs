@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::client::{ask, put, until, value};
+use crate::common::client::{ask, put, until, value, wait_until_ready};
 use crate::common::cluster::{Cluster, ELECTION};
 use crate::common::load::{sleep_up_to, times, under_load, writers};
 use serde_json::json;
@@ -171,10 +171,7 @@ fn a_node_is_ready_for_its_service_manager_before_there_is_a_majority_and_serves
         404
     );
     let second = cluster.start(1);
-    until(
-        || ask(first, "GET", "/readyz", None),
-        |answer| answer.status == 200,
-    );
+    wait_until_ready(first);
     put(second, "key", "value");
     assert_eq!(value(first, "key").as_deref(), Some("value"));
     until(
@@ -374,10 +371,7 @@ fn the_cluster_in_the_readme_works_as_printed() {
         );
     }
     let [first, _, third] = [0, 1, 2].map(|n| nodes[n].ready());
-    until(
-        || ask(first, "GET", "/readyz", None),
-        |answer| answer.status == 200,
-    );
+    wait_until_ready(first);
     put(first, "key", "value");
     assert_eq!(value(third, "key").as_deref(), Some("value"));
 }

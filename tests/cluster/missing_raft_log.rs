@@ -5,6 +5,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::common::ASPENCTL;
 use crate::common::client::{ask, put, until, value};
 use crate::common::cluster::Cluster;
 
@@ -29,7 +30,7 @@ fn a_state_machine_without_its_log_joins_no_cluster_and_begins_one_by_the_printe
     assert!(last.contains("Raft log"), "{last}");
     let (_, command) = ended.log.split_once("with this data: ").unwrap();
 
-    let programs = Path::new(env!("CARGO_BIN_EXE_aspenctl")).parent().unwrap();
+    let programs = Path::new(ASPENCTL).parent().unwrap();
     let path = format!("{}:/usr/bin:/bin", programs.display());
     let mut shell = Command::new("sh");
     let ran = shell.args(["-ec", command]).env("PATH", path).output();

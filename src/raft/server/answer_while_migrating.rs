@@ -12,12 +12,12 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::blocking::blocking;
+use crate::blocking_pool::blocking;
 use crate::format::peer::{Hello, MigrationProgress, Verdict};
 use crate::format::versions;
 use crate::raft::network::handshake::{self, HandshakeError};
 use crate::raft::network::{CONNECT_TIME, Local, has_others};
-use crate::raft::options::Options;
+use crate::raft::options::NodeOptions;
 use crate::raft::start::StartError;
 use crate::raft::transport::{Connection, Listener};
 use crate::telemetry::Chain;
@@ -33,7 +33,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Reports this node's migration progress to other nodes, once `progress` returns a value. Listens
 /// at the node's peer address until the future is dropped.
 pub async fn announce_migration(
-    options: Options,
+    options: NodeOptions,
     progress: impl Fn() -> Option<MigrationProgress>,
 ) -> Infallible {
     while progress().is_none() {
@@ -72,7 +72,7 @@ pub async fn announce_migration(
     }
 }
 
-async fn listen(options: &Options) -> Result<(Arc<Local>, Box<dyn Listener>), StartError> {
+async fn listen(options: &NodeOptions) -> Result<(Arc<Local>, Box<dyn Listener>), StartError> {
     let mut local = Local::new(options.id);
     local.set_transport(Arc::clone(&options.transport));
     let protection = options.protection.clone();

@@ -1,19 +1,19 @@
-//! Who leads: handed over, cut off, and left alone by those who were away.
+//! Leadership transfer, partitioned leaders, and nodes that return after a partition.
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use super::strangers::{TERM, asks, candidacy, stranger};
+use super::untrusted_peers::{TERM, candidacy, impostor, send_call};
 use super::*;
 use crate::format::peer::{Answer, Call};
 use crate::raft::CommandError;
 
 const SQLITE: [Backend; 3] = [Backend::Sqlite; 3];
 
-/// Elections' worth of time in which much would happen if it could.
+/// Long enough for several elections.
 const LONG: Duration = Duration::from_secs(3);
 
-/// Writes on `node` until told to stop; how many there were, all of them answered.
+/// Writes on `node` until it is stopped. Every write must succeed. Returns their number.
 fn writing(node: Node, name: &'static str) -> (watch::Sender<()>, tokio::task::JoinHandle<u64>) {
     let (stop, stopped) = watch::channel(());
     let writes = tokio::spawn(async move {
@@ -30,7 +30,7 @@ fn writing(node: Node, name: &'static str) -> (watch::Sender<()>, tokio::task::J
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_goes_where_it_is_sent_from_any_node_and_no_write_fails() {
+async fn leadership_is_transferred_on_request_from_any_node_and_no_write_fails() {
     let cluster = Cluster::slow_to_elect(&SQLITE).await;
     cluster.leader().await;
     let writers = [(1, "a"), (2, "b"), (3, "c")];
@@ -60,7 +60,7 @@ async fn leadership_goes_where_it_is_sent_from_any_node_and_no_write_fails() {
 /// A leader that was deposed meanwhile sent it to the next one among what clients had written, and
 /// all of that was refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_only_a_leader_may_write_is_not_forwarded_and_no_write_beside_it_fails() {
+async fn a_leader_only_entry_is_not_forwarded_and_concurrent_writes_succeed() {
     let cluster = Cluster::slow_to_elect(&SQLITE).await;
     let id = cluster.id().await;
     let follower = cluster.node(cluster.follower().await);
@@ -77,7 +77,7 @@ async fn what_only_a_leader_may_write_is_not_forwarded_and_no_write_beside_it_fa
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_name_some_other_voter_leads_and_with_a_wrong_one_nothing_changes() {
+async fn a_transfer_without_a_target_picks_a_voter_and_a_wrong_target_changes_nothing() {
     let mut cluster = Cluster::all(&SQLITE).await;
     set(cluster.node(1), "key", "value").await.unwrap();
     let before = cluster.leader().await;
@@ -145,10 +145,10 @@ async fn a_leader_that_stops_hands_over_first_and_no_write_on_another_node_fails
     }
 }
 
-/// A node that was told to stop while nobody led was elected while it closed,
-/// took what others forwarded, and left it unconfirmed.
+/// Regression test: a node that began to stop while there was no leader was elected. It accepted
+/// forwarded writes and left them unconfirmed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_told_to_stop_is_not_elected_any_more() {
+async fn a_stopping_node_is_not_elected() {
     let mut cluster = Cluster::all(&SQLITE).await;
     let leader = cluster.leader().await;
     let others: Vec<_> = (1..=3).filter(|id| *id != leader).collect();
@@ -164,7 +164,7 @@ async fn a_node_that_is_told_to_stop_is_not_elected_any_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_company_just_stops() {
+async fn a_leader_without_other_voters_stops_without_a_hand_over() {
     let cluster = Cluster::all(&[Backend::Sqlite]).await;
     cluster.node(1).prepare_to_stop().await;
     let refused = cluster.node(1).transfer_leadership(None).await;
@@ -175,8 +175,9 @@ async fn a_leader_without_company_just_stops() {
     set(cluster.node(1), "key", "value").await.unwrap();
 }
 
-/// Leads to `address` while `open` is true; when it turns false, what goes through breaks.
-async fn way(address: String, open: watch::Receiver<bool>) -> String {
+/// A relay to `address` that works while `open` is true. When `open` becomes false, its connections
+/// break.
+async fn relay(address: String, open: watch::Receiver<bool>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let here = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
@@ -200,7 +201,7 @@ async fn way(address: String, open: watch::Receiver<bool>) -> String {
     here
 }
 
-/// By node, what cuts all its ways from and to the others.
+/// For each node, a switch that cuts all its links.
 type Switches = BTreeMap<u64, watch::Sender<bool>>;
 
 /// Three nodes with such switches.
@@ -216,11 +217,11 @@ async fn with_switches(election: Duration) -> (Cluster, Switches) {
     let switches: Switches = (1..=3).map(|id| (id, watch::channel(true).0)).collect();
     for from in 1..=3 {
         for to in (1..=3).filter(|to| *to != from) {
-            // Through both: the way is open as long as both are.
+            // The link passes both relays, so it works only while both are open.
             let address = cluster.addresses[&to].clone();
-            let inner = way(address, switches[&from].subscribe()).await;
-            let outer = way(inner, switches[&to].subscribe()).await;
-            cluster.ways.insert((from, to), outer);
+            let inner = relay(address, switches[&from].subscribe()).await;
+            let outer = relay(inner, switches[&to].subscribe()).await;
+            cluster.relays.insert((from, to), outer);
         }
     }
     for id in 1..=3 {
@@ -265,7 +266,7 @@ async fn a_leader_that_is_cut_off_serves_nobody_and_follows_when_it_is_back() {
     assert_eq!(cluster.node(new).status().term, term);
 }
 
-/// Cuts a follower off for long; the leaders and terms that there were.
+/// Partitions a follower for a long time. Returns the leaders and terms that were seen.
 async fn while_one_is_away(cluster: &Cluster, switches: &Switches) -> Vec<(Option<u64>, u64)> {
     let leader = cluster.leader().await;
     let of = |id| {
@@ -275,7 +276,7 @@ async fn while_one_is_away(cluster: &Cluster, switches: &Switches) -> Vec<(Optio
     let (away, before) = (cluster.follower().await, of(leader));
     switches[&away].send_replace(false);
     tokio::time::sleep(LONG).await;
-    // It has wanted to lead many times over by now, and asked in vain each time.
+    // By now its election timer has fired many times, and each pre-vote has failed.
     let alone = (before.0, of(away).1);
     let written = set(cluster.node(leader), "key", "value").await;
     switches[&away].send_replace(true);
@@ -287,7 +288,7 @@ async fn while_one_is_away(cluster: &Cluster, switches: &Switches) -> Vec<(Optio
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_was_cut_off_asks_before_it_is_a_candidate_and_disturbs_nobody() {
+async fn pre_vote_keeps_a_partitioned_follower_from_disturbing_the_cluster() {
     let (cluster, switches) = with_switches(Duration::from_millis(600)).await;
     let mut seen = Vec::new();
     // On a busy machine the others may have an election of their own, but not each time.
@@ -301,10 +302,10 @@ async fn a_follower_that_was_cut_off_asks_before_it_is_a_candidate_and_disturbs_
     panic!("there was an election each time, at last {seen:?}");
 }
 
-/// A voter forgot in a restart of which leader it had heard a moment ago, and would have
-/// elected another while the old one still read by the lease that it had been given.
+/// Regression test: a restarted voter forgot its vote lease. It could elect another leader while
+/// the old leader still served reads under its lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_was_restarted_keeps_the_promise_that_it_gave_its_leader() {
+async fn a_restarted_voter_honours_its_vote_lease() {
     let mut cluster = Cluster::new(&SQLITE);
     // Its lease is longer than this test takes on a busy machine.
     cluster.election = Duration::from_secs(12);
@@ -315,8 +316,8 @@ async fn a_voter_that_was_restarted_keeps_the_promise_that_it_gave_its_leader() 
     let voter = cluster.follower().await;
     let other = (1..=3).find(|id| ![leader, voter].contains(id)).unwrap();
     let id = cluster.id().await;
-    let candidate = stranger(&cluster, other, &id, SECRET);
-    // Nobody renews the promise.
+    let candidate = impostor(&cluster, other, &id, SECRET);
+    // No leader renews the vote lease.
     cluster.stop(leader).await;
     cluster.stop(voter).await;
     cluster.start(voter).await;
@@ -324,13 +325,13 @@ async fn a_voter_that_was_restarted_keeps_the_promise_that_it_gave_its_leader() 
     candidacy.last_log_id = cluster.node(other).status().last_applied;
     candidacy.transfer = false;
     for call in [Call::PreVote(candidacy), Call::Vote(candidacy)] {
-        let answer = asks(&candidate, voter, &call).await.unwrap();
+        let answer = send_call(&candidate, voter, &call).await.unwrap();
         assert!(
             matches!(answer, Answer::Voted { granted: false, vote, .. } if vote.term < TERM),
             "{answer:?}"
         );
     }
-    // Then it does what a voter does.
+    // After the lease has expired, it votes again.
     assert_ne!(cluster.leader().await, leader);
     set(cluster.node(voter), "key", "again").await.unwrap();
 }

@@ -17,7 +17,7 @@ use crate::common::disk::Disk;
 use crate::common::fixture::{Fixture, Scratch, scratch};
 use crate::common::node::{Launch, NODE, Node, bare_node_of, own_network};
 use crate::links::Links;
-use crate::spaces::{self, Namespaces};
+use crate::namespaces::{self, Namespaces};
 
 /// A cluster that is able to serve must do so within this time.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,7 +52,7 @@ pub(crate) struct Slot {
 }
 
 /// Nodes by id, from 1.
-pub(crate) struct Site {
+pub(crate) struct Testbed {
     dir: Scratch,
     net: Net,
     pub(crate) addresses: Addresses,
@@ -61,7 +61,7 @@ pub(crate) struct Site {
     last: u64,
 }
 
-impl Site {
+impl Testbed {
     /// Nodes with these backends, none of them running, that reach each other
     /// through relays.
     pub(crate) fn new(backends: &[&'static str]) -> Self {
@@ -79,7 +79,7 @@ impl Site {
     }
 
     fn on(net: Net, backends: &[&'static str]) -> Self {
-        let mut site = Self {
+        let mut testbed = Self {
             dir: scratch(),
             net,
             addresses: Addresses::default(),
@@ -87,9 +87,9 @@ impl Site {
             last: 0,
         };
         for (id, backend) in (1..).zip(backends) {
-            site.add_slot(id, backend, true);
+            testbed.add_slot(id, backend, true);
         }
-        site
+        testbed
     }
 
     fn add_slot(&mut self, id: u64, backend: &'static str, founder: bool) {
@@ -114,7 +114,7 @@ impl Site {
     fn ip(&self, id: u64) -> Ipv4Addr {
         match &self.net {
             Net::Relays(_, (a, b)) => Ipv4Addr::new(127, *a, *b, id.try_into().unwrap()),
-            Net::Namespaces(_) => spaces::ip(id),
+            Net::Namespaces(_) => namespaces::ip(id),
         }
     }
 
@@ -481,7 +481,7 @@ pub(crate) fn eventually<T>(complaint: &str, mut poll: impl FnMut() -> Option<T>
     }
 }
 
-impl Drop for Site {
+impl Drop for Testbed {
     /// The logs go with the directory: a failure shows how they end.
     fn drop(&mut self) {
         if std::thread::panicking() {

@@ -14,7 +14,7 @@ use nix::sched::{CloneFlags, unshare};
 
 use crate::common::disk::is_root;
 use crate::common::has;
-use crate::site::eventually;
+use crate::testbed::eventually;
 
 /// A bandwidth limit below what the load needs.
 const BANDWIDTH_LIMIT: [&str; 6] = ["rate", "300kbit", "burst", "8kb", "latency", "400ms"];

@@ -24,14 +24,14 @@ use tokio::time::Instant;
 
 use super::peer_identities::{PeerIdentities, ProcessClass, other_data_message};
 use super::refusals::Refusals;
-use super::tls::{PeerCertificates, Secured, Tls};
-use crate::blocking::blocking;
+use super::tls::{PeerCertificates, PeerTls, Secured};
+use crate::blocking_pool::blocking;
 use crate::certificate::TlsError;
 use crate::config::settings::Protection;
 use crate::format::peer::Process;
 use crate::format::versions;
 use crate::raft::start::StartError;
-use crate::raft::start::identity_records::{self, Identity};
+use crate::raft::start::identity_records::{self, NodeIdentity};
 use crate::raft::transport::{Connection, Listener, Tcp, Transport, resolve};
 use crate::storage::log::Log;
 use crate::telemetry::{Chain, events};
@@ -39,7 +39,7 @@ use crate::telemetry::{Chain, events};
 /// This node, as its peers know it.
 pub(in crate::raft) struct Local {
     id: u64,
-    tls: Option<Tls>,
+    tls: Option<PeerTls>,
     transport: Arc<dyn Transport>,
     process: Process,
     /// The [`Process::short_session`] of each of the latest starts on this data, newest first.
@@ -54,11 +54,11 @@ pub(in crate::raft) struct Local {
     /// Signals that the connections to a peer may have to close.
     changes: watch::Sender<()>,
     pub(in crate::raft) refusals: Refusals,
-    state: RwLock<State>,
+    state: RwLock<LocalState>,
 }
 
 #[derive(Default)]
-struct State {
+struct LocalState {
     /// The cluster's id; `None` until it is known. This node needs it to connect to others.
     cluster: Option<String>,
     /// True while the cluster has not yet agreed on the id in `cluster`.
@@ -122,7 +122,7 @@ impl Local {
         &mut self,
         protection: &Protection,
     ) -> Result<Vec<String>, TlsError> {
-        let (tls, warnings) = Tls::load(self.id, protection)?;
+        let (tls, warnings) = PeerTls::load(self.id, protection)?;
         self.tls = Some(tls);
         Ok(warnings)
     }
@@ -337,7 +337,7 @@ impl Local {
                 _ => tracing::info!("This node belongs to cluster {cluster}"),
             }
         }
-        let identity = Identity {
+        let identity = NodeIdentity {
             node_id: self.id,
             cluster_id: cluster.to_owned(),
             provisional: !agreed,

@@ -126,7 +126,7 @@ pub(crate) fn assert_may_wait() {
         let may_block = CURRENT_WORK.get().is_some() || is_one_thread(&runtime);
         assert!(
             may_block,
-            "this waits on the event loop; use crate::blocking"
+            "this waits on the event loop; use crate::blocking_pool"
         );
     }
 }
@@ -150,12 +150,12 @@ pub(crate) async fn compute<T: Send + 'static>(
     }
 }
 
-type Job = Box<dyn FnOnce() + Send>;
+type WorkerJob = Box<dyn FnOnce() + Send>;
 
 /// A thread that runs jobs in order. It ends when the `Worker` is dropped and the queue is empty.
 pub(crate) struct Worker {
     /// None on a runtime with one thread.
-    queue: Option<Sender<Job>>,
+    queue: Option<Sender<WorkerJob>>,
 }
 
 /// The thread ended because of a panic.
@@ -172,7 +172,7 @@ impl Worker {
         if has_one_thread() {
             return Ok(Self { queue: None });
         }
-        let (queue, jobs) = channel::<Job>();
+        let (queue, jobs) = channel::<WorkerJob>();
         threads::start(name, move || jobs.into_iter().for_each(|job| job()))?;
         Ok(Self { queue: Some(queue) })
     }
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_worker_that_panicked_says_so_from_then_on() {
+    async fn a_worker_that_panicked_returns_an_error_from_then_on() {
         let worker = Worker::start("test").unwrap();
         assert!(worker.run(|| panic!("on purpose"), || ()).await.is_err());
         assert!(worker.run(|| (), || ()).await.is_err());

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use aspen::config::settings::{Backend, BackupKind};
 use aspen::exit::Exit;
-use aspen::migration::progress::{Event, Observer, Phase};
+use aspen::migration::progress::{MigrationEvent, Observer, Phase};
 use aspen::migration::{MigrationError, Prepared};
 
 use super::on_disk::start_watched;
@@ -23,10 +23,10 @@ const LOG: &str = "raft-log.redb";
 const KINDS: [BackupKind; 3] = [BackupKind::Auto, BackupKind::Copy, BackupKind::Link];
 
 /// Runs an action once, at the first event that matches a predicate.
-struct ActAtEvent<F>(fn(&Event<'_>) -> bool, Mutex<Option<F>>);
+struct ActAtEvent<F>(fn(&MigrationEvent<'_>) -> bool, Mutex<Option<F>>);
 
 impl<F: FnOnce() + Send> Observer for ActAtEvent<F> {
-    fn event(&self, event: &Event<'_>) {
+    fn event(&self, event: &MigrationEvent<'_>) {
         if self.0(event)
             && let Some(act) = self.1.lock().unwrap().take()
         {
@@ -41,7 +41,7 @@ pub(super) fn start_while(
     dir: &Path,
     backend: Backend,
     kind: BackupKind,
-    trigger: fn(&Event<'_>) -> bool,
+    trigger: fn(&MigrationEvent<'_>) -> bool,
     act: impl FnOnce() + Send,
 ) -> Result<Prepared, MigrationError> {
     let observer = ActAtEvent(trigger, Mutex::new(Some(act)));
@@ -82,20 +82,20 @@ fn wait_for_backup(dir: &Path, of: &str) {
     }
 }
 
-fn counted(event: &Event<'_>) -> bool {
-    matches!(event, Event::Counted(_))
+fn counted(event: &MigrationEvent<'_>) -> bool {
+    matches!(event, MigrationEvent::Counted(_))
 }
 
-fn verified(event: &Event<'_>) -> bool {
-    matches!(event, Event::Verified)
+fn verified(event: &MigrationEvent<'_>) -> bool {
+    matches!(event, MigrationEvent::Finished(Phase::Verify))
 }
 
-fn published(event: &Event<'_>) -> bool {
-    matches!(event, Event::Published(path) if path.ends_with(S))
+fn published(event: &MigrationEvent<'_>) -> bool {
+    matches!(event, MigrationEvent::Published(path) if path.ends_with(S))
 }
 
-fn backed_up(event: &Event<'_>) -> bool {
-    matches!(event, Event::Finished(Phase::Backup))
+fn backed_up(event: &MigrationEvent<'_>) -> bool {
+    matches!(event, MigrationEvent::Finished(Phase::Backup))
 }
 
 /// How a newer file replaces an existing one.
@@ -120,7 +120,7 @@ impl Replacement {
 fn a_newer_file_that_replaces_the_source_is_kept_and_migrated_by_the_next_start() {
     let cases = [
         (
-            counted as fn(&Event<'_>) -> bool,
+            counted as fn(&MigrationEvent<'_>) -> bool,
             BackupKind::Auto,
             Replacement::Rename,
         ),
@@ -188,9 +188,14 @@ fn a_newer_file_that_appears_after_the_commit_point_is_kept_and_the_next_start_r
 
 #[test]
 fn a_newer_file_is_not_replaced_by_the_copy_of_an_older_one_in_redbs_new_format() {
-    let log_verified = |event: &Event<'_>| matches!(event, Event::Finished(Phase::LogVerify));
+    let log_verified =
+        |event: &MigrationEvent<'_>| matches!(event, MigrationEvent::Finished(Phase::LogVerify));
     let cases = [
-        (R, verified as fn(&Event<'_>) -> bool, BackupKind::Auto),
+        (
+            R,
+            verified as fn(&MigrationEvent<'_>) -> bool,
+            BackupKind::Auto,
+        ),
         (R, verified, BackupKind::Copy),
         (LOG, log_verified, BackupKind::Auto),
         (LOG, log_verified, BackupKind::Copy),
@@ -236,8 +241,8 @@ fn a_link_with_a_backups_name_is_no_backup() {
 
 #[test]
 fn a_backup_that_is_replaced_by_a_link_is_noticed_before_the_source_goes() {
-    let before = KINDS.map(|kind| (kind, backed_up as fn(&Event<'_>) -> bool));
-    let after = KINDS.map(|kind| (kind, published as fn(&Event<'_>) -> bool));
+    let before = KINDS.map(|kind| (kind, backed_up as fn(&MigrationEvent<'_>) -> bool));
+    let after = KINDS.map(|kind| (kind, published as fn(&MigrationEvent<'_>) -> bool));
     for (kind, trigger) in before.into_iter().chain(after) {
         let (dir, _) = two_states();
         let old = read::sha256(&dir.join(R));
@@ -386,7 +391,8 @@ fn a_hard_linked_database_is_used_as_it_is_if_there_is_no_space_for_a_copy() {
     let fixture = fixture::one("golden", "ordinary-sqlite-clean");
     std::fs::copy(fixture.unpack().join(S), &own).unwrap();
     std::fs::hard_link(&own, &kept).unwrap();
-    let stays_shared = |event: &Event<'_>| matches!(event, Event::StaysShared { .. });
+    let stays_shared =
+        |event: &MigrationEvent<'_>| matches!(event, MigrationEvent::StaysShared { .. });
     start_while(
         disk.path(),
         Backend::Sqlite,
@@ -417,7 +423,8 @@ fn a_database_stays_hard_linked_if_there_is_no_space_to_copy_its_write_ahead_log
     // SQLite does not shrink the write-ahead log when it reuses it.
     let file = std::fs::File::options().write(true).open(&log).unwrap();
     file.set_len(20 << 20).unwrap();
-    let stays_shared = |event: &Event<'_>| matches!(event, Event::StaysShared { .. });
+    let stays_shared =
+        |event: &MigrationEvent<'_>| matches!(event, MigrationEvent::StaysShared { .. });
     let (backend, backup) = (Backend::Sqlite, BackupKind::Auto);
     start_while(disk.path(), backend, backup, stays_shared, || ()).unwrap();
     assert_eq!(own.metadata().unwrap().nlink(), 2);

@@ -1,21 +1,21 @@
-//! SQLite plays a rollback journal into whatever database it finds beside it. None of another database
-//! gets into a snapshot, wherever it lies.
+//! SQLite applies a rollback journal to any database that it finds beside it. The journal of
+//! another database must never change a snapshot.
 
 use std::path::Path;
 
-use super::{Bed, Engine, contents, file, set};
+use super::{Engine, Fixture, contents, file, set};
 use crate::fs::names::sqlite_companions;
 use crate::storage::{discard_snapshot, inspect_snapshot};
 
 /// A state machine with long values.
-fn filled() -> Bed {
-    let bed = Bed::new(Engine::Sqlite);
+fn filled() -> Fixture {
+    let fixture = Fixture::new(Engine::Sqlite);
     let long = "v".repeat(1000);
     let entries: Vec<_> = (1..=100)
         .map(|n| set(n, &format!("key-{n:03}"), &long))
         .collect();
-    bed.store.apply(&entries).unwrap();
-    bed
+    fixture.store.apply(&entries).unwrap();
+    fixture
 }
 
 /// What a program leaves beside a database that is killed in a transaction. The database is like the
@@ -38,11 +38,11 @@ fn journal_of_another(like: &Path) -> Vec<u8> {
 fn a_rollback_journal_beside_a_snapshot_that_arrives_changes_nothing() {
     let other = filled();
     let sent = contents(&*other.store);
-    for bed in Bed::all() {
-        bed.store.apply(&[set(1, "old", "value")]).unwrap();
-        let before = contents(&*bed.store);
+    for fixture in Fixture::all() {
+        fixture.store.apply(&[set(1, "old", "value")]).unwrap();
+        let before = contents(&*fixture.store);
         let arrive = || {
-            let snapshot = bed.empty_file("snapshot");
+            let snapshot = fixture.empty_file("snapshot");
             other.store.write_snapshot(&snapshot).unwrap();
             snapshot
         };
@@ -51,26 +51,26 @@ fn a_rollback_journal_beside_a_snapshot_that_arrives_changes_nothing() {
         std::fs::write(journal, journal_of_another(&snapshot)).unwrap();
         // In the order in which the node does it (`raft/network/snapshot.rs`).
         let inspected = inspect_snapshot(&snapshot);
-        let installed = inspected.and_then(|_| bed.store.install_snapshot(&snapshot));
+        let installed = inspected.and_then(|_| fixture.store.install_snapshot(&snapshot));
         discard_snapshot(&snapshot).unwrap();
         let wanted = if installed.is_ok() { &sent } else { &before };
-        assert!(contents(&*bed.store) == *wanted, "{:?}", bed.engine);
+        assert!(contents(&*fixture.store) == *wanted, "{:?}", fixture.engine);
         // Where it was refused, it is sent again.
-        bed.store.install_snapshot(&arrive()).unwrap();
-        assert!(contents(&*bed.store) == sent, "{:?}", bed.engine);
+        fixture.store.install_snapshot(&arrive()).unwrap();
+        assert!(contents(&*fixture.store) == sent, "{:?}", fixture.engine);
     }
 }
 
 #[test]
 fn a_rollback_journal_beside_the_database_does_not_get_into_the_snapshot_that_replaces_it() {
-    let (other, mut bed) = (filled(), Bed::new(Engine::Sqlite));
-    bed.store.apply(&[set(1, "old", "value")]).unwrap();
-    let snapshot = bed.empty_file("snapshot");
+    let (other, mut fixture) = (filled(), Fixture::new(Engine::Sqlite));
+    fixture.store.apply(&[set(1, "old", "value")]).unwrap();
+    let snapshot = fixture.empty_file("snapshot");
     other.store.write_snapshot(&snapshot).unwrap();
-    let [_, _, journal] = sqlite_companions(&file(Engine::Sqlite, bed.dir.path()));
+    let [_, _, journal] = sqlite_companions(&file(Engine::Sqlite, fixture.dir.path()));
     std::fs::write(&journal, journal_of_another(&snapshot)).unwrap();
-    bed.store.install_snapshot(&snapshot).unwrap();
-    bed.reopen();
-    assert!(contents(&*bed.store) == contents(&*other.store));
+    fixture.store.install_snapshot(&snapshot).unwrap();
+    fixture.reopen();
+    assert!(contents(&*fixture.store) == contents(&*other.store));
     assert!(!journal.exists());
 }

@@ -1,10 +1,10 @@
 //! Nodes whose data is an older copy of their own.
 
-use super::members::is_told_to_ask_another;
+use super::members::assert_refuses_as_non_member;
 use openraft::raft::VoteRequest;
 
 use super::*;
-use crate::blocking::in_a_test;
+use crate::blocking_pool::in_a_test;
 use crate::raft::types::from_log_id;
 use crate::storage::log::Log;
 
@@ -17,9 +17,8 @@ fn copy_of(from: &std::path::Path) -> tempfile::TempDir {
     copy
 }
 
-/// A follower whose whole directory was restored from a copy lacked entries that it had
-/// confirmed. The leader sent it what came after them for ever; nobody said anything, and the
-/// leader showed no lag.
+/// Regression test: a follower that was restored from a copy lacked entries that it had confirmed.
+/// The leader sent it later entries for ever, logged nothing, and showed no lag.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
     let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
@@ -39,7 +38,7 @@ async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
     cluster.dirs[at] = copy;
     cluster.start(restored).await;
     cluster.until_membership(restored, "barred").await;
-    is_told_to_ask_another(cluster.node(restored), "takes no part").await;
+    assert_refuses_as_non_member(cluster.node(restored), "takes no part").await;
     // The others go on, and it stays out after a restart.
     set(cluster.node(leader), "key", "newer").await.unwrap();
     cluster.stop(restored).await;
@@ -58,7 +57,7 @@ async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
 /// The others lack what only this node and the restored one had confirmed. It ended in a panic of
 /// openraft, at each start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_has_what_the_others_have_forgotten_keeps_it_and_says_so() {
+async fn a_node_with_entries_that_the_others_lost_keeps_them_and_reports_it() {
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "old").await.unwrap();
     cluster.until_all_have_met().await;
@@ -99,9 +98,10 @@ async fn a_node_that_has_what_the_others_have_forgotten_keeps_it_and_says_so() {
     assert_eq!(kept.await.unwrap().as_deref(), Some("answered"));
 }
 
-/// A node that was away elected a leader with it, and what both had not heard of was gone.
+/// Regression test: the restored node and a lagging node elected a leader, and the entries that
+/// both lacked were lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_copy_of_a_member_elects_nobody_who_lacks_what_it_had_confirmed() {
+async fn an_older_copy_of_a_member_does_not_elect_a_node_that_lacks_confirmed_entries() {
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "old").await.unwrap();
     cluster.id().await;
@@ -133,7 +133,7 @@ async fn an_older_copy_of_a_member_elects_nobody_who_lacks_what_it_had_confirmed
 
 /// Two nodes led in one term, and took each other's confirmed writes back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_told_and_neither_counts() {
+async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_barred() {
     let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "old").await.unwrap();
     let twice = cluster.leader().await;
@@ -150,7 +150,7 @@ async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_told_and_neither_coun
             .unwrap();
     }
     set(cluster.node(twice), "key", "new").await.unwrap();
-    let options = Options {
+    let options = NodeOptions {
         peer_listen: addresses(1)[&1].parse().unwrap(),
         ..cluster.options(twice)
     };
@@ -160,8 +160,8 @@ async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_told_and_neither_coun
         .unwrap();
     eventually("word to the copy", || second.status().barred).await;
     cluster.until_membership(twice, "barred").await;
-    let told = cluster.node(twice).status().barred.unwrap();
-    assert!(told.contains("two processes run as node"), "{told}");
+    let reason = cluster.node(twice).status().barred.unwrap();
+    assert!(reason.contains("two processes run as node"), "{reason}");
     assert!(set(&second, "key", "lost").await.is_err());
     // The others go on with all that was confirmed.
     let other = *cluster.running.keys().find(|id| **id != twice).unwrap();
@@ -184,7 +184,7 @@ async fn a_leader_steps_down_when_a_member_has_voted_for_a_copy_of_it() {
     set(cluster.node(1), "key", "old").await.unwrap();
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let term = cluster.node(leader).status().term + 5;
-    let last = crate::format::record::LogId {
+    let last = crate::format::raft_metadata::LogId {
         term,
         node_id: leader,
         index: 100,
@@ -203,31 +203,31 @@ async fn a_leader_steps_down_when_a_member_has_voted_for_a_copy_of_it() {
     assert!(cluster.nodes().all(|node| node.status().failed.is_none()));
 }
 
-/// The advice was to remove the healthy one.
+/// Regression test: the message advised removing the healthy node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_node_with_an_id_that_is_in_use_is_told_to_take_another() {
+async fn a_new_node_with_an_id_that_is_in_use_is_advised_to_take_another() {
     let cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
     cluster.until_all_have_met().await;
     let empty = quick_dir();
     let dir = DataDir::new(empty.path());
-    let options = Options {
+    let options = NodeOptions {
         peer_listen: addresses(1)[&1].parse().unwrap(),
         ..cluster.options(2)
     };
     let second = Node::start(&dir, fresh(&dir, Backend::Sqlite), options)
         .await
         .unwrap();
-    let told = eventually("word to the second", || second.status().barred).await;
-    assert!(told.contains("node.id 2 is in use"), "{told}");
-    assert!(!told.contains("DELETE"), "{told}");
+    let reason = eventually("word to the second", || second.status().barred).await;
+    assert!(reason.contains("node.id 2 is in use"), "{reason}");
+    assert!(!reason.contains("DELETE"), "{reason}");
     second.stop().await.unwrap();
     assert_eq!(cluster.node(2).status().membership, "voter");
     set(cluster.node(2), "key", "again").await.unwrap();
 }
 
-/// Its members to come replayed that log, and acted on each old membership in it: one that had been
-/// alone led at once, and took writes that were lost.
+/// Regression test: new members replayed the old log and acted on each old membership in it. A node
+/// that had once been the only voter became leader at once, and accepted writes that were lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
@@ -237,7 +237,7 @@ async fn a_cluster_that_is_founded_on_old_data_forgets_the_old_log() {
         cluster.stop(id).await;
     }
     let log = DataDir::new(cluster.dirs[2].path()).raft_log();
-    let recovery = crate::raft::Recovery {
+    let recovery = crate::raft::RecoveryRecord {
         command: "new-cluster".into(),
         program: String::new(),
         uid: 0,

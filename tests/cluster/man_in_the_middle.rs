@@ -7,7 +7,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::common::client::{Client, ask, put, until, value};
+use crate::common::client::{Client, put, until, value, wait_until_ready};
 use crate::common::cluster::Cluster;
 use rand::RngExt as _;
 use serde_json::json;
@@ -183,10 +183,7 @@ fn tampering_with_peer_traffic_only_breaks_connections() {
     attacker.is_attacking.store(false, Ordering::Relaxed);
     for id in 1..=3 {
         let address = cluster.address(id);
-        until(
-            || ask(address, "GET", "/readyz", None),
-            |answer| answer.status == 200,
-        );
+        wait_until_ready(address);
         assert_eq!(value(address, "before").as_deref(), Some("kept"));
         let status = cluster.status(id);
         assert_eq!(status["membership"], "voter", "{status}");

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 
+use crate::common::ASPENCTL;
 use crate::common::client::{ask, put, value};
 use crate::common::fixture::scratch;
 use crate::common::node::{Ended, node_on};
@@ -232,7 +233,7 @@ fn a_backup_that_cp_puts_over_the_database_of_a_node_ends_it() {
     let address = node.ready();
     put(address, "key", "old");
     let backup = dir.join("backup.db");
-    let made = Command::new(env!("CARGO_BIN_EXE_aspenctl"))
+    let made = Command::new(ASPENCTL)
         .args(["--endpoint", &format!("http://{address}"), "backup"])
         .arg(&backup)
         .output();

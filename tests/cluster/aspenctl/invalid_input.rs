@@ -4,14 +4,14 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::common::client::{ask, put, until, value};
+use crate::common::client::{ask, put, value, wait_until_ready};
 use crate::common::cluster::Cluster;
 use crate::common::fixture::scratch;
-use crate::common::listing;
 use crate::common::node::node_on;
+use crate::common::{ASPENCTL, listing};
 
-use super::again::until_printed;
-use super::{PROGRAM, ctl, offline, printed, ready_cluster, run_with_input, text};
+use super::retry::until_printed;
+use super::{ctl, offline, printed, ready_cluster, run_with_input, text};
 
 #[test]
 fn invalid_arguments_are_refused_before_any_request_or_write() {
@@ -77,7 +77,7 @@ fn an_invisible_character_is_refused_by_name_before_anything_is_written() {
     }
     assert_eq!(listing(&dir), [""; 0]);
 
-    let mut named = Command::new(PROGRAM);
+    let mut named = Command::new(ASPENCTL);
     named.env("ASPENCTL_ENDPOINTS", "http://127.0.0.1:1\r");
     printed(&run_with_input(named.arg("members"), ""), 64);
     let token = dir.join("token");
@@ -149,7 +149,7 @@ fn a_token_cannot_inject_options_or_commands() {
     let address = node.ready();
     let with = |text: &str, arguments: &[&str]| {
         std::fs::write(&token, text).unwrap();
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(ASPENCTL);
         command.arg(format!("--endpoint=http://{address}"));
         command.arg("--token-file").arg(&token).args(arguments);
         run_with_input(&mut command, "")
@@ -195,7 +195,7 @@ fn the_documented_restore_command_creates_a_cluster_that_the_others_join() {
     }
 
     let typed = documented_restore_command()
-        .replace("aspenctl", PROGRAM)
+        .replace("aspenctl", ASPENCTL)
         .replace("BACKUP", "backup.db")
         .replace("/var/lib/aspen", cluster.data(3).to_str().unwrap())
         .replace("10.0.0.3:7000", &cluster.peer_address(3));
@@ -215,10 +215,7 @@ fn the_documented_restore_command_creates_a_cluster_that_the_others_join() {
             &ctl(&cluster, &[3], &["members", "add", &name, &peer], ""),
             0,
         );
-        until(
-            || ask(address, "GET", "/readyz", None),
-            |answer| answer.status == 200,
-        );
+        wait_until_ready(address);
         assert_eq!(value(address, "key").as_deref(), Some("kept"));
     }
     let members = ask(first, "GET", "/admin/members", None).json();

@@ -6,14 +6,14 @@ use tokio::net::TcpStream;
 use super::super::network::{Local, PeerError, Peers};
 use super::authority::Authority;
 use super::*;
-use crate::blocking::in_a_test;
+use crate::blocking_pool::in_a_test;
 use crate::format::entry::{Idempotent, Plain, Vote};
 use crate::format::limits::MAX_KEY_BYTES;
 use crate::format::peer::{Answer, Call, Candidacy, Purpose};
-use crate::format::record::LogId;
+use crate::format::raft_metadata::LogId;
 
 /// A peer outside `cluster` that claims to be node `id`.
-pub(super) fn stranger(cluster: &Cluster, id: u64, cluster_id: &str, secret: &str) -> Peers {
+pub(super) fn impostor(cluster: &Cluster, id: u64, cluster_id: &str, secret: &str) -> Peers {
     let mut local = Local::new(id);
     local.configure_tls(&super::secret(secret)).unwrap();
     if let Some(node) = cluster.running.get(&id) {
@@ -23,13 +23,13 @@ pub(super) fn stranger(cluster: &Cluster, id: u64, cluster_id: &str, secret: &st
     Peers::new(Arc::new(local), cluster.addresses.clone())
 }
 
-pub(super) async fn asks(peers: &Peers, to: u64, call: &Call) -> Result<Answer, PeerError> {
+pub(super) async fn send_call(peers: &Peers, to: u64, call: &Call) -> Result<Answer, PeerError> {
     let link = peers.link(to, "", TIMEOUT).await?;
     link.call(call, TIMEOUT).await
 }
 
-/// A term that only a stranger can bring into a cluster. The cluster's own may grow by
-/// an election that it has on a busy machine.
+/// A term that only an impostor can bring into a cluster. The cluster's own term may grow by an
+/// election on a busy machine.
 pub(super) const TERM: u64 = 1_000_000;
 
 pub(super) fn candidacy(node_id: u64, committed: bool) -> Candidacy {
@@ -46,20 +46,20 @@ pub(super) fn candidacy(node_id: u64, committed: bool) -> Candidacy {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_are_turned_away_and_change_nothing() {
+async fn untrusted_peers_are_refused_and_change_nothing() {
     let cluster = Cluster::all(&[Backend::Memory; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
     let id = &*cluster.id().await;
     let vote = Call::Vote(candidacy(2, false));
-    for (stranger, part) in [
+    for (peer, part) in [
         (
-            stranger(&cluster, 2, id, "what-a-stranger-guesses-the-secret-is"),
+            impostor(&cluster, 2, id, "what-a-stranger-guesses-the-secret-is"),
             "does not know",
         ),
-        (stranger(&cluster, 2, "another", SECRET), "not another"),
-        (stranger(&cluster, 1, id, SECRET), "itself"),
+        (impostor(&cluster, 2, "another", SECRET), "not another"),
+        (impostor(&cluster, 1, id, SECRET), "itself"),
     ] {
-        let error = asks(&stranger, 1, &vote).await.unwrap_err();
+        let error = send_call(&peer, 1, &vote).await.unwrap_err();
         assert!(matches!(error, PeerError::Unreached { .. }));
         let text = crate::telemetry::Chain(&error).to_string();
         assert!(text.contains(part), "{text}");
@@ -72,17 +72,17 @@ async fn strangers_are_turned_away_and_change_nothing() {
 async fn only_a_member_can_bar_a_node() {
     let cluster = Cluster::all(&[Backend::Memory; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
-    let outsider = stranger(&cluster, 9, &cluster.id().await, SECRET);
+    let outsider = impostor(&cluster, 9, &cluster.id().await, SECRET);
     let bar = Purpose::Bar(cluster.node(1).process(), "a lie".to_owned());
     outsider.handshake_only(1, bar).await.unwrap();
     assert_eq!(get(cluster.node(1), "key").await.as_deref(), Some("value"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_speaks_for_another_is_refused_and_changes_nothing() {
+async fn a_peer_that_impersonates_another_is_refused_and_changes_nothing() {
     let cluster = Cluster::all(&[Backend::Memory; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
-    let liar = stranger(&cluster, 2, &cluster.id().await, SECRET);
+    let liar = impostor(&cluster, 2, &cluster.id().await, SECRET);
     let transfer = Call::Transfer {
         from: candidacy(3, true).vote,
         to: 1,
@@ -94,14 +94,14 @@ async fn a_peer_that_speaks_for_another_is_refused_and_changes_nothing() {
         Call::PreVote(candidacy(3, false)),
         transfer,
     ] {
-        let error = asks(&liar, 1, &call).await.unwrap_err();
+        let error = send_call(&liar, 1, &call).await.unwrap_err();
         assert!(matches!(error, PeerError::Lost { .. }), "{error:?}");
     }
     assert!(cluster.node(1).status().term < TERM);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nonsense_on_the_listener_ends_its_connection_only() {
+async fn malformed_input_on_the_listener_closes_only_its_connection() {
     let cluster = Cluster::all(&[Backend::Memory; 3]).await;
     for nonsense in [
         &b"GET / HTTP/1.1\r\n\r\n"[..],
@@ -148,7 +148,7 @@ async fn nodes_with_certificates_of_one_authority_form_a_cluster() {
 /// Regression: any certificate of the authority, even that of a web application, let its holder act
 /// as any node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_has_no_certificate_of_that_node_is_turned_away() {
+async fn a_peer_without_a_certificate_for_its_node_id_is_refused() {
     let cluster = with_tls().await;
     set(cluster.node(1), "key", "value").await.unwrap();
     let id = cluster.id().await;
@@ -174,8 +174,8 @@ async fn whoever_has_no_certificate_of_that_node_is_turned_away() {
         }
         local.speak_as(2);
         local.join(&id, false);
-        let stranger = Peers::new(Arc::new(local), cluster.addresses.clone());
-        let asked = asks(&stranger, 1, &Call::Vote(candidacy(2, false))).await;
+        let peer = Peers::new(Arc::new(local), cluster.addresses.clone());
+        let asked = send_call(&peer, 1, &Call::Vote(candidacy(2, false))).await;
         assert!(
             matches!(asked, Err(PeerError::Unreached { .. })),
             "{files:?}"
@@ -204,7 +204,8 @@ fn a_node_does_not_start_with_a_certificate_that_is_not_its_own() {
     }
 }
 
-/// A reload took it without a word, and the next node that restarted could not come back.
+/// Regression test: a reload accepted the certificate without a warning, and the next node that
+/// restarted could not rejoin.
 #[test]
 fn a_certificate_that_no_authority_of_the_node_has_signed_is_warned_of() {
     let (ours, other) = (Authority::new(), Authority::new());
@@ -229,18 +230,18 @@ async fn a_node_that_shows_the_certificate_of_another_one_is_not_connected_to() 
     local.join(&cluster.id().await, false);
     let swapped = BTreeMap::from([(1, cluster.addresses[&3].clone())]);
     let other = Peers::new(Arc::new(local), swapped);
-    let asked = asks(&other, 1, &Call::ReadIndex).await.unwrap_err();
+    let asked = send_call(&other, 1, &Call::ReadIndex).await.unwrap_err();
     let text = crate::telemetry::Chain(&asked).to_string();
     assert!(text.contains("not valid for name"), "{text}");
 }
 
-/// Connects to `to` from an address of its own and says nothing, again and again.
+/// Connects to `to` from its own address and sends nothing, in a loop.
 async fn silent(from: SocketAddr, to: SocketAddr) {
     loop {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(from).unwrap();
         if let Ok(mut stream) = socket.connect(to).await {
-            // Until it is sent away.
+            // Wait until the node closes the connection.
             let _ = stream.read(&mut [0]).await;
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -250,14 +251,14 @@ async fn silent(from: SocketAddr, to: SocketAddr) {
 /// Regression: silent connections to the peer port could fill the handshake queue. Members waited
 /// behind them, so a restarted node never rejoined.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_strangers_in_any_number_do_not_keep_a_member_out() {
+async fn silent_connections_in_any_number_do_not_keep_a_member_out() {
     let mut cluster = Cluster::slow_to_elect(&[Backend::Memory; 3]).await;
     set(cluster.node(1), "key", "before").await.unwrap();
-    let mut strangers = tokio::task::JoinSet::new();
+    let mut silent_peers = tokio::task::JoinSet::new();
     for to in cluster.addresses.values() {
         let to: SocketAddr = to.parse().unwrap();
         for _ in 0..200 {
-            strangers.spawn(silent("127.0.0.77:0".parse().unwrap(), to));
+            silent_peers.spawn(silent("127.0.0.77:0".parse().unwrap(), to));
         }
     }
     let id = cluster.follower().await;
@@ -270,7 +271,7 @@ async fn silent_strangers_in_any_number_do_not_keep_a_member_out() {
     .await;
     set(cluster.node(1), "key", "after").await.unwrap();
     assert_eq!(get(&node, "key").await.as_deref(), Some("after"));
-    strangers.shutdown().await;
+    silent_peers.shutdown().await;
 }
 
 /// The leader validates forwarded writes, because an older or malicious member may not.
@@ -281,7 +282,7 @@ async fn an_invalid_write_is_refused_when_a_member_forwards_it() {
     let from = cluster.follower().await;
     set(cluster.node(leader), "key", "value").await.unwrap();
     let id = cluster.id().await;
-    let member = stranger(&cluster, from, &id, SECRET);
+    let member = impostor(&cluster, from, &id, SECRET);
     let write = |key: &str| {
         let (key, value) = (key.to_owned(), "value".to_owned());
         let plain = Plain::Set { key, value };
@@ -291,13 +292,13 @@ async fn an_invalid_write_is_refused_when_a_member_forwards_it() {
     let before = cluster.node(leader).status().last_applied;
     for key in ["", "a\0b", &"k".repeat(MAX_KEY_BYTES + 1)] {
         for refused in write(key) {
-            let answer = asks(&member, leader, &Call::Write(vec![refused])).await;
+            let answer = send_call(&member, leader, &Call::Write(vec![refused])).await;
             assert!(answer.is_err(), "{answer:?}");
         }
     }
     assert_eq!(cluster.node(leader).status().last_applied, before);
     let [taken, _] = write("a key");
-    let answer = asks(&member, leader, &Call::Write(vec![taken])).await;
+    let answer = send_call(&member, leader, &Call::Write(vec![taken])).await;
     assert!(matches!(answer, Ok(Answer::Written(_))), "{answer:?}");
 }
 
@@ -306,7 +307,7 @@ async fn an_invalid_write_is_refused_when_a_member_forwards_it() {
 async fn an_impossibly_large_term_or_index_is_refused() {
     let cluster = Cluster::all(&[Backend::Memory; 3]).await;
     set(cluster.node(1), "key", "value").await.unwrap();
-    let member = stranger(&cluster, 2, &cluster.id().await, SECRET);
+    let member = impostor(&cluster, 2, &cluster.id().await, SECRET);
     let (mut last, mut far) = (candidacy(2, false), candidacy(2, false));
     last.vote.term = u64::MAX;
     far.last_log_id = Some(LogId {
@@ -315,7 +316,7 @@ async fn an_impossibly_large_term_or_index_is_refused() {
         index: u64::MAX,
     });
     for call in [Call::Vote(last), Call::PreVote(last), Call::Vote(far)] {
-        let error = asks(&member, 1, &call).await.unwrap_err();
+        let error = send_call(&member, 1, &call).await.unwrap_err();
         assert!(matches!(error, PeerError::Lost { .. }), "{error:?}");
     }
     assert!(cluster.node(1).status().term < TERM);

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Bed, at, contents, entry, set};
+use super::{Fixture, at, contents, entry, set};
 use crate::format::entry::{Entry, Outcome, Payload, Request};
 use crate::format::limits::MAX_KEY_BYTES;
-use crate::format::record::{Membership, NodeAddress};
+use crate::format::raft_metadata::{Membership, NodeAddress};
 use crate::storage::{Applied, Range, StorageError};
 
 const DONE: Outcome = Outcome::Done { deleted: 0 };
@@ -25,8 +25,8 @@ fn swap(index: u64, key: &str, expect: Option<&str>, value: &str) -> Entry {
 
 #[test]
 fn an_entry_sees_what_those_before_it_in_the_same_batch_did() {
-    for bed in Bed::all() {
-        let outcomes = bed.store.apply(&[
+    for fixture in Fixture::all() {
+        let outcomes = fixture.store.apply(&[
             set(1, "a", "1"),
             swap(2, "a", Some("1"), "2"),
             swap(3, "a", Some("1"), "3"),
@@ -47,74 +47,75 @@ fn an_entry_sees_what_those_before_it_in_the_same_batch_did() {
             DONE,
             conflict(Some("5")),
         ];
-        assert_eq!(outcomes.unwrap(), wanted, "{:?}", bed.engine);
-        assert_eq!(bed.get("a").as_deref(), Some("5"));
-        assert_eq!(bed.store.applied().last_applied, Some(at(7)));
+        assert_eq!(outcomes.unwrap(), wanted, "{:?}", fixture.engine);
+        assert_eq!(fixture.get("a").as_deref(), Some("5"));
+        assert_eq!(fixture.store.applied().last_applied, Some(at(7)));
     }
 }
 
 #[test]
 fn a_batch_counts_the_keys_that_were_there_to_remove_and_the_last_value_counts() {
-    for bed in Bed::all() {
+    for fixture in Fixture::all() {
         let twice = vec![pair("a", "1"), pair("b", "2"), pair("a", "3")];
         let batch = Request::Batch {
             set: vec![pair("c", "4")],
             delete: vec!["a".into(), "b".into(), "nothing".into()],
         };
         let gone = Request::Delete { key: "z".into() };
-        let first = bed
+        let first = fixture
             .store
             .apply(&[entry(1, Request::SetMulti { pairs: twice })]);
         assert_eq!(first.unwrap(), [DONE]);
-        assert_eq!(bed.get("a").as_deref(), Some("3"));
-        let outcomes = bed.store.apply(&[entry(2, batch), entry(3, gone)]);
+        assert_eq!(fixture.get("a").as_deref(), Some("3"));
+        let outcomes = fixture.store.apply(&[entry(2, batch), entry(3, gone)]);
         assert_eq!(outcomes.unwrap(), [Outcome::Done { deleted: 2 }, DONE]);
-        assert_eq!(contents(&*bed.store), BTreeMap::from([pair("c", "4")]));
+        assert_eq!(contents(&*fixture.store), BTreeMap::from([pair("c", "4")]));
     }
 }
 
 #[test]
 fn several_keys_are_answered_in_their_order_even_twice() {
-    for bed in Bed::all() {
-        bed.store
+    for fixture in Fixture::all() {
+        fixture
+            .store
             .apply(&[set(1, "a", "1"), set(2, "b", "")])
             .unwrap();
         let keys = ["b", "none", "a", "b"].map(str::to_owned);
-        let values = bed.store.get(&keys).unwrap();
+        let values = fixture.store.get(&keys).unwrap();
         let wanted = [Some(""), None, Some("1"), Some("")];
         assert_eq!(values, wanted.map(|value| value.map(str::to_owned)));
-        assert_eq!(bed.store.get(&[]).unwrap(), [None; 0]);
+        assert_eq!(fixture.store.get(&[]).unwrap(), [None; 0]);
     }
 }
 
 /// Hundreds of the longest values would not fit into memory.
 #[test]
 fn long_values_are_read_some_at_a_time() {
-    for bed in Bed::all() {
+    for fixture in Fixture::all() {
         let long = "v".repeat(700 << 10);
         let entries = ["a", "b", "c"].map(|key| set(u64::from(key.as_bytes()[0]) - 96, key, &long));
-        bed.store.apply(&entries).unwrap();
+        fixture.store.apply(&entries).unwrap();
         let keys = ["a", "none", "b", "c"].map(str::to_owned);
         let wanted = [Some(long.clone()), None, Some(long.clone())];
-        assert_eq!(bed.store.get(&keys).unwrap(), wanted);
-        assert_eq!(bed.store.get(&keys[3..]).unwrap(), [Some(long)]);
+        assert_eq!(fixture.store.get(&keys).unwrap(), wanted);
+        assert_eq!(fixture.store.get(&keys[3..]).unwrap(), [Some(long)]);
     }
 }
 
 /// The next page could not be asked for: its request named a key that no head of a request holds.
 #[test]
 fn a_page_does_not_end_with_a_key_that_is_too_long_to_be_named() {
-    for bed in Bed::all() {
+    for fixture in Fixture::all() {
         let long = "k".repeat(MAX_KEY_BYTES + 1);
         let entries = [(1, "a"), (2, &long), (3, "l"), (4, "m")];
         let entries = entries.map(|(index, key)| set(index, key, "v"));
-        bed.store.apply(&entries).unwrap();
+        fixture.store.apply(&entries).unwrap();
         let range = Range {
             limit: 2,
             max_bytes: usize::MAX,
             ..Range::default()
         };
-        let page = bed.store.scan(&range).unwrap();
+        let page = fixture.store.scan(&range).unwrap();
         let keys: Vec<_> = page.pairs.iter().map(|(key, _)| key.as_str()).collect();
         assert_eq!((keys, page.more), (vec!["a", &long, "l"], true));
     }
@@ -135,11 +136,11 @@ fn pages_follow_the_bytes_of_the_keys_and_end_with_the_prefix() {
         "\u{10FFFF}",
         "\u{10FFFF}\u{10FFFF}",
     ];
-    for bed in Bed::all() {
+    for fixture in Fixture::all() {
         let entries: Vec<_> = (1..).zip(keys).map(|(n, key)| set(n, key, "v")).collect();
-        bed.store.apply(&entries).unwrap();
+        fixture.store.apply(&entries).unwrap();
         let scan = |prefix: &str, after: Option<&str>, limit| {
-            let page = bed.store.scan(&Range {
+            let page = fixture.store.scan(&Range {
                 prefix: prefix.to_owned(),
                 after: after.map(str::to_owned),
                 limit,
@@ -150,8 +151,8 @@ fn pages_follow_the_bytes_of_the_keys_and_end_with_the_prefix() {
             (found, page.more)
         };
         let check = |(found, more): (Vec<String>, bool), wanted: &[&str], wanted_more| {
-            assert_eq!(found, wanted, "{:?}", bed.engine);
-            assert_eq!(more, wanted_more, "{:?}: {wanted:?}", bed.engine);
+            assert_eq!(found, wanted, "{:?}", fixture.engine);
+            assert_eq!(more, wanted_more, "{:?}: {wanted:?}", fixture.engine);
         };
         check(scan("", None, 100), &keys, false);
         check(scan("", Some(""), 2), &keys[1..3], true);
@@ -176,12 +177,12 @@ fn pages_follow_the_bytes_of_the_keys_and_end_with_the_prefix() {
 
 #[test]
 fn a_page_holds_no_more_bytes_than_asked_for_but_one_pair_always() {
-    for bed in Bed::all() {
+    for fixture in Fixture::all() {
         let big = "x".repeat(1 << 20);
         let entries = [set(1, "a", &big), set(2, "b", "1"), set(3, "c", &big)];
-        bed.store.apply(&entries).unwrap();
+        fixture.store.apply(&entries).unwrap();
         let lengths = |after: Option<&str>, max_bytes| {
-            let page = bed.store.scan(&Range {
+            let page = fixture.store.scan(&Range {
                 after: after.map(str::to_owned),
                 limit: 100,
                 max_bytes,
@@ -194,14 +195,14 @@ fn a_page_holds_no_more_bytes_than_asked_for_but_one_pair_always() {
         assert_eq!(lengths(None, (1 << 20) + 3), (2, true));
         assert_eq!(lengths(None, (2 << 20) + 4), (3, false));
         assert_eq!(lengths(Some("b"), 10), (1, false));
-        assert_eq!(bed.get("c"), Some(big));
+        assert_eq!(fixture.get("c"), Some(big));
     }
 }
 
 #[test]
 fn position_and_membership_are_there_after_a_restart() {
-    for mut bed in Bed::on_disk() {
-        assert_eq!(bed.store.applied(), Applied::default());
+    for mut fixture in Fixture::on_disk() {
+        assert_eq!(fixture.store.applied(), Applied::default());
         let membership = Membership {
             configs: vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])],
             nodes: BTreeMap::from([(
@@ -225,36 +226,36 @@ fn position_and_membership_are_there_after_a_restart() {
             set(2, "a", "1"),
             blank(3),
         ];
-        assert_eq!(bed.store.apply(&entries).unwrap(), vec![DONE; 4]);
-        assert_eq!(bed.store.apply(&[]).unwrap(), []);
-        let wanted = bed.store.applied();
+        assert_eq!(fixture.store.apply(&entries).unwrap(), vec![DONE; 4]);
+        assert_eq!(fixture.store.apply(&[]).unwrap(), []);
+        let wanted = fixture.store.applied();
         assert_eq!(wanted.last_applied, Some(at(3)));
         assert_eq!(wanted.membership.log_id, Some(at(1)));
         assert_eq!(wanted.membership.membership, membership);
-        bed.reopen();
-        assert_eq!(bed.store.applied(), wanted, "{:?}", bed.engine);
-        bed.store.apply(&[blank(4)]).unwrap();
-        bed.reopen();
-        let later = bed.store.applied();
+        fixture.reopen();
+        assert_eq!(fixture.store.applied(), wanted, "{:?}", fixture.engine);
+        fixture.store.apply(&[blank(4)]).unwrap();
+        fixture.reopen();
+        let later = fixture.store.applied();
         assert_eq!(later.last_applied, Some(at(4)));
         assert_eq!(later.membership, wanted.membership);
     }
 }
 
 #[test]
-fn what_is_persisted_is_in_the_files_and_memory_never_claims_it() {
-    for bed in Bed::all() {
-        assert_eq!(bed.store.persist().unwrap(), None);
-        bed.store.apply(&[set(1, "a", "1")]).unwrap();
-        let persisted = bed.store.persist().unwrap();
-        if bed.engine == super::Engine::Memory {
+fn persisted_entries_are_in_the_files_and_the_memory_engine_reports_none() {
+    for fixture in Fixture::all() {
+        assert_eq!(fixture.store.persist().unwrap(), None);
+        fixture.store.apply(&[set(1, "a", "1")]).unwrap();
+        let persisted = fixture.store.persist().unwrap();
+        if fixture.engine == super::Engine::Memory {
             assert_eq!(persisted, None);
             continue;
         }
         assert_eq!(persisted, Some(at(1)));
         // As after `kill -9`: the files as they are, without a close.
         let copy = tempfile::tempdir().unwrap();
-        for file in std::fs::read_dir(bed.dir.path()).unwrap() {
+        for file in std::fs::read_dir(fixture.dir.path()).unwrap() {
             let file = file.unwrap();
             if !file.file_name().to_str().unwrap().ends_with("-shm") {
                 // By another process: opening the database here would drop its locks.
@@ -264,7 +265,7 @@ fn what_is_persisted_is_in_the_files_and_memory_never_claims_it() {
                 assert!(copied.unwrap().success());
             }
         }
-        let copy = super::open(bed.engine, copy.path());
+        let copy = super::open(fixture.engine, copy.path());
         assert_eq!(copy.applied().last_applied, Some(at(1)));
         assert_eq!(contents(&*copy), BTreeMap::from([pair("a", "1")]));
     }
@@ -272,29 +273,32 @@ fn what_is_persisted_is_in_the_files_and_memory_never_claims_it() {
 
 #[test]
 fn a_closed_state_machine_says_so_and_leaves_one_file() {
-    for bed in Bed::on_disk() {
-        bed.store.apply(&[set(1, "a", "1")]).unwrap();
-        bed.store.close().unwrap();
+    for fixture in Fixture::on_disk() {
+        fixture.store.apply(&[set(1, "a", "1")]).unwrap();
+        fixture.store.close().unwrap();
         let keys = ["a".to_owned()];
-        assert!(matches!(bed.store.get(&keys), Err(StorageError::Closed)));
-        let applied = bed.store.apply(&[set(2, "a", "2")]);
+        assert!(matches!(
+            fixture.store.get(&keys),
+            Err(StorageError::Closed)
+        ));
+        let applied = fixture.store.apply(&[set(2, "a", "2")]);
         assert!(matches!(applied, Err(StorageError::Closed)));
-        bed.store.close().unwrap();
-        assert_eq!(std::fs::read_dir(bed.dir.path()).unwrap().count(), 1);
+        fixture.store.close().unwrap();
+        assert_eq!(std::fs::read_dir(fixture.dir.path()).unwrap().count(), 1);
     }
 }
 
 #[test]
 fn sizes_are_those_of_the_files() {
-    for bed in Bed::all() {
-        bed.store.apply(&[set(1, "a", "1")]).unwrap();
-        let sizes = bed.store.sizes();
-        let file = super::file(bed.engine, bed.dir.path());
+    for fixture in Fixture::all() {
+        fixture.store.apply(&[set(1, "a", "1")]).unwrap();
+        let sizes = fixture.store.sizes();
+        let file = super::file(fixture.engine, fixture.dir.path());
         let bytes = file.metadata().map_or(0, |about| about.len());
         assert_eq!(sizes.database, bytes);
-        let sqlite = bed.engine == super::Engine::Sqlite;
+        let sqlite = fixture.engine == super::Engine::Sqlite;
         assert_eq!(sizes.wal.is_some_and(|wal| wal > 0), sqlite);
-        assert_eq!(bed.store.checkpoint().unwrap().is_some(), sqlite);
+        assert_eq!(fixture.store.checkpoint().unwrap().is_some(), sqlite);
     }
 }
 
@@ -305,28 +309,33 @@ fn the_first_id_of_the_cluster_counts_and_goes_with_the_data_until_a_new_cluster
         let cluster = cluster.to_owned();
         entry(index, Request::Name { cluster, anew })
     };
-    for mut bed in Bed::all() {
-        let id = |bed: &Bed| bed.store.applied().cluster;
-        bed.store.apply(&[set(1, "a", "1")]).unwrap();
-        assert_eq!(id(&bed), None);
+    for mut fixture in Fixture::all() {
+        let id = |fixture: &Fixture| fixture.store.applied().cluster;
+        fixture.store.apply(&[set(1, "a", "1")]).unwrap();
+        assert_eq!(id(&fixture), None);
         let both = [name(2, "first", false), name(3, "second", false)];
-        bed.store.apply(&both).unwrap();
-        bed.store.apply(&[name(4, "third", false)]).unwrap();
-        assert_eq!(id(&bed).as_deref(), Some("first"), "{:?}", bed.engine);
-        let snapshot = bed.empty_file("snapshot");
-        let copied = bed.store.write_snapshot(&snapshot).unwrap();
+        fixture.store.apply(&both).unwrap();
+        fixture.store.apply(&[name(4, "third", false)]).unwrap();
+        assert_eq!(
+            id(&fixture).as_deref(),
+            Some("first"),
+            "{:?}",
+            fixture.engine
+        );
+        let snapshot = fixture.empty_file("snapshot");
+        let copied = fixture.store.write_snapshot(&snapshot).unwrap();
         assert_eq!(copied.cluster.as_deref(), Some("first"));
-        for other in Bed::all() {
+        for other in Fixture::all() {
             let copy = other.dir.path().join("copy");
             std::fs::copy(&snapshot, &copy).unwrap();
             other.store.install_snapshot(&copy).unwrap();
             assert_eq!(id(&other).as_deref(), Some("first"));
         }
-        bed.store.apply(&[name(5, "new", true)]).unwrap();
-        assert_eq!(id(&bed).as_deref(), Some("new"));
-        if bed.engine != super::Engine::Memory {
-            bed.reopen();
-            assert_eq!(id(&bed).as_deref(), Some("new"));
+        fixture.store.apply(&[name(5, "new", true)]).unwrap();
+        assert_eq!(id(&fixture).as_deref(), Some("new"));
+        if fixture.engine != super::Engine::Memory {
+            fixture.reopen();
+            assert_eq!(id(&fixture).as_deref(), Some("new"));
         }
     }
 }
@@ -335,16 +344,18 @@ fn the_first_id_of_the_cluster_counts_and_goes_with_the_data_until_a_new_cluster
 #[test]
 fn the_feature_level_only_rises_and_a_release_that_does_not_read_it_does_not_open_the_data() {
     let raise = |index, level| entry(index, Request::Level { level });
-    for bed in Bed::all() {
-        let level = || bed.store.applied().feature_level;
-        bed.store.apply(&[raise(1, 0)]).unwrap();
+    for fixture in Fixture::all() {
+        let level = || fixture.store.applied().feature_level;
+        fixture.store.apply(&[raise(1, 0)]).unwrap();
         assert_eq!(level(), 0);
-        bed.store.apply(&[raise(2, 1), raise(3, 0)]).unwrap();
-        bed.store.apply(&[raise(4, 0)]).unwrap();
+        fixture.store.apply(&[raise(2, 1), raise(3, 0)]).unwrap();
+        fixture.store.apply(&[raise(4, 0)]).unwrap();
         assert_eq!(level(), 1);
-        if bed.engine != super::Engine::Memory {
-            bed.store.close().unwrap();
-            let refused = super::try_open(bed.engine, bed.dir.path()).err().unwrap();
+        if fixture.engine != super::Engine::Memory {
+            fixture.store.close().unwrap();
+            let refused = super::try_open(fixture.engine, fixture.dir.path())
+                .err()
+                .unwrap();
             let refused = crate::telemetry::Chain(&refused).to_string();
             assert!(refused.contains("uses feature level 1"), "{refused}");
         }

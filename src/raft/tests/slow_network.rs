@@ -1,4 +1,4 @@
-//! Answers that take their time.
+//! Clusters whose network delays the answers.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -10,8 +10,8 @@ use super::*;
 /// How much later answers come.
 const DELAY: Duration = Duration::from_millis(400);
 
-/// Leads to `address`; what comes back takes as long as `delay` says.
-async fn slow_way_back(address: String, delay: watch::Receiver<Duration>) -> String {
+/// A relay to `address` that delays the answers by `delay`.
+async fn delaying_relay(address: String, delay: watch::Receiver<Duration>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let here = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
@@ -64,8 +64,8 @@ async fn distant() -> (Cluster, watch::Sender<Duration>) {
     for from in 1..=3 {
         for to in (1..=3).filter(|to| *to != from) {
             let address = cluster.addresses[&to].clone();
-            let way = slow_way_back(address, delay.subscribe()).await;
-            cluster.ways.insert((from, to), way);
+            let relay = delaying_relay(address, delay.subscribe()).await;
+            cluster.relays.insert((from, to), relay);
         }
     }
     for id in 1..=3 {
@@ -85,11 +85,11 @@ async fn a_cluster_of_distant_members_takes_writes_after_a_quiet_time() {
     set(cluster.node(1), "key", "later").await.unwrap();
 }
 
-/// A leader took the answer to an append for one to the next one, too, where that had no
-/// entries and only told what was committed: of answers that took their time it thought
-/// that they had been given just now, and read by a lease that was long over.
+/// Regression test: a leader counted the answer to one append for the next append, too, if that one
+/// only carried the commit index. So delayed answers seemed fresh, and the leader served reads
+/// under an expired lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_are_never_taken_for_younger_than_what_they_answer() {
+async fn a_delayed_answer_is_not_attributed_to_a_later_request() {
     let (cluster, delay) = distant().await;
     let leader = cluster.node(cluster.leader().await).clone();
     delay.send_replace(DELAY);
@@ -114,27 +114,27 @@ async fn answers_are_never_taken_for_younger_than_what_they_answer() {
     writes.await.unwrap();
 }
 
-/// A leader asked a follower that refused connections again as soon as it had refused, and
-/// used a whole processor for it, for as long as that one was away: openraft waits between
-/// two tries where the appends are taken from it, and nobody took one before there was a way.
+/// Regression test: a leader reconnected at once to a follower that refused connections, and used a
+/// whole processor for it. openraft backs off only when its stream of appends is consumed, and that
+/// began only after a connection was made.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_refuses_connections_is_asked_now_and_then() {
+async fn a_peer_that_refuses_connections_is_retried_with_backoff() {
     /// Several times what the leader's appends and heartbeats, and all of the others, need.
     const MOST: usize = 500;
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
     let away = cluster.follower().await;
     cluster.stop(away).await;
     let listener = TcpListener::bind(&cluster.addresses[&away]).await.unwrap();
-    let (told, asked) = watch::channel(0);
+    let (counter, attempts) = watch::channel(0);
     tokio::spawn(async move {
         while let Ok((caller, _)) = listener.accept().await {
             drop(caller);
-            told.send_modify(|count| *count += 1);
+            counter.send_modify(|count| *count += 1);
         }
     });
     let leader = cluster.leader().await;
     set(cluster.node(leader), "key", "value").await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let asked = *asked.borrow();
-    assert!((1..MOST).contains(&asked), "{asked} times");
+    let attempts = *attempts.borrow();
+    assert!((1..MOST).contains(&attempts), "{attempts} times");
 }

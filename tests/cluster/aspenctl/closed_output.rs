@@ -3,8 +3,9 @@
 
 use std::process::Command;
 
-use super::again::run_rolling;
-use super::{PROGRAM, ctl, printed, ready_cluster, rolling_command, text};
+use super::retry::run_rolling;
+use super::{ctl, printed, ready_cluster, rolling_command, text};
+use crate::common::ASPENCTL;
 use crate::common::fixture::scratch;
 
 /// A pipe whose read end is closed.
@@ -27,7 +28,7 @@ fn all_nodes_are_restarted_and_a_question_that_nobody_reads_is_not_answered_with
     assert!(output.status.success(), "{}", text(&output));
 
     cluster.stop(3);
-    let mut new = Command::new(PROGRAM);
+    let mut new = Command::new(ASPENCTL);
     let new = new.args(["new-cluster", "--data-dir"]).arg(cluster.data(3));
     let status = new.stderr(closed_pipe()).status().unwrap();
     assert_eq!(status.code(), Some(75));
@@ -40,10 +41,12 @@ fn the_exit_code_tells_the_result_though_nobody_reads_the_output() {
     printed(&ctl(&cluster, &[1], &["put", "key", "value"], ""), 0);
     let endpoint = format!("--endpoint=http://{}", cluster.address(1));
     let code = |arguments: &[&str]| {
-        let mut program = Command::new(PROGRAM);
+        let mut program = Command::new(ASPENCTL);
         let program = program.arg(&endpoint).args(arguments).stdout(closed_pipe());
         program.status().unwrap().code()
     };
     assert_eq!(code(&["list"]), Some(0));
     assert_eq!(code(&["--json", "get", "missing"]), Some(1));
+    // A script must not take an incomplete export for a complete one.
+    assert_eq!(code(&["export", "-"]), Some(74));
 }

@@ -20,14 +20,14 @@ use tonic::{Status, Streaming};
 
 use super::grpc::{self, FLOW_WINDOW_BYTES, Http2, PING_INTERVAL, PING_TIMEOUT};
 use super::handshake::{self, Agreed, HandshakeError};
-use super::peer_error::PeerError;
+use super::peer_error::{PeerError, encode_for};
 use super::peer_identities::ProcessClass;
 use super::reachability::Reachability;
 use super::tls::PeerCertificates;
 use super::{CONNECT_TIME, Local};
 use crate::format::entry::Vote;
-use crate::format::peer::{Answer, Call, Process, Purpose, decode, encode};
-use crate::format::record::LogId;
+use crate::format::peer::{Answer, Call, Process, Purpose, decode};
+use crate::format::raft_metadata::LogId;
 use crate::raft::transport::Connection;
 use crate::telemetry::{Chain, events};
 
@@ -54,8 +54,8 @@ impl Link {
         call: &Call,
         time_limit: Duration,
     ) -> Result<Answer, PeerError> {
-        let message = encode(call).map_err(|error| self.invalid_answer(&error))?;
-        let answer = timeout(time_limit, self.http.unary(grpc::CALL, message.into()));
+        let message = encode_for(self.id, call)?;
+        let answer = timeout(time_limit, self.http.unary(grpc::CALL, message));
         let answer = answer.await.map_err(|_| self.timeout())?;
         let answer = answer.map_err(|status| self.lost(status))?;
         decode(&answer).map_err(|error| self.invalid_answer(&error))
@@ -113,9 +113,9 @@ impl Link {
 
 /// The other nodes; a cheap handle.
 #[derive(Clone)]
-pub(in crate::raft) struct Peers(Arc<Inner>);
+pub(in crate::raft) struct Peers(Arc<PeerConnections>);
 
-struct Inner {
+struct PeerConnections {
     local: Arc<Local>,
     addresses: BTreeMap<u64, String>,
     slots: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Slot>>>>,
@@ -146,7 +146,7 @@ struct SharedConnection {
 impl Peers {
     /// `addresses` override the addresses that are stored in the membership.
     pub(in crate::raft) fn new(local: Arc<Local>, addresses: BTreeMap<u64, String>) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(PeerConnections {
             local,
             addresses,
             slots: Mutex::default(),
