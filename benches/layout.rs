@@ -15,7 +15,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Instant;
 
-use common::{Result, Runs, empty_dir, settle};
+use common::{Result, Runs, empty_dir, sync_disks};
 use rusqlite::Connection;
 
 /// Keys are `k` and this many digits, as in the fixtures.
@@ -128,7 +128,7 @@ fn number(figure: f64) -> String {
 #[allow(clippy::cast_precision_loss)]
 fn run(layout: Layout, rows: u64, value_bytes: usize) -> Result<[f64; COLUMNS.len()]> {
     let path = empty_dir("layout")?.join("state-machine.db");
-    settle();
+    sync_disks();
     let value = "v".repeat(value_bytes);
     let load = seconds(|| load(&path, layout, rows, &value))?;
     let megabytes = path.metadata()?.len() as f64 / 1e6;

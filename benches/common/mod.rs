@@ -68,6 +68,6 @@ pub(crate) fn read_through(path: &Path) -> Result<()> {
 }
 
 /// Waits until the disk has nothing left to write of what went before.
-pub(crate) fn settle() {
+pub(crate) fn sync_disks() {
     nix::unistd::sync();
 }

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use aspen::resources::memory;
 
 use crate::common::cgroup::Group;
-use crate::common::{Result, Runs, data_dir, empty_dir, settle};
+use crate::common::{Result, Runs, data_dir, empty_dir, sync_disks};
 use crate::work::{DISK_BYTES, Sample, Work};
-use crate::{Measured, Start, child_in, prepare, set_out, source};
+use crate::{Measured, Start, child_in, prepare, set_page_cache, source};
 
 /// Reads per second of a slow disk, which does one read at a time in a millisecond.
 const SLOW_READS: u32 = 1_000;
@@ -116,8 +116,8 @@ fn round(case: &Case, source: &Path, memory_bytes: u64) -> Result<Sample> {
     let sample = |work, start, machine| {
         let dir = empty_dir("run")?;
         prepare(work, source, &dir)?;
-        settle();
-        set_out(start, source)?;
+        sync_disks();
+        set_page_cache(start, source)?;
         let mut group = match machine {
             Machine::Whole => Group::default(),
             _ => Group::with_memory(memory_bytes)?,

@@ -29,7 +29,7 @@ use std::process::Command;
 
 use aspen::fs::names;
 use common::cgroup::Group;
-use common::{Result, Runs, data_dir, drop_caches, empty_dir, read_through, settle};
+use common::{Result, Runs, data_dir, drop_caches, empty_dir, read_through, sync_disks};
 use little_memory::{CASES, Case};
 use work::Work;
 
@@ -177,8 +177,8 @@ fn measure(source: &Path, small: &Path, rounds: Vec<Start>, plain: bool) -> Resu
                 source
             };
             prepare(work, source, &dir)?;
-            settle();
-            set_out(start, source)?;
+            sync_disks();
+            set_page_cache(start, source)?;
             let sample = child(work, source, &dir)?;
             table.entry(work).or_default().add(sample);
         }
@@ -188,7 +188,7 @@ fn measure(source: &Path, small: &Path, rounds: Vec<Start>, plain: bool) -> Resu
 }
 
 /// Has the page cache hold all of `source`, or nothing.
-fn set_out(start: Start, source: &Path) -> Result<()> {
+fn set_page_cache(start: Start, source: &Path) -> Result<()> {
     match start {
         Start::Warm => read_through(source),
         Start::Cold => drop_caches(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, aspen};
-use crate::common::{Result, Runs, settle};
+use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
 use crate::load::{Latencies, Load, Outcome, Request, Windows, fill, measure};
 use crate::server::{Peer, Place, Server, Wrapping};
@@ -114,7 +114,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     let peers = bench.peers.iter().filter(|peer| **peer != Peer::Redb);
     for round in 1..=bench.rounds() {
         for &peer in peers.clone() {
-            settle();
+            sync_disks();
             eprintln!("round {round}: {}", peer.name());
             samples
                 .entry(peer)

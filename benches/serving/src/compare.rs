@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::common::{Result, Runs, settle};
+use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
 use crate::load::{Outcome, Request, fill, measure};
 use crate::server::{Memory, Peer, Server};
@@ -98,7 +98,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     let mut disk = Runs::default();
     for round in 1..=bench.rounds() {
         for &peer in &bench.peers {
-            settle();
+            sync_disks();
             eprintln!("round {round}: {}", peer.name());
             let sample = measure_peer(bench, peer, shape).await?;
             disk.0.push(sample.fdatasync_rate);

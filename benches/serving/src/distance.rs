@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Client, aspen};
 use crate::cluster::{Cluster, start_node};
-use crate::common::{Result, Runs, settle};
+use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
 use crate::load::{Request, fill, measure};
 use crate::server::{Peer, Place};
@@ -38,7 +38,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     let mut medians: BTreeMap<Peer, Vec<Runs>> = BTreeMap::new();
     for round in 1..=bench.rounds() {
         for &peer in bench.peers.iter().filter(|peer| **peer != Peer::Redb) {
-            settle();
+            sync_disks();
             eprintln!("round {round}: {}", peer.name());
             let all = medians.entry(peer);
             let all = all.or_insert_with(|| ROWS.iter().map(|_| Runs::default()).collect());

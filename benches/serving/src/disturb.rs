@@ -9,7 +9,7 @@ use hyper::Method;
 use tokio::time::sleep;
 
 use crate::client::{Failure, aspen};
-use crate::common::{Result, Runs, settle};
+use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
 use crate::load::{Latencies, Load, Request, Windows, fill};
 use crate::server::{Peer, Server};
@@ -80,7 +80,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
             .unwrap_or(if bench.quick { 20_000 } else { 1_000_000 }),
         value_bytes: bench.value_bytes.unwrap_or(1_000),
     };
-    settle();
+    sync_disks();
     let disk = Runs(vec![fdatasync_rate(&bench.dir)?]);
     let dir = bench.empty_dir("disturb")?;
     let server = Server::start(&bench.programs, Peer::Sqlite, &dir)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cluster::{Sample, rates};
-use crate::common::{Result, Runs, settle};
+use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
 use crate::load::Outcome;
 use crate::server::Peer;
@@ -22,7 +22,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
     for round in 1..=bench.rounds() {
         for &peer in peers.clone() {
             for encrypted in [false, true] {
-                settle();
+                sync_disks();
                 eprintln!("round {round}: {}, encrypted: {encrypted}", peer.name());
                 let sample = rates(bench, peer, shape, encrypted).await?;
                 samples.entry((peer, encrypted)).or_default().push(sample);

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::Client;
 use crate::cluster::{Cluster, start_node};
-use crate::common::{Result, Runs, settle};
+use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
 use crate::load::{Load, Request, Windows, fill};
 use crate::server::{Peer, Place};
@@ -33,7 +33,7 @@ pub(crate) async fn run(bench: &Bench) -> Result<()> {
             .unwrap_or(if bench.quick { 20_000 } else { 1_000_000 }),
         value_bytes: bench.value_bytes.unwrap_or(1_000),
     };
-    settle();
+    sync_disks();
     let disk = Runs(vec![fdatasync_rate(&bench.dir)?]);
     drop(bench.empty_dir("cluster")?);
     let places = Place::of(3)?;

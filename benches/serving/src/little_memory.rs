@@ -10,7 +10,7 @@ use hyper::Method;
 use crate::client::{Client, Failure, aspen};
 use crate::cluster::{Cluster, dir_of};
 use crate::common::cgroup::Group;
-use crate::common::{Result, drop_caches, read_through, settle};
+use crate::common::{Result, drop_caches, read_through, sync_disks};
 use crate::data::Shape;
 use crate::load::{Load, Request, Windows, fill_by_steps};
 use crate::server::{Peer, Place, Server, Wrapping};
@@ -104,7 +104,7 @@ impl Rows<'_> {
         what: &str,
         work: impl Future<Output = std::result::Result<T, Failure>>,
     ) -> Result<T> {
-        settle();
+        sync_disks();
         drop_caches()?;
         let began = Instant::now();
         read_through(&dir_of(self.bench, 1).join("data/state-machine.db"))?;

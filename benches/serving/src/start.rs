@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use crate::common::{Result, Runs, settle};
+use crate::common::{Result, Runs, sync_disks};
 use crate::data::Shape;
 use crate::load::{Load, Request, Windows, fill, measure};
 use crate::server::{Peer, Server, Wrapping};
@@ -159,7 +159,7 @@ async fn end_once(bench: &Bench, shape: Shape, dir: &Path, end: End) -> Result<(
 }
 
 fn start_once(bench: &Bench, dir: &Path) -> Result<f64> {
-    settle();
+    sync_disks();
     let socket = Socket::bind()?;
     let wrapping = Wrapping {
         notify: Some(socket.path.clone()),
