@@ -286,7 +286,7 @@ fn run(
                 seconds.check = check_started.elapsed().as_secs_f64();
                 if request.target_kind == Kind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES)
                 {
-                    fail_on_problems(preflight::check_rows(&mut source, planned)?)?;
+                    fail_on_problems(preflight::check_row_sizes(&mut source, planned)?)?;
                 }
             }
             copy_and_verify(&mut source, request, &mut seconds, control)

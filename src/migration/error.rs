@@ -177,7 +177,7 @@ impl MigrationError {
     }
 
     /// Normalizes the error for callers: a stop in any step becomes `Stopped`, and lack of space
-    /// becomes `DiskFull`, with the bytes `needed` for `target`.
+    /// becomes `DiskFull`, with the bytes `needed` for `target` (0 if they are unknown).
     #[must_use]
     pub(crate) fn normalize(self, target: &Path, needed: u64) -> Self {
         if self.is_stop() {
@@ -225,13 +225,14 @@ impl MigrationError {
 
 /// Formats the needed and the free bytes, for the part of the message that follows `why`.
 fn space_details(why: Exhausted, needed: u64, found: Option<u64>) -> String {
-    let needed = format!("; {needed} bytes were needed at most");
+    let at_most = format!("; {needed} bytes were needed at most");
     match found {
         // Byte counts would mislead: the disk may have more than enough bytes. And a size limit
         // holds for each file, while `needed` is the sum of all files.
         _ if matches!(why, Exhausted::Inodes | Exhausted::FileSize) => String::new(),
-        Some(found) => format!("{needed}, {found} are free now on the disk"),
-        None => needed,
+        _ if needed == 0 => String::new(),
+        Some(found) => format!("{at_most}, {found} are free now on the disk"),
+        None => at_most,
     }
 }
 
@@ -271,6 +272,19 @@ mod tests {
             error.to_string(),
             "no room in /data: no inodes are left on the disk (df -i); remove some files, then try again"
         );
+    }
+
+    /// Regression test: the message said that 0 bytes were needed.
+    #[test]
+    fn a_need_that_is_unknown_is_not_reported() {
+        let source = std::io::Error::from(std::io::ErrorKind::StorageFull);
+        let path = PathBuf::from("/data/raft-log.redb.aspen-tmp");
+        let error = MigrationError::Target(TargetError::Open(OpenError::File { path, source }));
+        let text = error
+            .normalize(Path::new("/data/raft-log.redb"), 0)
+            .to_string();
+        assert!(text.starts_with("no room in /data"), "{text}");
+        assert!(!text.contains("bytes"), "{text}");
     }
 
     /// Regression test: the message gave the sum of all files as the limit that one file needs.

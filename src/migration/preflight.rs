@@ -175,13 +175,7 @@ pub fn check_rows(
     source: &mut Source,
     planned: PlannedWrites<'_>,
 ) -> Result<Vec<Problem>, MigrationError> {
-    let (needed, mut problems) = match measure(source, planned) {
-        Err(error) => {
-            source.fall_back_to_engine(error)?;
-            measure(source, planned)?
-        }
-        Ok(measured) => measured,
-    };
+    let (needed, mut problems) = measure_with_fallback(source, planned)?;
     let dir = durable::parent(planned.target);
     let mut shortage = check_space(dir, needed, planned.backup)?;
     let sorting = source.sorting_bytes();
@@ -192,6 +186,29 @@ pub fn check_rows(
     }
     problems.splice(0..0, shortage);
     Ok(problems)
+}
+
+/// Like [`check_rows`], but finds only the rows that SQLite cannot hold. Use it while the backup is
+/// being written: the backup would count twice, as space that is used and as space that is needed.
+///
+/// # Errors
+/// When the source fails.
+pub fn check_row_sizes(
+    source: &mut Source,
+    planned: PlannedWrites<'_>,
+) -> Result<Vec<Problem>, SourceError> {
+    measure_with_fallback(source, planned).map(|(_, problems)| problems)
+}
+
+/// Like `measure`. If the sorted rows cannot be used, the source's engine reads the rows.
+fn measure_with_fallback(
+    source: &mut Source,
+    planned: PlannedWrites<'_>,
+) -> Result<(u64, Vec<Problem>), SourceError> {
+    measure(source, planned).or_else(|error| {
+        source.fall_back_to_engine(error)?;
+        measure(source, planned)
+    })
 }
 
 /// The bytes that are needed, and the rows that SQLite cannot hold.
