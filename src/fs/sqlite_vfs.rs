@@ -2,16 +2,18 @@
 //!
 //! - SQLite opens files by path. Here it accesses them as all other code does: through the directory
 //!   that holds them, and never through a link. As root it changes no file's owner.
-//! - SQLite reads page by page, backwards too. Here a thread can make it read in pieces that suit a
-//!   disk ([`in_large_pieces`]).
+//! - SQLite reads and writes page by page. Here a thread that reads a whole database, or makes a new
+//!   one, can have that done in pieces that suit a disk ([`with_large_reads`], [`with_large_writes`]).
 //! - SQLite recognizes only ENOSPC as a lack of space, and treats every other error as a broken disk.
 //!   So an exhausted quota and a file size limit are reported as ENOSPC too. Where SQLite has no such
 //!   error at all, [`Exhausted`] remembers why a file could not be made.
 
-use std::cell::RefCell;
+mod large_reads;
+mod large_writes;
+
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::io;
-use std::os::fd::{BorrowedFd, IntoRawFd as _};
+use std::os::fd::IntoRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Once;
@@ -21,6 +23,8 @@ use nix::fcntl::OFlag;
 use nix::libc::{self, off_t};
 use rusqlite::ffi;
 
+pub use self::large_reads::with_large_reads;
+pub use self::large_writes::with_large_writes;
 use super::directory::{self, DirectoryEntry};
 use super::durable::{self, FILE_MODE};
 use crate::resources::Exhausted;
@@ -29,90 +33,6 @@ use crate::resources::Exhausted;
 const DEVICES: [&[u8]; 2] = [b"/dev/urandom", b"/dev/null"];
 /// Room for the longest suffix that SQLite appends to a database's path, and for the terminating NUL.
 const SUFFIX_BYTES: usize = "-journal".len() + 1;
-
-/// Bytes of the pieces of [`in_large_pieces`].
-const PIECE_BYTES: usize = 1 << 20;
-/// How many pieces a backward scan asks for in advance, so that the disk has several to read.
-const PIECES_AHEAD: i64 = 8;
-/// Maximum distance between two reads that count as a scan, in either direction. A thread that reads
-/// only scattered pages needs no pieces.
-const DENSE_BYTES: i64 = 64 << 10;
-
-thread_local! {
-    static PIECE: RefCell<Option<Piece>> = const { RefCell::new(None) };
-}
-
-/// Runs `work`, and makes SQLite read databases in large pieces meanwhile. No page that SQLite reads
-/// may change: either there is no other writer, or all of `work` lies within a read transaction that
-/// has already begun.
-///
-/// SQLite reads page by page, and its own check goes through a tree from the last page to the first. No
-/// kernel reads ahead in that direction, so that a database that is not in memory would be read many
-/// times slower than the disk allows. A database that is in memory is read in two thirds of the time.
-pub fn in_large_pieces<T>(work: impl FnOnce() -> T) -> T {
-    PIECE.set(Some(Piece::default()));
-    let done = work();
-    PIECE.set(None);
-    done
-}
-
-/// Invalidates the cached piece, so that the next read goes to the file.
-fn forget_piece() {
-    PIECE.with_borrow_mut(|piece| piece.iter_mut().for_each(|piece| piece.file = None));
-}
-
-/// A part of a file, read at once.
-#[derive(Default)]
-struct Piece {
-    /// `None` before the first piece is read, and once this thread has opened or written to a file.
-    file: Option<c_int>,
-    start: i64,
-    bytes: Vec<u8>,
-    /// The offset of SQLite's last read.
-    last: i64,
-}
-
-impl Piece {
-    /// The `length` bytes at `at`, or `None` if the caller must read them directly from the file.
-    fn get(&mut self, file: c_int, length: usize, at: i64) -> Option<&[u8]> {
-        let moved = at - std::mem::replace(&mut self.last, at);
-        let range = |piece: &Self| {
-            let start = usize::try_from(at - piece.start).ok()?;
-            let end = start.checked_add(length)?;
-            (piece.file == Some(file) && end <= piece.bytes.len()).then_some(start..end)
-        };
-        let found = match range(self) {
-            None if moved.abs() <= DENSE_BYTES => {
-                self.read(file, at);
-                range(self)
-            }
-            found => found,
-        };
-        self.bytes.get(found?)
-    }
-
-    /// Reads the piece that contains `at`. In a backward scan, also asks the kernel to read an
-    /// earlier piece ahead.
-    fn read(&mut self, file: c_int, at: i64) {
-        let length = PIECE_BYTES as i64;
-        let before = std::mem::replace(&mut self.start, at - at % length);
-        self.bytes.resize(PIECE_BYTES, 0);
-        // SAFETY: the buffer has `PIECE_BYTES` bytes.
-        let read = unsafe {
-            let buffer = self.bytes.as_mut_ptr().cast();
-            libc::pread(file, buffer, PIECE_BYTES, self.start)
-        };
-        self.bytes.truncate(usize::try_from(read).unwrap_or(0));
-        self.file = Some(file);
-        if self.start < before
-            && let Ok(next) = u64::try_from(self.start - PIECES_AHEAD * length)
-        {
-            // SAFETY: SQLite has the file open.
-            let file = unsafe { BorrowedFd::borrow_raw(file) };
-            durable::read_ahead(file, next, PIECE_BYTES as u64);
-        }
-    }
-}
 
 /// Sets SQLite up, once for the process. [`LockedDir::take`](super::lock::LockedDir::take) does
 /// it; a program that opens a database without a lock calls it first.
@@ -203,8 +123,6 @@ unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: c_int) -> c_i
         // SAFETY: a plain system call, on the same C string.
         return unsafe { libc::open(path, flags, mode) };
     }
-    // The new file may reuse the descriptor number of a closed file.
-    forget_piece();
     // SQLite itself then gives the file the database's mode.
     let mode = FILE_MODE;
     let make = access & (OFlag::O_CREAT | OFlag::O_EXCL);
@@ -218,7 +136,9 @@ unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: c_int) -> c_i
         let has_inodes = || durable::free_inodes(durable::parent(file)) != Some(0);
         note_length(opened.as_ref().err().filter(|_| has_inodes()));
     }
-    answer(opened.map(|file| file.into_raw_fd()))
+    let opened = opened.map(|file| file.into_raw_fd());
+    // The new file may reuse the descriptor number of a closed file.
+    answer(opened.inspect(|file| large_reads::forget_piece_of(*file)))
 }
 
 /// See [`Exhausted::record_sqlite_resize`].
@@ -266,16 +186,16 @@ unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
 }
 
 unsafe extern "C" fn read_at(file: c_int, out: *mut c_void, length: usize, at: off_t) -> isize {
-    PIECE.with_borrow_mut(|piece| {
-        let piece = piece.as_mut().and_then(|piece| piece.get(file, length, at));
-        let Some(bytes) = piece else {
-            // SAFETY: a plain system call, on what SQLite passes.
-            return unsafe { libc::pread(file, out, length, at) };
-        };
-        // SAFETY: `out` has `length` bytes, as `bytes` has, and does not overlap the piece.
-        unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), out.cast(), length) };
-        length.cast_signed()
-    })
+    if let Err(error) = large_writes::flush_before(file, at.cast_unsigned() + length as u64) {
+        return answer(Err(error)) as isize;
+    }
+    // SAFETY: SQLite passes a buffer of `length` bytes, which nothing else uses meanwhile.
+    let buffer = unsafe { std::slice::from_raw_parts_mut(out.cast(), length) };
+    match large_reads::read(file, buffer, at) {
+        true => length.cast_signed(),
+        // SAFETY: the caller's arguments, unchanged.
+        false => unsafe { libc::pread(file, out, length, at) },
+    }
 }
 
 /// `write(2)`, but reports every lack of space as ENOSPC.
@@ -291,21 +211,33 @@ unsafe extern "C" fn write_at(
     length: usize,
     at: off_t,
 ) -> isize {
-    forget_piece();
-    // SAFETY: the caller's arguments, unchanged.
-    noted(unsafe { libc::pwrite(file, bytes, length, at) })
+    // SAFETY: SQLite passes `length` bytes.
+    let page = unsafe { std::slice::from_raw_parts(bytes.cast(), length) };
+    noted(match large_writes::append(file, page, at.cast_unsigned()) {
+        Ok(true) => length.cast_signed(),
+        Ok(false) => {
+            large_reads::forget_piece_of(file);
+            // SAFETY: the caller's arguments, unchanged.
+            unsafe { libc::pwrite(file, bytes, length, at) }
+        }
+        Err(error) => answer(Err(error)) as isize,
+    })
 }
 
 fn noted(written: isize) -> isize {
-    if written < 0 {
-        let error = Errno::last();
-        let why = Exhausted::of(&error.into());
-        if why.is_some_and(Exhausted::is_space) {
-            Exhausted::record_sqlite_space_error(error);
-            Errno::ENOSPC.set();
-        }
+    if written < 0 && is_lack_of_space(&io::Error::last_os_error()) {
+        Errno::ENOSPC.set();
     }
     written
+}
+
+/// Whether a write failed for a lack of space. If so, records its kind, which SQLite's error lacks.
+fn is_lack_of_space(error: &io::Error) -> bool {
+    let lacks_space = Exhausted::of(error).is_some_and(Exhausted::is_space);
+    if let Some(number) = error.raw_os_error().filter(|_| lacks_space) {
+        Exhausted::record_sqlite_space_error(Errno::from_raw(number));
+    }
+    lacks_space
 }
 
 /// Converts `result` to the convention of system calls: the value, or -1 with `errno` set.
@@ -315,41 +247,4 @@ fn answer(result: io::Result<c_int>) -> c_int {
         Errno::from_raw(error.raw_os_error().unwrap_or(libc::ELOOP)).set();
         -1
     })
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn sqlite_reads_through_the_function_that_is_set_here() {
-        install();
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("x.db");
-        let database = rusqlite::Connection::open(&path).unwrap();
-        database.execute_batch("CREATE TABLE t(x)").unwrap();
-        let read = in_large_pieces(|| {
-            let database = rusqlite::Connection::open(&path).unwrap();
-            let count = "SELECT count(*) FROM sqlite_schema";
-            database.query_row(count, [], |_| Ok(())).unwrap();
-            PIECE.with_borrow(|piece| piece.as_ref().unwrap().bytes.len() as u64)
-        });
-        assert_eq!(read, path.metadata().unwrap().len());
-    }
-
-    #[test]
-    fn a_piece_of_one_file_is_not_taken_for_that_of_another() {
-        let texts = [b"first", b"other"];
-        let files = texts.map(|text| {
-            let mut file = tempfile::tempfile().unwrap();
-            std::io::Write::write_all(&mut file, text).unwrap();
-            file
-        });
-        let mut piece = Piece::default();
-        for (file, text) in files.iter().zip(texts) {
-            let file = std::os::fd::AsRawFd::as_raw_fd(file);
-            assert_eq!(piece.get(file, text.len(), 0), Some(&text[..]));
-        }
-    }
 }

@@ -20,6 +20,7 @@ pub(crate) use self::verify::{verify, verify_sample};
 use super::TargetError;
 use crate::format::sqlite;
 use crate::fs::durable;
+use crate::fs::sqlite_vfs::with_large_writes;
 use crate::statefile::copy_rows::Feed;
 use crate::statefile::reader::Metadata;
 
@@ -112,9 +113,8 @@ fn fill(
 ) -> rusqlite::Result<()> {
     let take_feed = virtual_table::create(connection, feed, durable::open(path).ok())?;
     connection.execute_batch("BEGIN")?;
-    connection.execute_batch(
-        "INSERT INTO state_machine_kv(key, value) SELECT key, value FROM aspen_feed",
-    )?;
+    let insert_rows = "INSERT INTO state_machine_kv(key, value) SELECT key, value FROM aspen_feed";
+    with_large_writes(|| connection.execute_batch(insert_rows))?;
     let mut insert = connection.prepare("INSERT INTO state_machine_meta VALUES (?1, ?2)")?;
     for (key, value) in &metadata.records {
         insert.execute((key, value))?;

@@ -34,6 +34,7 @@ use super::{SharedDatabase, read_applied};
 use crate::format::sqlite::{self, Access, schema};
 use crate::fs::durable::{self, WriteBehind};
 use crate::fs::same_file::ExaminedFile;
+use crate::fs::sqlite_vfs::{with_large_reads, with_large_writes};
 use crate::fs::{lease, names};
 use crate::resources::memory;
 use crate::storage::{Applied, StorageError, snapshot_file};
@@ -58,7 +59,7 @@ impl SharedDatabase {
         let mut write_behind = durable::open(to).ok().map(|to| WriteBehind::new(to, kept));
         let mut target = snapshot_file::open_exclusive(to).map_err(failed)?;
         sqlite::without_journal(&target).map_err(failed)?;
-        self.copy_pages(&source, &mut target, write_behind.as_mut())?;
+        with_large_reads(|| self.copy_pages(&source, &mut target, write_behind.as_mut()))?;
         // Other nodes would refuse a copy with an index that an operator has created here.
         schema::strip(&target).map_err(failed)?;
         target.close().map_err(|(_, error)| failed(error))?;
@@ -77,8 +78,13 @@ impl SharedDatabase {
         let pages = i32::try_from(STEP_BYTES / page_bytes).unwrap_or(1).max(1);
         let backup = Backup::new(source, target).map_err(failed)?;
         loop {
+            let step = match backup.progress().remaining > pages {
+                true => with_large_writes(|| backup.step(pages)),
+                // This step may be the last, which commits.
+                false => backup.step(pages),
+            };
             // Only the backup's own connections could make a step busy, and they do not write.
-            if matches!(backup.step(pages).map_err(failed)?, StepResult::Done) {
+            if matches!(step.map_err(failed)?, StepResult::Done) {
                 return Ok(());
             }
             if self.wal_monitor.stopped() {

@@ -19,7 +19,7 @@ use rusqlite::OptionalExtension as _;
 
 use super::{SqliteError, SqliteReader};
 use crate::format::sqlite::{self, IDEMPOTENCY, KV, META, MIGRATIONS, SNAPSHOTS};
-use crate::fs::sqlite_vfs::in_large_pieces;
+use crate::fs::sqlite_vfs::with_large_reads;
 use crate::resources::memory;
 use crate::statefile::reader::StopScan;
 
@@ -48,7 +48,7 @@ impl SqliteReader {
         &self,
         stopped: &dyn Fn() -> bool,
     ) -> Result<Option<String>, SqliteError> {
-        if let Some(complaint) = in_large_pieces(|| self.run_check("quick_check(1)"))? {
+        if let Some(complaint) = with_large_reads(|| self.run_check("quick_check(1)"))? {
             return Ok(Some(complaint));
         }
         for table in [META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY] {
@@ -58,7 +58,7 @@ impl SqliteReader {
                 return Ok(Some(complaint));
             }
         }
-        let agree = in_large_pieces(|| self.index_matches_table(stopped))?;
+        let agree = with_large_reads(|| self.index_matches_table(stopped))?;
         Ok((!agree).then(|| format!("table {KV} and its index disagree")))
     }
 

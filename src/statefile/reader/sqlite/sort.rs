@@ -10,7 +10,7 @@ use std::path::Path;
 use super::{SqliteError, SqliteReader};
 use crate::format::redb_leaves::{LONGEST_LEAF_BYTES, OrderHash};
 use crate::fs::durable;
-use crate::fs::sqlite_vfs::in_large_pieces;
+use crate::fs::sqlite_vfs::with_large_reads;
 use crate::resources::memory;
 use crate::statefile::reader::merge_sort::{ROW_OVERHEAD_BYTES, Sorted, Sorter, require_room};
 use crate::statefile::reader::{RowSink, StopScan, Unsortable};
@@ -85,7 +85,7 @@ impl SqliteReader {
             };
             StopScan::when(added.is_err() || stopped())
         };
-        in_large_pieces(|| self.scan_table(&mut add_row)).map_err(io::Error::other)?;
+        with_large_reads(|| self.scan_table(&mut add_row)).map_err(io::Error::other)?;
         added?;
         if stopped() {
             return Err(Unsortable::Io(io::ErrorKind::Interrupted.into()));

@@ -10,7 +10,7 @@ use super::{close, interrupt_on_stop, unless_stopped};
 use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
 use crate::format::sqlite::{self, Access};
-use crate::fs::sqlite_vfs::in_large_pieces;
+use crate::fs::sqlite_vfs::with_large_reads;
 use crate::statefile::copy_control::{CopyControl, VerifiedPart};
 use crate::statefile::copy_rows::SampledRow;
 use crate::statefile::reader::SourceError;
@@ -45,7 +45,7 @@ pub(crate) fn verify(
     let digests = std::thread::scope(|scope| -> Result<_, TargetError> {
         let (table_progress, wait_for_table) = channel();
         let structure = threads::start_in(scope, "structure", || {
-            in_large_pieces(|| quick_check(path, control))
+            with_large_reads(|| quick_check(path, control))
         });
         let structure = structure.map_err(SourceError::from)?;
         let index = threads::start_in(scope, "index", move || {
@@ -61,7 +61,7 @@ pub(crate) fn verify(
             let (observer, total) = (control.observer, expected.read.rows_digest.rows);
             observer.verifying(done, total);
         };
-        let table = in_large_pieces(|| walk(path, TABLE, control, report));
+        let table = with_large_reads(|| walk(path, TABLE, control, report));
         let index = index
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic));

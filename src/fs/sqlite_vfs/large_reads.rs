@@ -1,0 +1,185 @@
+//! Gives SQLite its pages from pieces of 1 MiB that are read at once.
+//!
+//! SQLite reads page by page, and its own check goes through a tree from the last page to the first. No
+//! kernel reads ahead in that direction, so that a database that is not in memory would be read many
+//! times slower than the disk allows. A database that is in memory is read in two thirds of the time.
+
+use std::cell::RefCell;
+use std::ffi::c_int;
+use std::mem::MaybeUninit;
+use std::os::fd::BorrowedFd;
+
+use nix::libc;
+
+use crate::fs::durable;
+
+/// Bytes of the pieces of [`with_large_reads`].
+const PIECE_BYTES: usize = 1 << 20;
+/// How many pieces a backward scan asks for in advance, so that the disk has several to read.
+const PIECES_AHEAD: i64 = 8;
+/// Maximum distance between two reads that count as a scan, in either direction. A thread that reads
+/// only scattered pages needs no pieces.
+const DENSE_BYTES: i64 = 64 << 10;
+
+thread_local! {
+    static PIECE: RefCell<Option<Piece>> = const { RefCell::new(None) };
+}
+
+/// Runs `work`, and makes SQLite read databases in large pieces meanwhile. No page that SQLite reads
+/// may change: either there is no other writer, or all of `work` lies within a read transaction that
+/// has already begun.
+pub fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
+    /// Drops the piece also after a panic: later work on this thread must not get its old pages.
+    struct End;
+    impl Drop for End {
+        fn drop(&mut self) {
+            PIECE.set(None);
+        }
+    }
+    let _end = End;
+    PIECE.set(Some(Piece::default()));
+    work()
+}
+
+/// Invalidates the cached piece if it belongs to `file`, so that the next read goes to the file.
+pub(super) fn forget_piece_of(file: c_int) {
+    PIECE.with_borrow_mut(|piece| {
+        if let Some(piece) = piece {
+            piece.file.take_if(|cached| *cached == file);
+        }
+    });
+}
+
+/// Fills `out` with the bytes at `at` of `file`. Returns false if the caller must read them.
+pub(super) fn read(file: c_int, out: &mut [MaybeUninit<u8>], at: i64) -> bool {
+    PIECE.with_borrow_mut(|piece| {
+        let bytes = piece
+            .as_mut()
+            .and_then(|piece| piece.get(file, out.len(), at));
+        let Some(bytes) = bytes else { return false };
+        // SAFETY: `bytes` is as long as `out`, and they do not overlap.
+        unsafe {
+            std::ptr::copy_nonoverlapping(bytes.as_ptr(), out.as_mut_ptr().cast(), out.len())
+        };
+        true
+    })
+}
+
+/// A part of a file, read at once.
+#[derive(Default)]
+struct Piece {
+    /// `None` before the first piece is read, and once this thread has written to the file, or has
+    /// opened another one with the same descriptor.
+    file: Option<c_int>,
+    start: i64,
+    bytes: Vec<u8>,
+    /// The offset of SQLite's last read.
+    last: i64,
+}
+
+impl Piece {
+    /// The `length` bytes at `at`, or `None` if the caller must read them directly from the file.
+    fn get(&mut self, file: c_int, length: usize, at: i64) -> Option<&[u8]> {
+        // Pages in a write-ahead log are not aligned. They must not displace the database's piece.
+        if at.checked_rem(i64::try_from(length).ok()?)? != 0 {
+            return None;
+        }
+        let moved = at - std::mem::replace(&mut self.last, at);
+        let range = |piece: &Self| {
+            let start = usize::try_from(at - piece.start).ok()?;
+            let end = start.checked_add(length)?;
+            (piece.file == Some(file) && end <= piece.bytes.len()).then_some(start..end)
+        };
+        let found = match range(self) {
+            None if moved.abs() <= DENSE_BYTES => {
+                self.read(file, at);
+                range(self)
+            }
+            found => found,
+        };
+        self.bytes.get(found?)
+    }
+
+    /// Reads the piece that contains `at`. In a backward scan, also asks the kernel to read an
+    /// earlier piece ahead.
+    fn read(&mut self, file: c_int, at: i64) {
+        let length = PIECE_BYTES as i64;
+        let before = std::mem::replace(&mut self.start, at - at % length);
+        self.bytes.resize(PIECE_BYTES, 0);
+        // SAFETY: the buffer has `PIECE_BYTES` bytes.
+        let read = unsafe {
+            let buffer = self.bytes.as_mut_ptr().cast();
+            libc::pread(file, buffer, PIECE_BYTES, self.start)
+        };
+        self.bytes.truncate(usize::try_from(read).unwrap_or(0));
+        self.file = Some(file);
+        if self.start < before
+            && let Ok(next) = u64::try_from(self.start - PIECES_AHEAD * length)
+        {
+            // SAFETY: SQLite has the file open.
+            let file = unsafe { BorrowedFd::borrow_raw(file) };
+            durable::read_ahead(file, next, PIECE_BYTES as u64);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn sqlite_reads_through_the_function_that_is_set_here() {
+        super::super::install();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.db");
+        let database = rusqlite::Connection::open(&path).unwrap();
+        database.execute_batch("CREATE TABLE t(x)").unwrap();
+        let read = with_large_reads(|| {
+            let database = rusqlite::Connection::open(&path).unwrap();
+            let count = "SELECT count(*) FROM sqlite_schema";
+            database.query_row(count, [], |_| Ok(())).unwrap();
+            PIECE.with_borrow(|piece| piece.as_ref().unwrap().bytes.len() as u64)
+        });
+        assert_eq!(read, path.metadata().unwrap().len());
+    }
+
+    /// Otherwise each page that a snapshot copies would cost a read of 1 MiB.
+    #[test]
+    fn a_piece_outlasts_writes_to_other_files_and_reads_from_a_write_ahead_log() {
+        let files = [(); 2].map(|()| tempfile::tempfile().unwrap());
+        files.iter().for_each(|file| file.set_len(16_384).unwrap());
+        let [database, other] = files.each_ref().map(std::os::fd::AsRawFd::as_raw_fd);
+        let cached = || PIECE.with_borrow(|piece| piece.as_ref().unwrap().file);
+        with_large_reads(|| {
+            let mut page = [MaybeUninit::uninit(); 4096];
+            assert!(read(database, &mut page, 4096));
+            assert!(!read(other, &mut page, 32 + 24));
+            forget_piece_of(other);
+            assert_eq!(cached(), Some(database));
+            forget_piece_of(database);
+            assert_eq!(cached(), None);
+        });
+    }
+
+    #[test]
+    fn no_piece_is_left_after_a_panic() {
+        let panicked = std::panic::catch_unwind(|| with_large_reads(|| panic!("on purpose")));
+        assert!(panicked.is_err() && PIECE.with_borrow(Option::is_none));
+    }
+
+    #[test]
+    fn a_piece_of_one_file_is_not_taken_for_that_of_another() {
+        let texts = [b"first", b"other"];
+        let files = texts.map(|text| {
+            let mut file = tempfile::tempfile().unwrap();
+            std::io::Write::write_all(&mut file, text).unwrap();
+            file
+        });
+        let mut piece = Piece::default();
+        for (file, text) in files.iter().zip(texts) {
+            let file = std::os::fd::AsRawFd::as_raw_fd(file);
+            assert_eq!(piece.get(file, text.len(), 0), Some(&text[..]));
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Joins the pages that SQLite appends to a new file into writes of 1 MiB.
+//!
+//! SQLite writes one page at a time. For such writes the kernel needs four to five times as much
+//! processor time, which is up to half of the time of a copy.
+//!
+//! Invariants:
+//!
+//! - Only bytes beyond the end of the file wait in memory. So the zeros that fill a gap between two
+//!   pages never replace data, and a write to an earlier page goes directly to the file.
+//! - SQLite reads what it wrote: the waiting bytes are written before SQLite reads any of them.
+//! - Nothing waits when [`with_large_writes`] returns. SQLite commits only afterwards, so it never
+//!   takes data for committed that the kernel does not have.
+
+use std::cell::RefCell;
+use std::ffi::c_int;
+use std::fs::File;
+use std::io;
+use std::mem::ManuallyDrop;
+use std::os::fd::FromRawFd as _;
+use std::os::unix::fs::FileExt as _;
+
+use rusqlite::ffi;
+
+use super::is_lack_of_space;
+
+/// Bytes that are written at once. Each piece ends at a multiple of this.
+const PIECE_BYTES: u64 = 1 << 20;
+
+thread_local! {
+    /// `Some` during [`with_large_writes`].
+    static TAIL: RefCell<Option<FileTail>> = const { RefCell::new(None) };
+}
+
+/// Runs `work`, and joins what SQLite appends meanwhile to the first file that it writes to.
+///
+/// That file must be a new database without a journal, which nothing else uses, and which is thrown
+/// away after an error. `work` must lie within a transaction and must not commit it: a commit asks
+/// the kernel for the length of the file.
+///
+/// # Errors
+/// When `work` fails, or a piece cannot be written.
+pub fn with_large_writes<T>(work: impl FnOnce() -> rusqlite::Result<T>) -> rusqlite::Result<T> {
+    /// Ends the joining also after a panic: the descriptor may soon belong to another file.
+    struct End;
+    impl Drop for End {
+        fn drop(&mut self) {
+            TAIL.set(None);
+        }
+    }
+    let _end = End;
+    TAIL.set(Some(FileTail::default()));
+    let done = work();
+    // This error comes first: SQLite may have seen it as a failed read, and blame the database.
+    if let Some(code) = with_tail(FileTail::finish).flatten() {
+        return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None));
+    }
+    done
+}
+
+/// Takes `bytes` for the offset `at` of `file`. Returns false if the caller must write them.
+pub(super) fn append(file: c_int, bytes: &[u8], at: u64) -> io::Result<bool> {
+    with_tail(|tail| tail.append(file, bytes, at)).unwrap_or(Ok(false))
+}
+
+/// Makes sure that the kernel has all bytes of `file` before the offset `end`.
+pub(super) fn flush_before(file: c_int, end: u64) -> io::Result<()> {
+    with_tail(|tail| tail.flush_before(file, end)).unwrap_or(Ok(()))
+}
+
+fn with_tail<T>(work: impl FnOnce(&mut FileTail) -> T) -> Option<T> {
+    TAIL.with_borrow_mut(|tail| tail.as_mut().map(work))
+}
+
+/// The end of a growing file, which is not written yet.
+#[derive(Default)]
+struct FileTail {
+    /// SQLite's descriptor, from the first write on.
+    file: Option<c_int>,
+    /// Where `bytes` belong. The file has no data from here on.
+    start: u64,
+    bytes: Vec<u8>,
+    /// SQLite's code for the first write that failed.
+    failure: Option<c_int>,
+}
+
+impl FileTail {
+    fn append(&mut self, file: c_int, bytes: &[u8], at: u64) -> io::Result<bool> {
+        if self.file.is_none() {
+            (self.start, self.file) = (borrow(file).metadata()?.len(), Some(file));
+        }
+        if self.file != Some(file) {
+            return Ok(false);
+        }
+        let end = at + bytes.len() as u64;
+        if at < self.start {
+            self.flush_before(file, end)?;
+            self.start = self.start.max(end);
+            return Ok(false);
+        }
+        let piece_start = at - at % PIECE_BYTES;
+        if piece_start > self.start {
+            self.flush()?;
+            self.start = self.start.max(piece_start);
+            // The flushed bytes may have reached into the new piece, and beyond `at`.
+            return self.append(file, bytes, at);
+        }
+        let offset = usize::try_from(at - self.start).map_err(io::Error::other)?;
+        let length = self.bytes.len().max(offset + bytes.len());
+        self.bytes.resize(length, 0);
+        self.bytes[offset..][..bytes.len()].copy_from_slice(bytes);
+        Ok(true)
+    }
+
+    fn flush_before(&mut self, file: c_int, end: u64) -> io::Result<()> {
+        match self.file == Some(file) && end > self.start {
+            true => self.flush(),
+            false => Ok(()),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let Some(file) = self.file else { return Ok(()) };
+        if let Err(error) = borrow(file).write_all_at(&self.bytes, self.start) {
+            self.failure.get_or_insert(match is_lack_of_space(&error) {
+                true => ffi::SQLITE_FULL,
+                false => ffi::SQLITE_IOERR_WRITE,
+            });
+            return Err(error);
+        }
+        self.start += self.bytes.len() as u64;
+        self.bytes.clear();
+        Ok(())
+    }
+
+    /// Writes what waits. Returns the first failure of all writes, if there was one.
+    fn finish(&mut self) -> Option<c_int> {
+        let _ = self.flush();
+        self.failure
+    }
+}
+
+fn borrow(file: c_int) -> ManuallyDrop<File> {
+    // SAFETY: SQLite keeps the file open during its transaction, and this `File` never closes it.
+    ManuallyDrop::new(unsafe { File::from_raw_fd(file) })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
+    use std::os::fd::AsRawFd as _;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::format::sqlite;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(100))]
+
+        /// Each step is a read or a write, with its offset and length in units of 64 KiB.
+        #[test]
+        fn a_file_has_the_same_bytes_as_if_each_write_had_gone_directly_to_it(
+            before in 0..20_usize,
+            steps in prop::collection::vec((prop::bool::weighted(0.2), 0..50_usize, 1..4_usize), 1..40),
+        ) {
+            const UNIT: usize = 64 << 10;
+            let (file, mut model) = (tempfile::tempfile().unwrap(), vec![255; before * UNIT]);
+            file.write_all_at(&model, 0).unwrap();
+            let (descriptor, mut tail) = (file.as_raw_fd(), FileTail::default());
+            for (n, (is_read, at, length)) in steps.into_iter().enumerate() {
+                let (at, end) = (at * UNIT, (at + length) * UNIT);
+                let mut bytes = vec![n as u8 + 1; end - at];
+                if !is_read {
+                    model.resize(model.len().max(end), 0);
+                    model[at..end].copy_from_slice(&bytes);
+                    if !tail.append(descriptor, &bytes, at as u64).unwrap() {
+                        file.write_all_at(&bytes, at as u64).unwrap();
+                    }
+                } else if end <= model.len() {
+                    tail.flush_before(descriptor, end as u64).unwrap();
+                    file.read_exact_at(&mut bytes, at as u64).unwrap();
+                    prop_assert!(bytes == model[at..end], "step {n}");
+                }
+            }
+            tail.flush().unwrap();
+            let mut found = Vec::new();
+            io::Read::read_to_end(&mut &file, &mut found).unwrap();
+            prop_assert!(found == model);
+        }
+    }
+
+    /// Rows in random order and a small cache make SQLite read and change pages that it has written.
+    #[test]
+    fn sqlite_makes_the_same_database_with_large_writes_as_without() {
+        const FILL: &str =
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000)
+            INSERT INTO t SELECT i * 7919 % 5003, zeroblob(i % 1500) FROM n";
+        super::super::install();
+        let dir = tempfile::tempdir().unwrap();
+        let [plain, joined] = [false, true].map(|joins| {
+            let path = dir.path().join(joins.to_string());
+            let database = rusqlite::Connection::open(&path).unwrap();
+            sqlite::without_journal(&database).unwrap();
+            let create = "PRAGMA cache_size = 10; CREATE TABLE t(key UNIQUE, value); BEGIN";
+            database.execute_batch(create).unwrap();
+            let fill = || {
+                database.execute_batch(FILL)?;
+                assert_eq!(with_tail(|tail| tail.file.is_some()), joins.then_some(true));
+                Ok(())
+            };
+            if joins {
+                with_large_writes(fill)
+            } else {
+                fill()
+            }
+            .unwrap();
+            database.execute_batch("COMMIT").unwrap();
+            std::fs::read(path).unwrap()
+        });
+        assert!(plain.len() as u64 > 3 * PIECE_BYTES && plain == joined);
+    }
+
+    #[test]
+    fn a_last_piece_that_finds_no_space_is_reported_as_a_full_disk() {
+        let full = File::options().write(true).open("/dev/full").unwrap();
+        let error = with_large_writes(|| Ok(append(full.as_raw_fd(), b"page", 0).unwrap()));
+        let code = error.unwrap_err().sqlite_error_code();
+        assert_eq!(code, Some(rusqlite::ErrorCode::DiskFull));
+        assert!(!append(full.as_raw_fd(), b"page", 0).unwrap());
+    }
+}
