@@ -1,4 +1,5 @@
-//! Control groups, of version 1 or 2: less memory or a slower disk for a process. For root only.
+//! Limits the memory or the disk reads of a process with control groups (version 1 or 2). Needs
+//! root.
 
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt as _;
@@ -9,7 +10,7 @@ use super::Result;
 
 const MOUNTED: &str = "/sys/fs/cgroup";
 
-/// The directories of a group, one for each hierarchy. It is removed when dropped.
+/// A control group, with one directory in each hierarchy. Dropping it removes the directories.
 #[derive(Default)]
 pub(crate) struct Group {
     name: String,
@@ -17,7 +18,8 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// The processes in it and the files that they read share so many `bytes` of memory.
+    /// Creates a group whose processes may use `bytes` of memory in total, including their page
+    /// cache.
     pub(crate) fn with_memory(bytes: u64) -> Result<Self> {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let number = MADE.fetch_add(1, Ordering::Relaxed);
@@ -32,7 +34,8 @@ impl Group {
         Ok(group)
     }
 
-    /// Allows so many `reads` a second, of any length, from the disk that holds `file`.
+    /// Limits the group to `reads` read operations per second, of any size, on the disk that holds
+    /// `file`.
     pub(crate) fn limit_reads(&mut self, file: &Path, reads: u32) -> Result<()> {
         let disk = disk_of(file)?;
         match Path::new(MOUNTED).join("blkio").exists() {
@@ -55,7 +58,7 @@ impl Group {
         Ok(std::fs::write(&file, value).map_err(failed)?)
     }
 
-    /// Words before a command, with which it runs in the group.
+    /// Returns the arguments to put before a command, so that the command runs in the group.
     pub(crate) fn prefix(&self) -> Vec<OsString> {
         let enter = |dir: &PathBuf| {
             let shell = ["sh", "-c", "echo $$ >\"$0\" && exec \"$@\""].map(OsString::from);
@@ -73,7 +76,8 @@ impl Drop for Group {
     }
 }
 
-/// `MAJOR:MINOR` of the whole disk: a partition takes no limit.
+/// Returns `MAJOR:MINOR` of the whole disk that holds `file`. The kernel accepts no limit for a
+/// partition.
 fn disk_of(file: &Path) -> Result<String> {
     let device = file.metadata()?.dev();
     let (major, minor) = (nix::libc::major(device), nix::libc::minor(device));

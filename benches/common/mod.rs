@@ -1,4 +1,4 @@
-//! What both benches share.
+//! Code that the benchmarks share.
 
 #![allow(dead_code, reason = "each bench uses a part of what is here")]
 
@@ -6,7 +6,7 @@ pub(crate) mod cgroup;
 
 use std::path::{Path, PathBuf};
 
-/// An error ends a bench; its text is all that matters.
+/// Any error ends the benchmark and is only printed, so its type does not matter.
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// Several runs of one measurement.
@@ -14,7 +14,7 @@ pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 pub(crate) struct Runs(pub(crate) Vec<f64>);
 
 impl Runs {
-    /// The middle run; the mean of the two middle ones of an even number.
+    /// The median, or NaN if there are no runs.
     pub(crate) fn median(&self) -> f64 {
         let mut sorted = self.0.clone();
         sorted.sort_unstable_by(f64::total_cmp);
@@ -25,26 +25,26 @@ impl Runs {
         }
     }
 
-    /// The fastest and the slowest.
+    /// The smallest and the largest value.
     pub(crate) fn spread(&self) -> (f64, f64) {
         let least = self.0.iter().copied().fold(f64::INFINITY, f64::min);
         let most = self.0.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         (least, most)
     }
 
-    /// The largest run.
+    /// The largest value.
     pub(crate) fn most(&self) -> f64 {
         self.spread().1
     }
 }
 
-/// Where sources are kept and measurements write: on the disk of the build,
-/// since a `/tmp` in memory would measure nothing.
+/// The directory for sources and for the files that measurements write. It is under `target`,
+/// because `/tmp` may be in memory, and then the disk would not be measured.
 pub(crate) fn data_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("target/bench-data")
 }
 
-/// An empty directory of that name in [`data_dir`].
+/// Creates the empty directory `name` in [`data_dir`]. Removes an existing one first.
 pub(crate) fn empty_dir(name: &str) -> Result<PathBuf> {
     let dir = data_dir().join(name);
     if dir.exists() {
@@ -54,7 +54,7 @@ pub(crate) fn empty_dir(name: &str) -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Empties the page cache, which only root may.
+/// Empties the page cache. Needs root.
 pub(crate) fn drop_caches() -> Result<()> {
     Ok(std::fs::write("/proc/sys/vm/drop_caches", "3")?)
 }
@@ -67,7 +67,7 @@ pub(crate) fn read_through(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the disk has nothing left to write of what went before.
+/// Waits until all earlier writes are on the disk.
 pub(crate) fn sync_disks() {
     nix::unistd::sync();
 }

@@ -1,20 +1,21 @@
-//! How fast data migrates, beside the plain algorithm of the operators' guide.
+//! Measures the speed of a migration, and compares it with the plain algorithm of the operators'
+//! guide.
 //!
 //! ```text
-//! cargo bench --bench migration                          both shapes of docs/benchmarks.md
-//! cargo bench --bench migration -- --small               a source of seconds, to try it out
+//! cargo bench --bench migration                          the two sources of docs/benchmarks.md
+//! cargo bench --bench migration -- --small               a small source, for a quick trial
 //! cargo bench --bench migration -- --rows N --value-bytes M
-//! cargo bench --bench migration -- --source FILE         may be repeated: growth from one to the next
-//!     --runs R     rounds, default 5       --without-plain   leave the peer out
+//! cargo bench --bench migration -- --source FILE         repeat it to compare several sources
+//!     --runs R     rounds, default 5       --without-plain   skip the plain algorithm
 //!     --cold       as root: one more round that begins with an empty page cache
-//!     --memory M   as root: every kind of migration, cold, in a control group of M MiB
-//!     --case NAME  only this row of that table; may be repeated
+//!     --memory M   as root: every kind of migration, with an empty page cache and M MiB of memory
+//!     --case NAME  with --memory: run only this case; may be repeated
 //! ```
 //!
-//! Every measurement is a process of its own, so that its peak memory is its
-//! own. A round does all of them one after the other, and rounds repeat, so
-//! that a disk that changes its speed changes it for all. Before each, the
-//! source is read into the page cache and earlier writes are waited for.
+//! Each measurement runs in its own process, so its peak memory includes no other measurement. A
+//! round runs each measurement once, and rounds repeat. So a change in the disk's speed affects all
+//! measurements alike. Before each measurement, the benchmark waits until earlier writes are on the
+//! disk. Then it reads the source into the page cache, or empties the cache for a cold round.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -33,9 +34,9 @@ use common::{Result, Runs, data_dir, drop_caches, empty_dir, read_through, sync_
 use little_memory::{CASES, Case};
 use work::Work;
 
-/// Rows of the source that is migrated to time a decision about little data.
+/// The number of rows in the small source, which [`Work::DecideSmall`] uses.
 const SMALL_ROWS: u64 = 10_000;
-/// Bytes of a key, as the fixtures' generator makes them.
+/// The length of each key in a generated source, in bytes.
 pub(crate) const KEY_BYTES: u64 = 21;
 
 struct Arguments {
@@ -43,7 +44,7 @@ struct Arguments {
     runs: usize,
     cold: bool,
     plain: bool,
-    /// Bytes for migrations in little memory, where that is all that is wanted.
+    /// The limit of `--memory`, in bytes. If it is set, only the cases of [`little_memory`] run.
     memory: Option<u64>,
     cases: Vec<&'static Case>,
 }
@@ -90,7 +91,7 @@ fn parse(words: &[&str]) -> Result<Arguments> {
     while let Some(&word) = words.next() {
         let mut value = || words.next().copied().ok_or(format!("{word} needs a value"));
         match word {
-            "--bench" => {} // what cargo adds
+            "--bench" => {} // `cargo bench` adds this argument
             "--small" => (rows, runs) = (Some(100_000), 3),
             "--rows" => rows = Some(value()?.parse()?),
             "--value-bytes" => value_bytes = value()?.parse()?,
@@ -130,14 +131,14 @@ fn parse(words: &[&str]) -> Result<Arguments> {
     })
 }
 
-/// How a measurement finds the page cache.
+/// The state of the page cache when a measurement starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Start {
     Warm,
     Cold,
 }
 
-/// Runs of one kind of work.
+/// The results of all runs of one measurement.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Measured {
     seconds: Runs,
@@ -166,7 +167,7 @@ fn measure(source: &Path, small: &Path, rounds: Vec<Start>, plain: bool) -> Resu
             if work == Work::Plain && !plain {
                 continue;
             }
-            // A decision about a lot of data begins where the start-up ended.
+            // `Decide` needs migrated data, so it uses the directory that `Start` has just left.
             let dir = match work {
                 Work::Decide => data_dir().join("run"),
                 _ => empty_dir("run")?,
@@ -187,7 +188,7 @@ fn measure(source: &Path, small: &Path, rounds: Vec<Start>, plain: bool) -> Resu
     Ok(table)
 }
 
-/// Has the page cache hold all of `source`, or nothing.
+/// Reads all of `source` into the page cache (warm), or empties the page cache (cold).
 fn set_page_cache(start: Start, source: &Path) -> Result<()> {
     match start {
         Start::Warm => read_through(source),
@@ -195,8 +196,8 @@ fn set_page_cache(start: Start, source: &Path) -> Result<()> {
     }
 }
 
-/// Makes the directory in which `work` begins. A hard link is as good as a
-/// copy: the source is only ever read, then unlinked.
+/// Puts the files that `work` needs into `dir`. A hard link to the source is enough, because a
+/// migration never writes to its source.
 fn prepare(work: Work, source: &Path, dir: &Path) -> Result<()> {
     let name = dir.join(match source.ends_with(names::RAFT_LOG) {
         true => names::RAFT_LOG,
@@ -215,7 +216,7 @@ fn child(work: Work, source: &Path, dir: &Path) -> Result<work::Sample> {
     child_in(&Group::default(), work, source, dir)
 }
 
-/// Does `work` in a process of its own, in `group`.
+/// Runs `work` in a child process, inside the control group `group`.
 fn child_in(group: &Group, work: Work, source: &Path, dir: &Path) -> Result<work::Sample> {
     let mut words = group.prefix();
     words.push(std::env::current_exe()?.into());

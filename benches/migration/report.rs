@@ -1,17 +1,18 @@
-//! The tables: what was measured, and what it should reach.
+//! Prints the results as tables, and compares them with their goals.
 
 use crate::Table;
 use crate::work::{DISK_BYTES, Work};
 
-/// One row: what it says, and what it should reach, judged from all medians.
+/// One row of the table: a measurement, its label and its goal.
 struct Line {
     work: Work,
     what: &'static str,
-    /// The figure that is to reach something, in words, and whether it does.
+    /// Returns a text that compares the result with its goal, and whether the goal is met. Returns
+    /// `None` if there is nothing to compare.
     reach: fn(&Medians<'_>) -> Option<(String, bool)>,
 }
 
-/// Looks up medians; NaN where something was not measured, which reaches nothing.
+/// Looks up median times. A missing measurement gives NaN, which meets no goal.
 struct Medians<'a>(&'a Table);
 
 impl Medians<'_> {
@@ -28,7 +29,8 @@ fn peak(table: &Table) -> f64 {
         .fold(0.0, f64::max)
 }
 
-/// `fold` times as fast as plain, where plain was measured.
+/// Checks that `work` is at least `fold` times as fast as the plain algorithm. Returns `None` if
+/// either was not measured.
 fn faster(medians: &Medians<'_>, work: Work, fold: f64) -> Option<(String, bool)> {
     let ratio = medians.of(Work::Plain) / medians.of(work);
     (!ratio.is_nan()).then(|| (format!("{ratio:.1} × plain, of {fold} ×"), ratio >= fold))
@@ -118,7 +120,7 @@ pub(crate) fn table(table: &Table) {
     parts(table);
 }
 
-/// Where the time goes, and how fast the disk was meanwhile.
+/// Prints the time of each step, and the disk's speed during the same rounds.
 fn parts(table: &Table) {
     for work in [Work::Plain, Work::Verified, Work::Start] {
         let Some(measured) = table.get(&work) else {
@@ -144,7 +146,7 @@ fn parts(table: &Table) {
     }
 }
 
-/// Prints how time grows from source to source.
+/// Prints one row for each source, to show how the times grow with the size of the source.
 pub(crate) fn growth(sources: &[(String, Table)]) {
     println!("\n## Growth\n\n| source | copy | verified | start-up | peak memory | decision |");
     println!("|---|---|---|---|---|---|");

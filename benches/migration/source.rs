@@ -1,4 +1,4 @@
-//! Files to migrate, made once and kept.
+//! Creates the sources that the benchmark migrates. Later runs reuse them.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -13,8 +13,8 @@ use crate::KEY_BYTES;
 use crate::common::{Result, data_dir, empty_dir};
 use crate::work::{self, Work};
 
-/// A source with `rows` rows in random order of their keys, written by redb
-/// 2.6.4 through the fixtures' generator; an earlier one is used again.
+/// Returns a source with `rows` rows, inserted in random key order. The fixtures' generator writes
+/// it with redb 2.6.4, unless an earlier run has already done so.
 pub(crate) fn make(rows: u64, value_bytes: u64) -> Result<PathBuf> {
     let dir = data_dir().join(format!("{rows}x{}", KEY_BYTES + value_bytes));
     let (path, facts) = (dir.join("state-machine.redb"), dir.join("facts.json"));
@@ -22,7 +22,7 @@ pub(crate) fn make(rows: u64, value_bytes: u64) -> Result<PathBuf> {
         return Ok(path);
     }
     if dir.exists() {
-        std::fs::remove_dir_all(&dir)?; // interrupted: the facts are written last
+        std::fs::remove_dir_all(&dir)?; // incomplete: the generator writes facts.json last
     }
     eprintln!("making {}", path.display());
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -43,7 +43,7 @@ pub(crate) fn make(rows: u64, value_bytes: u64) -> Result<PathBuf> {
     }
 }
 
-/// What a table is headed with: how large the source is.
+/// Describes the size of the source, for the heading of its table.
 pub(crate) fn describe(source: &Path) -> Result<String> {
     let about = source.metadata()?;
     let facts = source.with_file_name("facts.json");
@@ -61,13 +61,14 @@ pub(crate) fn describe(source: &Path) -> Result<String> {
     ))
 }
 
-/// The legacy state machine itself.
+/// Returns `legacy` unchanged, for the cases that need no derived source.
 #[allow(clippy::unnecessary_wraps)]
 pub(crate) fn same(legacy: &Path) -> Result<PathBuf> {
     Ok(legacy.to_owned())
 }
 
-/// A file called `name` that `make` makes of `legacy`; an earlier one of this `kind` is used again.
+/// Returns the file `name`, which is derived from `legacy`. Calls `make` to create it, unless a
+/// file of this `kind` already exists for the same `legacy`.
 fn derived(
     legacy: &Path,
     kind: &str,
@@ -85,7 +86,7 @@ fn derived(
     Ok(dir.join(name))
 }
 
-/// What a legacy node leaves when it is killed.
+/// Returns a copy of `legacy` that was not closed, like the file of a killed legacy node.
 pub(crate) fn not_closed(legacy: &Path) -> Result<PathBuf> {
     derived(legacy, "not-closed", names::STATE_MACHINE_REDB, |path| {
         work::back_up(legacy, path)?;
@@ -97,7 +98,7 @@ pub(crate) fn not_closed(legacy: &Path) -> Result<PathBuf> {
     })
 }
 
-/// SQLite as a migration leaves it: the table has its rows in key order.
+/// Returns a SQLite file that a migration made from `legacy`. Its rows are stored in key order.
 pub(crate) fn migrated(legacy: &Path) -> Result<PathBuf> {
     derived(legacy, "migrated", work::COPY, |path| {
         let dir = aspen::fs::durable::parent(path);
@@ -105,7 +106,8 @@ pub(crate) fn migrated(legacy: &Path) -> Result<PathBuf> {
     })
 }
 
-/// SQLite as a node leaves it that was given its keys in random order.
+/// Returns a SQLite file whose rows are stored in random order, like the file of a node that
+/// received its keys in random order.
 pub(crate) fn scattered(legacy: &Path) -> Result<PathBuf> {
     let migrated = migrated(legacy)?;
     derived(legacy, "scattered", work::COPY, |path| {

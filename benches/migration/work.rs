@@ -22,61 +22,61 @@ use serde::{Deserialize, Serialize};
 use crate::common::{Result, read_through};
 
 const PROGRAM: &str = "bench 0";
-/// What a copy is called that is not made by a start-up.
+/// The file name of the target in measurements that do not run a node's start-up.
 pub(crate) const COPY: &str = "copy";
 
-/// What is measured, in the order of a round.
+/// The measurements. [`Work::ALL`] lists those that belong to a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Work {
-    /// Sequential writing with fsync at the end: what the disk does today.
+    /// Writes a file sequentially and syncs it. This shows the current speed of the disk.
     Disk,
-    /// Copying and fsyncing the source's bytes: the floor of a backup.
+    /// Copies the source's bytes and syncs them: the lower bound for the time of a backup by copy.
     Backup,
-    /// Reading all rows with redb 2.6.4: the floor of a copy.
+    /// Reads all rows with redb 2.6.4: the lower bound for a copy that reads through redb.
     Scan,
-    /// The guide's algorithm: the peer.
+    /// The plain algorithm of the guide. Aspen's times are compared with it.
     Plain,
-    /// Our copy until it is durable.
+    /// Aspen's copy without verification, timed until the target is durable.
     Copy,
-    /// Our copy, completely verified, until it is durable.
+    /// Aspen's copy with full verification, timed until the target is durable.
     Verified,
     /// The whole start-up path of a node that finds legacy data.
     Start,
-    /// The same of a node that stays on redb.
+    /// The whole start-up path of a node that finds legacy data and stays on redb.
     StartOnRedb,
-    /// All that `aspen-migrate --dry-run` does.
+    /// The work of `aspen-migrate --dry-run`.
     DryRun,
-    /// All that `aspen-migrate --full-verify` does to a redb file.
+    /// The work of `aspen-migrate --full-verify`, from redb to SQLite.
     Forward,
-    /// The same to a SQLite file.
+    /// The work of `aspen-migrate --full-verify`, from SQLite to redb.
     Back,
     /// Reading the source's bytes in sequence.
     Read,
-    /// The start-up path when there is nothing to do.
+    /// The start-up path when the data is already migrated.
     Decide,
-    /// The same beside little data.
+    /// Like [`Work::Decide`], but with the small source.
     DecideSmall,
 }
 
 /// One run of one measurement.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Sample {
-    /// Wall clock.
+    /// Wall-clock time.
     pub(crate) seconds: f64,
     /// Processor time of all threads, the kernel's part included.
     pub(crate) cpu_seconds: f64,
-    /// `VmHWM` of the process.
+    /// Peak resident memory of the process (`VmHWM`).
     pub(crate) peak_mib: f64,
-    /// What the disk was read for the process, read-ahead included.
+    /// Bytes that the kernel read from the disk for the process, including read-ahead.
     pub(crate) read_bytes: u64,
-    /// What the files that it made take on the disk.
+    /// Disk space of the files in the measurement's directory, without backups.
     pub(crate) copy_bytes: u64,
-    /// What else is worth knowing.
+    /// Further figures by name, such as the seconds of each step.
     pub(crate) parts: BTreeMap<String, f64>,
 }
 
 impl Work {
-    /// Those of a round, in its order.
+    /// The measurements of a round, in the order in which they run.
     pub(crate) const ALL: [Self; 9] = [
         Self::Disk,
         Self::Backup,
@@ -89,7 +89,7 @@ impl Work {
         Self::DecideSmall,
     ];
 
-    /// Its name on the child's command line.
+    /// The name of the measurement on the command line of the child process.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Disk => "disk",
@@ -109,7 +109,7 @@ impl Work {
         }
     }
 
-    /// The work of that name.
+    /// Finds the measurement that is called `name`.
     pub(crate) fn named(name: &str) -> Result<Self> {
         let all = Self::ALL.into_iter().chain([
             Self::StartOnRedb,
@@ -122,12 +122,12 @@ impl Work {
         found.ok_or_else(|| format!("no measurement is named {name}").into())
     }
 
-    /// Whether it begins with the source in a data directory.
+    /// Whether the source must be put into a data directory before the measurement starts.
     pub(crate) fn needs_data_dir(self) -> bool {
         matches!(self, Self::Start | Self::StartOnRedb | Self::DecideSmall)
     }
 
-    /// Does it, in this process.
+    /// Runs the measurement in this process.
     pub(crate) fn run(self, source: &Path, dir: &Path) -> Result<Sample> {
         let mut parts = BTreeMap::new();
         let seconds = match self {
@@ -177,7 +177,7 @@ fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<f64> {
 }
 
 fn cpu_seconds() -> Result<f64> {
-    /// What the kernel counts user and system time in, for every program.
+    /// The unit of the times in `/proc/self/stat` (`USER_HZ`).
     const TICKS_PER_SECOND: f64 = 100.0;
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let after_name = stat.rsplit(')').next().unwrap_or_default();
@@ -226,9 +226,9 @@ pub(crate) fn back_up(source: &Path, target: &Path) -> Result<()> {
     Ok(to.sync_all()?)
 }
 
-/// All rows as the legacy release of redb reads them, with its default cache.
-/// The overlay keeps it from writing to the source, which it would even when
-/// it only reads; reads pass through.
+/// Reads all rows with the legacy release of redb and its default cache. redb writes to a file even
+/// when its user only reads. The overlay keeps these writes in memory, and passes reads to the
+/// source.
 fn scan(source: &Path, each: &mut dyn FnMut(&str, &str)) -> Result<()> {
     use redb2::ReadableTable as _;
     let overlay = Overlay::new(File::open(source)?, Arc::default())?;
@@ -242,8 +242,8 @@ fn scan(source: &Path, each: &mut dyn FnMut(&str, &str)) -> Result<()> {
     Ok(())
 }
 
-/// What the guide's tool did: every row into a `Vec`, then one `execute` for
-/// each, in one transaction of a database with a write-ahead log.
+/// The algorithm of the guide's tool: it reads all rows into a `Vec`, then inserts each row with
+/// one `execute`. All inserts are one transaction in a database with a write-ahead log.
 fn plain(source: &Path, target: &Path, parts: &mut BTreeMap<String, f64>) -> Result<f64> {
     let started = Instant::now();
     let mut rows = Vec::new();
@@ -266,8 +266,8 @@ fn plain(source: &Path, target: &Path, parts: &mut BTreeMap<String, f64>) -> Res
         )?;
     }
     transaction.commit()?;
-    // Durable, in the write-ahead log. That it goes through all of it once more
-    // when it closes is left out, in its favour.
+    // The rows are now durable in the write-ahead log. Closing the connection would copy them into
+    // the database. That checkpoint is not timed, which favours the plain algorithm.
     let seconds = started.elapsed().as_secs_f64();
     std::mem::forget(connection);
     Ok(seconds)
@@ -301,8 +301,8 @@ fn note_steps(record: &Record, parts: &mut BTreeMap<String, f64>) {
     parts.insert("verify".to_owned(), record.seconds.verify);
 }
 
-/// Our copy, timed from when the source is open and sound, as the peer's
-/// source is not checked either.
+/// Runs Aspen's copy. The time starts after the source has been opened and checked, because the
+/// plain algorithm does not check its source.
 fn copy(
     source: &Path,
     dir: &Path,
@@ -339,7 +339,7 @@ fn start(dir: &Path, backend: Backend, parts: &mut BTreeMap<String, f64>) -> Res
     let started = Instant::now();
     let locked = LockedDir::take(DataDir::new(dir), PROGRAM)?;
     let prepared = prepare(&locked, &options, &clock.control())?;
-    // What is prepared is opened as the node does, which ends its start-up path.
+    // A node's start-up path ends when it has opened the database, so the time includes that step.
     let access = aspen::format::sqlite::Access::Write;
     let connection = match prepared.storage() {
         aspen::migration::StorageLocation::Sqlite(path) => {
@@ -355,7 +355,7 @@ fn start(dir: &Path, backend: Backend, parts: &mut BTreeMap<String, f64>) -> Res
     Ok(seconds)
 }
 
-/// Notes when the copy begins.
+/// Records the time at which the copy begins.
 #[derive(Default)]
 struct Clock(Mutex<Option<Instant>>);
 

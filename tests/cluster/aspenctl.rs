@@ -86,7 +86,7 @@ fn keys_are_written_read_listed_and_deleted_and_exit_codes_report_missing_keys()
 }
 
 #[test]
-fn the_status_is_good_with_all_members_and_names_a_member_that_is_down() {
+fn status_exits_with_0_while_all_members_are_up_and_names_a_member_that_is_down() {
     let mut cluster = ready_cluster();
     let all = until_printed(|| ctl(&cluster, &[1, 2, 3], &["status"], ""), 0, "");
     assert_eq!(all.lines().count(), 4, "{all}");
@@ -100,7 +100,7 @@ fn the_status_is_good_with_all_members_and_names_a_member_that_is_down() {
 }
 
 #[test]
-fn an_import_survives_its_leader_and_an_export_gives_it_back() {
+fn an_import_completes_although_the_leader_is_killed_and_an_export_returns_the_same_lines() {
     let mut cluster = ready_cluster();
     let line = |n: u32| format!("{{\"key\":\"{n:06}\",\"value\":\"value {n}\"}}\n");
     let lines: String = (0..100_000).map(line).collect();
@@ -135,7 +135,7 @@ fn an_import_survives_its_leader_and_an_export_gives_it_back() {
 }
 
 #[test]
-fn a_backup_is_verified_and_begins_a_new_cluster_that_others_join() {
+fn a_backup_is_verified_and_restored_as_a_new_cluster_with_one_member() {
     let mut cluster = ready_cluster();
     let dir = scratch();
     let address = cluster.address(1);
@@ -408,8 +408,7 @@ fn nothing_is_restarted_while_a_node_is_missing() {
 
 /// The nodes of a legacy cluster stay on redb until they restart with another configuration.
 #[test]
-fn a_cluster_is_migrated_one_by_one_after_dry_runs_and_compared_after_each_while_it_is_written_to()
-{
+fn rolling_migrate_runs_dry_runs_then_migrates_and_compares_each_node_under_load() {
     let dir = scratch();
     let request_file = dir.join("asked");
     let mut cluster = start_ready(Cluster::legacy("redb"));
@@ -463,7 +462,7 @@ fn a_cluster_is_migrated_one_by_one_after_dry_runs_and_compared_after_each_while
 }
 
 #[test]
-fn a_cluster_is_not_migrated_while_one_node_could_not_be_or_is_missing() {
+fn rolling_migrate_restarts_no_node_if_a_dry_run_fails_or_a_node_is_down() {
     let dir = scratch();
     let request_file = dir.join("asked");
     let mut cluster = start_ready(Cluster::legacy("redb"));

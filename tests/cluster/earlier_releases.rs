@@ -69,7 +69,7 @@ fn assert_has_fixture_data(address: SocketAddr, fixture: &Fixture) {
 }
 
 #[test]
-fn a_node_goes_on_with_what_it_wrote_under_an_earlier_release_and_migrates_it() {
+fn a_node_serves_and_migrates_the_data_of_an_earlier_release() {
     let mut nodes = fixture::all(RELEASE);
     nodes.retain(|fixture| fixture.name.starts_with("alone") || fixture.name == "migrated");
     let name = |fixture: &Fixture| fixture.name.clone();
@@ -93,7 +93,7 @@ fn a_node_goes_on_with_what_it_wrote_under_an_earlier_release_and_migrates_it() 
 }
 
 #[test]
-fn a_cluster_that_was_stopped_for_the_upgrade_goes_on_and_brings_up_a_member_that_was_behind() {
+fn a_cluster_starts_on_the_data_of_an_earlier_release_and_a_lagging_member_catches_up() {
     let backends = ["sqlite", "redb", "sqlite"];
     let names = [
         "three-1-sqlite-clean",
@@ -113,7 +113,7 @@ fn a_cluster_that_was_stopped_for_the_upgrade_goes_on_and_brings_up_a_member_tha
 
 /// Only this log line shows that a node was not upgraded. The old node itself just finds no leader.
 #[test]
-fn a_node_of_0_1_0_that_is_left_over_is_refused_and_the_others_name_its_release() {
+fn a_peer_of_release_0_1_0_is_refused_and_the_log_names_its_release() {
     let message = include_str!("../fixtures/messages/protocol-1.txt").trim();
     let digits = message.strip_prefix("Hello ").unwrap();
     let digits = digits.as_bytes().chunks(2).map(std::str::from_utf8);
@@ -138,7 +138,7 @@ fn a_node_of_0_1_0_that_is_left_over_is_refused_and_the_others_name_its_release(
 }
 
 #[test]
-fn a_backup_that_an_earlier_release_made_is_whole_and_begins_a_cluster() {
+fn a_backup_from_an_earlier_release_can_be_verified_and_restored() {
     let fixture = fixture::one(RELEASE, "backup");
     let dir = fixture.unpack();
     let path = |name: &str| dir.join(name).to_str().unwrap().to_owned();

@@ -15,7 +15,7 @@ fn cluster_id(cluster: &Cluster, id: u64) -> String {
 }
 
 #[test]
-fn legacy_nodes_find_each_other_however_far_behind_and_agree_on_an_id_for_good() {
+fn legacy_nodes_form_a_cluster_and_keep_one_cluster_id_across_restarts() {
     let mut cluster = Cluster::legacy("sqlite");
     for id in 1..=3 {
         cluster.start(id);

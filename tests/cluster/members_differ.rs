@@ -26,7 +26,7 @@ fn metrics(cluster: &Cluster, id: u64) -> String {
 }
 
 #[test]
-fn a_value_that_was_changed_on_one_node_is_found_by_all_and_gone_with_that_node() {
+fn a_changed_value_on_one_node_is_detected_and_removing_that_node_restores_health() {
     if !has(&["sqlite3"]) {
         return;
     }

@@ -10,7 +10,7 @@ use crate::common::client::{ask, put, until, value};
 use crate::common::cluster::Cluster;
 
 #[test]
-fn a_state_machine_without_its_log_joins_no_cluster_and_begins_one_by_the_printed_command() {
+fn a_state_machine_without_its_raft_log_is_refused_until_the_printed_command_is_run() {
     let mut old = Cluster::all(&["sqlite"; 3]);
     put(old.address(1), "key", "kept");
     let address = old.address(2);

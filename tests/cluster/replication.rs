@@ -45,7 +45,7 @@ fn the_leader_is_killed_under_load_again_and_again_and_nothing_acknowledged_is_l
 }
 
 #[test]
-fn a_cluster_that_is_killed_whole_comes_back_with_all_that_was_acknowledged() {
+fn no_acknowledged_write_is_lost_when_all_nodes_are_killed() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     let mut writers = writers(6, 100);
     for _ in 0..times(3, 20) {
@@ -156,7 +156,7 @@ fn wait_for_line(cluster: &Cluster, id: u64, line: &str) {
 }
 
 #[test]
-fn a_node_is_ready_for_its_service_manager_before_there_is_a_majority_and_serves_with_one() {
+fn a_node_notifies_readiness_without_a_majority_but_accepts_writes_only_with_one() {
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     let first = cluster.start(3);
     assert_eq!(ask(first, "GET", "/readyz", None).status, 503);

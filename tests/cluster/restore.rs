@@ -231,7 +231,7 @@ fn what_root_restores_belongs_to_the_owner_of_the_directory() {
 }
 
 #[test]
-fn a_legacy_state_machine_is_a_backup_as_well() {
+fn a_legacy_state_machine_can_be_restored_like_a_backup() {
     let dir = scratch();
     let legacy = fixture::one("golden", "alone-redb-2.6-clean").unpack();
     let new = dir.join("new");
@@ -253,7 +253,7 @@ fn a_legacy_state_machine_is_a_backup_as_well() {
 
 /// An operator restores one of three nodes from a backup, though the other two serve.
 #[test]
-fn a_node_restored_beside_a_cluster_that_serves_stays_apart_and_the_healthy_members_are_kept() {
+fn a_restored_node_stays_out_of_a_running_cluster_and_the_other_members_keep_serving() {
     let mut cluster = Cluster::all(&["sqlite"; 3]);
     put(cluster.address(1), "key", "old");
     let dir = scratch();
@@ -298,7 +298,7 @@ fn a_node_restored_beside_a_cluster_that_serves_stays_apart_and_the_healthy_memb
 /// Kills the restore right before each durable operation, and once more during the next try.
 #[cfg(debug_assertions)] // release builds have no crash points
 #[test]
-fn a_restore_that_is_killed_anywhere_ends_well_when_it_is_run_again() {
+fn a_restore_that_is_killed_at_any_step_succeeds_when_it_is_run_again() {
     let dir = scratch();
     let backup = backup(&dir);
     let trace = dir.join("trace");

@@ -143,7 +143,7 @@ fn a_leader_whose_state_machine_alone_hangs_is_replaced_and_comes_back_by_itself
 
 /// Regression: the leader synced its database for the snapshot, between two batches of entries.
 #[test]
-fn a_member_that_needs_a_snapshot_keeps_no_write_waiting_while_the_database_hangs() {
+fn sending_a_snapshot_does_not_block_writes_while_the_leaders_database_hangs() {
     if !is_root("a slow database") || !has(&["strace"]) {
         return;
     }
@@ -177,7 +177,7 @@ fn a_member_that_needs_a_snapshot_keeps_no_write_waiting_while_the_database_hang
 }
 
 #[test]
-fn a_node_that_is_alone_says_that_its_disk_hangs_and_goes_on_when_it_answers() {
+fn a_single_node_reports_a_hung_disk_and_recovers_when_the_disk_responds() {
     if !is_root("a disk that hangs") || !has(&["fsfreeze", "setsid"]) {
         return;
     }

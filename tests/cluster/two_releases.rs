@@ -34,7 +34,7 @@ fn uses_highest_protocols(cluster: &Cluster, old: u64) -> bool {
 
 /// Regression: nothing reported why the level did not rise.
 #[test]
-fn a_member_that_does_not_come_back_holds_the_feature_level_until_it_is_removed() {
+fn the_feature_level_does_not_rise_until_a_stopped_member_is_removed() {
     if !has_next_release() {
         return;
     }
@@ -65,7 +65,7 @@ fn a_member_that_does_not_come_back_holds_the_feature_level_until_it_is_removed(
 }
 
 #[test]
-fn a_cluster_is_upgraded_node_by_node_and_there_is_a_way_back_until_the_last_one_is() {
+fn a_node_can_be_downgraded_until_all_nodes_of_the_cluster_are_upgraded() {
     if !has_next_release() {
         return;
     }

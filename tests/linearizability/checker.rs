@@ -58,7 +58,7 @@ fn a_sequential_history_must_behave_like_a_map() {
 }
 
 #[test]
-fn a_read_beside_a_write_sees_either_value_and_a_read_after_it_only_the_new_one() {
+fn a_read_during_a_write_may_see_either_value_and_a_later_read_only_the_new_one() {
     let written = [
         operation(Put(1), Done, 0, 1),
         operation(Put(2), Done, 10, 20),

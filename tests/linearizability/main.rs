@@ -99,7 +99,7 @@ fn nodes_of_two_releases_that_are_upgraded_and_downgraded_stay_linearizable() {
 
 /// Uses the real program of the previous release, not this one with other version numbers.
 #[test]
-fn a_cluster_of_the_release_before_that_is_upgraded_and_downgraded_stays_linearizable() {
+fn a_cluster_of_the_previous_release_stays_linearizable_through_upgrades_and_downgrades() {
     let Some(before) = previous_release() else {
         return;
     };

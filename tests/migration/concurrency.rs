@@ -59,7 +59,7 @@ fn the_second_node_on_a_directory_ends_and_names_the_first() {
 
 #[test]
 #[cfg(debug_assertions)] // release builds have no slow copies
-fn the_second_node_leaves_a_migration_of_the_first_alone() {
+fn a_second_node_is_refused_and_does_not_disturb_a_running_migration() {
     let scenario = plain();
     let copy = scenario.copy();
     let mut first = copy.launch().env(SLOW, "50").start();
@@ -75,7 +75,7 @@ fn the_second_node_leaves_a_migration_of_the_first_alone() {
 }
 
 #[test]
-fn of_many_nodes_at_once_one_migrates_and_the_others_end() {
+fn if_many_nodes_start_on_one_directory_one_migrates_and_the_others_exit() {
     let scenario = plain();
     let copy = scenario.copy();
     let mut nodes: Vec<_> = (0..6).map(|_| copy.launch().start()).collect();
@@ -185,7 +185,7 @@ fn of_two_tools_with_one_target_one_succeeds_and_the_other_touches_nothing() {
 }
 
 #[test]
-fn tools_that_begin_at_once_make_one_target() {
+fn if_two_tools_start_at_the_same_time_exactly_one_creates_the_target() {
     let legacy = fixture::one("golden", "ordinary-sqlite-clean");
     let unpacked = legacy.unpack();
     let dir = scratch();
@@ -223,7 +223,7 @@ fn assert_source_in_use(copy: &Copy<'_>) {
 }
 
 #[test]
-fn a_legacy_node_that_still_runs_keeps_its_data_to_itself() {
+fn a_start_is_refused_while_a_legacy_node_has_the_source_open() {
     for (name, backend) in [
         ("plain", "sqlite"),
         ("unclean", "sqlite"),
@@ -251,7 +251,7 @@ fn a_legacy_node_that_still_runs_keeps_its_data_to_itself() {
 }
 
 #[test]
-fn a_source_that_is_locked_is_not_retired_after_the_guide_either() {
+fn a_locked_source_is_not_retired_after_a_manual_migration() {
     let scenario = plain().after(|dir| {
         let (source, target) = (dir.join("state-machine.redb"), dir.join("state-machine.db"));
         assert_eq!(convert(&source, &target, &[]).code, 0);

@@ -203,7 +203,7 @@ fn a_source_that_was_not_closed_is_migrated_once_whatever_kills_the_node() {
 }
 
 #[test]
-fn a_backup_by_link_is_the_source_itself_whatever_kills_the_node() {
+fn a_backup_by_hard_link_keeps_the_inode_of_the_source_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").with_links();
     let outcome = crash_everywhere(&scenario);
     assert_migrated(&scenario, &outcome, NEW_BACKUP);
@@ -223,7 +223,7 @@ fn a_backup_by_link_is_the_source_itself_whatever_kills_the_node() {
 }
 
 #[test]
-fn a_backup_that_takes_no_space_where_it_can_is_made_once_whatever_kills_the_node() {
+fn a_backup_of_kind_auto_is_made_once_whatever_kills_the_node() {
     let scenario = Scenario::new("legacy", "unclean", "sqlite").with_any_backup();
     let outcome = crash_everywhere(&scenario);
     assert_migrated(&scenario, &outcome, NEW_BACKUP);
@@ -287,7 +287,7 @@ fn a_migration_by_the_tool_is_finished_whatever_kills_the_node() {
 }
 
 #[test]
-fn after_the_guide_to_the_letter_the_operators_backup_is_the_only_one() {
+fn after_a_manual_migration_the_operators_backup_is_the_only_backup() {
     let scenario = Scenario::new("legacy", "unclean", "sqlite").after(|dir| {
         back_up_to(OPERATORS_BACKUP)(dir);
         aspen_migrate(dir);
@@ -297,7 +297,7 @@ fn after_the_guide_to_the_letter_the_operators_backup_is_the_only_one() {
 }
 
 #[test]
-fn after_the_guide_with_a_damaged_backup_the_source_itself_becomes_the_backup() {
+fn after_a_manual_migration_with_a_damaged_backup_the_source_becomes_the_backup() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(|dir| {
         back_up_to(FROM_THE_FUTURE)(dir);
         flip(&dir.join(FROM_THE_FUTURE));
@@ -332,7 +332,7 @@ fn a_redb_file_of_version_2_is_upgraded_once_whatever_kills_the_node() {
 }
 
 #[test]
-fn a_redb_file_that_shares_its_blocks_with_a_backup_is_parted_whatever_kills_the_node() {
+fn a_redb_file_with_a_hard_link_to_a_backup_gets_its_own_inode_whatever_kills_the_node() {
     let scenario = Scenario::new("golden", "ordinary-redb-4.6-unclean", "redb").after(|dir| {
         std::fs::hard_link(dir.join("state-machine.redb"), dir.join(OPERATORS_BACKUP)).unwrap();
     });
@@ -351,7 +351,7 @@ fn without_state_machine(dir: &Path) {
 }
 
 #[test]
-fn a_log_alone_is_taken_over_once_whatever_kills_the_node() {
+fn a_raft_log_without_a_state_machine_is_converted_once_whatever_kills_the_node() {
     let migrated = Scenario::new("legacy", "unclean", "sqlite").after(aspen_migrate);
     // The state machine is migrated already. Only the log still has the legacy format.
     let scenario = migrated.after(without_state_machine);
@@ -366,7 +366,7 @@ fn a_log_alone_is_taken_over_once_whatever_kills_the_node() {
 }
 
 #[test]
-fn a_log_beside_a_state_machine_in_memory_is_taken_over_once_by_link_whatever_kills_the_node() {
+fn the_raft_log_of_the_memory_backend_is_converted_once_whatever_kills_the_node() {
     let plain = Scenario::new("legacy", "plain", "memory").with_links();
     let scenario = plain.after(without_state_machine);
     let outcome = crash_everywhere(&scenario);
@@ -447,7 +447,7 @@ fn every_rename_and_removal_comes_after_the_syncs_that_it_relies_on() {
 }
 
 #[test]
-fn a_source_that_becomes_the_backup_does_so_once_its_copy_is_known_to_be_durable() {
+fn the_directory_is_synced_before_the_source_is_renamed_to_a_backup() {
     let scenario = Scenario::new("legacy", "plain", "sqlite").after(aspen_migrate);
     let (outcome, operations) = scenario.copy().complete_traced();
     assert_migrated(&scenario, &outcome, NEW_BACKUP);

@@ -310,7 +310,7 @@ fn an_entry_is_durable_before_its_answer() {
 }
 
 #[test]
-fn what_a_snapshot_covers_is_durable_before_its_answer() {
+fn applied_writes_are_durable_before_a_snapshot_request_is_answered() {
     if !has(&["strace"]) {
         return;
     }

@@ -107,7 +107,7 @@ fn writes_since_the_migration_are_in_the_files_for_the_legacy_release_and_migrat
 }
 
 #[test]
-fn writes_that_only_the_log_of_a_killed_node_holds_are_not_left_behind() {
+fn a_downgrade_is_refused_while_only_the_raft_log_of_a_killed_node_has_some_writes() {
     let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
     let back = scratch();
     // The Raft log creates its write-ahead log during the first writes, and uses it a little later.
@@ -144,7 +144,7 @@ fn writes_that_only_the_log_of_a_killed_node_holds_are_not_left_behind() {
 }
 
 #[test]
-fn no_raft_log_is_replaced_by_the_one_for_the_legacy_release() {
+fn a_downgrade_does_not_overwrite_an_existing_raft_log() {
     let dir = fixture::one("legacy", "plain").unpack();
     let done = migrate(&dir.join(R), &dir.join(S), &[]);
     assert!(done.status.success(), "{}", text(&done.stderr));
@@ -172,7 +172,7 @@ fn no_raft_log_is_replaced_by_the_one_for_the_legacy_release() {
 
 /// Simulates an old state machine that was restored beside a newer Raft log.
 #[test]
-fn writes_that_the_log_has_and_the_state_machine_has_not_are_not_left_behind() {
+fn a_downgrade_is_refused_if_the_state_machine_is_older_than_the_raft_log() {
     let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
     let yesterday = scratch();
     for writes in [1, 3] {

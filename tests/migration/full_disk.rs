@@ -77,7 +77,7 @@ fn find_required_space(disk: &Disk, scenario: &Scenario, steps: &[u64]) -> u64 {
 }
 
 #[test]
-fn a_start_says_how_much_it_needs_or_does_everything() {
+fn a_start_either_reports_the_space_that_it_needs_or_completes_the_migration() {
     if !is_root("a full disk") {
         return;
     }
@@ -238,7 +238,7 @@ fn a_quota_that_a_migration_uses_up_is_named_and_leaves_everything_as_it_was() {
 
 /// Regression test: the disk was called full although it had free bytes, and the dry run passed.
 #[test]
-fn a_disk_without_inodes_is_found_beforehand_and_not_called_full() {
+fn a_lack_of_inodes_is_detected_early_and_not_reported_as_a_full_disk() {
     if !is_root("a disk without inodes") {
         return;
     }
@@ -293,7 +293,7 @@ fn a_backup_by_link_works_where_there_is_no_space_for_a_copy() {
 }
 
 #[test]
-fn a_history_and_a_configuration_on_full_disks_do_not_stop_the_node() {
+fn a_node_starts_although_the_migration_history_and_the_configuration_are_on_a_full_disk() {
     if !is_root("a history on a full disk") {
         return;
     }

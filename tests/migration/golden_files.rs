@@ -75,7 +75,7 @@ fn converted(source: &Path, target: &Path) -> String {
 }
 
 #[test]
-fn the_fixtures_are_all_there_and_are_what_their_manifests_say() {
+fn all_fixtures_exist_and_match_their_manifests() {
     let count = |expect: &str| expecting(|found| found.starts_with(expect)).len();
     let counts = [count("migrates"), count("opens"), count("refused")];
     assert_eq!(counts, [65, 2, 13]);
@@ -108,7 +108,7 @@ fn every_legacy_redb_file_becomes_a_sqlite_file_with_the_same_content_and_stays_
 /// A source that is larger than memory is read in file order, unless it needs recovery or has a
 /// huge row. This test makes every source count as larger than memory.
 #[test]
-fn a_file_that_is_larger_than_memory_becomes_the_same_copy_as_one_that_redb_reads() {
+fn a_source_larger_than_memory_gives_the_same_copy_as_a_source_that_fits() {
     each(&expecting(|expect| expect == "migrates"), name, |fixture| {
         let dir = fixture.unpack();
         let [source, by_redb, sorted] =
@@ -125,7 +125,7 @@ fn a_file_that_is_larger_than_memory_becomes_the_same_copy_as_one_that_redb_read
 }
 
 #[test]
-fn the_way_to_redb_and_back_again_loses_nothing() {
+fn a_conversion_to_redb_and_back_to_sqlite_loses_nothing() {
     each(&expecting(|expect| expect == "migrates"), name, |fixture| {
         let dir = fixture.unpack();
         let (there, back) = (dir.join("there.db"), dir.join("back.redb"));
@@ -146,7 +146,7 @@ fn the_way_to_redb_and_back_again_loses_nothing() {
 }
 
 #[test]
-fn a_sqlite_file_of_a_legacy_node_goes_to_redb_with_the_rows_of_its_log_and_stays_as_it_was() {
+fn a_legacy_sqlite_file_is_converted_to_redb_with_the_rows_of_its_wal_and_is_unchanged() {
     each(&expecting(|expect| expect == "opens"), name, |fixture| {
         let dir = fixture.unpack();
         let before = contents(&dir);
@@ -174,7 +174,7 @@ fn a_sqlite_file_of_a_legacy_node_goes_to_redb_with_the_rows_of_its_log_and_stay
 
 /// After a kill, the state machine's file may lack entries that the Raft log holds.
 #[test]
-fn a_state_machine_of_release_0_1_0_goes_to_the_other_engine_and_back_whole() {
+fn a_state_machine_of_release_0_1_0_keeps_its_digest_through_a_conversion_and_back() {
     let mut fixtures = fixture::all("release-0.1.0");
     fixtures.retain(|fixture| {
         let mut files = fixture.manifest.files.keys();

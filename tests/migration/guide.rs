@@ -278,7 +278,7 @@ fn the_guides_rollback_catches_up_with_every_write_that_came_after_the_migration
 }
 
 #[test]
-fn a_rollback_behind_the_purged_log_is_refused_and_the_advised_conversion_loses_nothing() {
+fn a_rollback_that_needs_purged_entries_is_refused_and_the_advised_conversion_loses_nothing() {
     let operator = Operator::new();
     operator.run_ok(BACKUP);
     operator.run_ok(MIGRATE);

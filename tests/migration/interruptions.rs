@@ -246,7 +246,7 @@ fn an_upgrade_that_is_killed_at_any_time_is_done_once() {
 }
 
 #[test]
-fn a_start_after_the_guide_that_is_killed_at_any_time_finishes_once() {
+fn a_start_finishes_a_manual_migration_once_even_if_it_is_killed_at_any_time() {
     let migrated = |dir: &Path| {
         let (source, target) = (dir.join("state-machine.redb"), dir.join("state-machine.db"));
         assert_eq!(convert(&source, &target, &[]).code, 0);
@@ -328,7 +328,7 @@ fn the_tool_that_is_killed_leaves_a_complete_target_or_none_and_can_be_run_again
 }
 
 #[test]
-fn the_tool_that_is_killed_on_the_way_back_leaves_a_complete_target_or_none() {
+fn the_tool_that_is_killed_while_it_converts_to_redb_leaves_a_complete_target_or_none() {
     kill_tool_everywhere(
         &fixture::one("golden", "ordinary-sqlite-clean"),
         "state-machine.redb",

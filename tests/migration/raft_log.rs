@@ -180,7 +180,7 @@ fn a_log_of_a_legacy_node_is_taken_over_whatever_the_backend_and_only_once() {
 }
 
 #[test]
-fn every_kind_of_entry_keeps_its_bytes_behind_a_purged_prefix_too() {
+fn every_kind_of_entry_keeps_its_bytes_when_a_partly_purged_log_is_converted() {
     let position = encode_u64s(&[3, 1, 41]);
     let vote = [encode_u64s(&[4, 2]), vec![0]].concat();
     let entries = every_kind(42);
@@ -275,7 +275,7 @@ fn a_damaged_entry_is_named_and_nothing_is_changed() {
 }
 
 #[test]
-fn damaged_metadata_or_data_of_others_is_refused() {
+fn a_log_with_damaged_metadata_an_unknown_table_or_another_file_format_is_refused() {
     for name in ["vote", "committed", "last_purged_log_id"] {
         let dir = legacy(&every_kind(0), &[(name, vec![1; 23])]);
         assert!(refused(&dir, Backend::Memory).contains("metadata"));
@@ -300,7 +300,7 @@ fn damaged_metadata_or_data_of_others_is_refused() {
 }
 
 #[test]
-fn a_damaged_log_stops_a_migration_that_has_changed_nothing() {
+fn a_damaged_log_stops_the_migration_before_anything_is_changed() {
     for backend in [Backend::Sqlite, Backend::Redb] {
         let dir = fixture::one("legacy", "plain").unpack();
         let broken = legacy(&[entry(0, 9, &[])], &[]);
@@ -310,7 +310,7 @@ fn a_damaged_log_stops_a_migration_that_has_changed_nothing() {
 }
 
 #[test]
-fn a_log_that_a_legacy_node_has_open_is_left_to_it() {
+fn a_log_that_a_legacy_node_has_open_is_refused() {
     let dir = legacy(&every_kind(0), &[]);
     let theirs = redb2::Database::open(dir.join(LOG)).unwrap();
     let error = start(&dir).unwrap_err();

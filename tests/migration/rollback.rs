@@ -62,7 +62,7 @@ fn healthy(storage: &str, last_applied: u64) -> String {
 }
 
 #[test]
-fn the_guides_rollback_serves_redb_and_the_way_forward_migrates_again() {
+fn after_the_guides_rollback_the_node_serves_redb_and_can_migrate_again() {
     for (name, last_applied) in [("plain", 1235), ("unclean", 801)] {
         let scenario = Scenario::new("legacy", name, "sqlite");
         let copy = scenario.copy();
@@ -130,7 +130,7 @@ fn a_leftover_rollback_journal_allows_the_rollback_and_blocks_the_next_migration
 }
 
 #[test]
-fn the_tools_way_back_keeps_what_was_written_since() {
+fn a_conversion_back_to_redb_keeps_the_writes_made_after_the_migration() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
     change_backend(&copy, "\"redb\"", "\"sqlite\"");
@@ -245,7 +245,7 @@ fn the_only_backup_of_what_was_migrated_stays_however_old_it_is() {
 
 /// The mount point is empty, as it is when a disk was not mounted at boot.
 #[test]
-fn a_start_on_an_empty_directory_says_so_where_the_configuration_records_a_migration() {
+fn a_start_warns_of_an_empty_directory_if_the_configuration_records_a_migration() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let question = "is its disk mounted?";

@@ -77,22 +77,22 @@ fn kill_repeatedly(backend: &str, kills: u32) {
 }
 
 #[test]
-fn what_was_acknowledged_survives_every_kill_on_sqlite() {
+fn acknowledged_writes_survive_every_kill_on_sqlite() {
     kill_repeatedly("sqlite", times(12, 260));
 }
 
 #[test]
-fn what_was_acknowledged_survives_every_kill_on_redb() {
+fn acknowledged_writes_survive_every_kill_on_redb() {
     kill_repeatedly("redb", times(5, 90));
 }
 
 #[test]
-fn what_was_acknowledged_comes_back_from_the_log_where_the_state_machine_is_in_memory() {
+fn acknowledged_writes_are_replayed_from_the_log_after_every_kill_on_the_memory_backend() {
     kill_repeatedly("memory", times(4, 60));
 }
 
 #[test]
-fn a_stop_under_load_loses_nothing_that_was_acknowledged_and_ends_well() {
+fn a_stop_under_load_loses_no_acknowledged_write_and_exits_with_0() {
     for backend in ["sqlite", "redb", "memory"] {
         let dir = scratch();
         let mut writers = writers(WRITERS, 100);

@@ -20,7 +20,7 @@ fn fill(address: SocketAddr, keys: usize) {
 }
 
 #[test]
-fn a_node_that_is_told_to_shut_down_does_so_as_on_sigterm() {
+fn a_shutdown_request_stops_the_node_as_sigterm_does() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let answer = send(node.ready(), "POST", "/admin/shutdown", "");
@@ -39,7 +39,7 @@ fn a_node_that_is_told_to_shut_down_does_so_as_on_sigterm() {
 }
 
 #[test]
-fn a_checkpoint_empties_the_log_and_tells_pages_and_sizes() {
+fn a_checkpoint_empties_the_write_ahead_log_and_reports_pages_and_sizes() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
@@ -59,7 +59,7 @@ fn a_checkpoint_empties_the_log_and_tells_pages_and_sizes() {
 }
 
 #[test]
-fn an_engine_without_a_log_has_nothing_to_checkpoint() {
+fn an_engine_without_a_write_ahead_log_has_nothing_to_checkpoint() {
     for backend in ["redb", "memory"] {
         let dir = scratch();
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
@@ -73,7 +73,7 @@ fn an_engine_without_a_log_has_nothing_to_checkpoint() {
 }
 
 #[test]
-fn a_backup_is_a_whole_database_with_a_name() {
+fn a_backup_is_downloaded_as_a_complete_database_with_a_file_name() {
     for backend in ["sqlite", "redb", "memory"] {
         let dir = scratch();
         let mut node = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend).start();
@@ -163,7 +163,7 @@ fn a_snapshot_covers_all_writes() {
 }
 
 #[test]
-fn status_and_probes_tell_an_operator_what_is_going_on() {
+fn the_status_and_the_probes_report_the_state_of_the_node() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();

@@ -52,7 +52,7 @@ fn assert_refused(answer: &Answer, status: u16, code: &str) {
 }
 
 #[test]
-fn health_is_what_the_guide_shows_to_the_letter() {
+fn the_health_answer_is_exactly_as_the_guide_shows() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let (node, address) = serving(&copy);
@@ -71,7 +71,7 @@ fn health_is_what_the_guide_shows_to_the_letter() {
 }
 
 #[test]
-fn one_node_of_three_by_itself_is_healthy_reads_and_says_that_it_has_no_majority() {
+fn a_node_without_a_majority_is_healthy_but_not_ready_and_serves_only_stale_reads() {
     for backend in ["sqlite", "redb"] {
         let scenario = Scenario::new("legacy", "plain", backend);
         let copy = scenario.copy();
@@ -161,7 +161,7 @@ fn during_a_migration_health_reports_progress_and_other_requests_get_503() {
 }
 
 #[test]
-fn every_key_is_found_whatever_it_is_made_of() {
+fn keys_with_any_characters_can_be_read() {
     for (set, name) in [("golden", "unicode-redb-2.6-unclean"), ("legacy", "plain")] {
         for backend in ["sqlite", "redb"] {
             let scenario = Scenario::new(set, name, backend);
@@ -194,7 +194,7 @@ fn every_key_is_found_whatever_it_is_made_of() {
 }
 
 #[test]
-fn a_key_may_hold_slashes_and_escapes_and_is_taken_as_it_stands_otherwise() {
+fn a_key_in_a_path_is_percent_decoded_once_and_not_normalized() {
     let pairs = |keys: &[&str]| -> Vec<(String, String)> {
         keys.iter()
             .map(|&key| (key.to_owned(), format!("value of {key}")))
@@ -314,7 +314,7 @@ fn a_foreign_host_is_refused_on_loopback() {
 }
 
 #[test]
-fn one_connection_serves_many_requests_and_rubbish_does_not_hurt_the_next() {
+fn one_connection_serves_many_requests_and_malformed_requests_do_not_harm_the_node() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let (node, address) = serving(&copy);
@@ -393,7 +393,7 @@ fn many_readers_share_a_small_pool() {
 /// Regression: Python's http.client and many others send the whole body before they read. They got
 /// a broken pipe instead of an answer.
 #[test]
-fn a_client_that_sends_all_of_a_body_before_it_reads_is_told_that_the_body_is_too_large() {
+fn a_client_that_sends_too_large_a_body_before_it_reads_still_gets_413() {
     const MEGABYTES: usize = 20;
     let dir = scratch();
     let mut node = node_on(&dir).start();
@@ -419,7 +419,7 @@ fn a_client_that_sends_all_of_a_body_before_it_reads_is_told_that_the_body_is_to
 /// SQLite's locks belong to the process. If the node opens and closes the file outside SQLite, it
 /// loses them. Another reader then deletes the write-ahead log when it closes.
 #[test]
-fn a_reader_beside_the_node_does_not_take_its_log_away() {
+fn a_reader_in_another_process_does_not_remove_the_nodes_write_ahead_log() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
     let (node, address) = serving(&copy);
@@ -441,7 +441,7 @@ fn a_reader_beside_the_node_does_not_take_its_log_away() {
 
 /// The prefix `/v1` is for clients that want a stable API. Both forms pass the same checks.
 #[test]
-fn every_path_answers_the_same_below_v1_and_to_head_without_a_body() {
+fn the_prefix_v1_changes_no_answer_and_a_head_request_gets_no_body() {
     let dir = scratch();
     let token = "a-token-of-some-length";
     let mut node = node_on(&dir).env("ASPEN_HTTP__TOKEN", token).start();
@@ -471,7 +471,7 @@ fn every_path_answers_the_same_below_v1_and_to_head_without_a_body() {
 
 /// Regression: the answer was a JSON syntax error at the first byte.
 #[test]
-fn a_compressed_body_is_refused_as_such_and_the_answer_says_what_is_taken() {
+fn a_compressed_body_gets_415_and_the_answer_names_the_accepted_encoding() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();

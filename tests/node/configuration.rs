@@ -52,7 +52,7 @@ fn the_packaged_template_sets_the_backend_and_the_log_file_and_nothing_else() {
 }
 
 #[test]
-fn what_the_template_shows_commented_out_are_the_defaults() {
+fn the_commented_out_values_in_the_template_are_the_defaults() {
     let (_dir, path) = write_config(&uncommented());
     let shown = load_file(&path);
     let mut expected = load_file(Path::new("/nowhere")).settings;
@@ -90,7 +90,7 @@ fn the_template_names_and_explains_every_known_key() {
 }
 
 #[test]
-fn what_the_template_shows_in_place_of_a_secret_is_refused() {
+fn the_templates_placeholder_for_a_secret_is_refused() {
     let shown = TEMPLATE.lines().filter(|line| line.ends_with(PLACEHOLDER));
     let mut tested = 0;
     for line in shown {
@@ -111,7 +111,7 @@ fn what_the_template_shows_in_place_of_a_secret_is_refused() {
 }
 
 #[test]
-fn a_migration_turns_the_guides_configuration_to_sqlite_and_keeps_its_comments() {
+fn a_migration_sets_the_backend_in_the_guides_configuration_and_keeps_its_comments() {
     let guide = "# config.toml\n[cluster]\n# Change from 'redb' to 'sqlite'\nstorage_backend = \"redb\"\n\n\
                  # Optional: Configure SQLite-specific settings\n[cluster.sqlite]\n\
                  pool_size = 10  # Number of read connections\n";

@@ -14,7 +14,7 @@ fn start(dir: &Path, backend: &str) -> Node {
 
 /// Regression: the node kept running, and the next checkpoint discarded the only good copy.
 #[test]
-fn after_a_sync_of_sqlites_files_that_the_disk_fails_everything_is_copied_again() {
+fn a_failed_sync_of_a_sqlite_file_stops_the_node_and_the_next_start_recovers_the_data() {
     if !has(&["strace"]) {
         return;
     }

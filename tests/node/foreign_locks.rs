@@ -86,7 +86,7 @@ fn until_locked(address: SocketAddr) -> String {
 }
 
 #[test]
-fn a_lock_of_another_program_keeps_writes_waiting_and_nothing_else() {
+fn a_write_lock_of_another_program_blocks_only_writes() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
@@ -165,7 +165,7 @@ fn reads_that_wait_for_a_lock_report_it_and_block_no_stale_read() {
 }
 
 #[test]
-fn a_lock_that_is_soon_gone_costs_no_write() {
+fn no_write_fails_because_of_a_brief_lock() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();

@@ -78,7 +78,7 @@ fn assert_degraded(health: &Answer, backend: &str) {
 }
 
 #[test]
-fn a_nearly_full_disk_takes_no_writes_serves_reads_and_takes_writes_again() {
+fn on_a_nearly_full_disk_a_node_serves_reads_and_refuses_writes_until_there_is_space() {
     if !is_root("serving on a nearly full disk") {
         return;
     }
@@ -150,7 +150,7 @@ fn check(writers: &mut [Writer], address: SocketAddr) {
 }
 
 #[test]
-fn a_disk_that_is_suddenly_full_loses_nothing_and_the_same_process_goes_on() {
+fn a_node_whose_disk_suddenly_fills_up_loses_nothing_and_recovers_without_a_restart() {
     if !is_root("a disk that fills up under load") {
         return;
     }
@@ -236,7 +236,7 @@ fn ends_while_full(disk: &Disk, backend: &str, end: &End) {
 }
 
 #[test]
-fn a_node_that_is_killed_on_a_full_disk_has_everything_when_there_is_space() {
+fn a_node_that_is_killed_on_a_full_disk_loses_no_acknowledged_write() {
     if !is_root("kills on a full disk") {
         return;
     }
@@ -248,7 +248,7 @@ fn a_node_that_is_killed_on_a_full_disk_has_everything_when_there_is_space() {
 }
 
 #[test]
-fn a_node_that_is_stopped_on_a_full_disk_has_everything_when_there_is_space() {
+fn a_node_that_is_stopped_on_a_full_disk_loses_no_acknowledged_write() {
     if !is_root("stops on a full disk") {
         return;
     }
@@ -277,7 +277,7 @@ fn write_until_refused(address: SocketAddr) -> String {
 /// Regression: SQLite reports an exceeded quota as an I/O error, and on btrfs any access to its
 /// shared-memory index may need space. The node exited, or was killed by SIGBUS.
 #[test]
-fn a_quota_that_is_used_up_is_a_full_disk_and_the_same_process_goes_on() {
+fn an_exhausted_quota_is_treated_as_a_full_disk_and_the_node_recovers_without_a_restart() {
     if !is_root("a quota that is used up") || !has(&["mkfs.btrfs"]) {
         return;
     }
@@ -301,7 +301,7 @@ fn a_quota_that_is_used_up_is_a_full_disk_and_the_same_process_goes_on() {
 
 /// Regression: SIGXFSZ killed the node.
 #[test]
-fn a_file_that_may_not_grow_is_a_full_disk_and_the_limit_is_named() {
+fn a_file_size_limit_is_treated_as_a_full_disk_and_the_error_names_the_limit() {
     let dir = crate::common::fixture::scratch();
     let limited = ["bash", "-c", "ulimit -f 4096; exec \"$0\" \"$@\""];
     let mut node = node_on(&dir.join("data")).wrapped_in(&limited).start();

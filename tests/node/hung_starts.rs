@@ -37,7 +37,7 @@ fn assert_hung_at(step: &str, ended: &Ended) {
 }
 
 #[test]
-fn a_configuration_that_never_comes_ends_the_start() {
+fn a_start_fails_if_reading_the_configuration_hangs() {
     let dir = scratch();
     let pipe = dir.join("config.toml");
     let made = Command::new("mkfifo").arg(&pipe).status();
@@ -63,7 +63,7 @@ fn a_migration_that_hangs_ends_the_start_while_nobody_reads_the_log() {
 
 /// Waiting for a thread that has panicked would block forever, while `/livez` stays healthy.
 #[test]
-fn a_panic_on_any_thread_of_a_migration_ends_the_start_and_the_next_one_goes_on() {
+fn a_panic_on_any_thread_of_a_migration_fails_the_start_and_the_next_start_succeeds() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let expected = scenario.copy().complete();
     for operation in [
@@ -84,7 +84,7 @@ fn a_panic_on_any_thread_of_a_migration_ends_the_start_and_the_next_one_goes_on(
 }
 
 #[test]
-fn a_migration_that_is_slow_is_left_alone() {
+fn a_slow_migration_is_not_mistaken_for_a_hung_start() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
     let address = free_address();
@@ -96,7 +96,7 @@ fn a_migration_that_is_slow_is_left_alone() {
 /// The main thread runs the event loop. If it hangs, the node answers nothing, and a timer on that
 /// loop would hang too.
 #[test]
-fn one_thread_that_stands_still_ends_the_start() {
+fn a_start_fails_if_its_main_thread_hangs() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
     let node = with_hang_limit(copy.launch().env(SLOW, "100")).start();

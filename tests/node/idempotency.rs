@@ -82,7 +82,7 @@ fn send_all(address: SocketAddr, repeated: bool) -> Vec<(u16, String)> {
 }
 
 #[test]
-fn a_repetition_is_answered_as_the_first_on_every_backend_and_after_a_kill() {
+fn a_repeated_write_gets_its_first_answer_on_every_backend_and_after_a_kill() {
     for backend in ["sqlite", "redb", "memory"] {
         let dir = scratch();
         let mut node = launch_on(&dir, backend).start();

@@ -61,7 +61,7 @@ fn the_guides_write_can_be_read_on_every_backend() {
 }
 
 #[test]
-fn a_write_happens_only_if_the_key_holds_what_is_expected() {
+fn a_conditional_write_is_applied_only_if_the_key_has_the_expected_value() {
     for backend in BACKENDS {
         let (node, address, _dir) = start_on(backend);
         let write = |body: Value| put(address, "a/b", &body);
@@ -85,7 +85,7 @@ fn a_write_happens_only_if_the_key_holds_what_is_expected() {
 }
 
 #[test]
-fn a_key_is_removed_once() {
+fn a_delete_removes_the_key_and_a_second_delete_gets_404() {
     for backend in BACKENDS {
         let (node, address, _dir) = start_on(backend);
         put(address, "k", &json!({"value": "v"}));
@@ -107,7 +107,7 @@ fn a_key_is_removed_once() {
 }
 
 #[test]
-fn a_batch_happens_as_a_whole() {
+fn a_batch_is_applied_completely_or_not_at_all() {
     for backend in BACKENDS {
         let (node, address, _dir) = start_on(backend);
         put(address, "old", &json!({"value": "v"}));
@@ -165,7 +165,7 @@ fn all_keys_of_a_prefix_are_listed_page_by_page_in_order() {
 }
 
 #[test]
-fn what_is_refused_never_enters_the_log() {
+fn an_invalid_write_never_enters_the_raft_log() {
     let (node, address, _dir) = start_on("sqlite");
     put(address, "k", &json!({"value": "v"}));
     let before = last_log_index(address);
@@ -236,7 +236,7 @@ fn what_is_refused_never_enters_the_log() {
 }
 
 #[test]
-fn a_body_that_is_not_json_or_too_large_is_refused_by_its_head() {
+fn a_request_with_a_wrong_content_type_or_too_large_a_body_is_refused() {
     let (node, address, _dir) = start_on("sqlite");
     let before = last_log_index(address);
     for content_type in [

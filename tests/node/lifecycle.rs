@@ -134,7 +134,7 @@ fn notifications_also_reach_an_abstract_socket() {
 }
 
 #[test]
-fn the_watchdog_hears_from_a_node_that_serves() {
+fn a_node_notifies_the_watchdog_only_after_it_is_ready_and_only_if_configured() {
     let dir = scratch();
     let mut node = node_on(&dir).env("WATCHDOG_USEC", "200000").start();
     node.ready();
@@ -241,7 +241,7 @@ fn a_node_whose_data_file_is_moved_away_or_replaced_says_so_and_stops() {
 }
 
 #[test]
-fn a_node_without_a_service_manager_lives_and_stops_all_the_same() {
+fn a_node_runs_and_stops_without_a_service_manager() {
     let dir = scratch();
     let address = crate::common::node::free_address();
     let launch = bare_node().arguments(["--data-dir".as_ref(), dir.as_os_str()]);
@@ -321,7 +321,7 @@ fn sighup_reloads_the_filter_and_the_log_file_and_names_what_needs_a_restart() {
 /// the rotated file, until that file was compressed.
 #[test]
 #[cfg(debug_assertions)] // release builds have no slow copies
-fn a_log_that_was_rotated_during_a_migration_is_written_anew_once_the_node_is_ready() {
+fn a_log_file_that_was_rotated_during_a_migration_is_reopened_when_the_node_is_ready() {
     let scenario = plain();
     let copy = scenario.copy();
     let log = copy.root.join("node.log");

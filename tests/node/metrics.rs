@@ -76,7 +76,7 @@ fn promtool_finds_nothing_wrong_with_the_names_and_their_help() {
 }
 
 #[test]
-fn prometheus_gets_open_metrics_with_units_and_an_end() {
+fn prometheus_gets_the_open_metrics_format_with_units_and_an_eof_marker() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();
@@ -105,7 +105,7 @@ fn prometheus_gets_open_metrics_with_units_and_an_end() {
 }
 
 #[test]
-fn what_happens_is_counted() {
+fn the_metrics_count_writes_syncs_requests_and_checkpoints() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();

@@ -57,7 +57,7 @@ fn give(root: &Path, user: u32) {
 /// The thread limit counts all processes of a user, so each start gets its own user. Regression:
 /// the node waited for a thread that had failed to start, while `/livez` stayed healthy.
 #[test]
-fn with_too_few_threads_a_node_and_the_tool_say_so_and_end() {
+fn a_node_and_the_tool_report_a_thread_limit_that_is_too_low_and_exit() {
     if !is_root("threads of a user") {
         return;
     }
@@ -321,7 +321,7 @@ fn the_node_user_can_use_data_that_root_migrated_by_the_guide() {
 }
 
 #[test]
-fn a_configuration_that_may_not_be_written_is_warned_of_at_every_start_until_it_may() {
+fn every_start_warns_of_a_read_only_configuration_until_the_migration_is_recorded_in_it() {
     let scenario = plain();
     let expected = scenario.copy().complete();
     let copy = scenario.copy();
@@ -347,7 +347,7 @@ fn a_configuration_that_may_not_be_written_is_warned_of_at_every_start_until_it_
 }
 
 #[test]
-fn a_configuration_of_root_is_warned_of_and_the_node_runs() {
+fn a_node_warns_and_runs_if_it_cannot_write_to_the_directory_of_its_configuration() {
     let scenario = plain();
     let copy = scenario.copy();
     give_to_user(&copy.data());
@@ -462,7 +462,7 @@ fn all_files_that_cannot_be_renamed_are_reported_before_anything_is_written() {
 }
 
 #[test]
-fn a_source_that_stays_where_it_is_after_its_migration_does_not_stop_the_node() {
+fn a_source_that_cannot_be_retired_does_not_stop_the_node() {
     if !is_root("a source that becomes immutable") {
         return;
     }

@@ -25,7 +25,7 @@ fn assert_reads(address: SocketAddr, query: &str, wanted: &str) {
 }
 
 #[test]
-fn every_node_sees_what_any_node_has_acknowledged_whichever_way_it_is_confirmed() {
+fn every_node_reads_the_latest_acknowledged_write_in_each_consistency_mode() {
     let cluster = Cluster::all(&["sqlite", "redb", "memory"]);
     cluster.leader();
     for n in 0..5_u64 {

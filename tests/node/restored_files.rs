@@ -141,7 +141,7 @@ fn an_older_raft_log_is_refused_and_the_journal_of_the_newer_one_stays() {
 
 /// A single node keeps its term, so the entries of both copies have the same ids.
 #[test]
-fn the_state_machine_of_a_copy_that_ran_apart_is_refused_beside_this_nodes_log() {
+fn a_state_machine_from_a_diverged_copy_of_the_node_is_refused() {
     let (root, root_of_copy) = (scratch(), scratch());
     let [dir, other] = [&root, &root_of_copy].map(|root| root.join("data"));
     write_all_keys(&dir, "common");
@@ -203,7 +203,7 @@ fn overwritten_while_it_runs(keeps_writing: bool, overwrite: impl Fn(&Path, &Pat
 /// Regression: the node stayed healthy without the keys. After more writes, a restart did not
 /// detect the loss either.
 #[test]
-fn a_database_that_cp_overwrites_under_a_node_ends_it_and_costs_no_write() {
+fn a_node_exits_and_loses_no_write_if_cp_overwrites_its_database() {
     for keeps_writing in [false, true] {
         overwritten_while_it_runs(keeps_writing, |older, database| {
             std::fs::write(database, std::fs::read(older).unwrap()).unwrap();
@@ -213,7 +213,7 @@ fn a_database_that_cp_overwrites_under_a_node_ends_it_and_costs_no_write() {
 
 /// As `.restore` in SQLite's shell does it.
 #[test]
-fn a_database_that_sqlite_restores_under_a_node_ends_it_and_costs_no_write() {
+fn a_node_exits_and_loses_no_write_if_sqlite_restores_an_older_copy_into_its_database() {
     for keeps_writing in [false, true] {
         overwritten_while_it_runs(keeps_writing, |older, database| {
             let mut database = rusqlite::Connection::open(database).unwrap();
@@ -227,7 +227,7 @@ fn a_database_that_sqlite_restores_under_a_node_ends_it_and_costs_no_write() {
 
 /// A recent backup has the same count in its header as the database.
 #[test]
-fn a_backup_that_cp_puts_over_the_database_of_a_node_ends_it() {
+fn a_node_exits_if_cp_overwrites_its_database_with_a_recent_backup() {
     let dir = scratch();
     let mut node = node_on(&dir).start();
     let address = node.ready();

@@ -24,7 +24,7 @@ fn tool() -> Option<PathBuf> {
 }
 
 #[test]
-fn every_answer_is_as_the_description_says() {
+fn every_answer_matches_the_openapi_description() {
     let Some(tool) = tool() else {
         crate::common::skip("schemathesis");
         return;

@@ -14,7 +14,7 @@ use crate::common::node::node_on;
 const SENT: [Signal; 3] = [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];
 
 #[test]
-fn a_signal_does_no_harm_before_the_configuration_is_read_nor_later() {
+fn signals_do_not_kill_the_node_before_or_after_it_reads_the_configuration() {
     let dir = scratch();
     let (pipe, file) = (dir.join("config.toml"), dir.join("later.toml"));
     let made = Command::new("mkfifo").arg(&pipe).status();

@@ -50,7 +50,7 @@ impl Drop for Shell {
 }
 
 #[test]
-fn a_lock_that_somebody_holds_in_the_shell_keeps_writes_waiting_and_nothing_else() {
+fn a_write_lock_in_the_sqlite_shell_blocks_only_writes() {
     if !has(&["sqlite3"]) {
         return;
     }

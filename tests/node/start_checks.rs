@@ -106,7 +106,7 @@ fn a_node_that_was_started_before_its_cluster_was_configured_says_so() {
 }
 
 #[test]
-fn legacy_data_whose_members_are_others_is_not_adopted() {
+fn legacy_data_is_refused_if_its_members_do_not_include_the_node() {
     let fixture = fixture::one("golden", "alone-redb-2.6-clean");
     let dir = fixture.unpack();
     let launch = launch_on(&dir, "sqlite").arguments(["--node-id", "7"]);
@@ -147,7 +147,7 @@ fn a_log_that_ends_before_the_state_machine_is_refused_with_both_positions() {
 }
 
 #[test]
-fn a_log_that_begins_behind_the_state_machine_is_refused_with_both_positions() {
+fn a_gap_between_the_state_machine_and_the_first_log_entry_is_refused_with_both_positions() {
     for (backend, file) in BACKENDS {
         let dir = scratch();
         let early = write_keys(&dir, backend, &["a"]);
@@ -221,7 +221,7 @@ fn the_log_of_another_node_is_refused_with_both_ids() {
 /// Regression: both nodes had the same last index, and the same recent entries that a start
 /// compares. So the foreign state machine was accepted.
 #[test]
-fn the_state_machine_of_another_node_that_was_alone_is_refused() {
+fn the_state_machine_of_another_single_node_is_refused() {
     for (backend, file) in BACKENDS {
         let keys = |first| [&[first][..], &["same"; 70]].concat();
         let (dir, other) = (used_dir(backend, &keys("a")), used_dir(backend, &keys("c")));
@@ -258,7 +258,7 @@ fn a_missing_log_is_reported_and_begins_after_the_last_applied_entry() {
 /// An operator copies only the state machine of a legacy node. The new log must begin in the term
 /// of the last applied entry. In term 1, the next entry would sort before that entry.
 #[test]
-fn a_log_that_is_missing_behind_legacy_data_begins_in_its_term() {
+fn a_new_log_for_legacy_data_begins_in_the_term_of_the_last_applied_entry() {
     let (legacy, term) = (1234, 5);
     for (backend, _) in BACKENDS {
         let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
@@ -327,7 +327,7 @@ fn a_damaged_log_is_refused_and_left_as_it_is() {
 }
 
 #[test]
-fn the_second_node_on_a_directory_that_is_served_is_told_to_try_again() {
+fn a_second_node_on_the_directory_of_a_running_node_exits_with_75_and_names_the_process() {
     let dir = scratch();
     let mut node = launch_on(&dir, "sqlite").start();
     let address = node.ready();
@@ -357,7 +357,7 @@ fn a_start_that_is_refused_can_be_repeated() {
 }
 
 #[test]
-fn a_transaction_in_which_a_program_was_killed_is_taken_back_before_the_node_serves() {
+fn the_transaction_of_a_killed_program_is_rolled_back_before_the_node_serves() {
     let dir = used_dir("sqlite", &["a", "b"]);
     let database = dir.join("state-machine.db");
     killed_in_transaction(&database);
@@ -371,7 +371,7 @@ fn a_transaction_in_which_a_program_was_killed_is_taken_back_before_the_node_ser
 /// A trigger would change what was acknowledged; an index only costs time. Either
 /// is named with the command that removes it.
 #[test]
-fn a_state_machine_that_holds_more_than_aspen_wrote_is_refused_until_that_is_removed() {
+fn a_state_machine_with_an_added_index_or_trigger_is_refused_until_they_are_dropped() {
     let dir = used_dir("sqlite", &["a"]);
     let database = dir.join("state-machine.db");
     let connection = rusqlite::Connection::open(&database).unwrap();
@@ -392,7 +392,7 @@ fn a_state_machine_that_holds_more_than_aspen_wrote_is_refused_until_that_is_rem
 /// The exit codes in the README say who can fix the problem. They hold for each file that a start
 /// reads.
 #[test]
-fn a_file_that_may_not_be_read_ends_a_start_with_77_and_one_that_is_cut_off_with_65() {
+fn a_start_exits_with_77_for_an_unreadable_file_and_with_65_for_a_truncated_file() {
     /// A user id that this machine does not know.
     const USER: u32 = 54321;
     let id = USER.to_string();

@@ -145,7 +145,7 @@ fn assert_semantic_markup(browser: &mut Browser) {
 
 #[test]
 #[cfg(debug_assertions)] // release builds have no slow copies
-fn a_migration_is_watched_to_its_end_without_a_reload() {
+fn the_page_shows_the_progress_of_a_migration_to_its_end_without_a_reload() {
     let Some(mut browser) = Browser::open() else {
         return;
     };

@@ -39,7 +39,7 @@ fn wait_for_member_state(browser: &mut Browser, id: u64, word: &str) {
 }
 
 #[test]
-fn each_member_is_up_or_unreachable_since_a_time_or_was_never_heard() {
+fn the_page_shows_each_member_as_up_as_unreachable_or_as_never_reached_by_this_leader() {
     let Some(mut browser) = Browser::open() else {
         return;
     };
@@ -101,7 +101,7 @@ fn the_others_show_a_migrating_member_with_its_remaining_time() {
 }
 
 #[test]
-fn a_member_that_was_removed_is_told_how_to_stop_it_and_how_to_bring_it_back() {
+fn the_page_of_a_removed_member_explains_how_to_stop_it_and_how_to_add_it_again() {
     let Some(mut browser) = Browser::open() else {
         return;
     };
@@ -125,7 +125,7 @@ fn a_member_that_was_removed_is_told_how_to_stop_it_and_how_to_bring_it_back() {
 }
 
 #[test]
-fn a_member_that_comes_back_without_its_data_is_told_why_it_takes_no_part() {
+fn the_page_of_a_member_that_lost_its_data_explains_why_it_is_barred() {
     let Some(mut browser) = Browser::open() else {
         return;
     };

@@ -56,7 +56,7 @@ fn a_log_that_is_read_late_is_complete_to_the_last_line() {
 }
 
 #[test]
-fn a_start_that_fails_while_nobody_reads_its_log_ends_and_tells_the_service_manager() {
+fn a_failed_start_exits_and_notifies_the_service_manager_even_if_nobody_reads_its_log() {
     let dir = scratch();
     std::fs::write(dir.join("state-machine.db"), "nonsense".repeat(1000)).unwrap();
     // At trace level the pipe is full before the start fails.
@@ -96,7 +96,7 @@ fn a_log_file_on_a_disk_that_hangs_keeps_no_node_waiting() {
 }
 
 #[test]
-fn a_node_starts_serves_and_stops_while_its_service_manager_hears_nothing() {
+fn a_node_starts_serves_and_stops_while_the_notification_socket_is_full() {
     let dir = scratch();
     let socket = dir.join("notify");
     let manager = UnixDatagram::bind(&socket).unwrap();

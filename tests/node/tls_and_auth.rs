@@ -69,7 +69,7 @@ fn on_loopback(address: SocketAddr) -> SocketAddr {
 }
 
 #[test]
-fn with_tls_and_tokens_a_node_serves_any_address_to_those_who_have_them() {
+fn a_node_with_tls_and_tokens_listens_on_all_addresses_and_requires_both() {
     let dir = scratch();
     let root = write_certificate(&dir);
     let (node, address) = ready(protected(&dir, "0.0.0.0:0").start());
@@ -105,7 +105,7 @@ fn with_tls_and_tokens_a_node_serves_any_address_to_those_who_have_them() {
 }
 
 #[test]
-fn a_reload_takes_a_new_certificate_and_keeps_the_old_one_for_a_bad_one() {
+fn a_reload_uses_a_new_certificate_but_keeps_the_old_one_if_the_new_one_is_invalid() {
     let dir = scratch();
     let old = write_certificate(&dir);
     let (mut node, address) = ready(protected(&dir, "127.0.0.1:0").start());
@@ -132,7 +132,7 @@ fn a_reload_takes_a_new_certificate_and_keeps_the_old_one_for_a_bad_one() {
 }
 
 #[test]
-fn tokens_and_the_limit_change_with_a_reload_and_credentials_give_them() {
+fn a_token_is_read_from_the_credentials_directory_and_changes_with_a_reload() {
     let dir = scratch();
     let credentials = dir.join("credentials");
     std::fs::create_dir(&credentials).unwrap();
@@ -153,7 +153,7 @@ fn tokens_and_the_limit_change_with_a_reload_and_credentials_give_them() {
 }
 
 #[test]
-fn an_address_that_others_reach_is_refused_without_protection() {
+fn listening_beyond_loopback_is_refused_without_tls_and_a_token() {
     let dir = scratch();
     write_certificate(&dir);
     let bare = || {
@@ -300,7 +300,7 @@ fn a_stop_waits_for_no_half_sent_request() {
 
 /// What an operator does on a cluster that asks for a certificate and a token.
 #[test]
-fn the_operators_client_passes_tls_and_tokens_and_a_node_that_is_down() {
+fn aspenctl_works_with_tls_and_tokens_while_one_node_is_down() {
     let dir = scratch();
     let mut cluster = Cluster::new(&["sqlite"; 3]);
     let hosts = [3, 1, 2].map(|id| cluster.peer_address(id).replace(":7000", ""));

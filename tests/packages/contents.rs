@@ -86,7 +86,7 @@ fn assert_holds(kind: Kind, extra: &[&str]) {
 
 /// The package has no file in /etc, because dpkg would prompt about it during some upgrade.
 #[test]
-fn the_debian_package_holds_what_it_should_and_no_conffile() {
+fn the_debian_package_contains_the_expected_files_and_no_conffile() {
     assert_holds(
         Kind::Deb,
         &[
@@ -103,7 +103,7 @@ fn the_debian_package_holds_what_it_should_and_no_conffile() {
 
 /// The package has no file in /etc, because rpm would replace or remove it during some upgrade.
 #[test]
-fn the_rpm_holds_what_it_should_and_no_configuration() {
+fn the_rpm_contains_the_expected_files_and_no_configuration_file() {
     assert_holds(
         Kind::Rpm,
         &[
@@ -204,7 +204,7 @@ fn the_package_and_the_sbom_list_the_licence_of_every_linked_crate() {
 }
 
 #[test]
-fn lintian_has_nothing_to_say() {
+fn lintian_reports_no_problems() {
     let Some(package) = package(Kind::Deb) else {
         return;
     };
@@ -217,7 +217,7 @@ fn lintian_has_nothing_to_say() {
 }
 
 #[test]
-fn rpmlint_has_nothing_to_say() {
+fn rpmlint_reports_no_errors_or_warnings() {
     let Some(package) = package(Kind::Rpm) else {
         return;
     };

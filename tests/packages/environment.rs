@@ -51,7 +51,7 @@ fn the_environment_file_and_a_drop_in_win_over_the_file_and_the_log_names_each()
 }
 
 #[test]
-fn nonsense_in_the_environment_is_refused_once_and_named() {
+fn an_invalid_environment_variable_is_named_and_fails_the_unit_without_a_restart() {
     let Some(host) = Host::installed() else {
         return;
     };
@@ -83,7 +83,7 @@ fn nonsense_in_the_environment_is_refused_once_and_named() {
 /// Regression test: the check ran without the unit's directory mode and made the data directory
 /// world-readable. It also lacked the unit's credentials, and refused valid settings.
 #[test]
-fn the_check_of_the_settings_sees_the_credentials_and_leaves_the_data_directory_closed() {
+fn checking_the_settings_reads_the_credentials_and_keeps_the_mode_of_the_data_directory() {
     let Some(host) = Host::running() else { return };
     host.ok("umask 077; mkdir -p /etc/credstore
          printf %s a-token-of-some-length >/etc/credstore/aspen-node.http.token");

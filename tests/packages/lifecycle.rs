@@ -46,7 +46,7 @@ fn a_first_installation_starts_nothing_and_says_how_to() {
 /// The first boot of an image applies presets, and Debian enables every unit that no preset names.
 /// The last part removes Aspen's preset to show that it is needed.
 #[test]
-fn in_an_image_the_node_stays_as_its_operator_left_it_at_the_first_boot() {
+fn the_first_boot_of_an_image_neither_enables_nor_disables_the_node() {
     let Some(host) = Host::installed() else {
         return;
     };
@@ -73,7 +73,7 @@ fn in_an_image_the_node_stays_as_its_operator_left_it_at_the_first_boot() {
 }
 
 #[test]
-fn the_nightly_backup_waits_to_be_enabled_and_makes_a_verified_file() {
+fn the_nightly_backup_is_disabled_by_default_and_makes_a_verified_file() {
     let Some(host) = Host::running() else { return };
     let timer = "aspen-backup.timer";
     assert_eq!(

@@ -82,7 +82,7 @@ fn legacy(scriptlets: &str) -> Option<Host> {
 /// rpm removes an unchanged %config file of the replaced package, and renames a changed one. The
 /// legacy package owns the environment file too.
 #[test]
-fn a_configuration_that_a_legacy_package_owned_outlives_it() {
+fn the_configuration_of_a_legacy_package_survives_the_upgrade() {
     for edit in ["true", "echo '# By hand.' >>/etc/aspen/config.toml"] {
         let Some(host) = legacy("") else { return };
         host.ok(edit);
@@ -98,7 +98,7 @@ fn a_configuration_that_a_legacy_package_owned_outlives_it() {
 
 /// Regression test: the template replaced the configuration, and that caused a migration.
 #[test]
-fn a_configuration_that_a_legacy_package_owned_outlives_an_upgrade_that_breaks_off() {
+fn the_configuration_of_a_legacy_package_survives_an_interrupted_upgrade() {
     // Kills rpm after it has removed the old package's files.
     let kill = "%postun\ntest -e /root/broken || { touch /root/broken; kill -KILL $PPID; }\n";
     let Some(host) = legacy(kill) else { return };
@@ -113,7 +113,7 @@ fn a_configuration_that_a_legacy_package_owned_outlives_an_upgrade_that_breaks_o
 }
 
 #[test]
-fn a_migration_that_fails_fails_no_transaction_and_says_what_to_do() {
+fn a_failed_migration_does_not_fail_the_rpm_transaction_and_the_output_names_the_file() {
     let Some(host) = Host::boot(Kind::Rpm) else {
         return;
     };

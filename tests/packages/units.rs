@@ -63,7 +63,7 @@ fn both_units_pass_verification_with_an_exposure_of_at_most_1_3() {
 }
 
 #[test]
-fn a_running_node_is_accounted_for_and_never_swapped_out() {
+fn a_running_node_has_resource_accounting_and_may_not_use_swap() {
     let Some(host) = Host::running() else { return };
     let used = host.property("aspen-node", "CPUUsageNSec");
     assert!(used.parse::<u64>().is_ok_and(|n| n > 0), "{used}");

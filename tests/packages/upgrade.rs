@@ -98,7 +98,7 @@ fn a_legacy_package_is_replaced_without_a_question_and_its_node_restarted_once()
 }
 
 #[test]
-fn a_migration_that_fails_leaves_the_package_installed_the_data_alone_and_says_what_to_do() {
+fn a_failed_migration_keeps_the_package_installed_and_the_data_unchanged_and_gives_advice() {
     let Some(host) = legacy() else { return };
     host.configure("\"redb\"", "\"sqlite\"");
     host.ok(&format!(
@@ -135,7 +135,7 @@ fn a_migration_that_fails_leaves_the_package_installed_the_data_alone_and_says_w
 }
 
 #[test]
-fn a_migration_during_an_upgrade_takes_its_time_and_dpkg_waits() {
+fn dpkg_waits_for_a_migration_that_takes_longer_than_the_start_timeout() {
     let Some(host) = legacy() else { return };
     host.configure("\"redb\"", "\"sqlite\"");
     // The migration takes 61 such steps, and each step extends the start timeout.
@@ -209,7 +209,7 @@ fn an_upgrade_does_not_prompt_and_restarts_a_running_node_once() {
 }
 
 #[test]
-fn what_is_stopped_stays_stopped_whether_enabled_disabled_or_masked() {
+fn an_upgrade_does_not_start_a_stopped_node_whether_it_is_enabled_disabled_or_masked() {
     let Some(host) = Host::running() else { return };
     for (how, enabled) in [
         ("systemctl stop aspen-node", "enabled\n"),

@@ -44,7 +44,7 @@ fn text(value: &Value, field: &str) -> String {
 }
 
 #[test]
-fn every_licence_is_one_that_asks_for_no_more_than_a_notice() {
+fn deny_toml_allows_the_licence_of_every_crate() {
     let rules = rules();
     let allowed = rules["licenses"]["allow"].as_array().unwrap();
     let allowed: BTreeSet<_> = allowed.iter().map(|name| name.as_str().unwrap()).collect();
@@ -69,7 +69,7 @@ fn every_crate_comes_from_the_registry_or_from_this_repository() {
 }
 
 #[test]
-fn a_crate_is_there_twice_only_where_the_rules_say_why() {
+fn a_crate_has_two_versions_only_if_deny_toml_lists_the_exception() {
     let rules = rules();
     let skipped = rules["bans"]["skip"].as_array().unwrap();
     let skipped: BTreeSet<_> = skipped
@@ -93,7 +93,7 @@ fn a_crate_is_there_twice_only_where_the_rules_say_why() {
 
 /// A dependency that needs a newer compiler would fail only for users of the promised one.
 #[test]
-fn the_compiler_that_is_promised_is_new_enough_for_every_crate() {
+fn the_minimum_rust_version_is_new_enough_for_every_crate() {
     let number = |version: &str| -> Vec<u32> {
         let parts = version.split('.').map(|part| part.parse().unwrap());
         parts.chain([0, 0]).take(3).collect()

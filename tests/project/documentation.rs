@@ -122,7 +122,7 @@ fn anchor(heading: &str) -> String {
 }
 
 #[test]
-fn every_relative_link_leads_somewhere() {
+fn every_relative_link_points_to_an_existing_file_and_heading() {
     for (path, text) in pages() {
         for link in text
             .split("](")
@@ -301,7 +301,7 @@ fn every_key_and_variable_that_is_named_exists() {
 }
 
 #[test]
-fn every_event_is_listed_and_every_message_id_is_one() {
+fn every_event_is_documented_and_every_documented_message_id_exists() {
     let text = page("docs/journal.md");
     let listed = table(&text, "event");
     let listed: Vec<_> = listed

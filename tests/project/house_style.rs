@@ -192,7 +192,7 @@ fn every_module_is_in_the_list_of_the_crate() {
 }
 
 #[test]
-fn imports_point_up_the_list_of_the_crate() {
+fn a_module_imports_only_modules_that_lib_rs_lists_before_it() {
     let order = order();
     let place = |name: &str| order.iter().position(|module| module == name);
     let mut wrong = Vec::new();
@@ -256,7 +256,7 @@ fn libraries_are_used_only_by_their_modules() {
 
 /// So data that should have been migrated cannot be opened by mistake.
 #[test]
-fn storage_takes_from_migration_only_what_it_may_open() {
+fn storage_imports_from_migration_only_prepared_and_storage_location() {
     let mut storage = code_of_src();
     storage.retain(|source| source.module() == "storage");
     let lines = storage.iter().flat_map(|source| source.code.lines());
@@ -266,7 +266,7 @@ fn storage_takes_from_migration_only_what_it_may_open() {
 }
 
 #[test]
-fn the_offline_tool_is_for_its_program_alone() {
+fn only_aspen_migrate_imports_the_offline_module() {
     let mut users = code_of_src();
     users.retain(|source| source.imports().iter().any(|name| name == "offline"));
     let users: Vec<_> = users.iter().map(|source| source.path.clone()).collect();
@@ -476,7 +476,7 @@ fn the_scanner_measures_functions() {
 
 /// Two types of one name in the API's description: one would silently stand for both.
 #[test]
-fn every_type_of_the_description_has_a_name_of_its_own() {
+fn every_type_in_the_openapi_description_has_a_unique_name() {
     let mut seen = std::collections::BTreeMap::new();
     for source in code_of_src() {
         for at in source.code.split("ToSchema)]").skip(1) {

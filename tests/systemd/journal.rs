@@ -111,7 +111,7 @@ fn cause_all_events(node: &Node) {
 }
 
 #[test]
-fn every_query_of_the_page_finds_what_it_asks_for() {
+fn every_documented_journal_query_finds_the_expected_entries() {
     let queries = queries();
     let known: BTreeMap<_, _> = EXPECTED.iter().copied().collect();
     let headings = |keys: Vec<&str>| keys.join("\n");

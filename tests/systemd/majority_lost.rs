@@ -17,7 +17,7 @@ fn commands(what: &str) -> String {
 }
 
 #[test]
-fn a_cluster_of_which_one_disk_is_left_begins_anew_with_what_is_on_it() {
+fn a_new_cluster_is_formed_from_the_data_of_the_only_surviving_node() {
     Network::run(|network| {
         let cluster = Cluster::legacy(network);
         for id in IDS {

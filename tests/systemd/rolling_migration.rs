@@ -93,7 +93,7 @@ fn assert_legacy_rows() {
 }
 
 #[test]
-fn a_cluster_is_migrated_one_by_one_and_a_node_goes_back_and_no_client_notices() {
+fn no_client_notices_a_rolling_migration_with_a_rollback_of_one_node() {
     Network::run(|network| {
         let cluster = Cluster::legacy(network);
         cluster.systemctl_all("start");

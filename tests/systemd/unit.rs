@@ -50,7 +50,7 @@ fn a_restart_returns_when_the_data_is_migrated_and_served() {
 }
 
 #[test]
-fn a_node_that_runs_on_redb_is_moved_by_one_restart() {
+fn a_node_that_runs_on_redb_is_migrated_by_one_restart() {
     let Some(node) = Node::legacy() else { return };
     node.ok("systemctl start aspen-node");
     let health = r#"{"status":"healthy","storage":"redb","last_applied":1234}"#;
@@ -63,7 +63,7 @@ fn a_node_that_runs_on_redb_is_moved_by_one_restart() {
 
 /// The node could not access root's files, so the unit changes their owner.
 #[test]
-fn the_guide_can_be_followed_by_hand_as_root_and_back() {
+fn root_can_follow_the_guides_migration_and_rollback_by_hand() {
     let Some(node) = Node::legacy() else { return };
     node.ok("systemctl stop aspen-node; cd /var/lib/aspen
          cp state-machine.redb state-machine.redb.backup-$(date +%Y%m%d-%H%M%S)
@@ -146,7 +146,7 @@ fn the_environment_can_set_the_backend_instead_of_the_file() {
 }
 
 #[test]
-fn while_it_migrates_the_status_counts_up_and_health_says_so() {
+fn during_a_migration_the_unit_status_shows_progress_and_health_reports_migrating() {
     let Some(node) = Node::legacy() else { return };
     node.configure_sqlite();
     node.start_slowly();
@@ -441,7 +441,7 @@ fn a_start_that_hangs_ends_names_its_step_and_is_tried_again() {
 
 /// Regression: the event loop blocked on the journal when it wrote its next line.
 #[test]
-fn a_journal_that_stands_still_stops_neither_the_node_nor_its_next_start() {
+fn a_hung_journal_blocks_neither_the_node_nor_its_next_start() {
     let Some(node) = Node::legacy() else { return };
     node.drop_in("WatchdogSec=8s\n");
     node.configure_sqlite();
@@ -469,7 +469,7 @@ fn a_journal_that_stands_still_stops_neither_the_node_nor_its_next_start() {
 }
 
 #[test]
-fn the_unit_is_free_of_mistakes_and_exposed_by_no_more_than_one_point_three() {
+fn the_unit_passes_verification_with_an_exposure_of_at_most_1_3() {
     let Some(node) = Node::legacy() else { return };
     let unit = "/usr/lib/systemd/system/aspen-node.service";
     let verified = node.run(&format!("systemd-analyze verify --man=no {unit} 2>&1"));

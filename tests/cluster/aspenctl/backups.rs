@@ -104,7 +104,7 @@ fn a_backup_of_an_isolated_node_is_kept_and_replaces_no_other_backup() {
 
 /// Regression: the command failed, although another node could have made the backup.
 #[test]
-fn a_backup_that_its_node_breaks_off_is_made_by_the_next_one() {
+fn a_backup_is_fetched_from_the_next_node_if_the_first_download_is_interrupted() {
     let cluster = single_node();
     let dir = scratch();
     let file = dir.join("backup.db");

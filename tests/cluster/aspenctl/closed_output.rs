@@ -16,7 +16,7 @@ fn closed_pipe() -> std::io::PipeWriter {
 }
 
 #[test]
-fn all_nodes_are_restarted_and_a_question_that_nobody_reads_is_not_answered_with_yes() {
+fn closed_output_does_not_stop_a_rolling_restart_and_does_not_confirm_new_cluster() {
     let dir = scratch();
     let request_file = dir.join("asked");
     let mut cluster = ready_cluster();
@@ -36,7 +36,7 @@ fn all_nodes_are_restarted_and_a_question_that_nobody_reads_is_not_answered_with
 
 /// Regression: behind `| head -1`, every command ended with 0, whatever it had found.
 #[test]
-fn the_exit_code_tells_the_result_though_nobody_reads_the_output() {
+fn the_exit_code_reports_the_result_even_if_standard_output_is_closed() {
     let cluster = ready_cluster();
     printed(&ctl(&cluster, &[1], &["put", "key", "value"], ""), 0);
     let endpoint = format!("--endpoint=http://{}", cluster.address(1));

@@ -77,7 +77,7 @@ fn a_chain_of_pages_that_would_exhaust_a_stack_is_refused() {
 }
 
 #[test]
-fn a_tree_with_more_levels_than_any_needs_is_refused() {
+fn a_tree_with_too_many_levels_is_refused() {
     assert_refused(
         with_tree(|put| {
             let below = put(&leaf(&[("a", "1")]));
@@ -103,7 +103,7 @@ fn a_page_that_is_not_in_the_file_is_refused() {
 
 /// redb allocates memory for every region that the header declares: 2 GiB for a file of 10 KiB.
 #[test]
-fn a_header_that_asks_for_more_memory_than_any_file_needs_is_refused() {
+fn a_header_that_would_make_redb_allocate_too_much_memory_is_refused() {
     const HEAD: usize = 16;
     const REGION: usize = 20;
     const TRACKER_TOP: usize = 36;
@@ -169,7 +169,7 @@ fn lengths_beyond_the_page_are_refused() {
 }
 
 #[test]
-fn a_table_that_claims_trees_in_its_values_is_refused() {
+fn a_multimap_table_whose_value_points_outside_the_file_is_refused() {
     // The first byte of a value says that the number of a page follows.
     let value = format!("\u{3}{}", "\u{7f}".repeat(32));
     let mut pages = plain();

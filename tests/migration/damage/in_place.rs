@@ -60,7 +60,7 @@ fn a_file_that_nobody_has_changed_is_opened() {
 
 /// redb allocates memory for every region that the header declares.
 #[test]
-fn regions_that_no_release_makes_are_refused() {
+fn a_header_with_an_invalid_region_size_is_refused() {
     const REGION: usize = 20;
     assert_refused(|pages, _| pages.0[REGION..REGION + 4].copy_from_slice(&1_u32.to_le_bytes()));
 }

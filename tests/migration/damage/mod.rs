@@ -370,7 +370,7 @@ fn a_page_that_is_lost_moved_or_stale_is_refused_or_changes_nothing() {
 }
 
 #[test]
-fn what_was_never_a_database_is_refused() {
+fn a_file_that_is_not_a_database_is_refused() {
     let mut seeded = Seeded(5);
     let mut noise = || -> Vec<u8> {
         let bytes = (0..3 * PAGE).map(|_| u8::try_from(seeded.below(256)));

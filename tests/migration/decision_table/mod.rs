@@ -64,7 +64,7 @@ fn inventory(redb: Option<RedbFile>, sqlite: Option<SqliteFile>) -> Inventory {
 }
 
 #[test]
-fn every_row_of_the_table_is_decided_as_it_says() {
+fn each_row_of_the_decision_table_gives_the_expected_decision() {
     use Backend::{Memory, Redb, Sqlite};
     use Decision::{FinishRetiring, FreshRedb, FreshSqlite, Migrate, OpenSqlite, UpgradeRedb};
     let refuse = Decision::Refuse;
@@ -117,7 +117,7 @@ fn every_row_of_the_table_is_decided_as_it_says() {
 }
 
 #[test]
-fn a_file_that_shares_its_blocks_with_a_backup_gets_its_own_before_redb_opens_it() {
+fn the_decision_to_open_a_redb_file_records_that_the_file_has_a_hard_link() {
     let mut linked = redb(3, "a");
     linked.as_mut().unwrap().linked = true;
     let decision = decide(Backend::Redb, &inventory(linked, None));

@@ -127,7 +127,7 @@ fn assert_mode(path: &Path, mode: u32) {
 }
 
 #[test]
-fn sqlite_and_nothing_on_disk_is_a_fresh_start() {
+fn the_sqlite_backend_creates_an_empty_database_in_an_empty_directory() {
     let dir = scratch();
     let prepared = start(&dir, Backend::Sqlite).unwrap();
     assert_eq!(*prepared.storage(), StorageLocation::Sqlite(dir.join(S)));
@@ -141,7 +141,7 @@ fn sqlite_and_nothing_on_disk_is_a_fresh_start() {
 }
 
 #[test]
-fn redb_and_nothing_on_disk_is_a_fresh_start() {
+fn the_redb_backend_creates_an_empty_database_in_an_empty_directory() {
     let dir = scratch();
     let prepared = start(&dir, Backend::Redb).unwrap();
     assert_eq!(*prepared.storage(), StorageLocation::Redb(dir.join(R)));
@@ -152,7 +152,7 @@ fn redb_and_nothing_on_disk_is_a_fresh_start() {
 }
 
 #[test]
-fn sqlite_and_a_sqlite_file_is_opened_as_it_is() {
+fn the_sqlite_backend_opens_a_sqlite_file_unchanged() {
     for name in ["ordinary-sqlite-clean", "ordinary-sqlite-unclean"] {
         let dir = golden(name).unpack();
         let mut before = contents(&dir);
@@ -165,7 +165,7 @@ fn sqlite_and_a_sqlite_file_is_opened_as_it_is() {
 }
 
 #[test]
-fn sqlite_and_a_redb_file_is_migrated_and_the_source_lives_on_as_backup() {
+fn the_sqlite_backend_migrates_a_redb_file_and_keeps_it_as_a_backup() {
     for name in ["ordinary-redb-2.6-unclean", "ordinary-redb-4.6-clean"] {
         let fixture = golden(name);
         let dir = fixture.unpack();
@@ -194,7 +194,7 @@ fn sqlite_and_a_redb_file_is_migrated_and_the_source_lives_on_as_backup() {
 }
 
 #[test]
-fn sqlite_and_a_redb_file_with_its_migrated_copy_is_finished_with_one_backup() {
+fn the_sqlite_backend_finishes_a_manual_migration_and_keeps_one_backup() {
     let fixture = golden("ordinary-redb-2.6-clean");
     for operator_made_a_backup in [false, true] {
         let dir = fixture.unpack();
@@ -224,7 +224,7 @@ fn sqlite_and_a_redb_file_with_its_migrated_copy_is_finished_with_one_backup() {
 }
 
 #[test]
-fn sqlite_and_two_unrelated_files_is_refused_with_both_positions_and_working_advice() {
+fn the_sqlite_backend_refuses_two_unrelated_files_with_both_positions_and_working_advice() {
     let (old, new) = (
         golden("ordinary-sqlite-clean"),
         golden("joint-redb-4.6-clean"),
@@ -276,7 +276,7 @@ fn sqlite_and_two_unrelated_files_is_refused_with_both_positions_and_working_adv
 }
 
 #[test]
-fn redb_and_a_current_redb_file_is_opened_as_it_is() {
+fn the_redb_backend_opens_a_current_redb_file_unchanged() {
     for name in ["ordinary-redb-4.6-clean", "ordinary-redb-3.1-unclean"] {
         let dir = golden(name).unpack();
         let mut before = contents(&dir);
@@ -288,7 +288,7 @@ fn redb_and_a_current_redb_file_is_opened_as_it_is() {
 }
 
 #[test]
-fn redb_and_an_old_redb_file_is_brought_to_the_current_format_beside_a_backup() {
+fn the_redb_backend_upgrades_an_old_redb_file_and_keeps_a_backup() {
     for name in ["ordinary-redb-2.0-clean", "ordinary-redb-2.6-unclean"] {
         let fixture = golden(name);
         let dir = fixture.unpack();
@@ -312,7 +312,7 @@ fn redb_and_an_old_redb_file_is_brought_to_the_current_format_beside_a_backup() 
 }
 
 #[test]
-fn redb_and_a_file_that_is_linked_to_its_backup_is_given_blocks_of_its_own() {
+fn the_redb_backend_gives_a_file_with_a_hard_link_to_its_backup_its_own_inode() {
     let dir = golden("ordinary-redb-4.6-clean").unpack();
     let kept = dir.join("state-machine.redb.backup-20260102-030405");
     std::fs::hard_link(dir.join(R), &kept).unwrap();
@@ -326,7 +326,7 @@ fn redb_and_a_file_that_is_linked_to_its_backup_is_given_blocks_of_its_own() {
 }
 
 #[test]
-fn redb_and_only_a_sqlite_file_is_refused_with_the_date_and_working_advice() {
+fn the_redb_backend_refuses_a_sqlite_file_with_the_migration_date_and_working_advice() {
     let fixture = golden("ordinary-redb-4.6-clean");
     let migrated = || {
         let dir = fixture.unpack();
@@ -378,7 +378,7 @@ fn redb_and_only_a_sqlite_file_is_refused_with_the_date_and_working_advice() {
 }
 
 #[test]
-fn redb_and_both_is_refused_as_an_unfinished_rollback() {
+fn the_redb_backend_refuses_files_of_both_engines_as_an_unfinished_rollback() {
     let fixture = golden("ordinary-redb-4.6-clean");
     let dir = fixture.unpack();
     start(&dir, Backend::Sqlite).unwrap();
@@ -446,7 +446,7 @@ fn leftovers_of_an_interrupted_run_are_removed_and_similar_names_are_kept() {
 }
 
 #[test]
-fn memory_touches_nothing_whatever_is_there() {
+fn the_memory_backend_changes_no_state_machine_file() {
     let dir = golden("ordinary-sqlite-unclean").unpack();
     std::fs::write(dir.join("state-machine.db.aspen-tmp"), "half").unwrap();
     std::fs::copy(other().join(R), dir.join(R)).unwrap();

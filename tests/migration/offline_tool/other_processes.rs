@@ -48,7 +48,7 @@ impl Drop for LockHolder {
 }
 
 #[test]
-fn a_source_that_a_legacy_node_has_open_is_left_to_it() {
+fn a_source_that_a_legacy_node_has_open_is_refused_and_unchanged() {
     let work = legacy_node();
     let before = contents(&work.join("data/node-1"));
     let node = LockHolder::of(&work.join(REDB), "--exclusive");
@@ -75,7 +75,7 @@ fn two_tools_may_read_the_same_source() {
 }
 
 #[test]
-fn a_sqlite_source_that_a_node_has_open_is_left_to_it() {
+fn a_sqlite_source_that_a_node_has_open_is_refused() {
     let work = legacy_node();
     run(&mut tool(&work, REDB, SQLITE));
     let node = rusqlite::Connection::open(work.join(SQLITE)).unwrap();
@@ -187,7 +187,7 @@ fn wait_until_full(pipe: &std::io::PipeReader, size: i32) {
 /// test signals it after each earlier line. The full pipe keeps the tool from reaching the commit
 /// point.
 #[test]
-fn a_signal_at_any_line_before_the_copy_is_verified_leaves_nothing_behind() {
+fn a_signal_at_any_step_before_the_copy_is_verified_leaves_the_directory_unchanged() {
     let work = legacy_node();
     let node = work.join("data/node-1");
     File::create(node.join("aspen.lock")).unwrap();

@@ -39,7 +39,7 @@ fn full_verify_needs_no_verify_and_prints_all_keys_and_the_checksum() {
 }
 
 #[test]
-fn the_way_back_prints_the_same_with_the_engines_exchanged() {
+fn a_conversion_to_redb_prints_the_same_steps_with_the_engines_exchanged() {
     let work = legacy_node();
     run(&mut tool(&work, REDB, SQLITE));
     std::fs::remove_file(work.join(REDB)).unwrap();
@@ -89,7 +89,7 @@ fn a_dry_run_reads_everything_and_writes_nothing_not_even_a_lock() {
 }
 
 #[test]
-fn a_dry_run_ends_as_the_conversion_would() {
+fn a_dry_run_fails_with_the_same_exit_code_and_error_as_the_conversion() {
     let work = legacy_node();
     let node = work.join("data/node-1");
     let dry = |source: &str| {
@@ -165,7 +165,7 @@ fn a_dry_run_of_a_nodes_migration_reads_its_raft_log_too() {
 }
 
 #[test]
-fn json_of_a_dry_run_and_of_a_sample_say_so() {
+fn the_json_output_identifies_a_dry_run_and_a_verification_by_sample() {
     let work = legacy_node();
     let object = |options: &[&str]| -> Value {
         let run = run(tool(&work, REDB, SQLITE).args(options));
@@ -287,7 +287,7 @@ fn a_wrong_command_line_is_a_usage_error() {
 }
 
 #[test]
-fn help_and_version_are_answers_not_errors() {
+fn help_and_version_print_to_standard_output_and_exit_with_0() {
     let help = migrate(["--help"]);
     assert_eq!((help.code, help.err.as_str()), (0, ""));
     for part in [

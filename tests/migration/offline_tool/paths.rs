@@ -79,7 +79,7 @@ fn a_path_with_an_invisible_character_is_refused_and_the_character_is_named() {
 
 /// SQLite gives some names a special meaning, and a URI can name another file or none.
 #[test]
-fn a_name_that_means_something_else_to_sqlite_is_a_path() {
+fn a_name_with_a_special_meaning_in_sqlite_is_treated_as_a_plain_path() {
     let data = fixture::one("legacy", "plain").unpack();
     for name in [
         "file:x.db",
@@ -316,7 +316,7 @@ fn missing_permissions_have_their_own_exit_code() {
 
 /// Regression test: the tool called the source damaged and advised to restore a backup.
 #[test]
-fn a_write_ahead_log_that_this_user_may_not_read_is_no_damage() {
+fn an_unreadable_write_ahead_log_is_not_reported_as_damage() {
     let (data, work) = (
         fixture::one("golden", "ordinary-sqlite-unclean").unpack(),
         scratch(),

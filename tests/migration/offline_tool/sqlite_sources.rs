@@ -131,7 +131,7 @@ fn a_companion_that_is_no_regular_file_is_named_and_not_the_database() {
 
 /// SQLite's shell removes the file that a planted journal names as its super-journal.
 #[test]
-fn root_is_told_to_run_sqlite3_as_the_owner_of_the_directory() {
+fn the_advice_to_root_runs_sqlite3_as_the_owner_of_the_directory() {
     if !is_root("a directory of another user") {
         return;
     }
@@ -209,7 +209,7 @@ fn a_row_that_is_not_text_is_named() {
 }
 
 #[test]
-fn a_table_or_a_column_that_would_be_left_behind_is_refused() {
+fn a_source_with_an_unknown_table_or_column_is_refused() {
     let added = [
         ("CREATE TABLE notes(a)", "the table \"notes\""),
         (
