@@ -1,11 +1,12 @@
-//! Blocking work: it waits for the disk, a lock or a name server, or computes for a long time. On a
-//! small machine the event loop has one thread. Blocking that thread stops every request, every
-//! heartbeat, the watchdog and SIGTERM. So async code runs such work through this module:
+//! Runs blocking work: work that waits for the disk, a lock or a name server, or computes for a
+//! long time. On a small machine the event loop has one thread. Blocking that thread stops every
+//! request, every heartbeat, the watchdog and SIGTERM. So async code runs such work through this
+//! module:
 //!
 //! - `Worker`: one thread with a name and a queue, for work that comes all the time and in order.
 //! - `Lane`: threads of the runtime for one kind of work, with a limit on their number. Work that
-//!   hangs blocks only its own kind. `/proc/PID/task/*/comm` names the kind that a thread does or
-//!   did last.
+//!   hangs blocks only other work of the same kind. `/proc/PID/task/*/comm` names the kind that a
+//!   thread does or did last.
 //!
 //! These checks keep blocking work off the event loop:
 //!
@@ -20,7 +21,7 @@
 //! On a runtime with one thread the caller does the work itself. Then everything happens in one
 //! order, which simulated clusters rely on.
 
-#![allow(clippy::disallowed_methods)] // only this module may call them
+#![allow(clippy::disallowed_methods)] // only this module may start blocking work
 
 use std::cell::Cell;
 use std::ffi::CStr;
@@ -48,19 +49,23 @@ pub(crate) struct Lane {
     permits: Semaphore,
 }
 
-/// Reads for clients. More than `cluster.sqlite.pool_size` of them wait for a connection anyway.
+/// Reads for clients. With SQLite, only `cluster.sqlite.pool_size` of them run at a time, and the
+/// others wait for a connection.
 pub(crate) static READS: Lane = Lane::new(c"read", 64);
-/// Pages of keys. Each may hold a value of 8 MiB that the memory budget for answers does not count yet.
+/// Reads of pages of keys. The limit is low, because each page may hold a value of 8 MiB before the
+/// memory budget for answers counts it.
 pub(crate) static SCANS: Lane = Lane::new(c"scan", 8);
 /// Requests of operators, which may take minutes.
 pub(crate) static OPERATORS: Lane = Lane::new(c"operator", 16);
-/// Files of the Raft log, and files that are sent to peers or received from them.
+/// All other work on files, such as the Raft log, snapshots and the configuration; see
+/// [`blocking`].
 static FILES: Lane = Lane::new(c"files", 64);
 /// Sizes and free space, for status and health. If the disk hangs, it blocks one thread only.
 pub(crate) static SIZES: Lane = Lane::new(c"sizes", 1);
 /// The kernel's information about the process.
 pub(crate) static PROCESS: Lane = Lane::new(c"process", 4);
-/// Names of hosts. A name server that does not answer holds a thread for up to half a minute.
+/// Lookups of host names. A name server that does not answer holds a thread for up to half a
+/// minute.
 pub(crate) static NAMES: Lane = Lane::new(c"names", 16);
 /// See [`compute`].
 static COMPUTE: Lane = Lane::new(c"compute", 4);
@@ -68,7 +73,8 @@ static COMPUTE: Lane = Lane::new(c"compute", 4);
 /// The sum of the limits of all lanes, plus 32 for background work ([`in_background`]).
 pub(crate) const MAX_THREADS: usize = 64 + 8 + 16 + 64 + 1 + 4 + 16 + 4 + 32;
 
-/// Encoding or decoding this many bytes takes about a millisecond at most.
+/// Up to this size, [`compute`] works on the event loop. Encoding or decoding this many bytes takes
+/// about a millisecond at most.
 const SMALL_BYTES: usize = 256 << 10;
 
 impl Lane {
@@ -239,7 +245,7 @@ impl<T: Send + 'static> Drop for DropInBackground<T> {
 }
 
 /// On the event loop, passes `work` to another thread and does not wait. Elsewhere, runs it
-/// directly. For `drop`, which cannot be async.
+/// directly. It is meant for `drop`, which cannot be async.
 pub(crate) fn in_background(work: impl FnOnce() + Send + 'static) {
     match Handle::try_current() {
         Ok(runtime) if !is_one_thread(&runtime) && CURRENT_WORK.get().is_none() => {

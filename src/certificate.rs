@@ -16,8 +16,8 @@ use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
 use crate::exit::Exit;
 use crate::fs::{durable, shell};
 
-/// How long before a certificate expires the warnings begin. A working renewal happens earlier:
-/// ACME renews 30 days before expiry.
+/// How long before a certificate expires the warnings begin. ACME clients renew 30 days before
+/// expiry, so the warnings appear only if the automatic renewal has failed.
 pub(crate) const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
 /// The maximum size of a file in bytes. Revocation lists can be long.
@@ -89,7 +89,8 @@ pub enum TlsError {
     /// One authority has two revocation lists. Only the first would count.
     #[error("{} holds two lists of revoked certificates of one authority; keep only the newest", .0.display())]
     RevokedTwice(PathBuf),
-    /// With this list, every certificate of an authority would be refused.
+    /// A revocation list names this node's authority, but another key signed it. With this list,
+    /// every certificate of that authority would be refused.
     #[error(
         "a list of revoked certificates in {} has the name of this node's authority, but is not signed \
          by it; give each authority a name of its own (-subj), or create the list again",
@@ -154,7 +155,8 @@ pub(crate) fn read_own(
     let chain: Vec<CertificateDer<'static>> =
         read_all(certificate, ("certificate", names.certificate))?;
     let (mut expiry, mut warnings) = (0, Vec::new());
-    // A certificate that this strict parser rejects may still be good: rustls decides.
+    // This parser is stricter than rustls, and is used only for the expiry and the warnings. So a
+    // certificate that it rejects is not an error here.
     if let Some(Ok(own)) = chain.first().map(|der| Certificate::from_der(der)) {
         let validity = own.tbs_certificate().validity();
         expiry = validity.not_after.to_unix_duration().as_secs();
@@ -298,7 +300,7 @@ fn validity_warning(path: &Path, own: &Certificate, now: SystemTime) -> Option<S
 }
 
 /// A warning if every user may read the key.
-#[allow(clippy::disallowed_methods)] // its links are followed, as when it is read
+#[allow(clippy::disallowed_methods)] // must follow symbolic links, as reading the key does
 fn permission_warning(path: &Path) -> Option<String> {
     use std::os::unix::fs::PermissionsExt as _;
     let mode = std::fs::metadata(path).ok()?.permissions().mode();

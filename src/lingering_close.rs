@@ -15,7 +15,8 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// How long the other end may take to close, or to send the next [`PROGRESS_BYTES`].
 pub(crate) const LINGER_TIME: Duration = Duration::from_secs(1);
-/// Maximum bytes that are drained: many clients send everything before they read.
+/// Maximum bytes that are read and discarded. It is large, because many clients send their whole
+/// request before they read the answer.
 const MAX_DRAINED_BYTES: usize = 64 << 20;
 /// The timeout restarts each time this many bytes have been read, so a slower sender is cut off.
 const PROGRESS_BYTES: usize = 256 << 10;

@@ -29,9 +29,10 @@ pub const MAX_STATUS: usize = 2048;
 
 /// A connection to the service manager. Clones share it, and any thread may use it.
 ///
-/// It keeps the order of a service's life cycle, in whatever order threads call: `READY=1` is never
-/// sent before [`ready`](Self::ready) or after [`stopping`](Self::stopping), and a start that is
-/// being stopped is not extended. Errors are logged once, at debug level, and change nothing else.
+/// It enforces the order of a service's life cycle, in whatever order threads call it. `READY=1` is
+/// never sent before [`ready`](Self::ready) or after [`stopping`](Self::stopping). The timeout is
+/// not extended once a stop has begun. Errors are logged once, at debug level, and change nothing
+/// else.
 ///
 /// Unlike libsystemd, no call here waits for the service manager to read. While the queue is full,
 /// the last message of each kind is kept, and is sent with the next call, [`retry`](Self::retry) or
@@ -120,13 +121,13 @@ impl Notify {
         });
     }
 
-    /// The configuration is being read again; [`reloaded`](Self::reloaded) must
-    /// follow. Does nothing on a node that is not ready yet, because the
-    /// `READY=1` that ends a reload would declare it so.
+    /// The configuration is being read again; [`reloaded`](Self::reloaded) must follow. Does
+    /// nothing on a node that is not ready yet, because the `READY=1` that ends a reload would
+    /// declare the node ready too early.
     ///
-    /// Correct with `Type=notify` and an `ExecReload=` that sends SIGHUP, with a
-    /// plain SIGHUP, and with the `Type=notify-reload` of systemd 253, which
-    /// wants the time stamp.
+    /// This works with `Type=notify` and an `ExecReload=` that sends SIGHUP, and with a plain
+    /// SIGHUP. It also works with `Type=notify-reload` of systemd 253, which requires the time
+    /// stamp in the message.
     pub fn reloading(&self, status: &str) {
         let Ok(now) = NotifyState::monotonic_usec_now() else {
             return;
@@ -165,12 +166,12 @@ impl Notify {
         });
     }
 
-    /// Asks that the start may go on for `time` from now, at most 71 minutes
-    /// (2^32 microseconds). To be sent when there has been progress, never from
-    /// a timer, and the first time before `TimeoutStartSec=` has passed.
+    /// Asks the service manager to let the start continue for `time` from now, at most 71 minutes
+    /// (2^32 microseconds). Call it only after progress, never from a timer. The first call must
+    /// come before `TimeoutStartSec=` has passed.
     ///
-    /// Does nothing once the node is ready or stops: the stop timeout would be
-    /// extended with it.
+    /// Does nothing once the node is ready or is stopping, because the same message would then
+    /// extend the stop timeout.
     pub fn extend_timeout(&self, time: Duration) {
         let microseconds = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
         self.send(|phase| {

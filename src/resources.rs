@@ -66,8 +66,8 @@ impl Exhausted {
         SQLITE_SPACE_ERRNO.store(error as i32, Ordering::Relaxed);
     }
 
-    /// Records whether SQLite lacked space to create or resize a file. In that case SQLite's own
-    /// error reports a file that cannot be opened, or a broken disk.
+    /// Records whether SQLite lacked space to create or resize a file. SQLite's own error hides
+    /// that cause: it says only that the file cannot be opened, or that I/O failed.
     pub fn record_sqlite_resize(space_error: Option<Errno>) {
         SQLITE_RESIZE_LACKED_SPACE.store(space_error.is_some(), Ordering::Relaxed);
         if let Some(error) = space_error {
@@ -135,10 +135,12 @@ impl fmt::Display for Exhausted {
     }
 }
 
-/// Can be the inner error of an [`io::Error`], where the errno does not identify the resource.
+/// An [`io::Error`] can carry this as its inner error when the errno does not identify the
+/// resource. For example, `ENOSPC` may mean a lack of space or of inodes.
 impl std::error::Error for Exhausted {}
 
-/// Advice for `error`: that for the exhausted resource, if there is one, else `otherwise`.
+/// Advice for the operator. If `error` means that a resource is exhausted, returns the advice for
+/// that resource. If not, returns `otherwise`.
 #[must_use]
 pub fn cure(error: &io::Error, otherwise: &'static str) -> &'static str {
     Exhausted::of(error).map_or(otherwise, Exhausted::cure)
@@ -156,7 +158,8 @@ pub struct TooFewFiles {
 }
 
 impl TooFewFiles {
-    /// The exit code that fits: no restart changes a limit.
+    /// The exit code. It prevents an automatic restart, because a restart would not change the
+    /// limit.
     #[must_use]
     pub fn exit(self) -> Exit {
         Exit::Config
@@ -165,8 +168,8 @@ impl TooFewFiles {
 
 /// Prepares the process for its limits. All programs call it first, while they have one thread.
 ///
-/// - It may open as many files as the hard limit allows: the soft one is low for the sake of
-///   programs that use `select`.
+/// - The soft limit of open files is raised to the hard limit. The default soft limit is low only
+///   for programs that use `select`, and Aspen does not use it.
 /// - A write that reaches `ulimit -f` returns an error. By default, SIGXFSZ would kill the process.
 /// - A thread that writes to a mapped file waits until there is space, where SIGBUS would end the
 ///   process: see [`mapped_files`].

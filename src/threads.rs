@@ -2,9 +2,9 @@
 //! to do. The standard library's `spawn` would panic, and code that waits for that thread would
 //! wait forever.
 //!
-//! The kernel gives a signal to any one thread that does not block it, and a thread that waits for a
-//! disk does not handle it. So these threads block the signals that Aspen handles, except the one of
-//! [`start_for_signals`].
+//! The kernel delivers a signal to any one thread that does not block it. If that thread is waiting
+//! for a disk, the signal waits too. So all threads block the signals that Aspen handles, except
+//! the thread that [`start_for_signals`] starts.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,8 @@ use nix::sys::signal::{SigSet, Signal};
 
 use crate::exit::Exit;
 
-/// How long work may take to end by itself after a stop request. Users are promised 2 s.
+/// How long work may take to end by itself after a stop request. The documentation promises an exit
+/// within 2 s, and this leaves 200 ms for the exit itself.
 pub const STOP_WITHIN: Duration = Duration::from_millis(1_800);
 
 /// A thread cannot be started.
@@ -77,9 +78,9 @@ fn without_signals<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Starts a thread that ends before `scope` does. A scope waits for all of its threads. So any
-/// signal that such a thread waits for must come even if the caller fails or panics: use
-/// [`SetOnDrop`] for that.
+/// Starts a thread that ends before `scope` does. A scope waits for all of its threads. So if the
+/// thread waits for a flag from the caller, the flag must be set even if the caller fails or
+/// panics: use [`SetOnDrop`] for that.
 ///
 /// # Errors
 /// When the system cannot start a thread.
@@ -134,8 +135,8 @@ fn stop_within() -> Duration {
     STOP_WITHIN
 }
 
-/// Ends the process at once, without the exit handlers, which another thread may block. Messages
-/// must have been flushed before.
+/// Ends the process at once. It skips the exit handlers, because they could wait for a thread that
+/// hangs. The caller must flush its messages first.
 pub fn end_process(exit: Exit) -> ! {
     // SAFETY: `_exit` takes only a number, and does not return.
     unsafe { nix::libc::_exit(exit.code().into()) }

@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use super::SettingsConflict;
 use super::settings::{ClusterSettings, Settings};
 
-/// How many heartbeats fit into the shortest election timeout: two may be lost.
+/// More than this many heartbeat intervals must fit into the election timeout. Then two heartbeats
+/// in a row can be lost without an election.
 const HEARTBEATS_PER_ELECTION: u32 = 3;
 
 /// The keys that TLS between nodes needs.
@@ -74,7 +75,8 @@ fn incomplete_http_tls(settings: &Settings) -> Option<SettingsConflict> {
     })
 }
 
-/// A second token or secret without a first one would be mistaken for protection.
+/// Refuses a second token or secret that is set without the first one. The operator could wrongly
+/// believe that the listener is properly protected.
 fn second_without_first(settings: &Settings) -> impl Iterator<Item = SettingsConflict> {
     let (http, cluster) = (&settings.http, &settings.cluster);
     let seconds = [
@@ -150,8 +152,9 @@ fn slow_heartbeat(settings: &Settings) -> Option<SettingsConflict> {
     })
 }
 
-/// TLS between nodes is mutual: each node presents a certificate and checks the other's. A
-/// revocation list without the other files would be mistaken for protection.
+/// TLS between nodes is mutual: each node presents a certificate and checks the other's. So it
+/// needs all files of [`PEER_TLS`]. A revocation list alone is refused too: it protects nothing,
+/// but the operator could believe that it does.
 fn incomplete_peer_tls(cluster: &ClusterSettings) -> Option<SettingsConflict> {
     let files = [
         &cluster.tls_certificate,
@@ -173,7 +176,8 @@ fn incomplete_peer_tls(cluster: &ClusterSettings) -> Option<SettingsConflict> {
     })
 }
 
-/// A secret beside certificates would let in nodes that have no certificate.
+/// Refuses a secret together with certificates. A node that accepted both would let in peers that
+/// have no certificate.
 fn both_secret_and_certificates(cluster: &ClusterSettings) -> Option<SettingsConflict> {
     (cluster.tls().is_some() && cluster.secret.is_some()).then(|| SettingsConflict {
         key: "cluster.secret".into(),
@@ -210,7 +214,7 @@ fn same_listener(settings: &Settings) -> Option<SettingsConflict> {
         all.ip().is_unspecified() && (all.is_ipv6() || one.is_ipv4())
     };
     let same_address = http.ip() == peers.ip() || covers(http, peers) || covers(peers, http);
-    // Port 0 is a different port each time.
+    // With port 0 the kernel chooses a free port for each listener, so there is no conflict.
     (same_address && http.port() == peers.port() && http.port() != 0).then(|| SettingsConflict {
         key: "cluster.peer_listen".into(),
         related_keys: vec!["http.listen".into()],

@@ -10,7 +10,7 @@ use super::fragments::{ConfigSource, Origin};
 const STATE_DIRECTORY: &str = "STATE_DIRECTORY";
 
 impl ConfigSource {
-    /// The first directory that systemd gives the service, else one named after the node.
+    /// The first state directory that systemd gives the service. Without one, `./data/node-ID`.
     pub(super) fn default_data_dir(variables: &[(OsString, OsString)], id: u64) -> Self {
         let mut source = Self::default();
         let path = ["node", "data_dir"];

@@ -19,16 +19,17 @@ use super::keys_and_defaults::{self as keys, KEYS, Key, KeyLookup};
 use super::value_types::{Raw, SettingKind};
 use crate::fs::names::with_suffix;
 
-/// The largest configuration file that is read, in bytes: thousands of members
-/// fit, and a device or a data file named by mistake does not fill the memory.
+/// The maximum size of the configuration file, in bytes. It is enough for thousands of members. The
+/// limit protects the memory if the operator names a device or a data file by mistake.
 pub(super) const MAX_FILE: u64 = 1 << 20;
 /// The variable that names the configuration file.
 pub(super) const CONFIG_VARIABLE: &str = "ASPEN_CONFIG";
 /// The variable in which systemd names the directory of the service's credentials.
 const CREDENTIALS_DIRECTORY: &str = "CREDENTIALS_DIRECTORY";
-/// The maximum size of a credential in bytes. A longer file is not a credential.
+/// The maximum number of bytes that are read from a credential's file. A valid secret is much
+/// shorter.
 const MAX_CREDENTIAL: u64 = 4096;
-/// The table of members, which a source may also give as a whole.
+/// The path of the table of members. One environment variable can set the whole table.
 const MEMBERS: &str = "cluster.initial_members";
 
 /// The options of the command line, each value as it was typed.
@@ -137,11 +138,13 @@ pub(super) struct ConfigSource {
     /// A later fragment overrides an earlier one.
     pub(super) fragments: Vec<Fragment>,
     pub(super) problems: Vec<ConfigProblem>,
-    /// Where the whole table of members was given, replacing that of sources with lower precedence.
+    /// The origin of the table of members, if this source sets the whole table in one value. That
+    /// table replaces the members from sources with lower precedence.
     pub(super) members: Option<Origin>,
     /// Environment variables that belong to other software.
     pub(super) foreign: Vec<String>,
-    /// Secrets that the service may have, in a directory that this process may not read.
+    /// The keys of secrets whose stored credential this process has no permission to read. The
+    /// service may still get these secrets from systemd.
     pub(super) unreadable_secrets: Vec<String>,
 }
 
@@ -198,8 +201,9 @@ impl ConfigSource {
     }
 
     /// Reads systemd's credentials. The value of a secret key is the content of the file with the
-    /// key's name, without the line break that editors leave. Other files are ignored. A process
-    /// that is not a service searches `stored`, if it may read the files there.
+    /// key's name, without the line break that editors leave. Other files are ignored. If systemd
+    /// passes no credentials directory, this function looks for each key's file under the path
+    /// prefixes in `stored`.
     #[allow(clippy::disallowed_methods)] // the service manager or root makes these directories
     pub(super) fn credentials(variables: &[(OsString, OsString)], stored: &[PathBuf]) -> Self {
         let mut source = Self::default();
@@ -255,8 +259,8 @@ impl ConfigSource {
             .iter()
             .map(|(name, _)| name.to_string_lossy().into_owned());
         source.foreign = foreign.collect();
-        // Short names first, so that the long name wins; then by name, so that
-        // messages come in the same order each time.
+        // Short names come first, because a later value overrides an earlier one and the long name
+        // must win. Sorting by name as well keeps the messages in the same order each time.
         let is_short = |name: &OsStr| KEYS.iter().any(|key| key.short.is_some_and(|s| name == s));
         ours.sort_by_key(|(name, _)| (!is_short(name), name));
         for (name, value) in ours {
@@ -458,7 +462,7 @@ fn toml_path(path: &[&str]) -> String {
     segments.collect::<Vec<_>>().join(".")
 }
 
-/// Line and column of a byte offset, which may be the end.
+/// The line and column of a byte offset in `text`. The offset may be the end of `text`.
 fn locate(path: &Path, text: &str, offset: usize) -> Origin {
     let before = text.get(..offset).unwrap_or(text);
     let before = before.strip_prefix('\u{feff}').unwrap_or(before);

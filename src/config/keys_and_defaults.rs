@@ -69,7 +69,7 @@ impl Key {
         format!("{ENV_PREFIX}{}", joined.to_ascii_uppercase())
     }
 
-    /// How many segments this key's path has beyond `path`, if it begins with it.
+    /// If this key's path begins with `path`, the number of segments that follow. Otherwise `None`.
     fn segments_after(&self, path: &[&str]) -> Option<usize> {
         let mut own = self.path.split('.');
         path.iter()

@@ -13,14 +13,16 @@ pub struct FilterError {
     part: String,
 }
 
-/// The consensus library logs every step at `info`, for developers, and every failed attempt to
-/// reach a node at `warn`, several per second. The node itself logs each change once. Operators who
-/// want more name this target in the filter.
+/// The target of the consensus library, which is too verbose for operators. It logs every step at
+/// `info`, and every failed attempt to reach a node at `warn`, several times per second. The node
+/// itself logs each change once. Operators who want the library's messages name this target in the
+/// filter.
 const CONSENSUS_TARGET: &str = "openraft";
 
-/// Parses `LEVEL` and `TARGET=LEVEL`, separated by commas. For `openraft`, a level without a target
-/// is capped at `error`. Without such a level, `info` holds: a `RUST_LOG` that names only the targets
-/// of another program must not silence the node.
+/// Parses `LEVEL` and `TARGET=LEVEL`, separated by commas. A level without a target is the default
+/// level. It applies to all targets, but `openraft` logs only errors unless the filter names it. If
+/// the filter has no default level, `info` is used: a `RUST_LOG` that names only the targets of
+/// another program must not silence the node.
 ///
 /// Stricter than the parsers of `tracing-subscriber`. They read a misspelt level such as `inof` as
 /// a target, which disables all other logging without a warning.

@@ -46,7 +46,7 @@ const CREDENTIAL_STORES: [&str; 2] = ["/etc/credstore", "/run/credstore"];
 
 /// A conflict between values that are each valid alone.
 struct SettingsConflict {
-    /// The key whose place is shown.
+    /// The key that the message names, together with the place where the key was set.
     key: String,
     /// The other keys that are involved. If one of them was refused already, the conflict is only a
     /// consequence and is not reported.
@@ -158,8 +158,9 @@ pub fn load_as_service(
     load_with(overrides, environment, default_file, &stores, conflicts)
 }
 
-/// The settings of the node on this machine, for a client that only needs to find its API. Conflicts
-/// are not checked: the service manager may pass secrets to the node that no other process can read.
+/// The settings of the node on this machine, for a client that only needs to find the node's API.
+/// Conflicts between values are not checked: the node may get secrets from the service manager that
+/// this process cannot read, and these secrets would seem to be missing.
 ///
 /// # Errors
 /// When a file cannot be read, or a value in it is wrong.
@@ -177,8 +178,11 @@ pub fn of_local_node(
 /// The path prefixes of a node's credentials in `stores`. Each ends with the name of the unit that
 /// uses this configuration.
 fn stored_credentials(stores: &[&Path], file: &Path, default_file: &Path) -> Vec<PathBuf> {
+    // The path may be relative, or lead through a link.
+    let is_beside_default =
+        durable::is_same_dir(durable::parent(file), durable::parent(default_file));
     let unit = match file.file_stem() {
-        Some(name) if file != default_file && file.parent() == default_file.parent() => {
+        Some(name) if is_beside_default && file.file_name() != default_file.file_name() => {
             format!("aspen-node@{}.", name.display())
         }
         _ => "aspen-node.".to_owned(),
@@ -243,8 +247,9 @@ fn load_with(
     })
 }
 
-/// Merges the defaults and `given`, which has the lowest precedence first. If the environment
-/// `replaces_members`, the members in the file are left out.
+/// Merges the defaults and `given`. A later fragment in `given` overrides an earlier one. If
+/// `replaces_members` is true, the environment sets the whole table of members, and the members in
+/// the file are left out.
 fn merge(given: &[Fragment], replaces_members: bool) -> Figment {
     let is_replaced = |fragment: &Fragment| {
         let in_file = matches!(fragment.origin, Origin::File { .. });
@@ -278,8 +283,8 @@ fn settings_of(
             return Err(ConfigError::Invalid(problems));
         }
     };
-    // A conflict is not reported if it only follows from a source that could not be read whole,
-    // from a refused value, or from a secret that only the service can read.
+    // Some conflicts appear only because a value is missing here: a source could not be parsed, a
+    // value was refused, or only the service can read a secret. These conflicts are not reported.
     let has_unparsed_source = problems.iter().any(|problem| problem.key.is_none());
     let mut refused = unreadable_secrets;
     refused.retain(|key| figment.find_value(key).is_err());
@@ -351,8 +356,8 @@ fn origin_of(figment: &Figment, path: &str) -> String {
     )
 }
 
-/// A value that was given and is overridden by a different one, for the log at
-/// start. Values are as TOML writes them; secret ones are not shown.
+/// A value from one source that another source overrides with a different value. The node logs it
+/// at start. Values are as TOML writes them; secret ones are not shown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Contradiction {
     /// The key.

@@ -119,8 +119,8 @@ pub enum RewriteFailure {
         /// The parser's message.
         message: String,
     },
-    /// It has `cluster` in a form that cannot be extended without rewriting the
-    /// operator's own lines.
+    /// The file writes `cluster`, or a key in it, in a form that cannot be extended without
+    /// rewriting the operator's own lines.
     #[error("{key} is written in a form that cannot be edited automatically")]
     Form {
         /// The key.
@@ -143,7 +143,7 @@ pub enum RewriteFailure {
 }
 
 impl RewriteError {
-    /// The exit code for a program that stops because of this error. The node does not stop.
+    /// The exit code that matches this error. The node only logs the error, and keeps running.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match &self.failure {
@@ -240,8 +240,8 @@ fn read(path: &Path) -> Result<(ExaminedFile, String), RewriteFailure> {
     })
 }
 
-/// A rename can replace a read-only file if its directory is writable. But an operator who removed
-/// the write permission wanted to protect the content.
+/// Fails if the file is read-only. A rename could still replace the file if its directory is
+/// writable, but an operator who removed the write permission wanted to protect the content.
 fn check_writable(path: &Path, old: &File) -> Result<(), RewriteFailure> {
     let path = path.to_owned();
     let mode = old.metadata().map(|metadata| metadata.mode() & 0o7777);
@@ -255,8 +255,8 @@ fn check_writable(path: &Path, old: &File) -> Result<(), RewriteFailure> {
 /// Gives the new file the owner, the mode and the extended attributes of the old one.
 fn copy_metadata(new: &File, old: &File) -> io::Result<()> {
     let (new_metadata, metadata) = (new.metadata()?, old.metadata()?);
-    // Change the owner only if it differs: a service that may not change owners at all
-    // (`@privileged` filtered) can still rewrite its own file.
+    // Change the owner only if it differs. systemd may forbid `chown` to a service
+    // (`SystemCallFilter=~@privileged`), and that service must still rewrite its own file.
     let uid = (new_metadata.uid() != metadata.uid()).then(|| Uid::from_raw(metadata.uid()));
     let gid = (new_metadata.gid() != metadata.gid()).then(|| Gid::from_raw(metadata.gid()));
     if uid.is_some() || gid.is_some() {

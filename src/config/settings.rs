@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-/// The maximum number of read connections: each costs a descriptor for the database and one
-/// for its WAL, and the usual limit of descriptors is 1024 soft, 524288 hard.
+/// The maximum number of read connections. Each needs two descriptors, for the database and for its
+/// WAL. The total stays far below systemd's usual hard limit of 524288 descriptors, to which the
+/// process raises its own limit.
 pub const MAX_POOL_SIZE: u64 = 1024;
 /// The minimum number of backups to keep: a rollback needs one.
 pub const MIN_KEEP_BACKUPS: u64 = 1;
@@ -28,17 +29,19 @@ pub const MAX_CONNECTIONS: u64 = 1_000_000;
 pub const MIN_TOKEN: usize = 16;
 /// The maximum length of a token: several times the length of a generated token.
 pub const MAX_TOKEN: usize = 128;
-/// The minimum length of the secret between nodes, and the minimum number of different characters
-/// in it. An attacker who reaches a node can test guesses offline, as fast as his machine computes.
-/// 32 random hexadecimal digits are 128 bits, and one in 10 million such texts has too few
-/// different characters.
+/// The minimum length of the secret between nodes. An attacker who reaches a node can test guesses
+/// offline, as fast as a computer allows. So the secret must be longer than a token: 32 random
+/// hexadecimal digits are 128 bits.
 pub const MIN_SECRET: usize = 32;
-/// See [`MIN_SECRET`].
+/// The minimum number of different characters in the secret between nodes. It refuses patterns such
+/// as `abab...`. A random secret of 32 hexadecimal digits fails this check less often than once in
+/// 10 million times.
 pub const MIN_DISTINCT_CHARS: usize = 8;
 /// The minimum and maximum of `raft.log_keep`, in bytes.
 pub const LOG_KEEP: RangeInclusive<u64> = 1 << 20..=1 << 40;
-/// The shortest and the longest election timeout in milliseconds: a disk's sync
-/// must fit into the shortest, and nobody would wait for more than the longest.
+/// The range of the election timeout, in milliseconds. The minimum leaves time for one sync of the
+/// disk. The maximum is a minute, because a cluster whose leader has failed accepts no writes for
+/// that long.
 pub const ELECTION_MS: RangeInclusive<u64> = 50..=60_000;
 /// The shortest and the longest interval of heartbeats in milliseconds.
 pub const HEARTBEAT_MS: RangeInclusive<u64> = 10..=20_000;
@@ -181,7 +184,8 @@ pub struct NodeSettings {
 pub struct HttpSettings {
     /// Where the API listens; port 0 lets the kernel choose.
     pub listen: SocketAddr,
-    /// Whether an address that other machines reach may be served unprotected.
+    /// Whether the API may listen without TLS or without a token on an address that other machines
+    /// reach.
     pub insecure: bool,
     /// Connections at a time, from 1 to [`MAX_CONNECTIONS`].
     pub max_connections: u64,
@@ -206,9 +210,10 @@ impl HttpSettings {
         self.tls_certificate.as_deref().zip(self.tls_key.as_deref())
     }
 
-    /// Whether a listener with these settings cannot apply `newer`. It must then apply no part of
-    /// `newer`: settings for a loopback address may have no tokens, which would be wrong for the
-    /// address that it still listens on.
+    /// Whether a running listener with these settings needs a restart to apply `newer`. If so, the
+    /// listener must apply no part of `newer`. For example, `newer` may move the API to a loopback
+    /// address and remove the tokens. Removing only the tokens would leave the old address
+    /// unprotected.
     #[must_use]
     pub fn needs_a_restart_for(&self, newer: &Self) -> bool {
         let fixed = |http: &Self| (http.listen, http.insecure, http.tls().is_some());
@@ -279,7 +284,8 @@ pub struct ClusterSettings {
     pub secret: Option<Secret>,
     /// Nodes that know this secret are accepted too, during a secret rotation.
     pub second_secret: Option<Secret>,
-    /// This node's certificate for other nodes; there are all three files or none.
+    /// This node's certificate for other nodes. It is set if and only if `tls_key` and `tls_ca` are
+    /// set.
     pub tls_certificate: Option<PathBuf>,
     /// Its private key's file.
     pub tls_key: Option<PathBuf>,
@@ -344,7 +350,7 @@ pub struct SqliteSettings {
     pub pool_size: u32,
 }
 
-/// One line of `[cluster.initial_members]`: a host (name or IP) and port each.
+/// One line of `[cluster.initial_members]`. Each address is a host (name or IP address) and a port.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct InitialMember {
     /// Where its peers reach it.

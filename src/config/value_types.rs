@@ -267,7 +267,8 @@ pub(super) fn closest<'a>(
     let scored = candidates.filter_map(|candidate| {
         let (its_table, its_leaf) = split_leaf(candidate);
         let mut similarity = strsim::normalized_damerau_levenshtein(leaf, its_leaf);
-        // A short name is a substring of too many others to mean anything.
+        // A name of up to three letters is part of many unrelated names, so such a match is
+        // ignored.
         let long = leaf.len().min(its_leaf.len()) > 3;
         if long && (leaf.contains(its_leaf) || its_leaf.contains(leaf)) {
             similarity = similarity.max(SUBSTRING_SIMILARITY);

@@ -1,4 +1,5 @@
-//! A backup of a running node: streamed, verified, and only then given its name (`output_file`).
+//! Makes a backup of a running node. The file is downloaded and verified under a temporary name,
+//! and only then gets its final name (`output_file`).
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _, Write as _};
@@ -31,8 +32,8 @@ const SUFFIX: &str = ".db";
 /// The timestamp between prefix and suffix, in UTC.
 const STAMP: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]-[hour][minute][second]");
-/// An unlocked file that was not written for this long is a leftover of a killed program. The lock
-/// alone does not decide: a new file is unlocked for a moment.
+/// A temporary file that is unlocked and was not written for this long was left by a killed
+/// `aspenctl`. The missing lock alone is no proof, because a new file is unlocked for a moment.
 const LEFTOVER_AGE: Duration = Duration::from_secs(60 * 60);
 
 /// Options of `aspenctl backup`.
@@ -58,7 +59,8 @@ pub(super) fn backup(
     let (endpoint, warning, verified) = complete(&path, file, |file, temporary| {
         let (endpoint, warning) = download(client, file, temporary)?;
         let mut verified = verify_backup::examine(temporary)?;
-        // A backup without a cluster id is still valid, but no later backup removes it.
+        // If the node does not answer, the backup gets no cluster id. It is still valid, but
+        // `--keep` never removes it.
         let status = status_of(client, &endpoint).ok();
         let (cluster, members_differ) = status.map_or((None, None), |status| {
             (status.cluster_id, status.members_differ)
@@ -129,7 +131,8 @@ fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, File), CtlError
         let why = format!("{} is not a directory; make it first", path.display());
         return Err(CtlError::Usage(why));
     }
-    // If the database exists, the companions beside it are its own.
+    // If `path` exists, the companions belong to that file, and `create` refuses to overwrite it.
+    // Do not advise the operator to remove them.
     if !durable::exists(path) {
         verify_backup::require_no_companions(path)?;
     }
@@ -194,7 +197,8 @@ fn download(
     file: &mut File,
     path: &Path,
 ) -> Result<(String, Option<String>), CtlError> {
-    // A node answers this once it has applied all earlier writes, and waits for a leader if need be.
+    // A linearizable read, as a test. A node answers it only after a leader has confirmed it and
+    // the node has applied all earlier writes. So a node that answers has up-to-date data.
     let reads = ask_in_parallel(client.endpoints(), |endpoint| {
         client.ask_one::<IgnoredAny>(endpoint, HttpRequest::get("/api/kv?limit=1"))
     });
@@ -228,7 +232,8 @@ fn download(
     Err(CtlError::most_informative(failures))
 }
 
-/// Replaces the content of `file` with `body`. The outer error is the file's, the inner the sender's.
+/// Replaces the content of `file` with `body`. The outer error means that writing the file failed,
+/// the inner error that the download failed.
 fn receive(body: &mut dyn Read, file: &mut File) -> io::Result<io::Result<()>> {
     // The file may hold a partial download from another node.
     file.set_len(0)?;
@@ -265,10 +270,12 @@ fn cluster_and_last_entry(path: &Path) -> Option<(String, Option<LogId>)> {
     Some((metadata.cluster_id()?.to_owned(), metadata.last_applied))
 }
 
-/// Keeps `keep` backups: `new` and those with the highest `last` entry. Removes the others and
-/// returns their paths. The clock that named them may have been wrong, so names only break ties. If
-/// `last` returns `None`, the file is not a backup of this cluster: it stays and is not counted.
-/// Good backups are needed most after a new cluster was created by mistake.
+/// Removes old backups from `dir`, and returns their paths. `keep` backups stay: `new`, and those
+/// with the highest last applied entry, which `last` returns. The time in the name only breaks
+/// ties, because the clock may have been wrong.
+///
+/// If `last` returns `None`, the file is not a backup of this cluster: it stays and is not counted.
+/// So if a new cluster is created by mistake, its backups never replace those of the old cluster.
 fn prune<T: Ord>(
     dir: &Path,
     new: &Path,

@@ -1,7 +1,7 @@
 //! One request to whichever node answers.
 //!
 //! If a node does not accept a request, the next node gets it. A write has an `Idempotency-Key`, so
-//! it can be repeated until a node confirms it and is still applied only once.
+//! it can be repeated until a node confirms it. It is still applied only once.
 
 use std::path::Path;
 use std::thread::{scope, sleep};
@@ -44,7 +44,8 @@ const MAX_BYTES: u64 = 16 << 20;
 /// there, because legacy data has values of any length.
 const KV_PATH: &str = "/api/kv";
 
-/// The characters of a key that are percent-encoded in a path: all but letters, digits and these.
+/// The characters of a key that are percent-encoded in a path: all except letters, digits and
+/// `-_.~/`.
 const ENCODED_IN_KEY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
@@ -54,7 +55,8 @@ const ENCODED_IN_KEY: &AsciiSet = &NON_ALPHANUMERIC
 
 /// Percent-encodes `text` for a path or query.
 pub(super) fn encoded(text: &str) -> String {
-    // A segment of dots would be interpreted as a directory.
+    // The segments `.` and `..` are encoded, too: in a URL they mean the current and the parent
+    // directory.
     let encoded = utf8_percent_encode(text, ENCODED_IN_KEY).to_string();
     let segments = encoded.split('/').map(|segment| match segment {
         "." => "%2E",
@@ -67,7 +69,7 @@ pub(super) fn encoded(text: &str) -> String {
 /// Asks the nodes of one cluster.
 pub(super) struct Client {
     agent: Agent,
-    /// Waits for [`FULL_SCAN_TIMEOUT`].
+    /// Like `agent`, but waits up to [`FULL_SCAN_TIMEOUT`] for an answer.
     slow_agent: Agent,
     endpoints: Vec<String>,
     /// The other members in the local configuration. Their API may be closed to this machine.
@@ -273,7 +275,8 @@ impl Client {
             let error = CtlError::most_informative(failures);
             let may_be_temporary = match error {
                 CtlError::Refused { .. } => true,
-                // No node answers at all: a read fails at once.
+                // If no node answers at all, only a write with an idempotency key is repeated.
+                // Other requests fail at once.
                 CtlError::NoAnswer(_) => idempotency_key.is_some(),
                 _ => false,
             };
@@ -360,7 +363,7 @@ fn require_success(endpoint: &str, mut answer: Response<Body>) -> Result<Respons
     if status.is_success() {
         return Ok(answer);
     }
-    // A proxy may answer in a form of its own.
+    // An error from a proxy may not be Aspen's JSON. Then the code and the message stay empty.
     let body = body(endpoint, &mut answer, MAX_BYTES)?;
     let Failure { error } = serde_json::from_slice(&body).unwrap_or_default();
     Err(CtlError::Refused {
@@ -388,7 +391,7 @@ pub(super) fn parse_answer<T: DeserializeOwned>(
     })
 }
 
-#[allow(clippy::disallowed_methods)] // it may be a pipe, and is only read
+#[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
 fn read_token(path: &Path) -> Result<String, CtlError> {
     let text = std::fs::read_to_string(path).map_err(CtlError::file("read the token in", path))?;
     // Trailing white space is ignored, as it is when the node reads a systemd credential.
@@ -408,7 +411,7 @@ fn read_token(path: &Path) -> Result<String, CtlError> {
 
 struct LocalNode {
     endpoint: String,
-    /// Its certificate, where it has TLS.
+    /// The node's certificate, if its API uses TLS.
     tls_pin: Option<LocalCertificate>,
     others: Vec<String>,
     token: Option<String>,

@@ -40,36 +40,41 @@ pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
     let ready: BTreeSet<_> = ready.map(|(id, _)| *id).collect();
     let mut problems = problems_of_cluster(client, &survey);
     let no_members = Members::default();
-    let known = survey.members.as_ref().unwrap_or(&no_members);
-    let ids = known.members.iter().map(|member| member.id);
+    let member_list = survey.members.as_ref().unwrap_or(&no_members);
+    let ids = member_list.members.iter().map(|member| member.id);
     let ids: BTreeSet<u64> = ids.chain(survey.nodes.keys().copied()).collect();
     let (mut rows, mut unasked) = (Vec::new(), Vec::new());
     let one_cluster = are_of_one_cluster(survey.nodes.values().map(|node| &node.status));
     for id in ids {
         let node = survey.nodes.get(&id);
         let node = node.map(|node| (node, ready.contains(&id)));
-        let member = known.members.iter().find(|member| member.id == id);
+        let member = member_list.members.iter().find(|member| member.id == id);
         let found = match node {
-            // A member of another cluster was not removed from this one.
+            // If the nodes are of several clusters, a node that is not in the list may belong to
+            // another one. So do not report it as removed.
             Some((node, ready)) => problems_of_node(node, ready, member.is_some() || !one_cluster),
-            None => problem_of_silent_node(&survey, known.leader, id, member)
+            None => problem_of_silent_node(&survey, member_list.leader, id, member)
                 .into_iter()
                 .collect(),
         };
         if node.is_none() && found.is_empty() {
-            // The leader reaches the node. Its API may be closed to this machine, as it is by default.
+            // The leader reports no problem with this node. Probably its API is only closed to this
+            // machine, as it is by default.
             unasked.push(format!(
                 "node {id} could not be asked: {}",
                 survey.why_no_answer(id)
             ));
         }
         problems.extend(found.iter().map(|problem| format!("node {id} {problem}")));
-        rows.push(row(id, known.leader, member, node));
+        rows.push(row(id, member_list.leader, member, node));
     }
     if json {
-        output::json(
-            &json!({ "leader": known.leader, "members": rows, "problems": problems, "unasked": unasked }),
-        )?;
+        output::json(&json!({
+            "leader": member_list.leader,
+            "members": rows,
+            "problems": problems,
+            "unasked": unasked,
+        }))?;
     } else {
         let cells: Vec<_> = rows.into_iter().map(MemberRow::cells).collect();
         let headings = [
@@ -106,9 +111,10 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
     if survey
         .members
         .as_ref()
-        .is_some_and(|known| known.leader.is_none())
+        .is_some_and(|member_list| member_list.leader.is_none())
     {
-        // If a majority is lost for good, the node with the most up-to-date log is the one to keep.
+        // If a majority is permanently lost, the operator has to run `new-cluster` on the node with
+        // the most up-to-date log. So name that node.
         let is_barred = nodes.clone().any(|node| node.status.barred.is_some());
         let members = nodes.filter(|node| node.is_member());
         let newest_log = members
@@ -123,7 +129,7 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
         });
         let newest_log = newest_log.unwrap_or_default();
         let exception = match is_barred {
-            true => ", unless a barred node says that it holds what the others have forgotten",
+            true => ", unless a barred node reports that a member has lost confirmed writes",
             false => "",
         };
         problems.push(format!(
@@ -298,7 +304,7 @@ pub(super) fn remove_member(client: &Client, id: u64, json: bool) -> Result<bool
         body: None,
     };
     match client.ask(request) {
-        // Perhaps it was removed before, and the answer was lost.
+        // An earlier attempt may have removed the member, and its answer may have been lost.
         Err(CtlError::Refused { code, .. }) if code == "no_such_member" => {
             if json {
                 output::json(&json!({ "id": id, "removed": false }))?;

@@ -15,8 +15,9 @@ use crate::telemetry;
 
 /// How long `compare` tries to find all members at one entry, not counting the time to read the data.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How far the requested entry is ahead of the last one, as time at the current rate of writes. All
-/// nodes get the request well before they reach the entry, and none has to wait long.
+/// The nodes are asked about an entry that will be written in about this time, at the current rate
+/// of writes. So each node gets the request before it applies that entry, and none has to wait
+/// long.
 const LEAD_TIME_MS: u64 = 500;
 /// The pause before the nodes are asked about another entry.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -53,7 +54,8 @@ pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared,
         if let Some(nodes) = digests_at(client, endpoints, at)? {
             return Ok(Compared { at, nodes });
         }
-        // Some nodes may have computed a digest in vain. That time does not count.
+        // A node waits at most `APPLY_WAIT` for the entry. Any time beyond that was spent on
+        // reading the data, and does not count towards the timeout.
         until += asked.elapsed().saturating_sub(APPLY_WAIT);
         if Instant::now() > until {
             let why = "the nodes could not be compared at one entry of the Raft log: one is far behind, or \

@@ -1,9 +1,10 @@
 //! Who the members are and who leads, as the nodes report it.
 //!
-//! The data comes from `/status`, which needs only the ordinary token. `/status` also has the addresses
-//! of the other nodes, as far as the node's configuration names them. The survey trusts the best
-//! informed node that answers: the leader, else one that knows a leader, else the one with the most
-//! up-to-date Raft log. It never trusts a node that is not a member, whose list of members is stale.
+//! The data comes from `/status`, which needs only the ordinary token. `/status` also has the
+//! addresses of the other nodes, as far as the node's configuration names them. The survey trusts
+//! the best informed node that answers: the leader, else one that knows a leader, else the one with
+//! the most up-to-date Raft log. It never trusts a node that is not a member, because such a node's
+//! list of members is out of date.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,7 @@ pub(super) struct Survey {
     pub(super) nodes: BTreeMap<u64, ReachableNode>,
     /// The errors of the nodes that do not answer, by URL.
     pub(super) failures: BTreeMap<String, CtlError>,
-    /// None where no member answers.
+    /// The members and their leader; `None` if no member answers.
     pub(super) members: Option<Members>,
 }
 
@@ -44,8 +45,9 @@ impl ReachableNode {
         Some(format!("{scheme}://{}", member.http.as_ref()?))
     }
 
-    /// The members. Only the leader knows their state. If the leader cannot be asked directly, this
-    /// node forwards the request to it, provided that the token permits that.
+    /// The members, as this node reports them. Only the leader knows their lag, so a follower is
+    /// asked to forward the question to the leader. If that fails, for example because the token
+    /// does not permit it, the follower's own list is used.
     fn members(&self, client: &Client) -> Members {
         let status = &self.status;
         let leads = status.leader == Some(status.node_id);

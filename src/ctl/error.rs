@@ -121,7 +121,8 @@ pub(super) enum CtlError {
     NewCluster(#[from] NewClusterError),
 }
 
-/// Names the option or command of `aspenctl` that helps, which a node cannot know.
+/// Advice to append to a node's error. It names options and commands of `aspenctl`, which the
+/// node's own message cannot do.
 fn hint(status: u16, code: &str) -> &'static str {
     match (status, code) {
         (401, _) => {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ureq::Timeout;
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, NextTimeout, Transport};
 
-/// Equal to a node's timeout for a client that reads nothing.
+/// The longest silence. A node waits equally long for a client that stops reading a backup.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes a connection fail when a node is silent in the middle of an answer.

@@ -15,7 +15,8 @@ use crate::format::api::requests::{self, Pair, Set};
 use crate::format::limits;
 use crate::telemetry;
 
-/// The maximum number of keys in one request: the API's limit.
+/// The maximum number of keys in one request: the API's limit for a page of a list. The batches of
+/// an import use it, too; the API's limit for a batch is a little higher.
 const PAGE: usize = 1000;
 /// The maximum bytes of keys and values in one batch of an import: an eighth of the API's limit, so
 /// that no other client waits long.
@@ -207,7 +208,7 @@ pub(super) fn export(
 /// Sets every pair of a file of JSON lines, in batches. A batch that has to be sent again is not
 /// applied again. Pairs that cannot be written are reported and skipped; legacy data may have such
 /// pairs.
-#[allow(clippy::disallowed_methods)] // it may be a pipe, and is only read
+#[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
 pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, CtlError> {
     let (reader, length): (Box<dyn Read>, _) = match path == Path::new("-") {
         true => (Box::new(io::stdin()), None),

@@ -232,13 +232,14 @@ fn parse_address(text: &str) -> Result<String, String> {
 /// Runs the command, and returns the exit code of the process.
 #[must_use]
 pub fn run(arguments: &CtlArguments) -> ExitCode {
-    // Ignore the error about a low limit on open files: `aspenctl` opens few. The call is needed so
-    // that reaching a resource limit causes an error instead of a fatal signal.
+    // This call makes a file size limit cause an error instead of a fatal signal. Its own error
+    // only says that the limit on open files is low. Ignore that: `aspenctl` opens few files.
     let _ = resources::prepare();
     match run_command(arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
-        // See `output::require_reader`.
+        // The reader of the pipe has all that it wants, as with `aspenctl list | head`. That is no
+        // failure: see `output::require_reader`.
         Err(CtlError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
             ExitCode::SUCCESS
         }

@@ -1,8 +1,8 @@
 //! What goes to standard output.
 //!
 //! The reader of a pipe may close it early, as `head` does. That is no error here: the command
-//! finishes its work, and its exit code still tells the result. `export -` does not write
-//! through this module: its output is its work, so it fails if the reader does not take all keys.
+//! finishes its work, and its exit code still tells the result. `export -` does not write through
+//! this module: an incomplete export is useless, so it fails if the reader closes the pipe early.
 
 use std::io::{self, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,8 @@ fn unless_closed(written: io::Result<()>) -> Result<(), CtlError> {
     }
 }
 
-/// Fails once the reader has gone. A command that only prints ends with this error, and succeeds.
+/// Fails once the reader has closed standard output. A command that only prints, such as `list`,
+/// uses this error to stop early. `run` turns the error into exit code 0.
 pub(super) fn require_reader() -> Result<(), CtlError> {
     match IS_CLOSED.load(Ordering::Relaxed) {
         true => Err(CtlError::Output(io::ErrorKind::BrokenPipe.into())),

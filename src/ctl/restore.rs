@@ -3,11 +3,13 @@
 //! Both create a cluster of one node with a new cluster id. Other nodes join it as they join any
 //! cluster: they start empty, with `cluster.join = true`, and are then added.
 //!
-//! `restore` creates the log first and publishes the state machine last: that is the commit point.
-//! If it is killed earlier, it leaves a log that only founds a cluster. The next `restore`
-//! recognises that log and replaces it. A marker file exists during the whole restore, so that no
-//! node starts meanwhile without data. If the marker exists, a write-ahead log without its Raft log
-//! was left by a killed `restore`.
+//! `restore` creates the Raft log first, and publishes the state machine last: that is the commit
+//! point. If `restore` is killed earlier, it leaves a log with nothing but the first entries of a
+//! new cluster. The next `restore` recognises such a log and replaces it.
+//!
+//! A marker file exists during the whole restore, so that no node starts meanwhile without data.
+//! The marker also explains a write-ahead log that has no Raft log beside it. With the marker, a
+//! killed `restore` left that file, and it is removed. Without the marker, it holds a node's data.
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::net::SocketAddr;
@@ -82,7 +84,8 @@ pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         observer: &steps,
         stop: Arc::default(),
     };
-    // The record is read later, when the current working directory is no longer known.
+    // The path goes into the record of the restore. Make it absolute, because a later reader does
+    // not know the current working directory.
     let from = std::path::absolute(&options.from).unwrap_or_else(|_| options.from.clone());
     let from = verify_backup::resolve_path(&from)?;
     let request = Conversion {
@@ -110,7 +113,8 @@ pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         let (_, record, _) = converted.publish(&target, false, &control)?;
         Ok::<_, CtlError>((founded, record))
     })();
-    if published.is_err() {
+    // `publish` can fail after its rename and leave the state machine, which then needs its log.
+    if published.is_err() && !durable::exists(&target) {
         remove_log(&log)?;
     }
     let (founded, record) = published?;
@@ -146,8 +150,9 @@ fn recovery(command: &str, run_info: &RunInfo, from: String, missing: &str) -> R
     }
 }
 
-/// Adds a line to the history, before the commit point: so every new cluster has its line. A
-/// command that is killed in between leaves a line without a cluster.
+/// Adds a line to `recoveries.jsonl`. Call this before the commit point, so that every new cluster
+/// has a line. If the command is killed between the two, the line names a cluster that was never
+/// created.
 fn append_to_history(dir: &DataDir, recovery: &RecoveryRecord) -> Result<(), CtlError> {
     let history = dir.recoveries();
     let line = serde_json::to_vec(recovery).map_err(std::io::Error::from);
@@ -233,7 +238,8 @@ fn require_empty(dir: &DataDir) -> Result<bool, CtlError> {
     }
     let wal = names::raft_log_wal(&log);
     match durable::exists(&wal) {
-        // The write-ahead log belongs to a Raft log that was moved away, and holds its newest entries.
+        // There is no marker, so no `restore` left this write-ahead log. It belongs to a Raft log
+        // that was moved away, and holds the newest entries of that log.
         true if !durable::exists(&dir.restoring()) => Err(not_empty(wal)),
         is_left => Ok(is_left),
     }

@@ -49,7 +49,7 @@ struct Rolling<'a> {
     options: &'a RollingOptions,
     /// All nodes.
     endpoints: Vec<String>,
-    /// Whether a restart is to migrate the node.
+    /// Whether this is a rolling migration, in which each node must come back with SQLite.
     migrates: bool,
     /// Whether standard output is reserved for one JSON object at the end.
     json: bool,
@@ -62,7 +62,8 @@ pub(super) fn restart(
 ) -> Result<bool, CtlError> {
     let rolling = Rolling::new(client, options, false, json);
     let nodes = rolling.survey()?;
-    // This request needs the admin token, as the handover of leadership does.
+    // This request needs the admin token. So a missing token is noticed now, and not only at the
+    // hand-over of leadership, after the followers have restarted.
     for id in rolling.members_without_endpoint(&nodes)? {
         rolling.print(&format!(
             "Node {id} is a member, but is not restarted: no endpoint leads to it"
@@ -136,7 +137,8 @@ impl<'a> Rolling<'a> {
                 )));
             }
             let id = status.node_id;
-            // While another node restarts, the cluster may depend on this one.
+            // Every node must be healthy: while another node restarts, the majority may need this
+            // one.
             let problems = [
                 &status.disk_full,
                 &status.disk_stalled,

@@ -22,7 +22,7 @@ pub(super) struct VerifiedBackup {
     /// `sqlite`, or `redb` with its format version.
     pub(super) format: String,
     pub(super) keys: u64,
-    /// xxh3-128 of all rows, as `/admin/digest` has it.
+    /// The xxh3-128 digest of all pairs, the same that `/admin/digest` reports.
     pub(super) checksum: String,
     pub(super) idempotency_keys: u64,
     pub(super) idempotency_checksum: String,
@@ -33,15 +33,15 @@ pub(super) struct VerifiedBackup {
     pub(super) members: Vec<u64>,
     /// When the file was made, if it is a backup.
     pub(super) backed_up_at: Option<String>,
-    /// The program that last copied all this from another file, by a migration or a restore, and when.
+    /// Which program made this file from another one, in the latest migration or restore, and when.
     pub(super) migrated_by: Option<String>,
     /// What a backup records about itself.
     #[serde(skip)]
     pub(super) contents: Contents,
 }
 
-/// Resolves the symbolic links of a path from the command line. A backup must have no companions
-/// beside it: see [`require_no_companions`].
+/// Resolves the symbolic links of a path from the command line. Fails if the file is a backup and
+/// has companions beside it: see [`require_no_companions`].
 pub(super) fn resolve_path(path: &Path) -> Result<PathBuf, CtlError> {
     let path = durable::follow(path).map_err(CtlError::file("read", path))?;
     let marked = durable::open(&path).and_then(|file| backup::is_marked(&file));

@@ -1,7 +1,7 @@
-//! The records of the Raft log, encoded as [`raft_metadata`]'s are:
-//! bincode 1.3, little-endian, fixed-width, enum variants as `u32` in the order
-//! below. Legacy nodes wrote the first variants; later ones are only ever
-//! appended, so that every log ever written still reads.
+//! The records of the Raft log. They use the encoding of [`raft_metadata`]: bincode 1.3,
+//! little-endian, fixed-width, enum variants as `u32` in the order below. Legacy nodes wrote the
+//! first variants. New variants are only ever added at the end, so that every old log stays
+//! readable.
 
 use std::fmt;
 
@@ -15,11 +15,11 @@ pub const VOTE: &str = "vote";
 pub const COMMITTED: &str = "committed";
 /// Key of the last purged position in the log's metadata table: a [`LogId`].
 pub const LAST_PURGED: &str = "last_purged_log_id";
-/// Key of the mark that names the log's write-ahead log and says that it has not been flushed. The
-/// mark is in the metadata table of a log that was not closed.
+/// Key of the mark in the log's metadata table. The mark identifies the write-ahead log, which may
+/// have entries that the log's file lacks. A log that was closed cleanly has no mark.
 pub const WAL_MARK: &str = "aspen_journal";
-/// Key of the id of the last write-ahead log that was flushed whole: it may be left over beside a log
-/// that was closed.
+/// Key of the id of the last write-ahead log that was flushed completely. If that file is left over
+/// beside a closed log, the id shows that it is no longer needed.
 pub const WAL_FLUSHED: &str = "aspen_journal_flushed";
 
 /// The candidate that this node voted for, or the leader that it follows.
@@ -29,7 +29,7 @@ pub struct Vote {
     pub term: u64,
     /// The candidate or leader.
     pub node_id: u64,
-    /// Whether a quorum granted it, which makes it a leader.
+    /// Whether a majority has granted the vote, so that `node_id` is the leader.
     pub committed: bool,
 }
 
@@ -60,8 +60,9 @@ pub type Request = Change<Box<Idempotent>>;
 /// A write that only changes the data: it has no idempotency key.
 pub type Plain = Change<Never>;
 
-/// A change of the data, or a wrapper `O` around one. The wrapper holds only a plain change, so
-/// that no record nests deeper than this.
+/// A change of the data. `O` is the content of the variant `Idempotent`, which wraps another
+/// change. The wrapped change is a [`Plain`] one and cannot wrap a third, so decoding never
+/// recurses deeply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change<O> {
     /// Sets one key.
@@ -116,8 +117,8 @@ pub enum Change<O> {
 /// A change that is applied once, even if the client repeats the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Idempotent {
-    /// The client's name for this request, in the form that [`idempotency`](super::idempotency)
-    /// accepts.
+    /// The idempotency key: the client's name for this request. [`limits`](super::limits) bounds
+    /// its length.
     pub key: String,
     /// xxh3-128 of the change's bytes: distinguishes a retry from a different request with the same
     /// key. It is part of the entry, so that all nodes agree on it.
@@ -131,7 +132,7 @@ pub struct Idempotent {
 pub enum Never {}
 
 impl Idempotent {
-    /// The request that makes `change` once under `key`.
+    /// A request that applies `change` at most once. `key` is its idempotency key.
     ///
     /// # Errors
     /// Never in practice, though bincode's functions can fail.
@@ -264,12 +265,13 @@ pub enum Outcome {
 }
 
 /// Maximum bytes of a value that a conflict returns. Thousands of entries are applied at once, and
-/// again after a crash: with values of 8 MiB, their outcomes would not fit into memory. Longer
-/// values would also let a few conflicts make the node forget thousands of idempotent writes.
+/// again after a crash: with values of 8 MiB, their outcomes would not fit into memory. Also, the
+/// record of an idempotent write keeps this value, and the total size of the records is limited: a
+/// few long values would evict thousands of other records.
 pub const MAX_CONFLICT_VALUE_BYTES: usize = 4 << 10;
 
 impl Outcome {
-    /// A compare-and-set found `current`.
+    /// The outcome of a compare-and-set that failed because the key holds `current`.
     #[must_use]
     pub fn of_conflict(current: Option<String>) -> Self {
         match current {

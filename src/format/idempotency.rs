@@ -1,11 +1,11 @@
 //! The records of idempotent writes. For each key that a client gave, a record identifies the request,
 //! the log entry that applied it, and its outcome.
 //!
-//! The records are part of the replicated state. Only log entries change them, never a clock, so that
-//! every node answers a retry in the same way. Their number and their total size are limited. When a
-//! new idempotent write exceeds a limit, the oldest records are removed; nothing else removes any. Each
-//! record has running totals. The difference between the totals of the newest and the oldest record
-//! gives the current number and size.
+//! The records are part of the replicated state. Only log entries change them, never a clock, so
+//! that every node answers a retry in the same way. Their number and their total size are limited.
+//! When a new idempotent write exceeds a limit, the oldest records are removed; nothing else
+//! removes any. Each record stores the number and the bytes of all records that were ever made, up
+//! to itself. So the current number and size follow from the newest and the oldest record alone.
 //!
 //! The encoding is [`raft_metadata`]'s; variants are only ever appended. Keys are looked up and
 //! remembered in `src/storage/apply.rs`.
@@ -16,17 +16,18 @@ use super::digest::Digester;
 use super::entry::Outcome;
 use super::raft_metadata::{self, RecordError};
 
-/// Maximum number of records. At 10,000 a second, these are the writes of the last 26 s: more than
-/// twice the time in which a node tries to confirm a write. With usual keys they take about 40 MB in a
-/// file and 60 MB in memory.
+/// Maximum number of records. At 10,000 idempotent writes a second, the records cover the last
+/// 26 seconds. That is more than twice as long as a node tries to confirm a write, so a client's
+/// retry still finds its record. With usual keys, the records take about 40 MB in a file and 60 MB
+/// in memory.
 #[cfg(not(test))]
 pub const MAX_RECORDS: u64 = 1 << 18;
 /// Small enough for a test to reach.
 #[cfg(test)]
 pub const MAX_RECORDS: u64 = 24;
 
-/// Maximum bytes of all records together; the oldest one does not count. This bounds memory and
-/// snapshots even if all records are conflicts with the longest values: 15,000 of these fit.
+/// Maximum total bytes of all records except the oldest one. This bounds memory and snapshots even
+/// if all records are conflicts with the longest values: 15,000 of these fit.
 #[cfg(not(test))]
 pub const MAX_BYTES: u64 = 64 << 20;
 /// Small enough for a test to reach.

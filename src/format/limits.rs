@@ -16,8 +16,8 @@ pub const MAX_KEY_BYTES: usize = 4 << 10;
 pub const MAX_VALUE_BYTES: usize = 8 << 20;
 /// Maximum keys in a batch: one transaction applies this many without delaying other transactions.
 pub const MAX_BATCH_KEYS: usize = 1024;
-/// Maximum bytes of all keys and values of a batch. This equals the size of the largest pair, because a
-/// batch is also one log entry.
+/// Maximum bytes of all keys and values of a batch. A batch is one log entry, like a single write,
+/// so it has the same limit: the longest key plus the largest value.
 pub const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
 /// Maximum bytes of an idempotency key: several UUIDs fit.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;

@@ -71,7 +71,8 @@ pub struct Hello {
     /// The feature level of its cluster.
     #[serde(default)]
     pub feature_level: u32,
-    /// Whether this process has led, or followed a leader: a majority has admitted it.
+    /// Whether the sender's process has been the leader or has followed one. If so, a majority has
+    /// accepted this process.
     #[serde(default)]
     pub admitted: bool,
     /// The [short sessions](Process::short_session) of the latest starts on its data, newest first.
@@ -88,7 +89,8 @@ pub enum Purpose {
     Requests,
     /// To learn which node listens at this address; nothing follows.
     Identify,
-    /// To notify the given process of the receiver that it is barred, with the reason; nothing follows.
+    /// To tell the receiver that it is barred, with the reason. The receiver obeys only if it is
+    /// the given process. Nothing follows.
     Bar(Process, String),
 }
 
@@ -159,19 +161,20 @@ pub enum Call {
         /// The entry that the next leader must have.
         last_log_id: Option<LogId>,
     },
-    /// Writes for the leader; answered by [`Answer::Written`].
+    /// Writes that a node forwards to the leader; answered by [`Answer::Written`].
     Write(Vec<Request>),
-    /// Which entry must be applied before a read; answered by [`Answer::ReadIndex`].
+    /// Asks the leader which entry must be applied before a read; answered by
+    /// [`Answer::ReadIndex`].
     ReadIndex,
     /// An operator's command for the leader; answered by [`Answer::Commanded`].
     Command(Command),
-    /// As [`Call::ReadIndex`], confirmed by the leader's lease.
+    /// As [`Call::ReadIndex`], but the leader may rely on its lease instead of asking a majority.
     LeaseRead,
     /// Asks whether the receiver's disk accepts writes, and whether the receiver could lead; answered
     /// by [`Answer::Disk`].
     Disk,
-    /// Asks for the receiver's digests at the entry with this index; repeated until they are known, and
-    /// answered by [`Answer::Held`].
+    /// Asks for the digests of the receiver's data as of the entry with this index; answered by
+    /// [`Answer::Held`]. The sender repeats the call while the receiver still computes them.
     Hold(u64),
     /// The result of comparing the members' data; answered by [`Answer::Noted`].
     Compared(Comparison),
@@ -260,7 +263,7 @@ pub enum Answer {
     ReadIndex(Option<LogId>),
     /// To a command.
     Commanded(Result<CommandOutcome, Refusal>),
-    /// To a node that is not a member, according to the membership at this index.
+    /// Refuses the call: the caller is not a member, according to the membership at this log index.
     NoMember(u64),
     /// About this node's disk.
     Disk {
@@ -350,7 +353,7 @@ pub struct Append {
     pub prev: Option<LogId>,
     /// The last entry that a majority has.
     pub committed: Option<LogId>,
-    /// None in a heartbeat.
+    /// The entries to append; empty in a heartbeat.
     pub entries: Vec<Entry>,
 }
 
@@ -359,7 +362,7 @@ pub struct Append {
 pub enum Appended {
     /// All entries up to this one are durable.
     Upto(Option<LogId>),
-    /// This entry is not there.
+    /// The follower's log does not have this entry, the `prev` of the [`Append`].
     Conflict(LogId),
     /// There is a newer leader or candidate.
     HigherVote(Vote),
@@ -389,8 +392,9 @@ pub struct SnapshotHead {
 pub enum SnapshotAnswer {
     /// Send the bytes from here.
     From(u64),
-    /// The snapshot is installed, is not needed, or came from a former leader, as the current vote
-    /// shows.
+    /// The transfer is over: the snapshot is installed, is not needed, or came from a former
+    /// leader. The field is the receiver's current vote, from which a former leader learns that it
+    /// was replaced.
     Done(Vote),
 }
 

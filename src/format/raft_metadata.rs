@@ -1,7 +1,7 @@
 //! The legacy records: Raft metadata in the encoding of bincode 1.3 (little-endian,
 //! fixed-width integers). Every release must be able to read them.
 //!
-//! Keys and values are not records: they are stored as plain text.
+//! The keys and values of clients do not use this encoding: they are stored as plain text.
 //!
 //! bincode 1.3.3 is pinned and gets no new releases; nothing outside this module names it.
 
@@ -30,8 +30,8 @@ const MAX_METADATA_BYTES: usize = 4 << 20;
 /// Memory overhead of each record.
 const OVERHEAD_BYTES: usize = 64;
 
-/// Counts the memory that the records of a table of metadata take, and limits it: the file may be
-/// untrusted.
+/// Adds up the memory that the records of a metadata table take while they are read. The total is
+/// limited, because the file may come from an untrusted source.
 #[derive(Debug, Default)]
 pub struct MetadataSize(usize);
 

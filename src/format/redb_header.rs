@@ -5,9 +5,10 @@
 //! 64 bytes hold the magic number, at byte 9 a byte of flags, and the layout;
 //! two commit slots of 128 bytes follow, each protected by xxh3-128.
 //!
-//! Why Aspen reads the header itself: the two redb releases that together read every version panic
-//! on each other's files, and redb silently falls back to the previous commit when the newest one's
-//! slot is damaged. A migration must neither panic nor fall back silently.
+//! Why Aspen reads the header itself: Aspen needs two releases of redb to read all format versions,
+//! and each release panics on the files of the other. Also, redb silently falls back to the
+//! previous commit when the slot of the newest commit is damaged. A migration must neither panic
+//! nor fall back silently.
 
 use std::fs::File;
 use std::io;
@@ -28,8 +29,8 @@ const FLAGS_OFFSET: usize = 9;
 const PRIMARY_BIT: u8 = 1;
 const RECOVERY_REQUIRED_BIT: u8 = 2;
 const TWO_PHASE_COMMIT_BIT: u8 = 4;
-/// Five numbers of four bytes: page size, pages of a region's header and of its
-/// data, full regions, and data pages of the last one, which is not full.
+/// Five numbers of four bytes each: the page size, the header pages per region, the data pages per
+/// full region, the number of full regions, and the data pages of the last, partial region.
 const LAYOUT_OFFSET: usize = 12;
 /// In format 2, the number of the page that says which regions have free pages.
 const TRACKER_OFFSET: usize = 32;
@@ -67,18 +68,21 @@ impl Commit {
     }
 }
 
-/// Pages of a full region, which no release of redb lets its users change.
+/// Pages of a full region. The number is the same in every file: no release of redb lets a program
+/// configure it.
 const REGION_PAGES: u64 = 1 << 20;
 /// The maximum number of header pages of a region. Since format 3 there may be none.
 const MAX_REGION_HEADER_PAGES: u64 = 130;
-/// The highest order of the page at [`TRACKER_OFFSET`], which is 1 MiB. A file of 16 TiB needs 32 KiB.
+/// The maximum [`page_order`] of the page that [`TRACKER_OFFSET`] names. Order 8 means 1 MiB; even
+/// a file of 16 TiB needs only 32 KiB for this page.
 const MAX_TRACKER_ORDER: u64 = 8;
 
-/// Up to this length, a file may be a hole except for its header. redb allocates memory for all
-/// regions of a file, 270 KB for each 4 GiB, whatever they contain.
+/// A file up to this length is accepted even if it is almost completely sparse. A longer one is
+/// checked, because redb allocates 270 KB of memory for each 4 GiB of a file, even for holes.
 const MAX_SPARSE_BYTES: u64 = 1 << 30;
-/// For a longer file, the maximum ratio of its length to its size on the disk. redb doubles a file
-/// that is full, and a file system may compress it.
+/// For a longer file, the maximum ratio of its length to its size on the disk. The ratio is
+/// generous, because a sound file can be sparse, too: redb doubles the length of a full file, and a
+/// file system may compress the data.
 const MAX_SPARSE_RATIO: u64 = 1024;
 
 /// Where in a file its pages are.
@@ -110,7 +114,7 @@ impl Layout {
     /// number has 20 bits for the index in the region and 20 bits for the region. Its top 5 bits
     /// are the order of the page.
     #[must_use]
-    pub fn place(&self, number: u64) -> Option<(u64, u64)> {
+    pub fn locate(&self, number: u64) -> Option<(u64, u64)> {
         const INDEX_MASK: u64 = 0xf_ffff;
         let order = page_order(number);
         let (region, index) = ((number >> 20) & INDEX_MASK, number & (INDEX_MASK >> order));
@@ -118,8 +122,8 @@ impl Layout {
         if first + (1 << order) > self.region_pages {
             return None;
         }
-        let regions = region.checked_mul(self.region_header_pages + self.region_pages)?;
-        let page = regions.checked_add(1 + self.region_header_pages + first)?;
+        let pages_before = region.checked_mul(self.region_header_pages + self.region_pages)?;
+        let page = pages_before.checked_add(1 + self.region_header_pages + first)?;
         let (at, length) = (
             page.checked_mul(self.page_bytes)?,
             self.page_bytes.checked_mul(1 << order)?,
@@ -251,8 +255,9 @@ impl Header {
         (newer && self.closed_cleanly() && self.repair_was_interrupted()).then_some(other)
     }
 
-    /// Whether a process died in redb's repair. In format 3, a repair marks the file as sound, then
-    /// ends with a two-phase commit. Until then, the rolled-back commit is still in the file.
+    /// Whether a process died in redb's repair. In format 3, a repair first clears the flag that
+    /// asks for recovery, and then ends with a two-phase commit. Between these two steps the
+    /// two-phase flag is not set, and the rolled-back commit is still in the file.
     fn repair_was_interrupted(&self) -> bool {
         let version = self.bytes[SLOT_OFFSETS[self.primary()]];
         version == 3 && self.bytes[FLAGS_OFFSET] & TWO_PHASE_COMMIT_BIT == 0
@@ -327,8 +332,8 @@ impl Header {
     }
 
     /// The commit that redb goes back to when the current one fails its checksums. `None` if redb
-    /// trusts the primary flag: it does not go back then. The checksum of this commit may fail too:
-    /// redb follows it all the same.
+    /// trusts the primary flag: it does not go back then. The slot of this commit is not verified,
+    /// because redb uses the slot even if its checksum is wrong.
     #[must_use]
     pub fn fallback(&self) -> Option<Commit> {
         if self.trusts_primary_flag() {
@@ -391,9 +396,10 @@ impl Header {
             .saturating_mul(page_bytes)
     }
 
-    /// Identifies the content without reading it: the commit slots hold the
-    /// checksum of the whole tree. Of the flags only the primary one counts, since it chooses the
-    /// commit. The others change when a process opens the file and closes it without writing.
+    /// Identifies the content without reading it: the commit slots hold the checksum of the whole
+    /// tree. Only the primary flag is included, because it selects the commit. The other flags are
+    /// left out, because they change even when a process opens the file and closes it without
+    /// writing.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         let mut bytes = self.bytes;

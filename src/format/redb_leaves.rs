@@ -4,13 +4,13 @@
 //! to 100 times slower than reading the file in sequence. So the walk over the branches (`redb_tree`)
 //! records where all leaves of a table are, and the leaves are then read in file order.
 //!
-//! The checksum of each leaf is in its parent. To remember 16 bytes for each leaf would take gigabytes
-//! for a large file. So only a sum is kept, to which each leaf adds a hash of its position and its
-//! checksum. If the leaves have another sum when they are read, something is damaged, and
-//! [`read`](Leaves::read) does not say where.
+//! The checksum of each leaf is in its parent. To remember 16 bytes for each leaf would take
+//! gigabytes for a large file. So only a sum is kept, to which each leaf adds a hash of its
+//! position and its checksum. [`read`](Leaves::read) computes the sum again from the leaves that it
+//! reads. If the two sums differ, a leaf is damaged, but it is not known which one.
 //!
-//! Invariants: memory holds two bits for each page of the file, and a chunk; each page is read once; no
-//! row may be trusted before `read` has returned `true`.
+//! Invariants: memory holds two bits for each page of the file, and one read buffer; each page is
+//! read once; no row may be trusted before `read` has returned `true`.
 
 use std::io;
 
@@ -20,7 +20,8 @@ use super::redb_page::{self, LEAF, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tre
 
 /// Bytes read at once, unless a leaf is longer.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// The longest leaf that is read here: sorting keeps several copies of it in memory.
+/// The longest leaf that is read here. The limit bounds memory: the caller sorts the rows, and
+/// keeps several copies of a leaf while it does so.
 pub const LONGEST_LEAF_BYTES: u64 = 16 << 20;
 
 /// A hash of a sequence of page offsets: a different order gives a different hash.
@@ -60,7 +61,7 @@ pub struct Leaves {
     has_oversized: bool,
 }
 
-/// One leaf. Its checksum may still fail.
+/// One leaf. It is not verified until [`Leaves::read`] has returned `true`.
 pub struct Leaf<'a> {
     at: u64,
     page: &'a [u8],
@@ -182,7 +183,8 @@ impl Leaves {
                 next = self.next_leaf(at + length);
             }
             if next == Some(start) {
-                // Pages that overlap reach beyond the file.
+                // No progress: this leaf seems to extend beyond the end of the file. That happens
+                // only if leaves overlap, so the file is damaged.
                 return Ok(false);
             }
         }

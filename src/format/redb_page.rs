@@ -44,8 +44,8 @@ pub(super) enum ValueKind {
     /// `is_user_table`, else redb's own. `follow` says whether to walk those trees too; it is false
     /// for the user's tables when only the list of tables is needed.
     Tables { follow: bool, is_user_table: bool },
-    /// Each value is a set, stored in the leaf or as a tree of its own. `value` is the bytes of an
-    /// element, if elements have a fixed width.
+    /// Each value is a set, stored in the leaf or as a tree of its own. `value` is the size of an
+    /// element in bytes, if elements have a fixed width.
     Multimap { value: Option<usize> },
 }
 
@@ -166,7 +166,7 @@ pub(super) fn read_u64(page: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes))
 }
 
-pub(super) fn checksum(page: &[u8], at: usize) -> Option<u128> {
+pub(super) fn read_checksum(page: &[u8], at: usize) -> Option<u128> {
     let bytes = page.get(at..at.checked_add(16)?)?.try_into().ok()?;
     Some(u128::from_le_bytes(bytes))
 }

@@ -11,8 +11,8 @@
 //! a page whose checksum fails is not followed; memory holds one page, a bit for
 //! every page of the file and the children that are still to be visited.
 //!
-//! Branches are a hundredth of a file and give the positions of all leaves. So the leaves of one table
-//! can be left for later, to be read in the order of the file ([`Leaves`]).
+//! Branch pages make up about 1 % of a file, and they give the positions of all leaves. So the
+//! leaves of one table can be left for later, to be read in the order of the file ([`Leaves`]).
 //!
 //! redb 2.6.4 and 4.6.0 define tables in `tree_store/table_tree_base.rs`.
 
@@ -24,14 +24,15 @@ use super::redb_header::{Commit, Header, Layout, ROOT_BYTES, page_order};
 use super::redb_leaves::Leaves;
 use super::redb_page::{
     BRANCH, BRANCH_HEADER_BYTES, PAGE_BYTES, PageSet, PendingPage, ReadAt, Tree, ValueKind,
-    checksum, checksummed_part, count, key, read_u64, value,
+    checksummed_part, count, key, read_checksum, read_u64, value,
 };
 
 /// Maximum number of pages between a root and a leaf, both included. redb 4.6.0 has the same limit. A
 /// branch has two children at least, so no tree that redb makes comes near it.
 pub const MAX_DEPTH: u8 = 128;
 
-/// The longest page in a file that Aspen made. SQLite accepts no longer row, so no node accepts one.
+/// The longest page in a file that Aspen made. A longer page would hold a row of more than 1 GiB.
+/// SQLite cannot store such a row, so no node accepts it.
 pub const LONGEST_PAGE_BYTES: u64 = 1 << 30;
 
 /// Maximum number of tables in a file that Aspen made; it makes seven.
@@ -106,9 +107,9 @@ pub enum Scope {
     /// What redb reads to open a file and to list its tables: all but the rows
     /// of the user's tables.
     Tables,
-    /// Like `Tables`, plus the first page of each table, for a file that only Aspen writes. The file
-    /// may have only a few trees: redb 4.6.0 may read the whole file for each one, before it finds that
-    /// the pages form no tree.
+    /// Like `Tables`, plus the first page of each table. Use it for a file that only Aspen writes.
+    /// It also limits the number of trees: if the pages are malformed, redb 4.6.0 may read the
+    /// whole file once for each tree before it notices.
     OwnTables,
 }
 
@@ -128,8 +129,8 @@ pub fn walk(
     walk_trees(commit, layout, scope, None, read, &|_, _| {})
 }
 
-/// Walks `scope` of `commit`, the one that readers of the file with this `header` must see. Walks the
-/// other commits, too, that redb may follow when it opens the file.
+/// Walks `scope` of `commit`, which must be the current commit of `header` ([`Header::commit`]).
+/// Also walks the other commits that redb may follow when it opens the file.
 ///
 /// # Errors
 /// As [`walk`]. Also when a page of `commit` does not match its checksum, unless redb would then go
@@ -296,7 +297,7 @@ impl Walk<'_> {
     /// `root` is a page number, its checksum, and a length that nothing here needs.
     fn push_root(&mut self, root: &[u8; ROOT_BYTES], tree: Tree) -> Result<(), TreeError> {
         let number = read_u64(root, 0).unwrap_or_default();
-        self.push(number, checksum(root, 8).unwrap_or_default(), 1, tree)
+        self.push(number, read_checksum(root, 8).unwrap_or_default(), 1, tree)
     }
 
     fn push(
@@ -306,9 +307,11 @@ impl Walk<'_> {
         depth: u8,
         tree: Tree,
     ) -> Result<(), TreeError> {
-        let Some((at, length)) = self.layout.place(number) else {
+        let Some((at, length)) = self.layout.locate(number) else {
             if self.must_be_own {
-                // After a power cut, a commit may be durable while the file still has its old length.
+                // After a power cut, a commit may be on the disk although the file's new length is
+                // not. So treat the missing page like a failed checksum: redb may go back one
+                // commit.
                 self.damaged = self.damaged.or(Some(self.layout.file_bytes));
                 return Ok(());
             }
@@ -333,8 +336,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Queues the pages that a page refers to. Its checksum was right. Like redb, this function parses
-    /// the whole page, though the checksum may cover only a part of it.
+    /// Queues the pages that `page` refers to. The caller has verified the checksum of `page`. Like
+    /// redb, this function parses the whole page, though the checksum may cover only a part of it.
     fn follow(&mut self, page: &[u8], from: &PendingPage) -> Result<(), TreeError> {
         let malformed = |what| TreeError::Malformed { at: from.at, what };
         if matches!(from.tree.value_kind, ValueKind::SkippedRows) {
@@ -344,7 +347,7 @@ impl Walk<'_> {
             let children = count(page) + 1;
             // Pushed from the last to the first, so that `pop` visits them in their order.
             for child in (0..children).rev() {
-                let checksum = checksum(page, BRANCH_HEADER_BYTES + 16 * child);
+                let checksum = read_checksum(page, BRANCH_HEADER_BYTES + 16 * child);
                 let number = read_u64(page, BRANCH_HEADER_BYTES + 16 * children + 8 * child);
                 let (Some(checksum), Some(number)) = (checksum, number) else {
                     return Err(malformed("ends before its children"));

@@ -1,14 +1,13 @@
 //! The SQLite state machine: its schema and how it is opened.
 //!
-//! Three tables are those of legacy nodes, so that old and new files and
-//! every query in the `sqlite3` shell go on working. `aspen_migrations` and
-//! `aspen_idempotency` are ours; a file that a legacy node made lacks them.
+//! Three tables are the same as in legacy nodes, so that old files and existing queries in the
+//! `sqlite3` shell keep working. `aspen_migrations` and `aspen_idempotency` are new: a file that a
+//! legacy node made lacks them.
 //!
-//! Table kind and page size were chosen by measuring bulk load and random
-//! single-row writes (`benches/layout.rs`; figures in `docs/benchmarks.md`):
-//! ordinary rowid tables, 4 KiB pages. Each page that a write touches goes to
-//! the write-ahead log whole and later to the database: a random put writes
-//! half as many bytes as with 8 KiB.
+//! Table kind and page size were chosen by measuring bulk load and random single-row writes
+//! (`benches/layout.rs`; figures in `docs/benchmarks.md`): ordinary rowid tables, 4 KiB pages. A
+//! write copies each page that it changes in full, first to the write-ahead log and later to the
+//! database. So with 4 KiB pages a random put writes half as many bytes as with 8 KiB pages.
 
 pub mod backup;
 pub mod schema;
@@ -219,9 +218,9 @@ impl OpenError {
 /// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// The one connection that writes.
+    /// A connection that writes or checkpoints.
     Write,
-    /// A read-only connection of the pool.
+    /// A read-only connection.
     Read,
 }
 

@@ -13,9 +13,9 @@ pub const RAFT_LOG: &str = "raft_log";
 /// In the log's own file: the vote, and the committed and purged positions: `&str` to `&[u8]`. Legacy
 /// nodes created this table in the state machine too, always empty.
 pub const RAFT_META: &str = "raft_meta";
-/// The records of idempotent writes, `u64` to `(&str, &[u8])`: the index of the entry to the client's
-/// key and the record, as [`idempotency`](super::idempotency) encodes it. Made with the first such
-/// write; legacy nodes have none.
+/// The records of idempotent writes: `u64` to `(&str, &[u8])`. The key is the index of the entry.
+/// The value is the idempotency key and the record, as [`idempotency`](super::idempotency) encodes
+/// it. Made with the first such write; legacy nodes have none.
 pub const IDEMPOTENCY: &str = "aspen_idempotency";
 /// An index of those records by the client's key, `&str` to `u64`: derived data, rebuilt with each
 /// copy.

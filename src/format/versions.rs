@@ -3,11 +3,11 @@
 //!
 //! Two nodes agree on a *protocol* at each connection: the highest that both speak.
 //!
-//! Every member must be able to read what is written, also a member that is down now. So a cluster has
-//! a *feature level*. Its leader raises the level, by an entry, once all members run a release that
-//! reads the next one. Whatever is new in the log, in the state machine or in snapshots is written only
-//! at the level that introduced it. The level never decreases: an older release refuses the data from
-//! then on.
+//! Every member must be able to read what is written, also a member that is down now. So a cluster
+//! has a *feature level*. Its leader raises the level, by an entry, once all members run a release
+//! that reads the next one. A new format in the log, in the state machine or in snapshots is
+//! written only once the cluster has reached the level that introduced it. The level never
+//! decreases. A release that does not know the level refuses the data.
 
 /// The lowest and the highest version of the peer protocol ([`peer`](super::peer)) that this release
 /// speaks. 0.1.0 spoke 1, without TLS, and no other.

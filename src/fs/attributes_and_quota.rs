@@ -32,16 +32,16 @@ pub enum Obstacle {
 /// other (flock(2)).
 #[must_use]
 pub fn is_on_network_fs(file: &File) -> bool {
-    /// NFS, and the three of SMB: linux/magic.h.
+    /// The magic numbers of NFS, SMB, CIFS and SMB2, from linux/magic.h.
     const REMOTE: [u32; 4] = [0x6969, 0x517B, 0xFF53_4D42, 0xFE53_4D42];
     let metadata = nix::sys::statfs::fstatfs(file);
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // it has 32 bits
     metadata.is_ok_and(|metadata| REMOTE.contains(&(metadata.filesystem_type().0 as u32)))
 }
 
-/// Why `path` can be neither renamed nor removed although its directory can be written to. The system
-/// makes the same check as for the rename itself. Also `None` if only the rename would reveal the
-/// obstacle.
+/// Why `path` can be neither renamed nor removed although its directory can be written to. This
+/// reads the file's attributes, and asks the kernel for the permission check that a rename makes.
+/// `None` if no obstacle is found; the rename may still fail.
 #[must_use]
 pub fn of_file(path: &Path) -> Option<Obstacle> {
     let found = attributes(path)?;
@@ -101,14 +101,15 @@ pub fn link_error(file: &File, spare: &Path) -> Option<io::Error> {
         spare.link_to(file)?;
         spare.unlink()
     });
-    // A running node may be creating a file of that name, which is kept. Then the result is unknown.
+    // If `spare` exists, a running node may be creating it, so it is left alone. The test then has
+    // no result, and no error is reported.
     let why = tried.err();
     why.filter(|error| error.kind() != io::ErrorKind::AlreadyExists)
 }
 
 /// Bytes that this user and its group may still write in `dir` by their quotas. `None` if they have
-/// none there, or the system does not report them. Quotas of directories count as
-/// [`super::durable::free_space`].
+/// none there, or the system does not report them. A quota on the directory itself (a project
+/// quota) is already included in [`super::durable::free_space`].
 #[must_use]
 pub fn quota_left(dir: &Path) -> Option<u64> {
     let dir = directory::open_to_read(dir).ok()?;
@@ -130,7 +131,7 @@ pub fn quota_left(dir: &Path) -> Option<u64> {
 
 /// See `quotactl_fd(2)`.
 fn quota_left_of(dir: &File, kind: libc::c_int, id: u32) -> Option<u64> {
-    /// Bytes in which limits are counted.
+    /// The unit of a quota limit, in bytes.
     const BLOCK: u64 = 1024;
     // SAFETY: plain numbers, for which zeros are valid.
     let mut found: libc::dqblk = unsafe { std::mem::zeroed() };

@@ -7,8 +7,8 @@
 //!   unlocked ([`HeldDirectory`]). Every path in that directory is resolved through the open handle,
 //!   even if something else now has the directory's path. Any other directory is opened for one
 //!   operation.
-//! - The last part of a path is never followed, and only regular files are opened. The path of
-//!   the directory may contain links: an operator's `/var/lib/aspen` on another disk.
+//! - A symbolic link as the last part of a path is never followed, and only regular files are
+//!   opened. The directory's path may contain links: `/var/lib/aspen` may lead to another disk.
 //! - A file that root makes belongs to the owner of the directory.
 //! - A data file that is in use is [watched](watch): a node notices when another program
 //!   renames, replaces or removes it.
@@ -48,8 +48,8 @@ fn identity(metadata: &Metadata) -> FileId {
     (metadata.dev(), metadata.ino())
 }
 
-/// The names that are [watched](watch), each with its directory, and the file that it must lead to.
-/// An operation that changes such a name holds the lock until it is done.
+/// Maps each [watched](watch) name, with its directory, to the file that the name must lead to. An
+/// operation that changes such a name holds the lock until it is done.
 static WATCHED: Mutex<BTreeMap<(FileId, OsString), FileId>> = Mutex::new(BTreeMap::new());
 
 /// A directory that stays open, and is used by every operation on a path in it.
@@ -89,7 +89,7 @@ impl HeldDirectory {
     /// Returns a watched name in this directory that no longer leads to the same file, if there is one.
     pub(super) fn lost(&self) -> io::Result<Option<OsString>> {
         let dir = identity(&self.handle.metadata()?);
-        // An operation is changing a watched name: the next check sees the result.
+        // If another thread is changing a name right now, skip this check. The next one will run.
         let Some(watched) = WATCHED.try_lock() else {
             return Ok(None);
         };
@@ -144,8 +144,8 @@ pub(super) fn watch(path: &Path) -> io::Result<()> {
 }
 
 /// A path of at most `max_bytes` for a library that opens files by path. If the directory is held,
-/// or if the plain path is too long, the result leads through a handle that is never
-/// closed: the library may use the path until the process ends.
+/// or the plain path is too long, the result is `/proc/self/fd/N/name`. The directory handle N is
+/// never closed, because the library may use the path until the process ends.
 #[allow(clippy::disallowed_methods)] // the path of a directory may contain links, as /proc does
 pub(super) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf> {
     static KEPT: Mutex<Vec<File>> = Mutex::new(Vec::new());
@@ -180,7 +180,7 @@ pub(super) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf>
     }
 }
 
-/// Opens the directory that `path` leads to, only to reach what is in it.
+/// Opens a directory with `O_PATH`: the handle can reach files in it, but cannot list or sync it.
 pub(super) fn open_directory(path: &Path) -> io::Result<File> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     Ok(nix::fcntl::open(path, flags, Mode::empty())?.into())
@@ -289,8 +289,8 @@ impl<'p> DirectoryEntry<'p> {
         Ok(file)
     }
 
-    /// Fails for root if the file is a hard link to one of another user. The directory's owner may
-    /// have planted it, so that root changes that file.
+    /// Fails if this process is root, and the file has several hard links and does not belong to
+    /// the directory's owner. That owner may have made the link so that root changes the file.
     pub(super) fn refuse_planted(&self, file: &Metadata) -> io::Result<()> {
         let is_link = file.is_file() && file.nlink() > 1 && nix::unistd::geteuid().is_root();
         if is_link && file.uid() != self.directory.file().metadata()?.uid() {
@@ -311,7 +311,7 @@ impl<'p> DirectoryEntry<'p> {
         }
     }
 
-    /// Makes a file that must not exist, with this mode, for the owner of the directory.
+    /// Creates a new file with this mode. If root creates it, the directory's owner gets it.
     pub(super) fn create(&self, access: OFlag, mode: u32) -> io::Result<File> {
         let flags = access | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let wanted = Mode::from_bits_truncate(mode);

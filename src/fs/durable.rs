@@ -4,18 +4,18 @@
 //!
 //! - When a function returns `Ok`, its result survives a power cut, unless its documentation says
 //!   otherwise.
-//! - A name that others may read is only ever changed by `rename`, so it
-//!   holds either the old content or the new, complete one.
+//! - A file that others may read is replaced only by `rename`. So its name always leads to either
+//!   the old content or the complete new content.
 //! - A path is resolved through an open handle of its directory, and no link is followed (`directory`).
-//! - Operations pass *crash points*, and a debug build can be configured to act at the n-th one, or at
-//!   the first one with a given operation and file: to kill itself (`ASPEN_TEST_CRASH_AT`), to get
+//! - Operations pass *crash points*. A test can choose one, by its number or by its operation and
+//!   file. At that point, a debug build can be told to kill itself (`ASPEN_TEST_CRASH_AT`), to get
 //!   SIGTERM (`ASPEN_TEST_STOP_AT`), to pause until SIGCONT (`ASPEN_TEST_PAUSE_AT`), or to panic
 //!   (`ASPEN_TEST_PANIC_AT`). So `crash_matrix.rs`, `interruptions.rs` and `actors.rs` in
 //!   `tests/migration` show that a start may be killed, stopped or disturbed anywhere.
 
 mod copy;
 mod direct;
-mod existing;
+mod open_and_inspect;
 mod reflink;
 mod write_behind;
 
@@ -39,7 +39,7 @@ pub use self::copy::{
     COPY_CHUNK, Copied, advise_random, advise_sequential, copy, drop_page_cache, forget, has_data,
     read_again, read_ahead, start_writeback, write_back,
 };
-pub use self::existing::{
+pub use self::open_and_inspect::{
     exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open, open_log,
     open_to_append, open_to_write, read_configured, read_given, require_dir, require_file,
     require_plain_companions, resolved_dir,
@@ -119,7 +119,8 @@ pub(super) fn crash_point(operation: &str, path: &Path) {
     }
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let what = format!("{operation} {name}");
-    // Such as `3`, `rename state-machine.db`, or `link state-machine.redb.backup-` at any time.
+    // The variable holds a number (`3`), an operation and a file (`rename state-machine.db`), or a
+    // prefix that ends in `-` and matches any time stamp (`link state-machine.redb.backup-`).
     let is_chosen = |variable| {
         std::env::var(variable).is_ok_and(|chosen| {
             let begins = chosen.ends_with('-') && what.starts_with(&chosen);
@@ -215,8 +216,8 @@ pub fn rename_examined(from: &Path, to: &Path, examined: &File) -> Result<()> {
 }
 
 /// Creates a file, readable by its owner alone, in place of any that has its name. The name is
-/// durable. This is for files that count only once another file refers to them, so it passes no
-/// crash point.
+/// durable. This is for a file that is ignored until another file refers to it, such as the Raft
+/// log's write-ahead log. A crash here does no harm, so there is no crash point.
 ///
 /// # Errors
 /// When the old file cannot be removed, or the new one cannot be created.
@@ -228,7 +229,7 @@ pub fn create_spare(path: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Removes a file that `create_spare` made, if it exists.
+/// Removes a file that `create_spare` made, if it exists. Not durable before [`fsync_parent`].
 ///
 /// # Errors
 /// When it is there and cannot be removed.
@@ -270,11 +271,12 @@ pub fn fsync(file: &File, path: &Path) -> Result<()> {
     context(file.sync_all(), "fsync", path)
 }
 
-/// Waits while nothing can be written to the disk of `file`, because it hangs or its file system is
-/// frozen. Call this before writing to a memory mapping of a file.
+/// Blocks for as long as the disk of `file` hangs, or its file system is frozen. Call this before
+/// writing to a memory mapping of a file.
 ///
-/// A thread that writes to the mapping would wait, too. But kernels before 6.7 then keep the process
-/// from mapping anything else, so that all its threads soon wait, the event loop among them.
+/// Without this call, the thread would block in the write to the mapping instead. On kernels before
+/// 6.7, the process cannot map any other memory during that time. So all its threads would soon
+/// block, including the event loop.
 pub fn wait_for_disk(file: &File) {
     assert_may_wait();
     // This call only serves to wait: the kernel waits for the disk before it updates the timestamp.
@@ -323,8 +325,8 @@ pub fn rename_new(from: &Path, to: &Path) -> Result<()> {
         let lacks_flag =
             |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENOSYS));
         match renamed {
-            // File systems without the flag (NFS, some FUSE): the data-directory lock is held, so that
-            // nothing of ours can appear between the check and the rename.
+            // Some file systems lack the flag (NFS, some FUSE), so check first and then rename. The
+            // data-directory lock is held, so no other Aspen process can create `to` in between.
             Err(error) if lacks_flag(&error) && to.metadata().is_err() => {
                 from.rename(&to, RenameFlags::empty())
             }
@@ -342,7 +344,8 @@ pub(super) fn rename_over(from: &Path, to: &Path) -> Result<()> {
     context(renamed, "rename over", to)
 }
 
-/// Removes a file. A missing file is not an error: the result is then `false`.
+/// Removes a file. A missing file is not an error: the result is then `false`. Not durable before
+/// [`fsync_parent`].
 ///
 /// # Errors
 /// When it is there and cannot be removed.
@@ -399,8 +402,8 @@ pub fn free_inodes(dir: &Path) -> Option<u64> {
 /// The inodes that are left, given the total number of inodes and the numbers of free blocks and
 /// inodes.
 fn limited_inodes(all: u64, (blocks, inodes): (u64, u64)) -> Option<u64> {
-    // btrfs has no limit. XFS makes inodes from free blocks: with no free block, it lacks space, not
-    // inodes.
+    // btrfs has no limit on inodes, and reports a total of 0. XFS makes inodes from free blocks: if
+    // no block is free, the real problem is space, not inodes.
     (all > 0 && blocks > 0).then_some(inodes)
 }
 

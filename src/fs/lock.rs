@@ -2,8 +2,9 @@
 //!
 //! The lock is `flock` on a file that is never unlinked, so that no two processes can hold locks on
 //! different files of the same name. The file's content names the owner, for the error message of a
-//! process that finds the lock taken. It also shows the owner that another process got the lock, too:
-//! some file systems do not share locks between machines or mounts.
+//! process that finds the lock taken. The owner also reads the content again, to detect that a
+//! second process got the lock. That can happen because some file systems do not share locks
+//! between machines or mounts.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -71,7 +72,7 @@ pub enum LockError {
 
 fn advice(error: &io::Error) -> String {
     let advice = match error.kind() {
-        // What systemd's sandbox forbids looks like this too.
+        // systemd's sandbox causes the same error for a directory that the unit may not write to.
         io::ErrorKind::ReadOnlyFilesystem => {
             "mount its file system for writing; under systemd, a directory other than the unit's own \
              needs ReadWritePaths= in a drop-in (systemctl edit)"
@@ -87,7 +88,7 @@ fn advice(error: &io::Error) -> String {
 }
 
 impl LockError {
-    /// Whether the only cause is a file system that takes no writes.
+    /// Whether the lock failed because the file system is read-only.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem)
@@ -124,13 +125,15 @@ impl LockedDir {
         &self.dir
     }
 
-    /// Whether the directory is still the one that was locked, and every data file in it that
-    /// is [watched](durable::watch) has its name. Files that were removed can be written and
-    /// synced as if nothing had happened, until the process ends and they are gone.
+    /// Checks that the directory is still the one that was locked, and that every
+    /// [watched](durable::watch) data file in it still has its name. No other operation would
+    /// notice a removal: writes and syncs to a removed file succeed, but the data is lost when the
+    /// process ends.
     ///
     /// # Errors
-    /// When one of them, or the lock file, is gone or was replaced, or another process has the lock,
-    /// too. If a file cannot be checked for another reason, it counts as present.
+    /// When the directory, a watched file or the lock file is gone or was replaced, or another
+    /// process has the lock, too. If a file cannot be checked for another reason, it counts as
+    /// present.
     pub fn check(&self) -> Result<(), LockError> {
         let path = self.dir.lock();
         let is_at_its_path = self.held.is_at_its_path().unwrap_or(true);
@@ -176,7 +179,7 @@ impl LockedDir {
             }
             Err(error) => return Err(io(error)),
         }
-        // The lock holds without the note.
+        // A failure to write the note is ignored: the lock is valid without it.
         let note = format!("pid {} {program}", std::process::id());
         let written = file
             .set_len(0)

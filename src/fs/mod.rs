@@ -3,7 +3,7 @@
 //! - `names`, `lock`: what its files are called, and the lock that one process holds.
 //! - `durable`: creates, renames and removes files. It accesses them through `directory`; SQLite accesses
 //!   them through `sqlite_vfs`.
-//! - `lease`: whether another program has a file open for writing.
+//! - `other_writers`: whether another program has a file open for writing.
 //! - `same_file`, `attributes_and_quota`: whether a file is still the one that was examined, and what keeps a
 //!   file from being changed.
 //! - `shell`: paths, quoted for the commands that messages print.
@@ -11,9 +11,9 @@
 pub mod attributes_and_quota;
 mod directory;
 pub mod durable;
-pub mod lease;
 pub mod lock;
 pub mod names;
+pub mod other_writers;
 pub mod same_file;
 pub mod shell;
 pub mod sqlite_vfs;

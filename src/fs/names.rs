@@ -8,7 +8,7 @@ pub const STATE_MACHINE_REDB: &str = "state-machine.redb";
 pub const STATE_MACHINE_SQLITE: &str = "state-machine.db";
 /// The Raft log, in redb.
 pub const RAFT_LOG: &str = "raft-log.redb";
-/// The write-ahead log of the Raft log. After the log was closed, there is none.
+/// The write-ahead log of the Raft log. It is removed when the Raft log is closed cleanly.
 pub const RAFT_LOG_WAL: &str = "raft-log.journal";
 /// The data-directory lock; never unlinked.
 pub const LOCK: &str = "aspen.lock";
@@ -19,7 +19,7 @@ pub const RECOVERIES: &str = "recoveries.jsonl";
 /// Exists until a restore into the directory has finished.
 pub const RESTORING: &str = "restore-unfinished";
 
-/// The snapshot that a state machine in memory received last, a SQLite file.
+/// A SQLite file with the last snapshot that an in-memory state machine received.
 pub const MEMORY_SNAPSHOT: &str = "memory-snapshot.db";
 
 /// The text between a file's name and the time stamp of its backup.
@@ -116,8 +116,8 @@ pub fn raft_log_wal(log: &Path) -> PathBuf {
 }
 
 /// The files that SQLite keeps beside a database: the write-ahead log, its index and the rollback
-/// journal. SQLite treats any file with such a name as its own, and replays it into the database when
-/// it next opens it.
+/// journal. SQLite treats any file with such a name as its own, and replays the file the next time
+/// that it opens the database.
 #[must_use]
 pub fn sqlite_companions(database: &Path) -> [PathBuf; 3] {
     ["-wal", "-shm", "-journal"].map(|suffix| with_suffix(database, suffix))
@@ -140,8 +140,8 @@ pub fn temporary(path: &Path) -> PathBuf {
     with_suffix(path, TEMPORARY)
 }
 
-/// The name of the source `path` after it gives up its own, until it is removed or becomes its own
-/// backup. A file that a crash leaves under this name is the source.
+/// The name that a migration gives to the source `path` just before it removes the source, or
+/// renames it to a backup. A file that a crash leaves under this name is the source.
 #[must_use]
 pub fn retired(path: &Path) -> PathBuf {
     with_suffix(path, ".aspen-retired")
@@ -165,13 +165,13 @@ impl DataDir {
     pub fn possible_leftovers(&self) -> Vec<PathBuf> {
         let mut all = with_companions(&temporary(&self.sqlite())).to_vec();
         all.extend([temporary(&self.redb()), temporary_backup(&self.redb())]);
-        all.extend(self.possible_leftovers_beside_memory());
+        all.extend(self.possible_leftovers_of_memory_engine());
         all
     }
 
     /// The leftovers that a node with its state machine in memory can leave.
     #[must_use]
-    pub fn possible_leftovers_beside_memory(&self) -> Vec<PathBuf> {
+    pub fn possible_leftovers_of_memory_engine(&self) -> Vec<PathBuf> {
         let log = self.raft_log();
         let mut all = vec![temporary(&log), temporary_backup(&log)];
         all.extend(with_companions(&self.copy()));

@@ -92,9 +92,10 @@ impl ExaminedFile {
         context(linked, "link", to)
     }
 
-    /// Lets only its owner use it; `path` is one of its names. Not durable by itself. If it also has
-    /// names in other directories, it keeps its mode: those belong to a hard-link snapshot, which
-    /// another user's backup program may have to read.
+    /// Sets the file's mode so that only its owner can use it; `path` is one of its names. Not
+    /// durable by itself. Does nothing if the file also has hard links in other directories. Such
+    /// links belong to a snapshot of the directory, which another user's backup program may have to
+    /// read.
     ///
     /// # Errors
     /// When it belongs to another user, or the directory cannot be read.
@@ -206,8 +207,9 @@ impl ExaminedFile {
         let held = context(held, "open", path)?;
         held.replace_with(path, temporary, |file| {
             if let Ok(metadata) = held.file().metadata() {
-                // A copy that root makes keeps the original's owner, and no other user can read it. For
-                // other users than root the call fails, or changes nothing.
+                // If root makes the copy, give it to the original's owner: the copy is private, so
+                // that user could not read it otherwise. If this process is not root, the call
+                // fails or changes nothing.
                 let _ = std::os::unix::fs::fchown(file, Some(metadata.uid()), Some(metadata.gid()));
             }
             durable::copy(held.file(), file, temporary, on_progress).map(|_| ())
@@ -233,7 +235,7 @@ impl ExaminedFile {
             let is_unchanged = context(self.is_unchanged(), "read the metadata of", path)?;
             Ok(is_new && is_unchanged && self.replace(path, temporary)?)
         })();
-        // The reason of a failure matters more than that of a failed clean-up.
+        // If both the replacement and the clean-up fail, return the error of the replacement.
         let removed = durable::remove(temporary);
         let replaced = replaced?;
         removed?;

@@ -24,8 +24,9 @@ pub fn remove(paths: &[PathBuf]) -> String {
     format!("rm -f {}", words.join(" "))
 }
 
-/// The command that opens `database` in SQLite's shell. Root is told to run it as the owner of the
-/// directory: the shell follows links, and removes any file that a planted journal names.
+/// The command that opens `database` in SQLite's shell. For root, the command switches to the owner
+/// of the directory. Running it as root would be unsafe: SQLite's shell follows links, and removes
+/// any file that a forged rollback journal names.
 #[must_use]
 pub fn sqlite3(database: &Path) -> String {
     let command = format!("sqlite3 {}", path(database));

@@ -1,4 +1,5 @@
-//! Answers: JSON in one buffer, and a memory share that is released once the answer is sent.
+//! Builds answers. JSON is encoded into one buffer. A large answer holds a share of the memory
+//! budget until the answer is sent.
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, StatusCode, header};
@@ -15,7 +16,8 @@ pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json"
 /// Initial buffer size: most answers fit, and need only one allocation.
 const INITIAL_CAPACITY: usize = 256;
 
-/// `value` as JSON. It must be of a type that always encodes: the keys of its maps are text.
+/// Encodes `value` as JSON. The caller must pass a type whose encoding cannot fail: all keys of its
+/// maps must be strings.
 pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     if let Err(error) = serde_json::to_writer(&mut bytes, value) {
@@ -74,8 +76,8 @@ pub(super) fn without_body(content_type: HeaderValue) -> Response {
 #[derive(Clone, Copy)]
 pub(super) struct HoldsMemory;
 
-/// Bytes that hold their share of the memory. A body cannot hold the share: the connection drops the
-/// body while most bytes still wait in its own queue.
+/// The bytes of an answer, with their share of the memory budget. The share cannot be stored in the
+/// body: hyper drops the body while most bytes still wait in the connection's write queue.
 struct BudgetedBytes {
     bytes: Vec<u8>,
     _share: Share,

@@ -25,7 +25,7 @@ pub enum NodePhase {
     /// Nothing is open yet.
     #[default]
     Starting,
-    /// The start waits for a lock of another process, which this text describes.
+    /// The start waits for a lock that another process holds. The text describes that lock.
     Locked(String),
     /// A migration is under way.
     Migrating(Progress),
@@ -54,7 +54,7 @@ impl NodePhase {
 pub struct Progress {
     /// The name of the current phase.
     pub phase: &'static str,
-    /// Of the whole migration, 0 to 100.
+    /// The progress of the whole migration, 0 to 100.
     pub percent: u8,
     /// Estimated seconds until the end, once an estimate is possible.
     pub seconds_left: Option<u64>,
@@ -64,7 +64,7 @@ pub struct Progress {
     pub total: u64,
     /// All phases of this migration, in their order.
     pub steps: Vec<Step>,
-    /// The files that it works on, which are all kept.
+    /// The files that the migration reads. Each of them is kept as a backup.
     pub files: Vec<KeptFile>,
 }
 

@@ -1,4 +1,4 @@
-//! Authorization: two tokens and one decision, deny by default.
+//! Authorization: decides which token a request needs. A path needs a token by default.
 //!
 //! | path | no token set | `http.token` alone | `http.admin_token` alone | both |
 //! |---|---|---|---|---|
@@ -6,14 +6,17 @@
 //! | `/admin` and below | open | 403 with the token, else 401 | the admin token | the admin token |
 //! | everything else, known or not | open | the token | open | either |
 //!
-//! Health stays open because load balancers ask without a token; it reveals no key and no value, and
-//! about other nodes only why they cannot be reached. The page at `/` is static, and holds no data of
-//! the node. The admin token opens all that the token does. A path that is not exactly one of those in
-//! the first row needs a token, so that a new route is closed until it is listed here as open.
+//! The health routes are open, because load balancers call them without a token. They reveal no key
+//! and no value. About other nodes, they reveal only why these cannot be reached. The page at `/`
+//! is static, and holds no data of the node. The admin token is accepted wherever `http.token` is
+//! accepted. A path that is not exactly one of those in the first row needs a token, so that a new
+//! route is closed until it is listed here as open.
 //!
-//! Each token may have a second, equally valid one, so that it can be replaced without a gap.
+//! Each token may have a second, equally valid one, so that an operator can rotate the token while
+//! all clients keep their access.
 //!
-//! All tokens are padded to one length, so that the time of a comparison depends on none of them.
+//! All tokens are padded to one length, so that the duration of a comparison does not reveal the
+//! length of a token.
 
 use axum::http::{HeaderMap, header};
 use parking_lot::RwLock;
@@ -75,9 +78,9 @@ impl Requirement {
 enum AuthFailure {
     /// No token, or a wrong one.
     Unknown,
-    /// The token, where the admin token is needed.
+    /// The request has `http.token`, but the path needs the admin token.
     NotAdmin,
-    /// The token, where an admin token is needed and none is set.
+    /// The request has `http.token`, but the path needs an admin token, and none is configured.
     NoAdmin,
 }
 
@@ -112,7 +115,7 @@ impl Auth {
     pub(super) fn set(&self, http: &HttpSettings) {
         let padded = |tokens: [&Option<Secret>; 2]| {
             let tokens = tokens.into_iter().flatten();
-            // A secret of the configuration is never longer than the array.
+            // No token is left out here: the configuration refuses tokens longer than `MAX_TOKEN`.
             let padded = tokens.filter_map(|token| PaddedToken::new(token.reveal().as_bytes()));
             padded.collect()
         };

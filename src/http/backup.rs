@@ -1,7 +1,8 @@
 //! `GET /admin/backup`: a consistent SQLite file, streamed while the node serves.
 //!
-//! Only a few chunks are in memory. A client that reads nothing for [`STALL_TIMEOUT`] is disconnected: it
-//! must not occupy one of the few backup slots and the disk space of the copy for ever.
+//! Only a few chunks are in memory. A client that reads nothing must not occupy one of the few
+//! backup slots and the disk space of the copy for ever. Normally the connection's stall limit
+//! disconnects it. [`STALL_TIMEOUT`] is longer, and ends the transfer if the connection stays open.
 //!
 //! The answer declares its length, so that clients notice a stream that breaks off.
 
@@ -32,7 +33,7 @@ use crate::telemetry::{counters, events, milliseconds};
 const CHUNK_BYTES: u64 = 256 << 10;
 /// Chunks that wait for the connection.
 const WAITING_CHUNKS: usize = 2;
-/// How long a client may read nothing.
+/// How long a chunk may wait for the connection.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const SQLITE: HeaderValue = HeaderValue::from_static("application/vnd.sqlite3");
@@ -40,7 +41,8 @@ const SQLITE: HeaderValue = HeaderValue::from_static("application/vnd.sqlite3");
 const LAST_APPLIED: HeaderName = HeaderName::from_static("aspen-last-applied");
 
 /// The bytes of a SQLite database.
-// Only a schema: as a list of numbers, clients would decode them as text.
+// This type exists only for the OpenAPI description. A plain `Vec<u8>` is described as a list of
+// numbers, and generated clients would then decode the body as text.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
 #[allow(dead_code)]

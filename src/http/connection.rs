@@ -6,24 +6,25 @@
 //! |---|---|---|
 //! | does not finish the head of a request (the first one included) | `head` | closed |
 //! | sends no next request | `idle` | closed |
-//! | does not send the rest of a body that is asked for | `stall` | the body ends in an error of the kind [`TimedOut`](io::ErrorKind::TimedOut), so that the route can answer; if it does not, closed |
+//! | does not send the rest of a body that the route waits for | `stall` | the body ends in an error of the kind [`TimedOut`](io::ErrorKind::TimedOut), so that the route can answer; if it does not, closed |
 //! | does not read the bytes of an answer | `stall` | closed |
-//! | reads an answer slowly that holds a share of the memory budget | `stall`, and `mebibyte` for each MiB | closed |
+//! | is slow to read a large answer, which holds a share of the memory budget | `stall`, plus `mebibyte` for each MiB | closed |
 //!
 //! Invariants:
-//! - [`Activity`] knows what the client has to do only from the transferred bytes and the calls of the
-//!   service, never from hyper's state.
-//! - The timer is set again only when it has fired, or when a deadline comes before it: not for
-//!   each request.
-//! - On a stop, a connection closes at once if it is idle or has sent only a part of a head. Requests
-//!   under way are answered with `Connection: close`. The node waits for no client longer than
-//!   `linger`.
-//! - If a client still sends when its connection ends, the rest is read for a while first. Else the
-//!   kernel would reset the connection, and the client could lose the answer.
+//! - [`Activity`] tracks what the connection waits for. It uses only the transferred bytes and
+//!   hyper's calls of the request handler, never hyper's internal state.
+//! - The timer is not reset for each request. It is reset only after it has fired, or when a new
+//!   deadline is earlier than the timer.
+//! - On a stop, a connection closes at once if it is idle or has sent only a part of a head.
+//!   Requests under way are answered with `Connection: close`. From then on, `linger` replaces the
+//!   limits `head`, `idle` and `stall`.
+//! - If a client is still sending when the node closes the connection, the node first reads and
+//!   discards the input for a while. Otherwise the kernel would reset the connection, and the
+//!   client could lose the answer.
 //!
-//! hyper's own `header_read_timeout` is not used: it counts the idle time too.
-//! Nor is `pipeline_flush`: it holds an answer back while half of a next request
-//! is in the buffer, and then buffers answers without a limit.
+//! Two options of hyper are not used. `header_read_timeout` also counts the idle time between
+//! requests. `pipeline_flush` delays an answer while a part of the next request is in the buffer,
+//! and then buffers answers without a limit.
 
 mod activity;
 
@@ -57,13 +58,15 @@ use crate::lingering_close::{Drain, LINGER_TIME};
 
 /// Maximum bytes of a request's line and headers together, as in most servers.
 pub(super) const MAX_HEAD: usize = 16 * 1024;
-/// Maximum bytes that a connection buffers in each direction: a few full reads of a body.
+/// Maximum bytes that a connection buffers in each direction. A larger body passes in several
+/// parts.
 const MAX_BUFFER: usize = 64 * 1024;
 
 /// How long a client may take.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
-    /// From the first byte of a head (or the connection) to its last; for TLS the handshake too.
+    /// From the first byte of a request's head to its last byte. For the first request, the time
+    /// starts when the connection opens. A TLS handshake has the same limit.
     pub head: Duration,
     /// Between an answer and the next request.
     pub idle: Duration,
@@ -71,14 +74,19 @@ pub struct Timeouts {
     pub stall: Duration,
     /// For each MiB of an answer that waits in memory, in addition to one `stall`.
     pub mebibyte: Duration,
-    /// For draining the input after the last answer. Replaces the other limits once the node stops.
+    /// For reading and discarding the client's input after the last answer. Once the node stops, it
+    /// also replaces `head`, `idle` and `stall`.
     pub linger: Duration,
 }
 
 impl Default for Timeouts {
-    /// A slow-loris attack holds a connection for 10 s only. Load balancers keep idle connections for
-    /// 60 s, and should be the first to close. No network pauses for 45 s; routes wait less than that
-    /// for a body, so that they can still answer. A client may read an answer as slowly as 0.5 Mbit/s.
+    /// The reasons for the values:
+    ///
+    /// - `head`: a slow-loris attack can hold a connection for only 10 s.
+    /// - `idle`: load balancers close idle connections after 60 s, and they should close first.
+    /// - `stall`: a working network never pauses this long. It is also longer than the 30 s that a
+    ///   route waits for a body, so the route can still answer.
+    /// - `mebibyte`: a client may read an answer as slowly as 0.5 Mbit/s.
     fn default() -> Self {
         Self {
             head: Duration::from_secs(10),
@@ -337,7 +345,8 @@ impl HttpBody for RequestBody {
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let mut activity = self.activity.lock();
-        // After the error, the route still has to answer in time.
+        // If the body has timed out, keep the deadline: it now limits how long the route may take
+        // to answer.
         if !activity.body_expired {
             activity.body_awaited_since = None;
         }

@@ -152,8 +152,8 @@ impl ApiError {
         Self::new(Code::Overloaded, "the node is busy; try again shortly")
     }
 
-    /// Whether the answer says when to try again. Not 504: whether to write again is the client's
-    /// decision.
+    /// Whether an answer with this status has a `Retry-After` header. A 504 has none: a write may
+    /// still be applied, so the client must decide whether to repeat it.
     pub(super) fn has_retry_after(status: StatusCode) -> bool {
         matches!(
             status,

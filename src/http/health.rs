@@ -7,8 +7,9 @@
 //!   or members hold different data. The problem may resolve by itself.
 //! - Unhealthy: an operator has to act.
 //!
-//! `/livez` says only that the process answers, since a restart would cure
-//! nothing else. `/readyz` says whether to send requests here.
+//! `/livez` says only that the process answers. A supervisor restarts a node that fails this check,
+//! and a restart would fix none of the other problems. `/readyz` says whether to send requests
+//! here.
 
 use std::time::Duration;
 

@@ -5,8 +5,8 @@
 //!   not turn into an unconditional write.
 //! - A key to be written has a limited length; a key to be read or deleted has no limit, so that the
 //!   long keys of legacy data stay accessible.
-//! - U+0000 is refused in keys to be written. It is legal in SQLite, but its shell and every C string
-//!   treat it as the end of the text, so that two keys would look the same.
+//! - U+0000 is refused in keys to be written. SQLite can store it, but the `sqlite3` shell and C
+//!   strings treat it as the end of the text. Two different keys could then look the same.
 
 use std::time::Duration;
 
@@ -35,9 +35,9 @@ pub(super) fn accepts(headers: &HeaderMap, media_type: &str) -> bool {
     })
 }
 
-/// Requires the JSON content type. Any web page can make a browser send this node a form, or a body
-/// without a type. For JSON the browser first asks the node (CORS), and the node does not allow the
-/// request.
+/// Requires the JSON content type, to stop requests from foreign web pages. Any page can make a
+/// browser send this node a form, or a body without a type. Before a browser sends JSON, it asks
+/// the node for permission (CORS), and the node never grants it.
 pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
     let declared = headers.get(header::CONTENT_TYPE);
     let declared = declared.map(|value| value.as_bytes());
@@ -137,7 +137,7 @@ pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
 /// quotes if it needs none.
 ///
 /// # Errors
-/// When it is neither, empty, or over [`MAX_IDEMPOTENCY_KEY_BYTES`].
+/// When the key is malformed, empty, or longer than [`MAX_IDEMPOTENCY_KEY_BYTES`].
 pub fn idempotency_key(field: &[u8]) -> Result<String, ApiError> {
     let key = match field {
         [b'"', quoted @ .., b'"'] => unescape(quoted),
@@ -290,13 +290,13 @@ fn flag(name: &str, value: Option<&str>) -> Result<bool, ApiError> {
 pub fn digest_index(query: Option<&str>) -> Result<Option<u64>, ApiError> {
     let [at] = parameters(query, ["at"])?;
     let at = at.map(|text| text.parse()).transpose();
-    at.map_err(|_| ApiError::bad_request("at is not the index of an entry"))
+    at.map_err(|_| ApiError::bad_request("the parameter `at` is not the index of an entry"))
 }
 
 /// Refuses every parameter.
 ///
 /// # Errors
-/// When there is one.
+/// When the query has a parameter.
 pub fn no_parameters(query: Option<&str>) -> Result<(), ApiError> {
     let [] = parameters(query, [])?;
     Ok(())

@@ -96,7 +96,8 @@ pub(super) async fn post(
             let current = read(&node, &key, Consistency::Linearizable).await?;
             conflict(&shared, current).await
         }
-        // The answer is about as long as the body was.
+        // The answer repeats the key and the value, so it takes over the share of the request's
+        // body.
         _ => Ok(answer::with_share(
             StatusCode::OK,
             answer_body.with_index(written.index),
@@ -178,8 +179,8 @@ async fn conflict(shared: &AppState, current: Option<String>) -> Result<Response
     Ok(answer)
 }
 
-/// The idempotency key, if there is one. Fails if a header sets a condition, which the write would
-/// ignore.
+/// The idempotency key, if there is one. Also refuses conditional headers such as `If-Match`: the
+/// node does not support them, and must not write as if the condition were true.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     let conditions = [
         header::IF_MATCH,
@@ -262,7 +263,7 @@ pub(super) async fn budgeted_answer<T: Serialize + Send + 'static>(
     stored_bytes: usize,
     value: T,
 ) -> Result<Response, ApiError> {
-    // The share is reserved first, because encoding takes as much memory again.
+    // Reserve a share before encoding, because the encoded text is a second copy of the data.
     let share = shared.limits().answer(stored_bytes)?;
     let encoded = offload(stored_bytes, move || {
         let bytes = answer::encode(&value);
@@ -270,13 +271,15 @@ pub(super) async fn budgeted_answer<T: Serialize + Send + 'static>(
         Ok(bytes)
     });
     let bytes = encoded.await?;
-    // JSON escapes can make the encoded text six times as long as the data.
+    // Reserve a new share for the real length: JSON escapes can make the text up to six times as
+    // long as the data.
     let share = shared.limits().answer(bytes.len())?;
     Ok(answer::with_share(status, bytes, share))
 }
 
-/// The answer to a write without its index, which is known only after the write. Encoded before the
-/// write, which consumes key and value. Clients read it as [`answers::Written`].
+/// The encoded answer to a write, still without the field `index`. It is encoded before the write,
+/// because the write consumes the key and the value. The index is known only afterwards. Clients
+/// read the complete answer as [`answers::Written`].
 struct AnswerBody(Vec<u8>);
 
 impl AnswerBody {

@@ -1,14 +1,15 @@
-//! Limits of each request, and of all requests together: bodies, answers, pages, requests, backups and
-//! digests at a time, and the descriptors that clients leave free. How long a connection may take is
-//! in `connection`.
+//! Limits of each request and of all requests together: the sizes of bodies, answers and pages, the
+//! number of concurrent requests, backups and digests, and the descriptors that clients may use.
+//! The time limits of a connection are in `connection`.
 //!
 //! A request that exceeds a per-request limit gets a 4xx and never reaches the node. If other
 //! requests use up the memory, a large request gets 503 and has no effect; a large body first waits
 //! for a moment.
 //!
-//! Memory: the number of requests bounds the bodies and answers of at most `SMALL_BYTES`. A larger
-//! one first takes a `Share` of a budget. Bodies have one budget and answers another. So small
-//! requests never wait for large ones, and a client that stalls holds up only other large requests.
+//! Memory: a body or an answer of at most `SMALL_BYTES` is not counted, because the limit of
+//! concurrent requests already bounds their total. A larger one first takes a `Share` of a budget.
+//! Bodies have one budget and answers another. So small requests never wait for large ones, and a
+//! client that stalls holds up only other large requests.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -27,7 +28,7 @@ use super::answer::Share;
 use super::error::{ApiError, Code};
 use crate::format::limits::MAX_VALUE_BYTES;
 
-/// Bytes of a body: the largest value with a usual amount of JSON's escapes.
+/// Maximum bytes of a request's body: twice the largest value, to leave room for JSON escapes.
 pub const MAX_BODY_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// Pairs per page when the client gives no limit.
@@ -52,15 +53,16 @@ const BODY_BUDGET_BYTES: usize = 2 * MAX_BODY_BYTES;
 const ANSWER_BUDGET_BYTES: usize = 64 << 20;
 /// Backups at the same time; each reads and writes the whole state machine.
 const MAX_BACKUPS: usize = 2;
-/// Digests at the same time; each reads the whole state machine, and holds on to its view.
+/// Digests and dry runs of a migration at the same time. Each reads the whole state machine, and
+/// keeps a read transaction open meanwhile.
 const MAX_DIGESTS: usize = 1;
 
-/// Descriptors reserved for storage, peers and backups, however many clients connect: connections
-/// of both listeners, a pool of usual size with two files for each reader, and files that are open
-/// for a moment.
+/// Descriptors that client connections must leave free. They are for connections to and from peers,
+/// API connections over the limit, a SQLite pool of the usual size (two files for each reader),
+/// backups, and files that are open for a moment.
 const RESERVED_DESCRIPTORS: usize = 256;
 
-/// How long a body may take to arrive: 16 MiB at 5 Mbit/s.
+/// How long a body may take to arrive. It is enough for the largest body (16 MiB) at 5 Mbit/s.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a large request waits for others to finish.
 const SHARE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,7 +92,8 @@ impl Drop for InFlight<'_> {
 #[derive(Debug)]
 pub(super) struct ReceivedBody {
     pub(super) bytes: Bytes,
-    /// Keep it until the request is done: the data parsed from the body is as large as the body.
+    /// The caller must keep the share until the request is done: the data parsed from the body is
+    /// as large as the body.
     pub(super) share: Option<Share>,
 }
 
@@ -128,17 +131,19 @@ impl Limits {
         })
     }
 
-    /// A slot for a digest, if there is one left.
+    /// A slot for a digest or a dry run of a migration, if there is one left.
     pub(super) fn digest(&self) -> Result<Share, ApiError> {
         let slot = Arc::clone(&self.digests).try_acquire_owned();
         slot.map_err(|_| {
-            let message = "a digest is being computed; try again when it is done";
+            let message =
+                "a digest or a dry run of a migration is under way; try again when it is done";
             ApiError::new(Code::Busy, message)
         })
     }
 
-    /// The share of an answer of `bytes`; none for a small one. It does not
-    /// wait, since the answer is in memory already.
+    /// Takes the share for an answer of `bytes` bytes; `None` for a small answer. Fails at once if
+    /// the budget is used up: the data is in memory already, so waiting would only keep it there
+    /// longer.
     pub(super) fn answer(&self, bytes: usize) -> Result<Option<Share>, ApiError> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
@@ -225,7 +230,7 @@ impl Limits {
 pub(super) fn connections_that_fit() -> usize {
     match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok((limit, _)) => connections_for_file_limit(usize::try_from(limit).unwrap_or(usize::MAX)),
-        // An unknown limit counts as none.
+        // If the limit cannot be read, assume that there is no limit.
         Err(_) => usize::MAX,
     }
 }
@@ -236,13 +241,14 @@ fn connections_for_file_limit(limit: usize) -> usize {
     limit.saturating_sub(RESERVED_DESCRIPTORS).max(limit / 2)
 }
 
-/// One permit is a byte. Data of legacy nodes may be larger than the whole
-/// budget, and then takes all of it.
+/// The number of permits for `bytes` bytes: one for each byte, but at most the whole budget. A
+/// value that a legacy node wrote may be larger than the budget, and must still be readable.
 fn permits(bytes: usize, budget: usize) -> u32 {
     u32::try_from(bytes.min(budget)).unwrap_or(u32::MAX)
 }
 
-/// Why a body ended early: `TimedOut` means that the connection has given up a stalled client.
+/// The answer to a body that ended early. An error of the kind `TimedOut` comes from `connection`,
+/// and means that the client stopped sending.
 fn body_error(error: &axum::Error) -> ApiError {
     let mut cause: Option<&(dyn Error + 'static)> = Some(error);
     while let Some(error) = cause {

@@ -21,7 +21,8 @@ struct Admission {
     overload_exempt: bool,
 }
 
-/// Adds admission control to all methods of a route, including those that it refuses.
+/// Adds admission control to all methods of a route, including those that the route answers with
+/// 405.
 pub(super) fn wrap(
     methods: MethodRouter<AppState>,
     shared: &AppState,
@@ -39,7 +40,7 @@ pub(super) fn wrap(
 async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: Next) -> Response {
     let began = Instant::now();
     let method = metrics::method_index(request.method());
-    // Dropped when the client goes away too.
+    // The guard also ends the count if this future is dropped because the client disconnected.
     let (_in_flight, too_many) = admission.shared.limits().enter();
     let response = match too_many && !admission.overload_exempt {
         false => next.run(request).await,

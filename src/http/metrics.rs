@@ -1,9 +1,9 @@
 //! `/metrics`: the metrics for Prometheus, in the format that the client asks for.
 //!
-//! Counting must add almost no cost to a request: each route resolves its series when the router is
-//! built, and each status when it is first answered. From then on, counting increments a known
-//! counter. The node's status is queried only during a scrape. `recent` serves operators who do not
-//! scrape: it counts the requests that failed in the last minutes.
+//! Counting must add almost no cost to a request: a series is looked up by its labels only once, at
+//! the first answer with that route, method and status. From then on, counting increments a cached
+//! counter. The node's status is queried only during a scrape. `recent_failures` serves operators
+//! who do not scrape: it counts the requests that failed in the last minutes.
 //!
 //! Names follow the conventions of Prometheus: base units, `_total` for counters, `_info` for
 //! information in labels. The values that a label can have are bounded by the program or by the
@@ -17,7 +17,7 @@ mod format;
 mod histogram;
 mod node;
 mod process;
-mod recent;
+mod recent_failures;
 mod requests;
 
 use axum::body::Body;
@@ -64,7 +64,7 @@ pub(super) async fn metrics(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let status = match shared.phase() {
-        // A node that has just begun to stop has no status any more.
+        // `status` fails only if the node began to stop just now. Its metrics are then left out.
         NodePhase::Serving(_) => shared.status().await.ok(),
         _ => None,
     };

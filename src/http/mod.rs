@@ -4,9 +4,9 @@
 //!
 //! - [`input`] validates the input of clients, and `limits` bounds its size; `answer` and `error`
 //!   build the answers.
-//! - `kv`, `key_list`, `admin`, `backup`, `health`, `status`, `metrics`, `status_page`: the routes, one
-//!   file per resource. Each function carries its own description, from which `openapi` makes
-//!   `/openapi.json`. A route without a description does not compile.
+//! - `kv`, `kv_list_and_batch`, `admin`, `backup`, `health`, `status`, `metrics`, `status_page`:
+//!   the routes, one file per resource. Each function carries its own description, from which
+//!   `openapi` makes `/openapi.json`. A route without a description does not compile.
 //! - `server`, `connection`, `tls`: the listener, its connections and their deadlines.
 //! - `request_guard`, `authorization`, `reload_tls_and_tokens`: which requests are admitted.
 //!   `version`: the prefix `/v1`. `load_shedding`: the layer before every route.
@@ -24,8 +24,8 @@ mod error;
 mod health;
 #[doc(hidden)]
 pub mod input;
-mod key_list;
 mod kv;
+mod kv_list_and_batch;
 pub mod limits;
 mod load_shedding;
 mod metrics;
@@ -55,7 +55,7 @@ pub use self::error::{ApiError, Code};
 pub use self::reload_tls_and_tokens::ListenerAccess;
 pub use self::tls::TlsError;
 
-/// The route under which metrics count requests that match none.
+/// The value of the metrics' label `route` for requests that match no route.
 const NO_ROUTE: &str = "none";
 
 /// Serves until `stop` resolves, then finishes the requests under way.
@@ -87,7 +87,10 @@ fn router(shared: AppState) -> Router {
             routes!(kv::get, kv::post, kv::put, kv::delete),
             false,
         ))
-        .routes(route(routes!(key_list::list, key_list::batch), false))
+        .routes(route(
+            routes!(kv_list_and_batch::list, kv_list_and_batch::batch),
+            false,
+        ))
         .routes(route(routes!(admin::shutdown), true))
         .routes(route(routes!(admin::checkpoint), false))
         .routes(route(routes!(admin::checkpoint_wal), false))

@@ -57,7 +57,7 @@ pub(super) fn base() -> openapi::OpenApi {
     let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
     let components = base.components.get_or_insert_default();
     components.add_security_scheme("token", bearer);
-    // A node without a token asks for none.
+    // The empty requirement makes the token optional, because a node may have no token configured.
     let token = SecurityRequirement::new("token", [""; 0]);
     base.security = Some(vec![SecurityRequirement::default(), token]);
     base.servers = Some(vec![server()]);
@@ -182,12 +182,12 @@ macro_rules! failures {
 
 failures! {
     &[];
-    /// Of routes that are open to all. These describe their 503 themselves: a code with that status
-    /// in this set would replace their description.
+    /// Errors of routes that need no token. These routes describe their 503 answer themselves. This
+    /// set must have no code with status 503, because that code would replace their description.
     PublicErrors = HostNotAllowed;
-    /// Of routes that are open to all and take a query.
+    /// Errors of routes that need no token and take a query.
     PublicQueryErrors = HostNotAllowed BadRequest;
-    /// Of a route that is answered in every phase and is not open to all.
+    /// Errors of `/metrics`, which answers in every phase but may need a token.
     MetricsErrors = HostNotAllowed Unauthorized Forbidden Overloaded;
 }
 
@@ -203,32 +203,32 @@ const COMMON: &[Code] = &[
 
 failures! {
     COMMON;
-    /// Of routes that have no other errors.
+    /// Errors of routes that have only the common errors.
     CommonErrors = ;
-    /// Of a read of one key.
+    /// Errors of a read of one key.
     ReadKeyErrors = BadRequest KeyNotFound NoLeader NotMember Timeout DiskStalled Storage;
-    /// Of a page.
+    /// Errors of a read of a page of keys.
     ListErrors = BadRequest NoLeader NotMember Timeout DiskStalled Storage;
-    /// Of a write of one key, except the conflict, which has a body of its own.
+    /// Errors of a write of one key, except the conflict, which has a body of its own.
     WriteKeyErrors = BadRequest InvalidKey InvalidIdempotencyKey BodyTooSlow BodyTooLarge ValueTooLarge PathTooLong
         NotJson Compressed IdempotencyKeyReused NoLeader NotMember Timeout Unconfirmed DiskFull StorageLocked DiskStalled Storage;
-    /// Of a removal.
+    /// Errors of a removal of one key.
     DeleteKeyErrors = BadRequest InvalidIdempotencyKey KeyNotFound IdempotencyKeyReused NoLeader NotMember Unconfirmed
         DiskFull StorageLocked DiskStalled Storage;
-    /// Of a batch.
+    /// Errors of a batch.
     BatchErrors = BadRequest InvalidKey InvalidIdempotencyKey DuplicateKey BodyTooSlow BodyTooLarge KeyTooLong
         ValueTooLarge BatchTooLarge NotJson Compressed IdempotencyKeyReused NoLeader NotMember Unconfirmed DiskFull StorageLocked DiskStalled Storage;
-    /// Of a backup, a snapshot, or a dry run of a migration.
+    /// Errors of a backup, a snapshot, or a dry run of a migration.
     StorageErrors = Busy NoLeader NotMember Timeout DiskFull Storage;
-    /// Of a digest.
+    /// Errors of a digest.
     DigestErrors = BadRequest NotThere Busy Storage;
-    /// Of a checkpoint.
+    /// Errors of a checkpoint.
     CheckpointErrors = CheckpointBusy DiskFull Storage;
-    /// Of a removal of a member.
+    /// Errors of a removal of a member.
     RemoveMemberErrors = BadRequest NoSuchMember Refused NotYet NoLeader NotMember CommandUnconfirmed;
-    /// Of adding or changing a member.
+    /// Errors of adding or changing a member.
     SetMemberErrors = BadRequest BodyTooSlow BodyTooLarge NotJson Compressed Refused NotYet NoLeader NotMember CommandUnconfirmed;
-    /// Of a transfer of leadership.
+    /// Errors of a transfer of leadership.
     TransferErrors = BadRequest BodyTooSlow BodyTooLarge NotJson Compressed NoSuchMember Refused NotYet NoLeader NotMember
         CommandUnconfirmed;
 }

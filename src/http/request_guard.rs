@@ -9,11 +9,13 @@ use super::error::{ApiError, Code};
 use super::reload_tls_and_tokens::ListenerAccess;
 use super::version;
 
-/// A part of the server and not a layer of the router, so that no route can be reached without it.
+/// Checks each request. The server calls it before the router. It is not a layer of the router, so
+/// that no route can be added without it.
 pub(super) struct RequestGuard {
     access: ListenerAccess,
-    /// Whether the request must name this machine: a web page can have its own name resolve to
-    /// loopback (DNS rebinding). With TLS, the certificate is not for that name.
+    /// Whether the request's host must be `localhost` or a loopback address. This stops DNS
+    /// rebinding, where a web page makes its own host name resolve to loopback. A listener with TLS
+    /// needs no such check, because its certificate is not valid for the page's host name.
     local_only: bool,
     /// The connection exceeds the connection limit.
     over_the_limit: bool,
@@ -60,10 +62,10 @@ impl RequestGuard {
             let message = "the node has reached its connection limit; try again";
             return Err(ApiError::new(Code::TooManyConnections, message));
         }
-        // An image in a page of another site can send this request, without an `Origin`. The page
-        // does not see the answer, but the node may read all its data to answer. Browsers send
-        // `Sec-Fetch-Site` only to loopback and over TLS; elsewhere, `http.insecure` has allowed
-        // all pages.
+        // A page of another site can send a GET without an `Origin`, for example as the address of
+        // an image. The page does not see the answer, but under `/admin` the node may read all its
+        // data to answer. Browsers send `Sec-Fetch-Site` only to loopback or over TLS. Any other
+        // listener needs `http.insecure`, with which the operator has accepted this risk.
         let fetch_site = request.headers().get("sec-fetch-site");
         if path.starts_with("/admin") && fetch_site.is_some_and(|site| site == "cross-site") {
             let message =
@@ -109,8 +111,8 @@ fn hosts_in_header<'a>(
     })
 }
 
-/// Whether a browser sends this for a web page of another site. Such a page can post a form to any
-/// address that its reader can reach, and the browser adds the page's origin.
+/// Whether a browser sent this request for a web page of another site. Such a page can post a form
+/// to any address that the browser can reach. The browser then names the page's site in `Origin`.
 fn is_cross_site(hosts: &[Option<String>], headers: &HeaderMap) -> bool {
     let mut origins = headers.get_all(header::ORIGIN).iter().map(|origin| {
         let text = origin.to_str().ok()?;

@@ -6,9 +6,9 @@
 //! time. A new one closes the oldest, so that silent connections do not keep a probe out.
 //!
 //! Failure points:
-//! - There are no descriptors or no memory for another connection: this is logged now and then, and
-//!   tried again after a growing pause. Connections that end free descriptors. Clients alone cannot
-//!   cause it, because some descriptors are kept for storage and peers.
+//! - There is no descriptor or no memory for another connection: the server logs a rate-limited
+//!   warning, and tries again after a growing pause. Clients alone cannot use up the descriptors,
+//!   because some are reserved for storage and peers.
 //! - Accepting fails for one connection: the next is accepted at once.
 //! - Accepting fails repeatedly for another reason, such as a security module that forbids it: this
 //!   is logged, and tried again after a growing pause, too.
@@ -82,7 +82,8 @@ pub(super) async fn serve(
         counters::CONNECTION_LIMIT.set(limit as u64);
         if connections.receiver_count() >= limit {
             over_limit.answer_once(stream, limit);
-            // A connection that was closed for this one frees its descriptor only when its task runs.
+            // `answer_once` may have aborted the oldest connection over the limit. Yield, so that
+            // the runtime drops that task and frees its descriptor.
             yield_now().await;
             continue;
         }
@@ -114,7 +115,7 @@ impl ConnectionHandler {
         let (router, guard, timeouts) = (self.router, self.guard, self.timeouts);
         set_socket_options(&stream, timeouts);
         let mut stop = pin!(async {
-            // The sender is gone only when the server is.
+            // An error means that the server has dropped the sender. That is a reason to stop, too.
             let _ = stopping.wait_for(|stop| *stop).await;
         });
         let Some(tls) = self.access.tls() else {
@@ -139,7 +140,8 @@ impl ConnectionHandler {
     }
 }
 
-/// Sets options of a socket. If that fails the connection is gone, which its first use shows.
+/// Sets the options of a socket. Errors are ignored: they mean that the connection is already
+/// closed, and the first read or write reports that.
 fn set_socket_options(stream: &TcpStream, timeouts: Timeouts) {
     let _ = stream.set_nodelay(true);
     // After a close, the kernel still sends the remaining data. This option limits for how long.
@@ -173,7 +175,8 @@ where
                 "No connection can be accepted: {error}; new connections wait until others close. \
                  Raise the limit of open files (LimitNOFILE=), or lower http.max_connections"
             ),
-            // It may be the fault of one connection (see accept(2)), or happen to all.
+            // Other errors may concern only one connection (see accept(2)), or repeat for every
+            // connection.
             _ => tracing::warn!(
                 MESSAGE_ID = events::DESCRIPTORS_EXHAUSTED,
                 "A connection was not accepted: {error}; this is tried again"

@@ -12,7 +12,7 @@ use crate::format::api::answers;
 use crate::format::rfc3339;
 use crate::migration::history::Record;
 use crate::raft::{RaftStatus, RecoveryRecord};
-use crate::telemetry::recent::{RecentEvent, recent};
+use crate::telemetry::recent_events::{RecentEvent, recent};
 
 /// The state of this node, and what it knows of the others.
 #[utoipa::path(get, path = "/status", tag = "node",

@@ -1,9 +1,9 @@
 //! `/`: the status page, for people with a browser. Programs that do not ask for HTML get a list of
 //! paths, as JSON.
 //!
-//! The page is built from the three files in `page/`, and is the same for everybody. It holds no
-//! data of the node, so it needs no token. Its script asks the node for data. If the node wants a
-//! token, the page asks its reader for it.
+//! The page is built from the three files in `status_page/`, and is the same for everybody. It
+//! holds no data of the node, so it needs no token. Its script asks the node for data. If the node
+//! wants a token, the page asks its reader for it.
 //!
 //! The content security policy allows the page's own script and style, by their hashes, and requests to
 //! its own origin. So text from the node would be harmless even if a bug inserted it as HTML.

@@ -35,7 +35,7 @@ impl ListenerTls {
         Ok(warnings)
     }
 
-    /// For one handshake.
+    /// An acceptor with the current certificate, for one handshake.
     pub(super) fn acceptor(&self) -> TlsAcceptor {
         let config = self.0.read();
         Arc::clone(&config).into()

@@ -11,7 +11,7 @@ use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{Duration, OffsetDateTime, PrimitiveDateTime};
 
-use super::examined_source::Original;
+use super::original_file::Original;
 use super::progress::{Control, MigrationEvent, Phase};
 use super::step_error::BackupError;
 use crate::config::settings::BackupKind;
@@ -47,8 +47,8 @@ impl Backup {
         self.is_present().then_some(&self.path)
     }
 
-    /// Whether `original` still has its name and all content of the backup. If not, the backup is
-    /// all that remains of the original.
+    /// Whether the backup can be removed without loss: `original` still has its name, and the same
+    /// content as the backup. If not, the backup may be the only copy of that content.
     pub(super) fn is_redundant(&self, original: &Original) -> bool {
         let is_link = self.handle.is_same(original.handle());
         original.is_at_its_path().unwrap_or(false) && (is_link || original.check_content().is_ok())
@@ -83,15 +83,16 @@ pub fn with_fingerprint(source: &Path, fingerprint: &str) -> Option<PathBuf> {
         .find(|path| identify_redb(path).is_some_and(|(_, found)| found.fingerprint == fingerprint))
 }
 
-/// Whether `leftover` is another program's file: that program renamed it to `path` just before an
-/// interrupted run exchanged `path` with its copy. Such a file has no backup.
+/// Whether `leftover` is another program's file, which has no backup and must be kept. This happens
+/// when a program renames its file to `path` just before a run exchanges the names of `path` and
+/// the copy, and the run is killed before it can undo the exchange.
 #[must_use]
 pub(super) fn was_displaced(path: &Path, leftover: &Path) -> bool {
     let (Some((_, old)), Some((_, current))) = (identify_redb(leftover), identify_redb(path))
     else {
         return false;
     };
-    // If `path` still names a legacy file, no file has been displaced yet.
+    // If `path` still names a legacy file, the exchange has not happened.
     !current.is_legacy()
         && old.fingerprint != current.fingerprint
         && with_fingerprint(path, &old.fingerprint).is_none()
@@ -137,7 +138,7 @@ pub(super) fn free_name(source: &Path, mut at: OffsetDateTime) -> PathBuf {
         if !durable::exists(&path) {
             return path;
         }
-        // Two sources within one second: the names stay unique and sorted.
+        // The name is taken. Use the next second, so that the names stay unique and sorted.
         at += Duration::SECOND;
     }
 }
@@ -225,18 +226,20 @@ pub fn make(
     }
 }
 
-/// Makes `path` a hard link to the original. From now on, nothing may write to the file until its
-/// first name is removed.
+/// Makes `path` a hard link to the original. From now on, nothing may write to the original,
+/// because a write would also change the backup.
 fn link(original: &Original, path: &Path) -> Result<ExaminedFile, BackupError> {
     let file = original.handle().file();
-    // The file may have been put there a moment ago, and not be durable yet.
+    // An operator may have copied the original into place a moment ago, so its content may not be
+    // durable yet.
     durable::fsync(file, path)?;
     let handle = into_handle(path, file.try_clone())?;
     handle.link(path)?;
     Ok(handle)
 }
 
-/// Copies the original. If `kind` is `Auto` and a reflink fails, tries a hard link first.
+/// Copies the original. With `Auto`, uses the first method that works: a reflink, a hard link, a
+/// copy of the bytes.
 fn copy(
     original: &Original,
     kind: BackupKind,
@@ -329,7 +332,8 @@ fn same_bytes(
     stopped: &dyn Fn() -> bool,
 ) -> io::Result<bool> {
     if a.is_same(b) {
-        // A hard link outlives the first name; a bind mount of the file does not.
+        // Both names lead to one file. A hard link is a valid backup, because it keeps the file
+        // when the source is removed. A bind mount (the link count is 1) is not.
         return Ok(a.link_count()? > 1);
     }
     let (a, b) = (a.file(), b.file());
@@ -356,8 +360,9 @@ fn same_bytes(
     Ok(true)
 }
 
-/// The name under which `source` itself becomes the backup: the recorded name, if an earlier start
-/// died before the rename, or else a free name.
+/// The backup name that `source` is renamed to when it has no other backup. An earlier start may
+/// have recorded a name and been killed before the rename: then that name is used. Otherwise a free
+/// name is chosen.
 pub(super) fn name_for(source: &Path, recorded: Option<&Path>, at: OffsetDateTime) -> PathBuf {
     let recorded = recorded.filter(|path| {
         stamp_of(source, path).is_some()

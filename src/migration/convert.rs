@@ -6,7 +6,7 @@
 //! 4. Copy into a temporary file beside the target.
 //! 5. Verify the copy.
 //! 6. Write the record into it, fsync it.
-//! 7. Only once the backup is durable: return the copy as [`Converted`], to be published.
+//! 7. Wait until the backup is durable, then return the copy as [`Converted`], to be published.
 //!
 //! Safe to fail at any point: until [`Converted::publish`] renames, every file
 //! of this run is temporary or a redundant backup, and is removed on failure.
@@ -20,8 +20,8 @@ use time::OffsetDateTime;
 
 use super::MigrationError;
 use super::backup::{self, Backup};
-use super::examined_source::Original;
 use super::history::{self, Record, RunInfo, Seconds, Verified};
+use super::original_file::Original;
 use super::preflight::{self, FreeSpace, PlannedWrites, Problem, Problems};
 use super::progress::{Control, MigrationEvent, Phase};
 use super::redb_progress;
@@ -44,8 +44,8 @@ pub struct Conversion<'a> {
     pub target: &'a Path,
     /// Its engine.
     pub target_kind: Kind,
-    /// Whether the target is redb in the legacy release's format, with only the data that release
-    /// knows.
+    /// Whether the target is for the legacy release: a redb file in format v2, without the data
+    /// that the legacy release does not know.
     pub for_legacy: bool,
     /// Whether the source is backed up, and how.
     pub backup: Option<BackupKind>,
@@ -108,7 +108,7 @@ impl<'a> Conversion<'a> {
     }
 }
 
-/// A complete, verified, durable copy that does not have its name yet.
+/// A complete, verified, durable copy that still has its temporary name.
 pub struct Converted {
     /// The source, still locked.
     pub source: Source,
@@ -122,8 +122,9 @@ impl Converted {
     /// `target`; without it, `target` must not exist.
     ///
     /// # Errors
-    /// When the rename fails or `control` says to stop. Nothing has changed then, unless only
-    /// the directory's sync failed after a file was replaced.
+    /// When the rename fails or `control` says to stop. Nothing has changed then, with one
+    /// exception: the sync of the directory can fail after the rename. The copy then stays at
+    /// `target` with `replace`, or if the source has lost its name, or if the removal fails too.
     pub fn publish(
         self,
         target: &Path,
@@ -140,7 +141,8 @@ impl Converted {
     }
 }
 
-/// A complete, durable file that does not have its name yet, its source, and the source's backup.
+/// A complete, durable copy that still has its temporary name, together with its source and the
+/// source's backup.
 pub(super) struct Unpublished {
     pub(super) original: Arc<Original>,
     pub(super) backup: Option<NewBackup>,
@@ -192,8 +194,9 @@ impl Unpublished {
     }
 }
 
-/// A backup that is removed again if the migration fails: the source is then unchanged, and lack of
-/// space may have caused the failure.
+/// Removes a backup that this run made, if the migration fails. The backup is not needed then,
+/// because the source is unchanged. And its space may be needed: a full disk may have caused the
+/// failure.
 pub(super) struct NewBackup {
     backup: Backup,
     original: Arc<Original>,
@@ -231,8 +234,8 @@ impl Drop for NewBackup {
 /// Does steps 1 to 7.
 ///
 /// # Errors
-/// When any fails, or `control` says to stop; the source and every file that
-/// existed before are then as they were.
+/// When a step fails, or `control` says to stop; the source and every file that existed before are
+/// then as they were.
 pub fn convert(
     request: &Conversion<'_>,
     control: &Control<'_>,
@@ -269,7 +272,8 @@ fn run(
         made.map(|backup| backup.map(|backup| NewBackup::new(backup, original, control)))
     };
     let check_started = Instant::now();
-    // If there is one problem, find all of them, so that the operator can solve them together.
+    // If the preflight found a problem, check the rows too before failing. The operator then sees
+    // all problems at once.
     let tight = space == FreeSpace::Tight || !problems.is_empty();
     if tight {
         redb_progress::check(&mut source, FileRole::StateMachine, control)?;
@@ -401,8 +405,8 @@ fn copy_and_verify(
     Ok((temporary, read, metadata))
 }
 
-/// Makes the copy. If the rows were sorted and differ from those that the source's engine reads,
-/// makes the copy again, from the engine's rows.
+/// Makes the copy. If the sorted rows cannot be read, or differ from the rows that the source's
+/// engine reads, starts again and lets the engine read all rows.
 pub(super) fn copy(
     source: &mut Source,
     rows: u64,

@@ -144,7 +144,7 @@ impl MigrationError {
         }
     }
 
-    /// The source's own error, if that ended the migration.
+    /// The error from reading the source, if such an error ended the migration.
     #[must_use]
     pub fn source_error(&self) -> Option<&SourceError> {
         match self {
@@ -200,7 +200,7 @@ impl MigrationError {
     fn exhausted_resource(&self) -> Option<Exhausted> {
         use std::error::Error as _;
         let mut next: Option<&(dyn std::error::Error + 'static)> = self.source();
-        // `transparent` variants show their inner error's source; start at the inner error itself.
+        // For a `transparent` variant, `source()` skips the inner error. Start at that error.
         if let Self::Durable(error) | Self::Backup(BackupError::Durable(error)) = self {
             next = Some(error);
         }
@@ -227,8 +227,8 @@ impl MigrationError {
 fn space_details(why: Exhausted, needed: u64, found: Option<u64>) -> String {
     let at_most = format!("; {needed} bytes were needed at most");
     match found {
-        // Byte counts would mislead: the disk may have more than enough bytes. And a size limit
-        // holds for each file, while `needed` is the sum of all files.
+        // Byte counts would mislead here. A disk without free inodes may have enough free bytes. A
+        // file size limit applies to each file, while `needed` is the sum of all files.
         _ if matches!(why, Exhausted::Inodes | Exhausted::FileSize) => String::new(),
         _ if needed == 0 => String::new(),
         Some(found) => format!("{at_most}, {found} are free now on the disk"),

@@ -1,6 +1,6 @@
-//! The steps after the commit point. Every start repeats each step until it has nothing left to do.
-//! No step stops a node whose data is already safe: a failure is reported prominently, and the next
-//! start tries again.
+//! The steps after the commit point. Every start runs them again; a step that is already done has
+//! no effect. The data is safe by now, so most failures do not stop the node: they are reported
+//! prominently, and the next start tries again.
 
 use std::path::{Path, PathBuf};
 
@@ -8,8 +8,8 @@ use time::OffsetDateTime;
 
 use super::backup::{self, Backup};
 use super::backup_retention;
-use super::examined_source::Original;
 use super::history::{self, Record};
+use super::original_file::Original;
 use super::progress::{Control, MigrationEvent};
 use super::{MigrationError, MigrationOptions};
 use crate::config::rewrite::{Migrated, RewriteOutcome, record_migration};
@@ -19,11 +19,11 @@ use crate::fs::durable;
 use crate::fs::names::DataDir;
 use crate::statefile::reader::{identify, lock_shared};
 
-/// Retires a source whose copy an earlier run, or `aspen-migrate`, published,
-/// and returns the record, which then names the backup.
+/// Retires the source when an earlier start or `aspen-migrate` has already published the copy.
+/// Returns the record with the path of the backup.
 ///
-/// The backup is recorded before the source is removed: afterwards, an identical copy cannot be
-/// distinguished from one that is damaged in the middle.
+/// The backup is recorded before the source is removed. Only a comparison with the source proves
+/// that a backup is intact: a backup that is damaged in the middle has the same fingerprint.
 ///
 /// # Errors
 /// When another process holds the source, or `control` says to stop. A source that cannot be moved
@@ -59,7 +59,8 @@ pub(super) fn retire_source(
                 .observer
                 .event(&MigrationEvent::NotRetired { source, error });
             if found.is_none() {
-                // The source has not become its own backup.
+                // The record names the backup path that the source was to be renamed to. Retiring
+                // failed, so remove that path from the record.
                 record.backup = None;
                 update(&dir.sqlite(), &record, control);
             }
@@ -87,7 +88,8 @@ pub(super) fn record_backup(
     }
 }
 
-/// Completes the record, the history, the retention and the configuration.
+/// Completes the record, appends it to the history, removes old backups, and rewrites the
+/// configuration.
 pub(super) fn finish(
     dir: &DataDir,
     database: &Path,
@@ -96,13 +98,15 @@ pub(super) fn finish(
     control: &Control<'_>,
 ) -> Record {
     let observer = control.observer;
-    // The record could not be completed when the source was retired, for example on a full disk.
+    // The record lacks the backup if its update failed when the source was retired, for example on
+    // a full disk. Find the backup by its fingerprint.
     if record.backup.is_none()
         && let Some(path) = backup::with_fingerprint(&dir.redb(), &record.source_fingerprint)
     {
         record_backup(database, &mut record, path, control);
     }
-    // If the source has yet to become the backup, the history is written only after that.
+    // The line in the history is never updated. So it is not written while the source still has to
+    // be renamed to a backup: the line would lack the backup's path.
     if (record.backup.is_some() || !durable::exists(&dir.redb()))
         && let Err(error) = history::append_once(&dir.history(), &record)
     {

@@ -1,13 +1,13 @@
-//! Rollback to the legacy release: makes a state machine and a Raft log that it
-//! can open, with every write since the migration.
+//! Rollback to the legacy release: makes a state machine and a Raft log that the legacy release can
+//! open. They include every write since the migration.
 //!
 //! 1. [`CheckedLog::beside`] reads the node's own log: its vote, and whether it holds writes that
 //!    the state machine lacks. Those writes would be lost.
 //! 2. [`convert`](super::convert::convert) makes the state machine in redb's
 //!    format v2, under a temporary name, and reads it back.
 //! 3. [`publish`] makes the log, which has no entries: it begins after the last
-//!    applied one. The log gets its name first, the state machine second: so if
-//!    the state machine is there, both are complete.
+//!    applied one. The log is published before the state machine. So if the state machine exists,
+//!    both files are complete.
 //!
 //! The same two files may be put on every node of a cluster. The only node-specific data in them is
 //! the vote, which does no harm on another node.
@@ -91,7 +91,8 @@ impl CheckedLog {
                 records.insert(name.to_owned(), position);
             }
         }
-        // A node that applied an entry has followed the leader of that entry.
+        // The vote must not be older than the last applied entry. If the node's own vote is older
+        // or missing, write a committed vote for the leader that made that entry.
         let leader = applied.map(|applied| Vote {
             term: applied.term,
             node_id: applied.node_id,
@@ -111,11 +112,12 @@ pub fn log_of(target: &Path) -> PathBuf {
     durable::parent(target).join(names::RAFT_LOG)
 }
 
-/// Fails if a Raft log, or a part of one, exists where the log of `target` would be. The error is
-/// not "target exists": an operator who then removed the file would lose writes.
+/// Fails if a Raft log, or a part of one, exists where the log of `target` would be. The error has
+/// its own message, because the usual "target exists" could make an operator remove the log and
+/// lose writes.
 ///
 /// # Errors
-/// See above.
+/// When the Raft log or its write-ahead log exists beside `target`.
 pub fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
     let log = log_of(target);
     let parts = [log.clone(), names::raft_log_wal(&log)];

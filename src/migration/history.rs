@@ -68,7 +68,7 @@ pub struct Record {
     pub source_bytes: u64,
     /// Identifies the source's content.
     pub source_fingerprint: String,
-    /// Whether the source had been closed, or was recovered.
+    /// True if the source had been closed cleanly; false if it had to be recovered.
     pub source_closed_cleanly: bool,
     /// The target's path as it was given.
     #[serde(serialize_with = "as_text")]
@@ -84,7 +84,7 @@ pub struct Record {
     pub keys: u64,
     /// xxh3-128 of all rows; see [`crate::format::digest`].
     pub checksum: String,
-    /// The number of stored idempotent writes; absent if there is none.
+    /// The number of stored idempotent writes; absent if that number is 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_keys: Option<u64>,
     /// How the copy was verified.
@@ -139,7 +139,7 @@ pub(super) fn engine_name(kind: Kind) -> &'static str {
 /// file itself, even if another program has it open: the write-ahead log is not renamed with the copy.
 ///
 /// # Errors
-/// When SQLite fails, or another program uses the copy all the time.
+/// When SQLite fails, or another program that uses the copy blocks the checkpoint.
 pub(crate) fn store(connection: &Connection, record: &Record) -> rusqlite::Result<()> {
     let text = json(record)?;
     connection.execute(

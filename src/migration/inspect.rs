@@ -24,7 +24,8 @@ pub struct Inventory {
     pub sqlite: Option<SqliteFile>,
     /// The Raft log, whatever the backend.
     pub log: Option<Identity>,
-    /// Partial files that an interrupted run left.
+    /// Files to remove: partial files of an interrupted run, an outdated restore marker, and an
+    /// unused SQLite database beside a redb state machine.
     pub leftovers: Vec<PathBuf>,
     /// SQLite companion files (write-ahead log, its index, rollback journal) whose database is gone.
     pub orphans: Vec<PathBuf>,
@@ -44,8 +45,8 @@ impl Inventory {
 pub struct RedbFile {
     /// The file's identity.
     pub identity: Identity,
-    /// Whether it shares its blocks with another name, as a backup made by
-    /// `migration.backup = "link"` does: it must not be written to.
+    /// Whether the file has another hard link, such as a backup made by
+    /// `migration.backup = "link"`. Such a file must not be written to.
     pub linked: bool,
 }
 
@@ -98,7 +99,8 @@ pub fn inspect(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectErro
     let restore_marker = dir.restoring();
     let data = [dir.sqlite(), dir.redb(), dir.memory_snapshot()];
     match durable::exists(&restore_marker) {
-        // The restore was killed right after its commit point, or an operator has put data in place.
+        // A state machine exists, so the marker is only a leftover: the restore was killed right
+        // after its commit point, or an operator has put data in place.
         true if data.iter().any(|path| durable::exists(path)) => {
             inventory.leftovers.push(restore_marker)
         }
@@ -113,7 +115,7 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
         ..Inventory::default()
     };
     if backend == Backend::Memory {
-        inventory.leftovers = existing(dir.possible_leftovers_beside_memory())?;
+        inventory.leftovers = existing(dir.possible_leftovers_of_memory_engine())?;
         return Ok(inventory);
     }
     inventory.leftovers = existing(dir.possible_leftovers())?;
@@ -130,7 +132,8 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
     durable::require_plain_companions(&dir.sqlite())
         .map_err(|(path, source)| InspectError::Stat { path, source })?;
     if regular_file_metadata(&dir.sqlite())?.is_some() {
-        // Damage to the database does not matter to a rollback, which is refused while it exists.
+        // If redb is configured and both files exist, the start is refused as an unfinished
+        // rollback. Errors of the SQLite file are then ignored, so that the refusal is reported.
         let tolerated = backend == Backend::Redb && inventory.redb.is_some();
         let backup = is_backup(&dir.sqlite())?;
         let is_empty = || match is_unused(&dir.sqlite()) {
@@ -138,7 +141,8 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
             found => found,
         };
         if inventory.redb.is_some() && !backup && is_empty()? {
-            // A start created this empty database before the redb state machine was put back.
+            // An earlier start found no data and created this empty database. The redb state
+            // machine was put back later. So the database is a leftover.
             let empty = existing(names::with_companions(&dir.sqlite()))?;
             // Remove the database last: a start refuses a write-ahead log without a database.
             inventory.leftovers.extend(empty.into_iter().rev());
@@ -187,8 +191,8 @@ fn existing(paths: impl IntoIterator<Item = PathBuf>) -> Result<Vec<PathBuf>, In
     Ok(found)
 }
 
-/// Reads the newest migration record. One that does not parse comes from a later release and is
-/// ignored: the database is then treated like a file that legacy nodes made.
+/// Reads the newest migration record. A record that does not parse comes from a later release and
+/// is ignored: the database is then treated like one that no migration made.
 fn newest_record(path: &Path, backend: Backend) -> Result<Option<Record>, InspectError> {
     if durable::metadata(path).is_ok_and(|metadata| metadata.len() == 0) {
         return Err(OpenError::Empty(path.to_owned()).into());

@@ -4,27 +4,30 @@
 //! that the configuration wants. [`prepare`] does, in this order:
 //!
 //! 1. [`inspect`]: list the files. Reads only.
-//! 2. Remove the partial files of an interrupted run: reserved names only.
+//! 2. Remove leftovers: files with reserved names, an outdated restore marker, and an unused SQLite
+//!    database beside a redb state machine.
 //! 3. [`plan`]: decide. Pure.
 //! 4. [`take_over_raft_log`]: check a legacy Raft log from end to end. Reads only.
 //! 5. [`convert`](mod@convert): check, back up, copy, verify, into a temporary file.
-//! 6. Take the Raft log over: back up, copy, verify, rename. A commit point of
-//!    its own: the same log in the current file format, which fits the state
-//!    machine before 7 as well as after it.
+//! 6. Take the Raft log over: back up, copy, verify, rename. This rename is a separate commit
+//!    point. The new log has the same entries in the current file format, so it matches both the
+//!    old and the new state machine.
 //! 7. Publish: rename. **The commit point.** Before it the source is the data,
 //!    after it the copy is.
 //! 8. Retire the source: only its durable backup remains.
 //! 9. Record: add a line to the history; remove old backups.
 //! 10. Rewrite the configuration.
 //!
-//! Safe to die at any point. Before 6, no file that a node reads has changed, and the next start
-//! begins again. Between 6 and 7, the next start finds a log that needs no work. After 7, the copy
-//! itself records its source, so the next start finds 8 to 10 undone and does them. Each of these
-//! steps is a no-op if it was done. There is no journal file that could disagree with the
-//! directory: reserved names and the record in the copy are the journal.
+//! The process may be killed at any point. Before step 6, no file that a node reads has changed,
+//! and the next start begins again. Between steps 6 and 7, the next start finds a log that needs no
+//! work. After step 7, the copy itself records its source, so the next start sees which of steps 8
+//! to 10 are missing and does them. Repeating one of these steps has no effect. No separate file
+//! tracks the progress, because such a file could disagree with the directory. The reserved names
+//! and the record in the copy show how far a run came.
 //!
-//! All work that is likely to fail or to take long comes before 6, for both log and state machine.
-//! So a start that fails or is stopped has changed neither. From 6 to 7, stop requests are ignored.
+//! All work that is likely to fail or to take long comes before the rename in step 6, for both log
+//! and state machine. So a start that fails or is stopped during that work has changed neither
+//! file. Between the renames of steps 6 and 7, stop requests are ignored.
 //!
 //! Storage opens only what [`Prepared`] names, so that data that should have
 //! been migrated cannot be opened by mistake.
@@ -32,10 +35,10 @@
 pub mod backup;
 pub mod backup_retention;
 pub mod convert;
-pub mod examined_source;
 pub mod for_legacy;
 pub mod history;
 pub mod inspect;
+pub mod original_file;
 pub mod plan;
 pub mod preflight;
 pub mod progress;
@@ -101,7 +104,7 @@ pub struct MigrationOptions {
 #[derive(Debug)]
 pub struct Prepared {
     storage: StorageLocation,
-    /// The migration that made it, in this start or an earlier one.
+    /// The migration that made the state machine, in this start or an earlier one.
     pub record: Option<Record>,
     /// Whether this start did the migration.
     pub migrated_now: bool,
@@ -114,7 +117,7 @@ pub enum StorageLocation {
     Sqlite(PathBuf),
     /// In this redb file.
     Redb(PathBuf),
-    /// In memory; it begins with the snapshot in this file, if it is there.
+    /// In memory. If this file exists, it holds the snapshot from which the state machine starts.
     Memory(PathBuf),
 }
 
@@ -252,7 +255,7 @@ struct MigrationRun<'a> {
 }
 
 impl<'a> MigrationRun<'a> {
-    /// Copies `redb` into `sqlite` and retires it.
+    /// Copies `redb` into `sqlite`, then retires `redb`.
     fn migrate(
         &self,
         redb: &Path,
@@ -268,7 +271,8 @@ impl<'a> MigrationRun<'a> {
             Ok(kept) => finish::record_backup(sqlite, &mut record, kept, &control),
             // There are two state machines now, and a person has to decide.
             Err(error @ MigrationError::Replaced(_)) => return Err(error),
-            // The copy is the data: the node serves it, and the next start tries again.
+            // The copy is published, so the node can serve. The next start tries again to retire
+            // the source.
             Err(error) => {
                 let (source, error) = (redb, &error);
                 control
@@ -287,7 +291,8 @@ impl<'a> MigrationRun<'a> {
     }
 
     /// Converts the state machine `redb` into `target`, then takes `log` over. The caller only has to
-    /// publish. If the log has changed, the returned control ignores stop requests.
+    /// publish. If a log was taken over, the returned control ignores stop requests, so that a stop
+    /// cannot come between the two renames.
     fn convert_with_log(
         &self,
         redb: &Path,
@@ -366,8 +371,8 @@ fn break_hard_link(path: &Path, control: &Control<'_>) -> Result<(), MigrationEr
     break_hard_link_via(path, &names::temporary(path), 0, control)
 }
 
-/// Replaces a hard-linked file by a copy, which is first named `temporary`. Changes nothing unless
-/// `extra_bytes` bytes stay free.
+/// Replaces a hard-linked file by a copy, which is first named `temporary`. Fails and changes
+/// nothing if the copy would leave fewer than `extra_bytes` bytes free.
 fn break_hard_link_via(
     path: &Path,
     temporary: &Path,
@@ -401,11 +406,12 @@ fn break_hard_link_via(
     }
 }
 
-/// As [`break_hard_link`], for a SQLite database and its write-ahead log, which is valid for the
-/// copy too. Does nothing while another program has the database open: that program would keep
-/// using the old file.
+/// As [`break_hard_link`], for a SQLite database and its write-ahead log. The write-ahead log stays
+/// valid, because the copy of the database has the same bytes. Does nothing while another program
+/// has the database open: that program would keep using the old file.
 ///
-/// The other link is not one of our backups. So a node whose disk has no room for a copy still serves.
+/// If the disk has no room for a copy, this function only reports that, and the node starts. That
+/// is acceptable because the other link is never a backup that Aspen made.
 fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(), MigrationError> {
     /// The byte range that every open connection locks: <https://sqlite.org/src/file/src/os.h>.
     const SHARED: (i64, i64) = (0x4000_0002, 510);
@@ -418,7 +424,9 @@ fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(
     let temporary = names::temporary(database);
     let [log, ..] = names::sqlite_companions(database);
     let [temporary_log, ..] = names::sqlite_companions(&temporary);
-    // Both or neither: an older database beside the node's newer log would be unusable.
+    // Copy the database only if there is room to copy its write-ahead log, too. Otherwise the other
+    // links would name an old database and a log that the node still changes, and those two files
+    // would be unusable together.
     let extra_bytes = RESERVE_BYTES + durable::metadata(&log).map_or(0, |metadata| metadata.len());
     let result = break_hard_link_via(database, &temporary, extra_bytes, control)
         .and_then(|()| break_hard_link_via(&log, &temporary_log, 0, control));

@@ -33,11 +33,13 @@ pub enum Decision {
 /// Why a start is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartRefusal {
-    /// Two state machines, neither made from the other as it is now.
+    /// Both state machines exist, and the SQLite file was not made from the current content of the
+    /// redb file.
     Conflict,
     /// redb is configured, but the data has moved to SQLite.
     MigratedAway,
-    /// redb is configured and SQLite was not removed, as a rollback must.
+    /// redb is configured, but both state machines exist. A rollback must move the SQLite file
+    /// away.
     RollbackUnfinished,
     /// A write-ahead log, its index or a rollback journal exists without its database. SQLite would
     /// replay it into a new database.

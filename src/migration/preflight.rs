@@ -23,7 +23,7 @@ use crate::fs::names;
 use crate::statefile::reader::{Source, SourceError, Unsortable, identify};
 use crate::threads;
 
-/// Bytes that stay free: the node that starts next has a log to write.
+/// Bytes that must stay free after the migration, so that the node can write its Raft log.
 pub const RESERVE_BYTES: u64 = 16 << 20;
 /// Fixed part of a copy's size: schema, inner pages of small tables, index of the write-ahead log.
 const FIXED_BYTES: u64 = 1 << 20;
@@ -34,9 +34,10 @@ const FILES: u64 = 10;
 /// Whether the free space is certainly enough, or the need must be measured exactly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FreeSpace {
-    /// More space than the upper bound: backup and integrity check may run concurrently.
+    /// The free space exceeds the upper bound of what the run writes. So the backup may be made
+    /// during the integrity check.
     Plenty,
-    /// Measure the rows first: [`check_rows`].
+    /// The free space may be too small. Measure the rows with [`check_rows`] before any write.
     Tight,
 }
 
@@ -76,7 +77,8 @@ pub fn check(
 
 /// An upper bound of the bytes that the run writes, estimated without reading the rows.
 fn written_at_most(source: &Source, planned: PlannedWrites<'_>) -> u64 {
-    // The row count is not verified yet. If the count is wrong, the check will report that.
+    // The row count is not verified yet. If the count is wrong, the integrity check will report
+    // that.
     let rows = source.rows().unwrap_or(0);
     copy_at_most(source.identity().length, rows)
         .saturating_add(backup_bytes(source, planned.backup) + planned.extra_bytes)
@@ -154,7 +156,8 @@ pub fn rehearse<E: From<DurableError>>(
     let backup = metadata.as_ref().map_or(0, |metadata| {
         backup::estimate_bytes(planned.backup, redb, metadata)
     });
-    // The file also holds the records of idempotent writes. They need at most four times their size.
+    // The file also holds the records of idempotent writes, which `scan` omits. They are no larger
+    // than the file or than their own limit. See `measure` for the factor 4.
     let idempotency_bytes =
         metadata.map_or(0, |metadata| 4 * metadata.len().min(idempotency::MAX_BYTES));
     let needed = backup + size.sqlite() + idempotency_bytes + FIXED_BYTES + RESERVE_BYTES;
@@ -224,7 +227,8 @@ fn measure(
     })?;
     let mut idempotency_bytes = 0;
     source.scan_idempotency(&mut |_, key, record| {
-        // The key is also in an index; pages may be half full, and the file may grow by doubling.
+        // The key counts twice, because it is also in an index; 32 bytes allow for overhead. The
+        // factor is 4 because pages may be half full, and the file may grow by doubling.
         idempotency_bytes += 4 * (2 * key.len() + record.len() + 32) as u64;
         Ok(())
     })?;
@@ -329,18 +333,21 @@ fn check_inodes(dir: &Path) -> Option<Problem> {
     })
 }
 
-/// The maximum size of a redb file with `rows` rows that hold `content` bytes in total. Pages filled in
-/// key order end up half full; the file grows by doubling.
+/// The maximum size of a redb file with `rows` rows that hold `content` bytes in total. The factor
+/// is 4 because pages that are filled in key order end up half full, and the file grows by
+/// doubling.
 pub(super) fn redb_at_most(rows: u64, content: u64) -> u64 {
-    /// Offsets of key and value, and their share of the page's own bytes.
+    /// Overhead of a row: the offsets of its key and value, and its share of the page's overhead.
     const ROW: u64 = 18;
     4 * (content + ROW * rows)
 }
 
 /// Bytes of a page of the copy.
 const PAGE: u64 = PAGE_BYTES as u64;
-/// The maximum bytes of a row, and of an index entry, that stay in a B-tree page; and the minimum bytes
-/// that stay when the rest goes to overflow pages (<https://sqlite.org/fileformat2.html#b_tree_pages>).
+/// SQLite keeps the first bytes of a row or an index entry in the B-tree page, and the rest in
+/// overflow pages. The next three constants limit the bytes in the B-tree page: the maximum for a
+/// row, the maximum for an index entry, and the minimum if overflow pages are used
+/// (<https://sqlite.org/fileformat2.html#b_tree_pages>).
 const MAX_LOCAL_IN_TABLE: u64 = PAGE - 35;
 const MAX_LOCAL_IN_INDEX: u64 = (PAGE - 12) * 64 / 255 - 23;
 const MIN_LOCAL_BYTES: u64 = (PAGE - 12) * 32 / 255 - 23;

@@ -17,23 +17,23 @@ use crate::statefile::reader::{Metadata, Unsortable};
 /// A part of the work that takes time. Several may run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Phase {
-    /// The legacy Raft log's own checksums are verified; bytes.
+    /// The legacy Raft log's own checksums are verified. Counted in bytes.
     LogCheck,
-    /// Every entry of it is read; entries.
+    /// Every entry of the legacy Raft log is read. Counted in entries.
     LogRead,
-    /// The source's own checksums are verified; bytes.
+    /// The source's own checksums are verified. Counted in bytes.
     Check,
-    /// The backup is made; bytes.
+    /// The backup is made. Counted in bytes.
     Backup,
-    /// Rows are copied; rows.
+    /// Rows are copied. Counted in rows.
     Copy,
-    /// The copy is verified; rows.
+    /// The copy is verified. Counted in rows.
     Verify,
-    /// The backup of the legacy Raft log is made; bytes.
+    /// The backup of the legacy Raft log is made. Counted in bytes.
     LogBackup,
-    /// Its entries are copied; entries.
+    /// The entries of the legacy Raft log are copied. Counted in entries.
     LogCopy,
-    /// The copy of the log is verified; entries.
+    /// The copy of the log is verified. Counted in entries.
     LogVerify,
 }
 
@@ -131,8 +131,8 @@ pub enum MigrationEvent<'a> {
     Metadata(&'a Metadata),
     /// The target is about to be made and filled.
     Creating,
-    /// Rows are copied in key order, from the first on, although the source is larger
-    /// than memory.
+    /// The source is larger than memory, but its rows cannot be sorted. So the copy begins at the
+    /// first row and reads the source in key order, which is slower.
     ReadInKeyOrder {
         /// The source.
         source: &'a Path,
@@ -166,14 +166,15 @@ pub enum MigrationEvent<'a> {
     LogTakenOver(&'a LogTakenOver),
     /// The target is durable under its name: the commit point.
     Published(&'a Path),
-    /// The source's file lacks only bookkeeping, which was rebuilt in memory.
+    /// redb's allocator state in this source is damaged, and was rebuilt in memory. The rows are
+    /// intact.
     BookkeepingRebuilt(&'a Path),
     /// A phase is done.
     Finished(Phase),
     /// Partial files of an interrupted run were removed.
     LeftoversRemoved(&'a [PathBuf]),
-    /// Companion files of a SQLite database that is gone. They only block the creation of a new
-    /// database.
+    /// Companion files exist, but their SQLite database is gone. They are left in place: they
+    /// matter only when a new database is to be created.
     CompanionsLeft(&'a [PathBuf]),
     /// A database stays hard-linked: there is no room for a copy.
     StaysShared {
@@ -184,7 +185,7 @@ pub enum MigrationEvent<'a> {
     },
     /// The decision of this start.
     Decided(&'a Decision),
-    /// The source of the data in use cannot be retired.
+    /// The copy is published, but its source cannot be retired.
     NotRetired {
         /// The source.
         source: &'a Path,
@@ -208,7 +209,8 @@ pub enum MigrationEvent<'a> {
 }
 
 /// Whether the reason of a [`MigrationEvent::ReadInKeyOrder`] suggests a faulty disk or faulty
-/// memory. The source has passed its check by then, so wrong bytes come from the sorting.
+/// memory. The source has passed its integrity check before that event. So if the sorted rows are
+/// wrong, they were damaged during the sorting.
 #[must_use]
 pub fn suggests_a_fault(why: &Unsortable) -> bool {
     match why {
@@ -227,7 +229,7 @@ pub struct LogTakenOver {
     pub path: PathBuf,
     /// The backup of the legacy file.
     pub backup: PathBuf,
-    /// Identifies its content.
+    /// The fingerprint of the legacy file.
     pub fingerprint: String,
     /// How many entries it has.
     pub entries: u64,
@@ -243,7 +245,8 @@ pub trait Observer: Sync {
     fn work(&self, phase: Phase, done: u64, total: u64);
 }
 
-/// Reports the steps that the Raft log shares with the state machine as phases of the log.
+/// Translates phases with [`Phase::to_log_phase`]. The code for the check and the backup reports
+/// phases of the state machine, even when it works on the Raft log.
 pub(super) struct LogPhaseObserver<'a>(pub(super) &'a dyn Observer);
 
 impl Observer for LogPhaseObserver<'_> {

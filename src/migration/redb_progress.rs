@@ -1,5 +1,5 @@
-//! Reports the progress of redb, which reads for seconds or minutes and reports
-//! nothing itself: the bytes that it has read are counted.
+//! Reports progress while redb opens or checks a file. That takes seconds or minutes, and redb
+//! reports nothing itself. So this module counts the bytes that redb has read.
 
 use std::fs::File;
 use std::path::Path;
@@ -51,9 +51,10 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Estimates the bytes that are read until the check is done. The walk reads every page in use once.
-/// redb reads each twice whenever it recovers or checks a file, but reads little of a format-2 file
-/// that was closed cleanly. Typically, half of a legacy file's size on disk is in use.
+/// Estimates the bytes that are read until the integrity check is done. Aspen's own walk of the
+/// trees is one pass over the pages in use. redb adds two passes if it recovers the file (it was
+/// not closed cleanly), and two if it checks the file (format 3 only). Typically, the pages in use
+/// are half of a legacy file's size on disk.
 fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
     let on_disk = file.metadata().map_or(identity.length, |metadata| {
         backup::allocated_bytes(&metadata)
@@ -73,8 +74,8 @@ struct ProgressProbe {
     total: u64,
 }
 
-/// Does `work` while another thread reports the bytes that redb has read, and
-/// a third has the kernel read ahead.
+/// Does `work` while another thread reports the bytes that redb has read, and a third thread asks
+/// the kernel to read the file ahead.
 fn with_progress<T: Send>(
     probe: ProgressProbe,
     control: &Control<'_>,

@@ -1,4 +1,4 @@
-//! The message for the operator when a start is refused: the known facts about both sides, and the
+//! The message for the operator when a start is refused: what is known about the files, and the
 //! commands for every solution.
 
 use std::path::{Path, PathBuf};
@@ -86,8 +86,9 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
     }
 }
 
-/// The backup of `redb` that the record of the migration names, else the newest. The newest may be
-/// another one: a backup that was made by hand may have a later name, in local time.
+/// The backup of `redb` that the record of the migration names; if there is none, the newest
+/// backup. The record is preferred because the name of a manual backup is in local time: that
+/// backup may look newer than it is.
 fn backup_of(redb: &Path, inventory: &Inventory) -> Option<PathBuf> {
     let recorded = inventory.record().and_then(|record| record.backup.clone());
     recorded.filter(|path| durable::exists(path)).or_else(|| {
@@ -97,7 +98,8 @@ fn backup_of(redb: &Path, inventory: &Inventory) -> Option<PathBuf> {
 }
 
 fn unfinished_restore(dir: &DataDir) -> String {
-    // The log of an unfinished restore holds only the start of the new cluster.
+    // It is safe to remove the Raft log: after an unfinished restore, the log holds only the start
+    // of the new cluster.
     let log = dir.raft_log();
     let files = [names::raft_log_wal(&log), log, dir.restoring()];
     format!(

@@ -9,8 +9,8 @@ use super::backup;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
 
-/// Renames the redb state machine back, if a run died while retiring it: the start can then
-/// inspect the file and decide again.
+/// If a run was killed while it retired the redb state machine, gives that file its original name
+/// again. This start can then inspect the file and decide again.
 ///
 /// # Errors
 /// When the file system refuses.
@@ -21,7 +21,7 @@ pub(super) fn undo_partial_retire(dir: &DataDir) -> Result<(), MigrationError> {
         return Ok(());
     }
     match durable::exists(&path) {
-        // Another file has the name by now: keep this file beside it, as a backup.
+        // Another file now has the original name. Keep the half-retired source as a backup.
         true => durable::rename_new(&retired, &free_name(&path))?,
         false => durable::rename_new(&retired, &path)?,
     }
@@ -56,9 +56,10 @@ fn free_name(path: &Path) -> PathBuf {
     backup::free_name(path, OffsetDateTime::now_utc())
 }
 
-/// Makes `path` private if it is a legacy source that its copy replaced and that has a second hard
-/// link. That link is its backup, which other users must not read. A second link of any other file
-/// is the operator's.
+/// Makes the leftover `path` private if it is a legacy redb file with a second hard link. Such a
+/// leftover is a source that was replaced by its copy. The second link is the source's backup,
+/// which other users must not read. Any other leftover keeps its mode: if it has a second link, the
+/// operator made that link.
 fn make_backup_private(path: &Path) {
     if let Some((handle, identity)) = backup::identify_redb(path)
         && identity.is_legacy()

@@ -90,7 +90,8 @@ pub enum RaftLogError {
     },
 }
 
-/// What an operator can do about a damaged log. A single node continues from its state machine.
+/// What an operator can do about a damaged log. A node that is alone can start without the log,
+/// from its state machine.
 const REMEDY: &str = "it was left as it is. If this is the only node, move it away (mv, never rm), and \
                        start again: the last writes may be missing. In a cluster, remove this node, \
                        and add one with another id and an empty data directory";
@@ -112,7 +113,7 @@ impl RaftLogError {
 /// Why a state machine cannot go back to the legacy release as it is.
 #[derive(Debug, thiserror::Error)]
 pub enum ForLegacyError {
-    /// The node was killed.
+    /// The node was not stopped cleanly, so its Raft log may lack the newest writes.
     #[error(
         "the node was not stopped cleanly: its newest writes may exist only in the write-ahead log of \
          {}; start it once more, stop it, then try again",
@@ -140,7 +141,7 @@ pub enum ForLegacyError {
         .0.display()
     )]
     Missing(PathBuf),
-    /// A Raft log is where the one for the legacy release would be.
+    /// A Raft log already exists at the path where the log for the legacy release is to be created.
     #[error(
         "{} is part of a Raft log, which may hold confirmed writes: keep it, make a new directory \
          (mkdir), and choose a target in that directory",

@@ -9,18 +9,19 @@
 //!    read that back and compare it.
 //! 3. Publish: rename over the log, sync the directory.
 //!
-//! Safe to die at any point. Until the rename, the log is unchanged, and a killed run leaves only
-//! files with reserved names, or a backup that the next run finds. After the rename, the log is in
-//! the current format, which the next start leaves alone. A failure or a stop before the rename
-//! removes the files that this run made.
+//! The process may be killed at any point. Until the rename, the log is unchanged, and a killed run
+//! leaves only files with reserved names, or a backup that the next run finds. After the rename,
+//! the log is in the current format, which the next start leaves alone. A failure or a stop before
+//! the rename removes the files that this run made.
 //!
-//! Invariants: the legacy file is never written to, so a hard-linked backup stays unchanged. An
-//! entry is copied byte for byte, and only if its bytes encode exactly one entry, with that index,
-//! right after the previous entry. The code that opens both log and state machine checks where the
-//! log begins, and whether the two fit.
+//! Invariants: the legacy file is never written to, so a hard-linked backup stays unchanged.
+//! Entries are copied byte for byte. The bytes of each must encode exactly one entry, its index
+//! must be the one that it is stored under, and the indexes must have no gap. This module does not
+//! check where the log begins, or whether the log matches the state machine: the code that opens
+//! both files does that.
 //!
-//! Not carried over: the table of snapshots, which is derived data and wrong in
-//! every legacy file.
+//! The table of snapshots is not copied: it holds derived data, which is wrong in every legacy
+//! file.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,7 +32,7 @@ use std::time::{Duration, Instant};
 use super::MigrationError;
 use super::backup;
 use super::convert::{NewBackup, Unpublished, fail_on_problems};
-use super::examined_source::Original;
+use super::original_file::Original;
 use super::preflight;
 use super::progress::{Control, LogPhaseObserver, LogTakenOver, MigrationEvent, Phase};
 use super::redb_progress;
@@ -121,8 +122,9 @@ fn read(source: &Source, control: &Control<'_>) -> Result<(LogContents, u64), Mi
     Ok((LogContents { entries, records }, bytes))
 }
 
-/// Converts a record for the new log: a position is encoded without an `Option` around it, and is
-/// dropped if a legacy node wrote that there is none.
+/// Converts a metadata record for the new log. A legacy node may have stored a position (committed
+/// or last purged) as an `Option<LogId>`. The new log stores a plain `LogId`, and has no record
+/// where the legacy node stored `None`.
 fn convert_record(name: &str, bytes: Vec<u8>) -> Result<Option<Vec<u8>>, RecordError> {
     match name {
         VOTE => Vote::decode(&bytes).map(|_| Some(bytes)),
@@ -230,8 +232,8 @@ impl LegacyLog {
     /// Does steps 2 and 3, with a backup named after the time `at`.
     ///
     /// # Errors
-    /// When anything fails or `control` says to stop. Nothing has changed then, unless only
-    /// the directory's sync failed after a file was replaced.
+    /// When anything fails or `control` says to stop. Nothing has changed then, with one exception:
+    /// if the sync of the directory fails after the rename, the log is already replaced.
     pub(super) fn take_over(
         self,
         at: time::OffsetDateTime,

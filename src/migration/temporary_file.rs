@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::MigrationError;
-use super::examined_source::Original;
+use super::original_file::Original;
 use super::preflight::{self, Problem};
 use crate::format::Kind;
 use crate::fs::durable::{self, DurableError};
@@ -47,9 +47,10 @@ impl Temporary {
 
     /// As [`create`](Self::create), for a copy of `source`.
     ///
-    /// If root converts a node's data, the copy must belong to the node's user. That user is the owner
-    /// of the directory, who owns the copy already. If root owns the directory, that user is the owner
-    /// of the `source` in it. For other users `fchown` fails, and they own the files anyway.
+    /// If root converts a node's data, the copy must belong to the node's user. Usually that user
+    /// owns the directory, and `create` has already given the copy to the directory's owner. If
+    /// root owns the directory and `source` is in the same directory, the copy gets the owner of
+    /// `source`.
     pub(super) fn for_copy_of(source: &Source, target: &Path) -> Result<Self, MigrationError> {
         let made = Self::create(target)?;
         if made.file.metadata().is_ok_and(|copy| copy.uid() == 0)
@@ -130,7 +131,8 @@ fn name_in_use(path: PathBuf) -> MigrationError {
 
 fn lock(file: &File, path: &Path) -> Result<(), MigrationError> {
     if attributes_and_quota::is_on_network_fs(file) {
-        // The lock would keep SQLite out. `publish` checks that the file is still ours.
+        // On a network file system, this lock would block SQLite's own locks. So take none:
+        // `publish` checks that no other process has replaced the file.
         return Ok(());
     }
     match fs2::FileExt::try_lock_exclusive(file) {

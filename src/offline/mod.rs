@@ -47,7 +47,8 @@ pub enum OfflineError {
 }
 
 impl OfflineError {
-    /// The exit code that fits. A tool that was interrupted did not do its work.
+    /// The exit code for this error. A run that a signal interrupted has not done its work, so it
+    /// exits with [`Exit::Locked`], which means "try again".
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
@@ -59,10 +60,10 @@ impl OfflineError {
     }
 }
 
-/// A flag that SIGTERM, SIGINT and SIGHUP set. The conversion sees it and stops. If it
-/// has not stopped within [`threads::STOP_WITHIN`], the process exits all the same. That
-/// is safe: the source is only read, and an unfinished file has a reserved name, which
-/// the next run takes over.
+/// A flag that SIGTERM, SIGINT and SIGHUP set. The conversion sees it and stops. If it has not
+/// stopped within [`threads::STOP_WITHIN`], the process exits all the same. That is safe: the
+/// source is only read. An unfinished file has a reserved name, and the next run replaces that
+/// file.
 #[must_use]
 pub fn stop_on_signals() -> Arc<AtomicBool> {
     let stop = Arc::new(AtomicBool::new(false));
@@ -72,7 +73,8 @@ pub fn stop_on_signals() -> Arc<AtomicBool> {
     }
     resources::mapped_files::end_waits_on_sigterm();
     let stopped = Arc::clone(&stop);
-    // If this thread cannot be started, the next one cannot either, and that ends the tool.
+    // The error is ignored: if this thread cannot start, the conversion's threads cannot start
+    // either, and the tool reports that error.
     let _ = threads::start_for_signals("stop", move || {
         while !stopped.load(Ordering::Relaxed) {
             std::thread::sleep(STOP_POLL_INTERVAL);
@@ -178,7 +180,8 @@ fn check_only(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record,
     let log = DataDir::new(durable::parent(request.target)).raft_log();
     let (mut retires, mut extra_bytes) = (request.retires.to_vec(), 0);
     if !retires.is_empty() {
-        // The next start takes over the Raft log beside it, too.
+        // The node's next start will also convert a legacy Raft log in this directory, so check
+        // that log and count the space that it needs.
         extra_bytes = survey_log(&log, control)?;
         retires.extend((extra_bytes > 0).then_some(log));
     }
@@ -208,11 +211,11 @@ fn convert_for_legacy(
     for_legacy::publish(converted, request.target, &log, control)
 }
 
-/// The source, if the node's next start will retire it: if source and target are the two state
-/// machines of one data directory.
+/// The files that the node's next start will retire. The list holds the source if source and target
+/// are the redb and SQLite state machines of one data directory. Otherwise it is empty.
 fn retired_later(source: &Path, target: &Path) -> Vec<PathBuf> {
     let has_name = |path: &Path, name: &str| path.file_name().is_some_and(|own| own == name);
-    // One may be given with its directory, and the other without.
+    // Compare the resolved directories, because one path may be relative and the other absolute.
     let [from, to] = [source, target].map(|path| durable::resolved_dir(durable::parent(path)).ok());
     let of_the_same_node = from == to
         && has_name(source, names::STATE_MACHINE_REDB)
@@ -220,10 +223,13 @@ fn retired_later(source: &Path, target: &Path) -> Vec<PathBuf> {
     Vec::from_iter(of_the_same_node.then(|| source.to_owned()))
 }
 
-/// Takes the node's lock in every data directory that is touched. A directory that this
-/// user cannot write to, and that has no lock file, needs none: no node of this user runs
-/// there, and the lock on the source keeps other nodes away. The same holds for a source on a
-/// read-only file system, such as a snapshot or a disk that has failed.
+/// Takes the node's lock in the directories of the source and the target, if they are data
+/// directories. Two kinds of directory are not locked:
+///
+/// - A directory that this user cannot write to, if it has no lock file. No node of this user can
+///   run there, and the lock on the source file keeps other nodes away.
+/// - The source's directory on a read-only file system, such as a file system snapshot or a disk
+///   that has failed.
 fn lock_data_directories(source: &Path, target: &Path) -> Result<Vec<LockedDir>, OfflineError> {
     let mut dirs: Vec<PathBuf> = [source, target]
         .into_iter()

@@ -82,7 +82,8 @@ impl<'a> Output<'a> {
         let (from_label, to_label) = (engine_name(from), engine_name(to));
         self.line("Aspen State Machine Migration Tool");
         self.line("===================================");
-        // The guide aligns neither label; both are kept as they are printed there.
+        // The spaces after the labels are exactly as in the guide, although the paths do not line
+        // up.
         let gap = if to == Kind::Sqlite { "  " } else { " " };
         let MigrateArguments { source, target, .. } = self.arguments;
         self.line(&format!("Source ({from_label}):{gap}{}", source.display()));

@@ -31,7 +31,7 @@ use crate::storage::log::Log;
 use crate::storage::{Applied, Range, StateMachine};
 use crate::telemetry::{events, milliseconds};
 
-/// How often a start checks whether it waits for space.
+/// How often a starting node checks whether one of its operations waits for disk space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Bytes of entries that are read at once.
@@ -40,15 +40,16 @@ const READ_BYTES: u64 = 1 << 20;
 /// A log that belongs to the state machine and to this node.
 pub(super) struct OpenedLog {
     pub(super) log: Log,
+    /// The identity that an earlier start recorded in the log.
     pub(super) recorded: Option<NodeIdentity>,
-    /// Whether this node is the only one of its cluster. Then no other node has seen an entry of this
-    /// log.
+    /// Whether this node is the only one of its cluster. Then no other node has seen an entry of
+    /// this log.
     pub(super) alone: bool,
-    /// Whether log and state machine hold nothing but the members.
+    /// Whether neither a key nor the cluster's id was ever written.
     pub(super) is_unwritten: bool,
     /// The cluster's id, if the state machine has one.
     pub(super) cluster: Option<String>,
-    /// How the cluster began, if it has the data of another one.
+    /// Set if `restore` or `new-cluster` founded this cluster on the data of another cluster.
     pub(super) recovery: Option<RecoveryRecord>,
 }
 
@@ -65,7 +66,8 @@ pub(super) fn open_log(
     if let Some(position) = applied.last_applied.filter(|_| !log_exists) {
         orphan_reason =
             start::orphan_reason(&applied.membership.membership, options, path, &restore);
-        // Legacy data may be all that an operator has. The node starts, but takes no part in Raft.
+        // Refuse to start only if the data has a cluster id. Legacy data has no id, and may be the
+        // operator's only copy. On such data the node starts, but is barred.
         if let Some(why) = orphan_reason.take_if(|_| applied.cluster.is_some()) {
             return Err(StartError::NoLog(why));
         }
@@ -86,8 +88,8 @@ pub(super) fn open_log(
     let is_unused = recorded.is_none() && log.vote().is_none() && log.committed().is_none();
     let ends_at_applied = log.bounds().last == applied.last_applied;
     if log_exists && is_unused && ends_at_applied && applied.last_applied.is_some() {
-        // An earlier start made this log, and was killed before it recorded that the old one is
-        // missing.
+        // An earlier start found no log and created this one. That start may have been killed
+        // before it recorded that the original log is missing, so repeat the check.
         orphan_reason =
             start::orphan_reason(&applied.membership.membership, options, path, &restore);
     }
@@ -116,7 +118,7 @@ pub(super) fn open_log(
         start::state_matches_log::check(machine, &log, applied, path, &restore)?;
     }
     start::check_cluster(recorded.as_ref(), &applied, path, &restore)?;
-    // A node that voted for another one is not alone, even if no entry names the other.
+    // A node that voted for another node is not alone, even if no entry names that node.
     let has_followed = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !has_followed && is_alone(&log, &applied, id)?;
     Ok(OpenedLog {
@@ -152,7 +154,7 @@ fn is_alone(log: &Log, applied: &Applied, id: u64) -> Result<bool, StartError> {
     }
 }
 
-/// Whether no key and no id of the cluster was ever written, neither applied nor in the log.
+/// Whether neither the state machine nor the log shows that a key or the cluster's id was written.
 fn is_unwritten(
     log: &Log,
     applied: &Applied,
@@ -166,7 +168,7 @@ fn is_unwritten(
     if applied.cluster.is_some() || was_purged || !machine.scan(&first)?.pairs.is_empty() {
         return Ok(false);
     }
-    // A log that holds only members is short: one read gets all of it.
+    // A log without writes is short, so one read returns all of it. A longer log counts as written.
     let entries = log.read(0..u64::MAX, READ_BYTES)?;
     let is_complete = entries.last().map(|last| last.log_id) == log.bounds().last;
     let is_write = |entry: &Entry| matches!(entry.payload, Payload::Normal(_));
@@ -180,18 +182,21 @@ fn config(options: &NodeOptions, alone: bool) -> Result<Config, StartError> {
         heartbeat_interval: milliseconds(options.heartbeat.max(SHORTEST_HEARTBEAT.of(election))),
         election_timeout_min: milliseconds(SHORTEST_WAIT.of(election)),
         election_timeout_max: milliseconds(VOTERS_LEASE.of(election)),
-        // `log_compaction` decides by bytes, which openraft cannot.
+        // `log_compaction` triggers snapshots by the log's size in bytes. openraft can only count
+        // entries.
         snapshot_policy: SnapshotPolicy::Never,
-        // Steps that wait to be applied: enough for a follower that a lock keeps from applying for
-        // minutes. If the channel were full, openraft would stop acknowledging entries.
+        // This channel queues openraft's commands for the state machine. A lock may block a
+        // follower's state machine for minutes, so the channel is large. If it were full, openraft
+        // would stop acknowledging entries.
         state_machine_channel_size: Some(1 << 17),
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // `stall` enables elections later.
+        // The monitor in `raft::stall` enables elections later.
         enable_elect: false,
-        // A leader that restarts may lack entries that others have and it never made durable. In
-        // its old term it would write new entries in their places, and serve reads without them. A
-        // node that is alone lacks nothing.
+        // Only a node that is alone may continue to lead in its old term after a restart. Any other
+        // leader may have sent entries to followers, and then lost its own copy in a crash. In the
+        // old term, it would write different entries under the same log ids, and its reads would
+        // miss the lost entries.
         enable_leader_restore: Some(alone),
         ..Config::default()
     }
@@ -239,7 +244,8 @@ pub(super) struct Startup {
 impl Startup {
     /// Starts consensus, and forms or finds the cluster. Fails if the disk is full.
     pub(super) async fn run_unless_disk_full(self, gate: &WriteGate) -> Result<Raft, StartError> {
-        // In a task of its own, because replaying entries blocks the task.
+        // Start in a separate task: the replay of entries can block its task, and this task must
+        // still notice a full disk.
         let mut starting = tokio::spawn(self.run());
         tokio::select! {
             started = &mut starting => started.map_err(StartError::raft)?,
@@ -276,7 +282,8 @@ impl Startup {
         };
         let joined = establish_identity(&opened, &self.path, formed, &options, &forming);
         let leads_alone = joined.await? && lead_if_alone(&raft, options.id).await?;
-        // An earlier start may have been killed before this, or had no space for it.
+        // Every start checks this, not only the first one. The first start may have been killed, or
+        // may have found the disk full, before it wrote the cluster's id.
         if leads_alone && opened.is_unwritten {
             cluster_id::write(&raft, forming.peers.local()).await?;
         }
@@ -296,8 +303,9 @@ fn has_no_history(log: &Log) -> bool {
 /// Records the node and the cluster that own this data, and makes a new cluster elect its leader.
 /// Returns whether the data belongs to a cluster.
 ///
-/// No peer may reach this node before this function returns: the node does not know its cluster yet. A
-/// node that is to join a cluster forms none: it gets the cluster's id from the member that adds it.
+/// No peer may reach this node before this function returns: the node does not know its cluster
+/// yet. A node that is to join a cluster forms none: it gets the cluster's id from the member that
+/// adds it.
 async fn establish_identity(
     opened: &OpenedLog,
     path: &Path,
@@ -308,9 +316,10 @@ async fn establish_identity(
     let (raft, peers) = (&forming.raft, &forming.peers);
     let (log, local) = (&opened.log, peers.local());
     if opened.recorded.is_some() {
-        // Power may be cut between the vote and the first entry. The others have that entry, and
-        // can send it only when this node listens. If they have agreed on the cluster's id
-        // meanwhile, they compare the members' addresses.
+        // After a power cut, the log may have a vote but no entry, and so no membership. The peers
+        // send the entries only after a handshake. If the peers have agreed on the cluster's id
+        // meanwhile, that handshake compares the members' addresses. So this node takes the
+        // addresses from its configuration.
         let has_entries = log.bounds().last.is_some();
         if !has_entries {
             local.set_members(Some(0), options.members.clone());
@@ -334,8 +343,8 @@ async fn establish_identity(
         Some(members) => members,
         None if has_no_history(log) => {
             tracing::info!(
-                "Waiting to be added to a cluster: `aspenctl members add {} HOST:PORT` on one of \
-                 its nodes, with the address at which they reach this node's cluster.peer_listen",
+                "Waiting to be added to a cluster: run `aspenctl members add {} HOST:PORT` on a \
+                 member. HOST:PORT is this node's cluster.peer_listen, as the members reach it",
                 options.id
             );
             local.wait_for_cluster();
@@ -353,7 +362,7 @@ async fn establish_identity(
             Some(cluster) => cluster.clone(),
             None => start::cluster_id(&members),
         },
-        // Several members have yet to agree on one (`cluster_id`).
+        // If there are several members, they agree on the final id later (`cluster_id::agree`).
         provisional: opened.cluster.is_none() && members.len() > 1,
         since: None,
     };
@@ -368,7 +377,8 @@ async fn establish_identity(
     Ok(true)
 }
 
-/// The last membership in the log. The metrics show it a moment later.
+/// The last membership in the log. It is read from openraft's state, because the metrics lag
+/// behind.
 async fn membership(raft: &Raft) -> Result<Membership, StartError> {
     let stored = raft
         .with_raft_state(|state| to_membership(state.membership_state.effective().membership()));
@@ -380,14 +390,15 @@ fn addresses(membership: Membership) -> BTreeMap<u64, String> {
     nodes.map(|(id, node)| (id, node.addr)).collect()
 }
 
-/// If this node is the only voter, makes it lead and apply its whole log before it serves. So after a
-/// restart, clients see the data that they saw before. Returns whether this node is the only voter.
+/// If this node is the only voter, makes it lead and apply its whole log before it serves. So after
+/// a restart, clients see the data that they saw before. Returns whether this node is the only
+/// voter.
 async fn lead_if_alone(raft: &Raft, id: u64) -> Result<bool, StartError> {
     let mut changes = raft.metrics();
     let voters = loop {
         let metrics = changes.borrow_watched().clone();
         let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-        // The membership of a new cluster shows a moment later.
+        // In a new cluster, the metrics have no voters at first. Wait until the voters appear.
         if !voters.is_empty() {
             break voters;
         }
@@ -415,7 +426,7 @@ async fn lead_if_alone(raft: &Raft, id: u64) -> Result<bool, StartError> {
     }
 }
 
-/// Resolves when something waits for space, with the reason.
+/// Returns a description of the first operation that has to wait for disk space.
 async fn out_of_space(gate: &WriteGate) -> String {
     loop {
         if let Some(why) = gate.waits_for_space() {

@@ -1,4 +1,4 @@
-//! Forms a cluster of the nodes that `cluster.initial_members` names, once.
+//! Forms a cluster of the nodes that `cluster.initial_members` names, at their first start.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,9 +16,10 @@ use crate::format::raft_metadata::{LogId, Membership, NodeAddress};
 use crate::fs::durable;
 use crate::telemetry::events;
 
-/// Writes the first entry, the membership, and returns the members. Each founding node writes its own
-/// entry; the first leader's entry replaces the others. openraft's `initialize` is not used: the node
-/// would ask for votes without a pre-vote, and a member that starts late would depose the leader.
+/// Writes the first entry, the membership, and returns the members. Each founding node writes its
+/// own entry; the first leader's entry replaces the others. openraft's `initialize` is not used:
+/// the node would ask for votes without a pre-vote, and a member that starts late would depose the
+/// leader.
 pub(super) async fn form(
     store: &LogStore,
     options: &NodeOptions,
@@ -72,16 +73,16 @@ impl Formation {
             }
             condition.forming_cluster.store(false, Ordering::Relaxed);
             if barred.is_none() {
-                // With a pre-vote, which fails if the others have a leader. A node that is stopping
-                // needs no election.
+                // `true` asks for a pre-vote, which fails if the other nodes already have a leader.
+                // The call returns an error only if this node is stopping.
                 let _ = raft.trigger().elect(true).await;
             }
         });
     }
 }
 
-/// Logs a warning if this node is the only member but its configuration names others: it was
-/// started before they were named, or they were never added.
+/// Warns that this node is the only member, if its configuration names other nodes. Either this
+/// node was first started before the configuration named them, or they were never added.
 pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64, log: &Path) {
     let others = members.keys().filter(|id| **id != own);
     let others: Vec<_> = others.map(u64::to_string).collect();
@@ -100,8 +101,9 @@ pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64,
     );
 }
 
-/// Logs an error: an operator founded a cluster on this node, but a node in its configuration belongs
-/// to another cluster. That may be the old cluster, or a new one that was formed by mistake.
+/// Logs an error: an operator founded a cluster on this node, but a node in its configuration
+/// belongs to another cluster. That may be the old cluster, or a new one that was formed by
+/// mistake.
 pub(super) fn warn_of_other_cluster(own: u64, other: u64) {
     tracing::error!(
         MESSAGE_ID = events::MEMBERS_MISSING,

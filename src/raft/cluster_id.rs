@@ -8,8 +8,8 @@
 //! A single node writes the id before it serves, if nothing else was ever written. On data of an
 //! older release, it writes the id only when the cluster gets a second member.
 //!
-//! A leader proposes an id only after it has applied an entry of its own term: then it knows all
-//! earlier proposals. If there are two nevertheless, the first one counts everywhere.
+//! A leader proposes an id only after it has applied an entry of its own term: then it has applied
+//! all earlier proposals. If the log still gets two proposals, every node uses the first one.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use super::start::{StartError, new_cluster_id};
 use crate::format::entry::Request;
 use crate::storage::StateMachine;
 
-/// How long until the next check.
+/// How often a node checks whether the cluster has an id.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Writes the id of a new cluster into its log. This node is the only member, and leads.
@@ -51,11 +51,13 @@ pub(super) async fn agree(leader: &LeaderClient, machine: &dyn StateMachine) {
             continue;
         }
         if let Some(cluster) = machine.applied().cluster {
-            // A cluster that was founded on old data has the old id until it has applied its own.
+            // Replace only a provisional id. If the cluster was founded on old data, the recorded
+            // id is final, and the state machine has the old cluster's id until it applies the new
+            // one.
             if local.is_provisional()
                 && let Err(why) = local.record_cluster(&cluster, true).await
             {
-                // If the disk refuses it now, the next start records it.
+                // If the id cannot be recorded now, the next start records it.
                 tracing::debug!("The cluster's id {cluster} is not recorded: {why}");
             }
             return;

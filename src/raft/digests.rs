@@ -1,9 +1,10 @@
 //! Digests of this node's data, now or at a given log entry.
 //!
-//! Two nodes can be compared only when both have applied the same entries. Under write load they
-//! are never at the same entry when they are asked. So each node is given the entry in advance and
-//! applies up to it. Later entries wait until the state machine has opened a view of that state,
-//! which takes milliseconds. The view is then read while applying continues.
+//! Two nodes can be compared only when both have applied the same entries. Under write load, two
+//! nodes are rarely at the same entry at the same time. So the caller names a future entry, and
+//! each node pauses applying after that entry. The pause ends when the state machine has opened a
+//! view (a consistent, read-only state of its data), which takes milliseconds. The node then reads
+//! the view while applying continues.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,11 +19,12 @@ use crate::storage::{StateDigests, StateMachine, StorageError};
 
 /// How long a node may take to apply the entry that it is asked about.
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);
-/// If nothing is applied for this long, writes have stopped, and the entry will not come.
+/// If nothing is applied for this long, the node assumes that writes have stopped, and no longer
+/// waits for the requested entry.
 const IDLE_TIME: Duration = Duration::from_millis(500);
 /// How often the node checks whether it has applied the entry.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The longest time that entries, and therefore writes, wait for a view.
+/// The longest time that applying pauses while a view is opened. Writes wait during this pause.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The log indexes after which applying pauses.
@@ -66,8 +68,9 @@ impl Barrier {
         let mut raised = self.0.subscribe();
         let lowered = raised.wait_for(may_apply);
         if timeout(MAX_PAUSE, lowered).await.is_err() {
-            // Later entries must not wait for this view as well. `Digests::at` detects that the
-            // view came too late.
+            // The view was not opened in time. Remove its barrier, so that later entries do not
+            // pause again. `Digests::at` then sees that the view is at another entry, and returns
+            // `None`.
             self.0
                 .send_modify(|raised| raised.retain(|at| index <= *at));
         }

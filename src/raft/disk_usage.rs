@@ -1,5 +1,5 @@
-//! Sizes of the node's files and free space, for status and health. While the disk hangs, these show
-//! the last known values.
+//! The sizes of the node's files and the free space, for `/status` and `/health`. While the disk
+//! hangs, both endpoints show the last known values.
 
 use std::sync::Arc;
 use std::time::Duration;

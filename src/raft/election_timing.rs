@@ -1,16 +1,19 @@
 //! How long nodes wait for each other, as fractions of `raft.election_timeout_ms`.
 //!
-//! A voter that has heard from its leader elects no other for [`VOTERS_LEASE`]. Then it waits for a
-//! random time before it asks for votes: at least [`SHORTEST_WAIT`], at most the length of the
-//! lease (openraft has one setting for the lease and this maximum). So a leader may be silent for
-//! 1.1 election timeouts. It is replaced after at most 1.4 timeouts and a round of votes, or after
-//! 2.1 if two nodes ask at once and neither wins.
+//! After a voter has heard from its leader, it votes for no other node for [`VOTERS_LEASE`]. Then
+//! it waits for a random time before it asks for votes: at least [`SHORTEST_WAIT`], at most the
+//! length of the lease (openraft has one setting for the lease and this maximum). In election
+//! timeouts, this gives:
+//!
+//! - A leader may be silent for 0.7 + 0.4 = 1.1 before any voter starts an election.
+//! - A dead leader is replaced after at most 0.7 + 0.7 = 1.4, plus one round of votes.
+//! - If two nodes ask for votes at once and neither wins, they wait again: 1.4 + 0.7 = 2.1.
 //!
 //! After a restart a voter does not know when it last heard from a leader: it waits for a whole
 //! lease (`vote_lease`).
 //!
-//! Three heartbeats fit into an election timeout. So the shortest wait is longer than a heartbeat,
-//! which openraft requires.
+//! openraft requires that the shortest wait is longer than the heartbeat interval. This holds,
+//! because the configuration limits that interval to a third of the election timeout.
 
 use std::time::Duration;
 
@@ -24,8 +27,8 @@ impl Percent {
     }
 }
 
-/// How long a voter that has heard from its leader elects no other, and how long a leader keeps
-/// leading without an answer from a majority.
+/// How long a voter votes for no other node after it has heard from its leader. Also how long a
+/// leader keeps leading without an answer from a majority.
 pub(super) const VOTERS_LEASE: Percent = Percent(70);
 
 /// The shortest time that a voter waits after its lease before it starts an election.
@@ -35,9 +38,9 @@ pub(super) const SHORTEST_WAIT: Percent = Percent(40);
 /// [`VOTERS_LEASE`], as a margin for clocks that run at different rates.
 pub(super) const READERS_LEASE: Percent = Percent(33);
 
-/// The shortest time between heartbeats. openraft waits for an answer only until the next
-/// heartbeat. So this must be longer than a round trip, which may take a tenth of the election
-/// timeout.
+/// The minimum interval between heartbeats. openraft waits for the answer to a heartbeat only until
+/// the next one is due. So the interval must be longer than a network round trip, which may take a
+/// tenth of the election timeout.
 pub(super) const SHORTEST_HEARTBEAT: Percent = Percent(15);
 
 /// How long a candidate waits for a vote: openraft takes three quarters of [`SHORTEST_WAIT`].

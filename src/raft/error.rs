@@ -22,7 +22,8 @@ pub enum RequestError {
     /// The disk of the node that has to answer hangs: nothing was done.
     #[error("nothing was done: {0}")]
     Stalled(String),
-    /// Something holds on to the write-ahead log, so that it cannot be emptied.
+    /// SQLite's write-ahead log cannot be emptied, because another user of the database still needs
+    /// it.
     #[error("{0}")]
     CheckpointBusy(String),
     /// The write was not confirmed in time: it may or may not happen.
@@ -56,7 +57,7 @@ pub enum CommandError {
     /// The command is not complete yet. A later retry may succeed.
     #[error("{0}")]
     NotYet(String),
-    /// It may or may not happen.
+    /// The leader did not answer in time: the command may or may not take effect.
     #[error("the leader did not answer in time; it may still happen: look at /status")]
     Unconfirmed,
     /// No leader, or the node is stopping.

@@ -1,4 +1,5 @@
-//! Conditions that keep entries from being applied: a full disk, or a lock that another process holds.
+//! Conditions that keep entries from being applied: a full disk, or a lock that another process
+//! holds.
 //!
 //! The node waits until the condition ends. An error would stop the node, and waiting loses
 //! nothing, since the entries are durable in the log. Writes that arrive meanwhile are refused
@@ -20,8 +21,8 @@ use crate::storage::enospc_retry::EnospcRetry;
 use crate::storage::{StorageError, Work};
 use crate::telemetry::{events, milliseconds};
 
-/// How long writes wait for another process's lock, counted from the moment when it was noticed:
-/// longer than a statement that a person types, shorter than clients wait.
+/// How long writes wait for another process's lock, counted from when the node noticed the lock. A
+/// statement that a person runs by hand usually ends sooner, and clients usually wait longer.
 pub(super) const LOCK_TIME: Duration = Duration::from_secs(5);
 
 /// A lock that another process holds.
@@ -83,17 +84,17 @@ impl Drop for WorkGuard {
 
 /// State that the state machine shares with the node directly, bypassing openraft.
 pub(super) struct ApplyCondition {
-    /// Waits for space.
+    /// Retries an operation until the disk has space for it.
     space: EnospcRetry,
     lock: watch::Sender<Option<Lock>>,
     disk_progress: watch::Sender<DiskProgress>,
-    /// Batches of entries.
+    /// Counts the batches of entries that are applied.
     pub(super) applying: WorkCounter,
-    /// Rounds of reads.
+    /// Counts the read transactions that `reads` runs.
     pub(super) reading: WorkCounter,
     /// Set once openraft runs.
     pub(super) started: AtomicBool,
-    /// Set while the nodes that are to form a cluster look for each other: none leads yet.
+    /// Set while this node contacts the other initial members. It starts no election meanwhile.
     pub(super) forming_cluster: AtomicBool,
     /// Set when the node is asked to stop: no write waits for a lock any longer.
     about_to_stop: AtomicBool,
@@ -121,12 +122,12 @@ impl ApplyCondition {
         self.space.reason()
     }
 
-    /// The latest observation of `stall`.
+    /// What the monitor in `stall` observed last.
     pub(super) fn disk_progress(&self) -> DiskProgress {
         self.disk_progress.borrow().clone()
     }
 
-    /// Records an observation of `stall`.
+    /// Records what the monitor in `stall` has observed.
     pub(super) fn update_disk_progress(&self, change: impl FnOnce(&mut DiskProgress)) {
         self.disk_progress.send_if_modified(|disk_progress| {
             let before = disk_progress.clone();
@@ -206,7 +207,7 @@ impl ApplyCondition {
             if Instant::now() >= deadline {
                 return Err(lock);
             }
-            // Then the lock is checked again, whatever has happened.
+            // Whether the lock changed or the deadline passed, the loop checks the lock again.
             let _ = timeout_at(deadline, changes.changed()).await;
         }
     }
@@ -235,7 +236,7 @@ impl ApplyCondition {
             match self.space.retry(&mut work, exhausted_resource) {
                 Err(error) if self.stopping.load(Ordering::Relaxed) => break Err(error),
                 Err(error) if error.locked().is_some() => {
-                    // `work` has already waited a little for the lock.
+                    // The retry needs no pause: `work` itself waits for the lock before it fails.
                     let since = *locked_since.get_or_insert_with(|| log_locked(&error));
                     let description = error.to_string();
                     self.lock.send_replace(Some(Lock { since, description }));
@@ -250,7 +251,7 @@ impl ApplyCondition {
         result.map_err(io::Error::other)
     }
 
-    /// The node stops: nothing is retried any longer.
+    /// Ends all retries, because the node stops.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         self.space.end();
@@ -292,16 +293,18 @@ pub(super) struct DiskProgress {
     pub(super) log_delayed: bool,
     /// No work completed for the whole stall timeout, whatever the reason.
     pub(super) hangs: bool,
-    /// The stall that the text log and `/health` report, unless the reason is a full disk or a lock.
+    /// The stall that the text log and `/health` report. A wait that is caused by a full disk or a
+    /// lock does not set it, because those have their own reports.
     pub(super) stall: Option<Stall>,
-    /// A lesser fault of the disk, which holds up no write by itself.
+    /// Set if the disk is too slow for votes or reads. The write gate refuses no write for this.
     pub(super) slow: Option<SlowDisk>,
 }
 
 /// The operation for which the disk is too slow.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum SlowDisk {
-    /// No leader is known, and a vote takes this long to become durable: too long to elect one.
+    /// No leader is known, and a vote takes this long to become durable. A candidate does not wait
+    /// that long, so elections fail.
     Votes(Duration),
     /// No read has ended for this long.
     Reads(Duration),
@@ -315,7 +318,8 @@ impl fmt::Display for SlowDisk {
                 "the disk is too slow for an election: a vote takes {} ms to sync. Repair the disk, \
                  or set raft.election_timeout_ms = {} on all nodes and restart them",
                 milliseconds(took),
-                // With this timeout, a vote needs two thirds of the time that a candidate waits.
+                // A candidate waits for 30% of the timeout (`VOTE_TIME`). With the factor 5, it
+                // waits 1.5 times as long as the sync takes.
                 (5 * milliseconds(took))
                     .next_multiple_of(1000)
                     .min(*ELECTION_MS.end())
@@ -341,7 +345,8 @@ pub(super) struct Stall {
 }
 
 impl Stall {
-    /// Whether requests fail instead of waiting for it, as with a lock.
+    /// Whether the disk has hung for so long that requests fail instead of waiting. The limit is
+    /// the same as for a lock.
     pub(super) fn is_long(&self) -> bool {
         self.hangs && self.waited >= LOCK_TIME
     }

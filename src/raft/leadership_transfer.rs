@@ -4,8 +4,8 @@
 //! heartbeats. The successor asks for votes as soon as it has all of the leader's entries, and
 //! commits them. The old leader applies them as a follower, and answers their clients.
 //!
-//! If the successor fails at that moment, the others elect a leader after the usual time, as if the
-//! old one had failed. The cluster recovers by itself from every state.
+//! If the successor fails during the transfer, the other voters elect a leader after the usual
+//! timeout, as if the old leader had failed. So a failed transfer never needs an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +31,7 @@ const MAX_LAG: u64 = 1_000;
 const MAX_SILENCE: u32 = 1;
 
 /// How many election timeouts a transfer may take: enough for the requested election, and for a
-/// regular one if that fails. Each election takes less than two timeouts.
+/// regular one if that fails. An election normally takes less than two timeouts.
 const TRANSFER_TIMEOUTS: u32 = 4;
 
 /// The longest that a transfer may take, however long the election timeout is.
@@ -90,13 +90,14 @@ pub(super) fn time_without_majority(
         return None;
     }
     let majority = metrics.last_quorum_acked.map(|at| at.elapsed());
-    // Until a majority first answers, use this node's own heartbeat time: the time of its election.
+    // If no majority has answered yet, count from this node's election. openraft stores that time
+    // as the leader's own heartbeat.
     let silence = majority.or_else(|| silence(metrics, metrics.id));
     silence.filter(|silence| *silence > LEADER_EXPIRY_TIMEOUTS * election)
 }
 
-/// The leader, as far as this node knows. A leader that was silent for `LEADER_EXPIRY_TIMEOUTS`
-/// does not count, nor does this node if it has not heard from a majority for as long.
+/// The leader, as far as this node knows. `None` if the leader has been silent for
+/// `LEADER_EXPIRY_TIMEOUTS`, or if this node leads and has not heard from a majority for as long.
 pub(super) fn known_leader(
     metrics: &RaftMetrics<Types>,
     local: &Local,
@@ -190,7 +191,8 @@ fn choose_successor(
     })
 }
 
-/// Waits until there is a successor: a new leader has not heard from any voter yet.
+/// Waits until a voter can be the successor, for one election timeout at most. The wait is needed
+/// because a newly elected leader has not heard from any voter yet.
 async fn wait_for_successor(
     context: &Context,
     to: Option<u64>,
@@ -203,8 +205,8 @@ async fn wait_for_successor(
             return Ok((metrics.id, metrics));
         }
         match choose_successor(&metrics, to, &silent, election) {
-            // The successor may have died since its last answer. Then there would be no leader for
-            // a while.
+            // Ask the successor first: it may have died since its last answer. A transfer to a dead
+            // node would leave the cluster without a leader until the next election.
             Ok(successor) if !accepts_writes(context, &metrics, successor).await => {
                 silent.insert(successor);
             }
@@ -224,8 +226,8 @@ async fn accepts_writes(context: &Context, metrics: &RaftMetrics<Types>, id: u64
     !writable_nodes(context, asked).await.is_empty()
 }
 
-/// The nodes that report within half an election timeout that their disk accepts writes, each with
-/// whether it could lead.
+/// Asks `nodes` about their disks, and waits for half an election timeout at most. Returns a pair
+/// for each node whose disk accepts writes: its id, and whether it could lead.
 async fn writable_nodes(context: &Context, nodes: BTreeMap<u64, String>) -> Vec<(u64, bool)> {
     let (peers, time_limit) = (&context.peers, context.election / 2);
     let asked = nodes.into_iter().map(|(id, address)| async move {
@@ -237,8 +239,9 @@ async fn writable_nodes(context: &Context, nodes: BTreeMap<u64, String>) -> Vec<
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Asks another voter to lead, if the other voters whose disks accept writes are a majority.
-/// Returns whether it asked one, without waiting: if the transfer fails, the others elect a leader.
+/// Asks another voter to lead, but only if a majority of the voters can store writes without this
+/// node. Returns whether it asked a voter, and does not wait for the result. If the transfer fails,
+/// the other voters elect a leader.
 pub(super) async fn try_transfer(context: &Context) -> bool {
     let (raft, election) = (&context.raft, context.election);
     let metrics = raft.metrics().borrow_watched().clone();
@@ -267,7 +270,8 @@ pub(super) async fn try_transfer(context: &Context) -> bool {
 
 /// Hands leadership over, and returns once this node knows the new leader.
 ///
-/// Waits for an election timeout at most for a voter that is not reachable or has not caught up.
+/// If the successor is unreachable or has not caught up, waits for it for one election timeout at
+/// most.
 pub(super) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leadership, Refusal> {
     let (raft, election) = (&context.raft, context.election);
     let (successor, metrics) = wait_for_successor(context, to).await?;
@@ -295,7 +299,8 @@ pub(super) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leade
 
 /// Waits for a leader in a later term than `term`; `None` when the node stops.
 async fn next_leader(raft: &Raft, term: u64) -> Option<Leadership> {
-    // These metrics change last: a status that is asked for afterwards shows the new leader, too.
+    // Of openraft's metrics, `metrics()` is updated last, and the node's status reads it. So the
+    // status already shows the new leader when this function returns.
     let mut changes = raft.metrics();
     loop {
         let vote = changes.borrow_watched().vote;

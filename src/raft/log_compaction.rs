@@ -22,8 +22,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// A snapshot that is not complete after this time is requested again.
 const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 
-/// Purging begins when the log exceeds the size to keep by `1 / SLACK` of that size. So each purge
-/// is worth its cost.
+/// Purging begins when the log exceeds the size to keep by `1 / SLACK` of that size. So the node
+/// makes few large purges instead of many small ones, each of which may need a snapshot.
 const SLACK: u64 = 4;
 
 /// Multiplies the size to keep while a member receives a snapshot, which may take minutes. The
@@ -84,7 +84,8 @@ pub(super) async fn snapshot_up_to(raft: &Raft, index: Option<u64>) -> Result<()
         let triggered = raft.trigger().snapshot().await;
         triggered.map_err(|_| RequestError::Stopping)?;
         let covers = |metrics: &RaftMetrics<Types>| metrics.snapshot.index() >= index;
-        // openraft does nothing while it makes another snapshot, which may cover less.
+        // openraft ignores the trigger while it builds an earlier snapshot, which may end before
+        // `index`. So wait for a limited time, and then trigger again.
         let _ = raft
             .wait(Some(SNAPSHOT_RETRY))
             .metrics(covers, "a snapshot")
@@ -93,9 +94,10 @@ pub(super) async fn snapshot_up_to(raft: &Raft, index: Option<u64>) -> Result<()
     Ok(())
 }
 
-/// Purges the log up to the entry at `founded`, with which this cluster was founded on the data of
-/// another one. So new members get a snapshot. If they replayed the old log, they would act on each
-/// membership in it: a node that was the only member of one would lead, and take writes.
+/// Purges the log up to index `founded`, where this cluster was founded on the data of another one.
+/// New members then get a snapshot instead of the old cluster's entries. Those entries contain old
+/// memberships. If one of them names a new member as the only voter, that member would make itself
+/// the leader and accept writes.
 pub(super) async fn purge_old_cluster_entries(
     raft: &Raft,
     log: &Log,
@@ -103,7 +105,8 @@ pub(super) async fn purge_old_cluster_entries(
 ) -> Result<(), StartError> {
     let applied = raft.metrics().borrow_watched().last_applied.index();
     let purged = log.bounds().last_purged.map(|purged| purged.index);
-    // An interrupted `new-cluster` may have recorded an entry that it did not write.
+    // If `new-cluster` was interrupted, the identity may name the index `founded` although the log
+    // has no such entry. Then there is nothing to purge.
     if applied < Some(founded) || purged >= Some(founded) {
         return Ok(());
     }

@@ -1,12 +1,15 @@
 //! openraft's view of the Raft log: it translates types and decides nothing, with one exception.
 //!
-//! openraft blocks while a vote is saved, and its documentation requires the vote to be durable
-//! afterwards. With a hung disk, a node would neither learn of a leader that the others elect
-//! meanwhile, nor report its own state. So `save_vote` waits only for a vote for this node itself,
-//! because that vote counts at once. A vote for another node counts when that node receives it, and
-//! answers to other nodes wait until the vote is durable ([`Votes`]). openraft then assumes that
-//! all writes before the vote are durable, too. That is true by the time of the answers, because
-//! the log is written in order.
+//! The exception is `save_vote`. openraft blocks during this call, and its documentation requires
+//! the vote to be durable afterwards. If the call waited for a hung disk, the node could neither
+//! learn of a new leader nor report its own state. So there are two cases:
+//!
+//! - A vote for this node itself counts at once. `save_vote` waits until it is durable.
+//! - A vote for another node counts only when that node receives the answer. `save_vote` returns at
+//!   once, and all answers to other nodes wait until the vote is durable ([`Votes`]).
+//!
+//! When `save_vote` returns, openraft assumes that all earlier writes are durable, too. The log is
+//! written in order, so this is true before any answer is sent.
 
 use std::fmt::Debug;
 use std::io;
@@ -26,12 +29,13 @@ use crate::format::entry::Entry;
 use crate::storage::log::{Done, Log};
 use crate::telemetry::events;
 
-/// Bytes of entries that one message to a peer holds at most: large enough
-/// that a peer far behind catches up at the speed of the network, small enough
-/// that a heartbeat never waits long behind it.
+/// The maximum size of the entries in one message to a peer. It is large enough that a peer that is
+/// far behind catches up at the speed of the network. It is small enough that one message does not
+/// delay a heartbeat for long.
 const MAX_MESSAGE_BYTES: u64 = 2 << 20;
 
-/// Entries up to this total size are decoded quickly, if they are in memory.
+/// Entries in memory are read on the event loop up to this total size, because decoding them is
+/// quick.
 const SMALL_BYTES: u64 = 1 << 20;
 
 /// The log as openraft sees it.
@@ -69,7 +73,7 @@ impl LogStore {
         self.durable.subscribe()
     }
 
-    /// Writes the entry that a cluster begins with into a log that has none.
+    /// Writes a new cluster's first entry into an empty log.
     pub(super) async fn begin(&self, first: Entry) -> io::Result<()> {
         let next = first.log_id.index + 1;
         self.durably(|log, done| log.append(vec![first], done))
@@ -78,7 +82,8 @@ impl LogStore {
         Ok(())
     }
 
-    /// Reads entries. Large entries, and entries that are not in memory, are read on a blocking thread.
+    /// Reads entries. Large entries, and entries that are not in memory, are read on a blocking
+    /// thread.
     async fn read(
         &self,
         range: std::ops::Range<u64>,
@@ -174,7 +179,8 @@ impl RaftLogStorage<Types> for LogStore {
             return Ok(());
         }
         let done = move |saved: io::Result<()>| {
-            // A log that has failed saves nothing any more, and ends the node with the next entry.
+            // After an error the vote stays pending, so no answer is sent. A failed log accepts no
+            // more writes, so the next append stops the node.
             if saved.is_ok() {
                 on_durable();
             }

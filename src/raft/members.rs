@@ -1,10 +1,12 @@
 //! Membership changes. They run on the leader, one at a time.
 //!
-//! A node begins as a learner, which gets all entries and has no vote. It becomes a voter when it has
-//! caught up, so that no write ever waits for a voter that is far behind. Voters change by joint
-//! consensus: for a moment, a majority of the old set and a majority of the new set have to agree.
+//! A node begins as a learner, which gets all entries and has no vote. It becomes a voter when it
+//! has caught up, so that no write ever waits for a voter that is far behind. Voters change by
+//! joint consensus: for a moment, a majority of the old set and a majority of the new set have to
+//! agree.
 //!
-//! A change names the desired state. It is idempotent: a repeated request skips the completed steps.
+//! A change names the desired state. It is idempotent: a repeated request skips the completed
+//! steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,11 +29,11 @@ use crate::telemetry::milliseconds;
 /// How long a change waits for a learner to catch up before it reports the learner's progress.
 const CATCH_UP_TIME: Duration = Duration::from_secs(8);
 
-/// How many election timeouts a change waits for silent voters before it is refused: a new leader
-/// has not heard from any voter yet.
+/// How many election timeouts a change waits for silent voters before it is refused. The wait is
+/// needed because a newly elected leader has not heard from any voter yet.
 const QUORUM_WAIT_TIMEOUTS: u32 = 2;
 
-/// How long until the next check.
+/// How often a waiting change checks the members again.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type ConsensusMetrics = RaftMetrics<Types>;
@@ -45,7 +47,8 @@ pub(super) fn is_member(raft: &Raft, id: u64) -> bool {
     metrics.membership_config.get_node(&id).is_some()
 }
 
-/// Whether `peer` would be a new address of this node, which is not the only voter.
+/// Whether `id` is this node, `peer` differs from its current address, and there are several
+/// voters.
 pub(super) fn changes_own_address(raft: &Raft, id: u64, peer: &str) -> bool {
     let metrics = raft.metrics().borrow_watched().clone();
     let known = metrics.membership_config.get_node(&id);
@@ -105,7 +108,7 @@ pub(super) fn with_reachable(
     members.collect()
 }
 
-/// Why each of these followers is unreachable or behind, for those that are.
+/// Returns one reason for each of `nodes` that is unreachable or behind. Skips the leader itself.
 fn unavailable(
     metrics: &ConsensusMetrics,
     nodes: &BTreeSet<u64>,
@@ -206,7 +209,8 @@ pub(super) async fn set_member(
     change(raft, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
 }
 
-/// Refuses a member that the cluster must not have.
+/// Refuses an address that another member has, the demotion of a voter to a learner, and too many
+/// members or voters.
 fn check_member(
     metrics: &ConsensusMetrics,
     id: u64,
@@ -256,7 +260,8 @@ async fn wait_for_catch_up(raft: &Raft, id: u64, election: Duration) -> Result<(
     }
 }
 
-/// Removes node `id`. If that is the leader, it hands over first, and the next leader removes it.
+/// Removes node `id`. If `id` is this leader, it only hands leadership over and returns
+/// `NotLeader`. The caller then repeats the command on the new leader.
 pub(super) async fn remove_member(context: &Context, id: u64) -> Result<(), Refusal> {
     let (raft, election) = (&context.raft, context.election);
     complete_change(raft).await?;
@@ -279,7 +284,8 @@ pub(super) async fn remove_member(context: &Context, id: u64) -> Result<(), Refu
     change(raft, ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
 }
 
-/// Completes a change that a leader left halfway: until then every decision needs two majorities.
+/// Completes a change that was interrupted in joint consensus, if there is one. In that state,
+/// every decision needs a majority of the old voters and a majority of the new voters.
 pub(super) async fn complete_change(raft: &Raft) -> Result<(), Refusal> {
     let metrics = leader_metrics(raft)?;
     match metrics.membership_config.get_joint_config().len() {

@@ -65,18 +65,19 @@ async fn watch_membership(leader: &LeaderClient) {
             handshakes.detach_all();
             handshakes.spawn(handshake_with_all(peers.clone(), members.clone()));
         }
-        // Before the first entry, this node keeps the members from its configuration.
+        // While the log has no membership, the network layer keeps the members from the
+        // configuration.
         if at.is_some() {
             peers.local().set_members(at, members);
         }
         if metrics.state == ServerState::Leader {
-            // This node is the leader: a majority has elected it.
+            // This node's own election counts as contact with a leader: a majority has accepted it.
             peers.local().record_leader_contact();
             let is_joint = stored.get_joint_config().len() > 1;
             if is_joint && metrics.committed_membership_config == metrics.membership_config {
                 leader.complete_change().await;
-                // A new leader cannot complete the change before a majority has answered, and that
-                // answer may not change these metrics.
+                // The attempt fails until a majority has answered the new leader. That answer may
+                // not change these metrics, so retry after a pause even if they stay the same.
                 match timeout(COMPLETE_RETRY, changes.changed()).await {
                     Ok(Err(_)) => return,
                     _ => continue,
@@ -89,9 +90,10 @@ async fn watch_membership(leader: &LeaderClient) {
     }
 }
 
-/// Does a handshake with every member, once in each process. Otherwise a member could lose its disk,
-/// come back as an older copy, or belong to another cluster with the same members, and a node without
-/// an earlier handshake would not notice. Followers have no other reason to connect to each other.
+/// Does a handshake with each member that this process has not met yet, so that it learns the
+/// member's identity. Only a node that knows this identity can notice later that the member has
+/// lost its data, runs on an older copy, or belongs to another cluster with the same members.
+/// Followers have no other reason to connect to each other.
 async fn handshake_with_all(peers: Peers, mut members: BTreeMap<u64, String>) {
     let local = peers.local();
     loop {

@@ -3,16 +3,17 @@
 //! - `types`: the types of consensus, and how they map to records.
 //! - `log_storage`, `state_machine`, `network_factory`: openraft's views of the log, the state
 //!   machine and the peers.
-//! - `client`: requests on their way to the leader, this node or another. `reads`: reads in groups.
+//! - `client`: sends requests to the leader, which may be this node. `reads`: groups reads.
 //! - `network`: requests to peers, over a `transport`. `server`: requests from peers.
-//!   `snapshot_files`: copies of the state machine for them.
+//!   `snapshot_files`: copies of the state machine, for peers and for backups.
 //! - `full_disk_and_locks`: conditions that block applying. `stall`: detects a hung disk and
 //!   gives up leadership. `disk_usage`: sizes and free space.
-//! - `digests`: one number for all data at an entry. `periodic_comparison`: whether all members
-//!   hold the same data.
-//! - `start`: what is checked before consensus starts. `begin_consensus`: the cluster that it then
-//!   forms (`cluster_formation`) or finds. `new_cluster`: a cluster that begins with old data.
-//!   `cluster_id`, `raise_feature_level`: what a cluster agrees on by itself.
+//! - `digests`: computes digests of all data at a given log entry. `periodic_comparison`: checks
+//!   whether all members hold the same data.
+//! - `start`: the checks before consensus starts. `begin_consensus`: starts consensus, and forms
+//!   (`cluster_formation`) or finds the cluster. `new_cluster`: founds a cluster on the data of
+//!   another one. `cluster_id`, `raise_feature_level`: the members agree on these two values
+//!   without an operator.
 //! - `election_timing`: how long nodes wait before they elect another leader. `vote_lease`: keeps a
 //!   leader's lease valid while a voter restarts. `vote_durability`: votes that are being saved.
 //!   `leadership_transfer`: how leadership is handed over.
@@ -27,12 +28,13 @@
 //! - A write is answered when it is durable on a majority and applied on the leader. One that is
 //!   refused ([`RequestError::NoLeader`], [`RequestError::DiskFull`], [`RequestError::Locked`],
 //!   [`RequestError::Stalled`]) never entered the log; [`RequestError::Unconfirmed`] may have.
-//! - An entry is applied here only when it is durable here, however many others
-//!   have it; a node that is not alone never leads again in a term in which it led
-//!   before a restart.
+//! - A node applies an entry only when the entry is durable in its own log, even if a majority of
+//!   other nodes has it.
+//! - After a restart, a former leader needs a new election, in a new term. Only a node that is
+//!   alone in its cluster continues to lead in its old term.
 //! - The log is purged only up to what the state machine has made durable.
-//! - An error of the disk ends the node, because its answers could not be
-//!   trusted afterwards. Only a full disk does not.
+//! - A disk error stops the node, because the node's answers could not be trusted afterwards. A
+//!   full disk is the exception: the node waits for space.
 
 mod begin_consensus;
 mod client;
@@ -104,8 +106,8 @@ pub use crate::format::peer::{MemberCondition, MigrationProgress};
 /// openraft's handle, with this node's types.
 type Raft = openraft::Raft<types::Types, state_machine::Machine>;
 
-/// How long a request may wait for its confirmation: several elections at the
-/// longest timeout that makes sense, and less than clients wait.
+/// How long a request may wait for its confirmation. This is enough for several elections, even
+/// with a long election timeout, and it ends before a typical client gives up.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
 
 /// How long a request waits for a leader: two elections at the default timeouts.
@@ -114,11 +116,12 @@ const LEADER_TIME: Duration = Duration::from_secs(5);
 /// How fresh a read is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// It sees every write that was answered before it began, on any node: a
-    /// majority confirms the leader for it.
+    /// The read sees every write that any node answered before the read began. To ensure this, a
+    /// majority confirms that the leader still leads.
     Linearizable,
-    /// Like `Linearizable`, but confirmed by answers that a majority has sent the leader in the last
-    /// third of an election timeout. The module comment of `client` says how far this relies on clocks.
+    /// Like `Linearizable`, but confirmed by answers that a majority has sent the leader in the
+    /// last third of an election timeout. The module comment of `client` says how far this relies
+    /// on clocks.
     Lease,
     /// It sees every write that was committed at least this long before the read began.
     Bounded(Duration),
@@ -133,7 +136,8 @@ pub struct AppliedWrite {
     pub index: u64,
     /// What it did: [`Outcome::Done`], [`Outcome::Conflict`] or [`Outcome::LargeConflict`].
     pub outcome: Outcome,
-    /// Whether this repeats an idempotent write: index and outcome are those of the first execution.
+    /// Whether this repeats an idempotent write: index and outcome are those of the first
+    /// execution.
     pub replayed: bool,
 }
 
@@ -166,7 +170,7 @@ pub struct Leadership {
     pub term: u64,
 }
 
-/// Whether writes may enter the log.
+/// Decides whether a write may enter the log.
 struct WriteGate {
     /// This node.
     id: u64,
@@ -194,7 +198,8 @@ impl WriteGate {
         self.condition.lock().map(|lock| self.with_node_id(lock))
     }
 
-    /// Describes the disk stall, if there is one or was one a moment ago.
+    /// Describes a current or recent disk stall, or else a disk that is too slow for votes or
+    /// reads.
     fn stalled(&self) -> Option<String> {
         let disk_progress = self.condition.disk_progress();
         let stall = disk_progress.stall.map(|stall| self.with_node_id(stall));
@@ -246,7 +251,7 @@ impl WriteGate {
 /// What a Raft snapshot covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotDone {
-    /// The last entry it covers; up to there the log may be purged.
+    /// The last entry that the snapshot covers. The log may be purged up to this entry.
     pub last_log_id: Option<LogId>,
     /// The last entry that was purged.
     pub last_purged: Option<LogId>,
@@ -257,9 +262,9 @@ pub struct SnapshotDone {
 pub struct BackupFile {
     /// The SQLite database, positioned at its first byte.
     pub file: DropInBackground<File>,
-    /// Bytes of it.
+    /// The length of the file in bytes.
     pub length: u64,
-    /// The last entry it holds.
+    /// The last entry that was applied to the copy.
     pub last_applied: Option<LogId>,
 }
 
@@ -268,7 +273,7 @@ pub struct BackupFile {
 pub enum MemberReport {
     /// The member runs, in this condition.
     Runs(MemberCondition),
-    /// It migrates its data, and takes no part until that is done.
+    /// The member migrates its data, and takes no part in consensus until that is done.
     Migrates(MigrationProgress),
 }
 
@@ -281,7 +286,8 @@ pub struct RaftStatus {
     pub cluster_id: String,
     /// The cluster's feature level, as far as this node has applied its log.
     pub feature_level: u32,
-    /// The members that keep the cluster from the next feature level that this release supports.
+    /// The members that are not known to support the next feature level, and so prevent its use.
+    /// Empty if this release supports no higher level.
     pub feature_level_waits_for: Vec<u64>,
     /// This node's membership: `voter`, `learner`, `joining` (not yet a
     /// member), `removed`, or `barred`.
@@ -299,8 +305,9 @@ pub struct RaftStatus {
     pub members: Vec<Member>,
     /// The last entry in the log.
     pub last_log_index: Option<u64>,
-    /// Term of the last entry, and id of the leader that wrote it: one term can have two leaders.
-    /// The log with the greater pair is more up-to-date. If the pairs are equal, the longer log is.
+    /// The term of the last entry, and the id of the leader that wrote it. Both are needed, because
+    /// openraft allows two successive leaders in one term. Of two logs, the one with the greater
+    /// pair is more up-to-date. If the pairs are equal, the longer log is more up-to-date.
     pub last_log_origin: Option<(u64, u64)>,
     /// The last entry known to be on a majority.
     pub committed: Option<u64>,
@@ -324,14 +331,15 @@ pub struct RaftStatus {
     pub full: Option<String>,
     /// Which lock of another process keeps entries from being applied, if so, and for how long.
     pub locked: Option<String>,
-    /// Describes the disk stall, if there is one or was one a moment ago.
+    /// Describes a current or recent disk stall, or else a disk that is too slow for votes or
+    /// reads.
     pub stalled: Option<String>,
     /// Which members hold different data, as far as they have been compared.
     pub difference: Option<String>,
     /// Why other nodes could not be reached when it was last tried.
     pub peer_errors: Vec<String>,
-    /// How this node's cluster began, if it has the data of another one.
+    /// How this node's cluster was founded, if it was founded on the data of another cluster.
     pub recovery: Option<RecoveryRecord>,
-    /// Why this node cannot go on, if so: it exits soon.
+    /// The fatal error that has stopped consensus, if there is one. The node then exits soon.
     pub failed: Option<String>,
 }

@@ -104,7 +104,7 @@ impl Peer {
 impl RaftNetworkV2<Types> for Peer {
     type SnapshotData = SnapshotData;
 
-    /// openraft streams appends; this sends a stream with a single append.
+    /// Sends one append, as a stream with a single request. openraft itself calls `stream_append`.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
@@ -127,8 +127,9 @@ impl RaftNetworkV2<Types> for Peer {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         async move {
-            // Read the input before connecting, because openraft's backoff after a failure happens in
-            // this call. Otherwise a peer that refuses connections would be retried without a pause.
+            // Read the first request before connecting: after a failure, openraft's backoff delays
+            // `input.next()`. Otherwise a peer that refuses connections would be retried without a
+            // pause.
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
@@ -156,7 +157,8 @@ impl RaftNetworkV2<Types> for Peer {
         self.request_vote(request, &option, Call::PreVote).await
     }
 
-    /// The copy is made now, and holds at least what openraft asks to send.
+    /// Ignores `_snapshot`, and sends a new copy of the state machine. That copy is at least as
+    /// recent as the snapshot that openraft asks to send.
     async fn full_snapshot(
         &mut self,
         vote: VoteOf<Types>,
@@ -165,7 +167,8 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let sending = async {
-            // Connect first: otherwise a copy would be made again and again for an unreachable member.
+            // Connect first: otherwise a copy would be made again and again for an unreachable
+            // member.
             self.link(&option).await.map_err(StreamingError::from)?;
             let (sending, began) = (self.snapshot_files.sending(), Instant::now());
             let copy = self.snapshot_files.make().await;
@@ -176,7 +179,9 @@ impl RaftNetworkV2<Types> for Peer {
             let vote = to_vote(&vote);
             let sent = snapshot::send(&self.peers, self.id, &self.address, vote, copy).await;
             let answered = sent.map_err(|error| StreamingError::from(rpc_error(error)))?;
-            // The member now catches up with the entries that were written meanwhile.
+            // The member now needs the entries that were written during the transfer.
+            // `log_compaction` keeps more entries while `sending` exists. So hold `sending` for as
+            // long again as the transfer took.
             tokio::spawn(async move {
                 sleep(began.elapsed()).await;
                 drop(sending);
@@ -200,7 +205,8 @@ impl RaftNetworkV2<Types> for Peer {
             to: *request.to_node_id(),
             last_log_id: request.last_log_id().map(to_log_id),
         };
-        // The other end waits for its log as long as an election takes.
+        // The successor answers only when it has this leader's last entry, and waits for that entry
+        // for up to `hard_ttl`. So this call uses `hard_ttl`, not the shorter `soft_ttl`.
         let link = self.link(&option).await?;
         let answer = link.call(&call, option.hard_ttl()).await;
         Ok(match answer.map_err(rpc_error)? {

@@ -19,10 +19,10 @@ use crate::format::raft_metadata::LogId;
 use crate::fs::durable;
 use crate::storage::log::{Done, Log, LogError};
 
-/// The number of entries that found a cluster.
+/// How many entries [`found_cluster`] appends: the membership and the cluster's id.
 const FOUNDING_ENTRIES: u64 = 2;
 
-/// The key, in the log's metadata table, of the mark that the log began with the founding.
+/// A key in the log's metadata table. It is present if [`found_cluster`] created the log.
 const FOUNDED: &str = "founded";
 
 /// Key of the [`RecoveryRecord`], as JSON, in the log's metadata table.
@@ -33,15 +33,15 @@ const RECOVERY: &str = "recovery";
 pub struct RecoveryRecord {
     /// `restore` or `new-cluster`.
     pub command: String,
-    /// Program and version that did it.
+    /// The name and version of the program that founded the cluster.
     pub program: String,
-    /// Numeric user that it ran as.
+    /// The id of the user who ran the program.
     pub uid: u32,
-    /// Host that it ran on.
+    /// The host on which the program ran.
     pub host: String,
-    /// When it began, RFC 3339, UTC.
+    /// When the program started, in RFC 3339 format, UTC.
     pub at: String,
-    /// The backup, or the cluster that was lost.
+    /// Where the data came from: a backup, or the cluster that was lost.
     pub from: String,
     /// The id of the new cluster.
     pub cluster_id: String,
@@ -49,8 +49,8 @@ pub struct RecoveryRecord {
     pub missing: String,
 }
 
-/// How the cluster of this log began, if it has the data of another one. A record that does not
-/// parse comes from a later release, and is ignored.
+/// How this log's cluster was founded, if it was founded on the data of another cluster. A record
+/// that does not parse is assumed to come from a later release, and is ignored.
 pub(super) fn recovery(log: &Log) -> Result<Option<RecoveryRecord>, LogError> {
     let record = log.meta(RECOVERY)?;
     Ok(record.and_then(|json| serde_json::from_slice(&json).ok()))
@@ -62,7 +62,7 @@ pub enum NewClusterError {
     /// The log cannot be made, opened or written.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// Its records are damaged.
+    /// The records in the log's metadata are damaged.
     #[error(transparent)]
     Start(#[from] StartError),
     /// The record cannot be encoded.
@@ -102,14 +102,15 @@ pub struct NewCluster {
 pub struct Owner {
     /// The node and its cluster, once they are recorded.
     pub node: Option<(u64, String)>,
-    /// Whether it holds nothing but the founding of a cluster, or a part of that.
+    /// Whether the log holds only what [`found_cluster`] wrote, even if that was interrupted, and
+    /// no node has run on it since.
     pub only_founded: bool,
 }
 
 /// Reads which node a log belongs to.
 ///
 /// # Errors
-/// When it cannot be opened or read.
+/// When the log cannot be opened or read.
 pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
     let opened = Log::open(log, None)?;
     let identity = identity_records::recorded(&opened, log)?;
@@ -121,7 +122,7 @@ pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
         // The process that created the log was killed before it wrote the mark.
         None => entries == 0 && identity.is_none(),
     };
-    // A node that has run knows a leader.
+    // `found_cluster` saves an uncommitted vote. A committed vote shows that a node has run since.
     let has_run = opened.vote().is_some_and(|vote| vote.committed);
     opened.close()?;
     Ok(Owner {
@@ -146,7 +147,8 @@ pub fn found_cluster(
     let is_new = !durable::exists(log);
     let opened = Log::open(log, applied)?;
     if is_new {
-        // Written first: a log with this mark may be removed, since it holds nothing of a node.
+        // Write the mark first. It tells a repeated `restore` that no node's data was in this log,
+        // so the log may be removed (see `owner`).
         opened.set_meta(FOUNDED, b"")?;
     }
     let last = opened.bounds().last.max(applied);

@@ -156,7 +156,7 @@ impl Node {
         })))
     }
 
-    /// Writes; answered once it is durable on a majority and applied.
+    /// Executes a write. Returns once the write is durable on a majority and applied.
     ///
     /// # Errors
     /// See [`RequestError`], which says for each error whether nothing was done.
@@ -201,8 +201,8 @@ impl Node {
             .await
     }
 
-    /// Makes a Raft snapshot now: what is applied becomes durable, so that the
-    /// log may be purged up to there.
+    /// Makes a Raft snapshot now: the applied entries become durable in the state machine, so that
+    /// they may be purged from the log.
     ///
     /// # Errors
     /// When the state machine fails or the node stops.
@@ -227,8 +227,8 @@ impl Node {
     /// # Errors
     /// When this node is no member, the state machine fails or the disk is full.
     pub async fn backup(&self) -> Result<BackupFile, RequestError> {
-        // The copy may be empty or hold old data, and an operator would keep it as the newest good
-        // backup.
+        // The data of a node that is no member may be empty or outdated. Refuse the backup, because
+        // an operator would mistake it for the newest good one.
         if let Some(why) = self.0.leader.why_not_member() {
             return Err(RequestError::NoMember(why));
         }
@@ -356,14 +356,14 @@ impl Node {
         self.0.context.peers.local().process()
     }
 
-    /// Whether this node has recorded member `id`, and knows its current process, that of `other`.
+    /// Whether this node has recorded member `id`, and knows the session of `other` under that id.
     #[cfg(test)]
     pub(super) fn has_met(&self, id: u64, other: &Self) -> bool {
         let local = self.0.context.peers.local();
         local.has_met(id) && local.session(id) == Some(other.process().session)
     }
 
-    /// Consensus itself.
+    /// openraft's handle.
     #[cfg(test)]
     pub(super) fn raft(&self) -> &super::Raft {
         &self.0.context.raft
@@ -377,17 +377,18 @@ impl Node {
             if let Some(fatal) = fatal {
                 return fatal.to_string();
             }
-            // After a panic of consensus the last metrics still say that it runs.
+            // If openraft panics, the metrics show no error. Only their closed channel reveals it.
             if let Ok(Err(_)) = timeout(Duration::ZERO, metrics.changed()).await {
                 return "consensus has panicked; the log messages have the reason".to_owned();
             }
-            // The metrics change several times per write, so this polls instead of waiting for changes.
+            // The metrics change several times per write, so this polls instead of waiting for
+            // changes.
             tokio::time::sleep(FAILURE_POLL_INTERVAL).await;
         }
     }
 
-    /// Loads another cluster secret, or reads the certificates for peers again. Connections that
-    /// these would refuse are closed, once the requests in flight are answered.
+    /// Loads a new cluster secret, or reloads the certificates for peers. Closes each connection
+    /// that the new secret or certificates would refuse, after its requests in flight are answered.
     ///
     /// # Errors
     /// When a file cannot be used; the current secret or certificates stay in use.

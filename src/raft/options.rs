@@ -19,9 +19,10 @@ pub struct NodeOptions {
     pub members: BTreeMap<u64, String>,
     /// Whether a node without data waits to be added to a cluster instead of forming one.
     pub join: bool,
-    /// Where other nodes connect; its own address in a cluster of its own.
+    /// The address on which this node listens for peers. If `members` is empty, it is also this
+    /// node's address in the new cluster's membership.
     pub peer_listen: SocketAddr,
-    /// How nodes authenticate each other; without, connections are not encrypted.
+    /// How nodes authenticate each other. With `None`, connections are not encrypted.
     pub protection: Option<Protection>,
     /// How long a leader may be silent. `election_timing` derives the other times from it.
     pub election_timeout: Duration,
@@ -32,7 +33,7 @@ pub struct NodeOptions {
     /// Bytes of applied entries that stay in the log, for peers that are behind
     /// and for a state machine that is restored from a backup.
     pub log_keep: u64,
-    /// Reads from the state machine that may be under way at once.
+    /// How many rounds of reads may run at once, for each kind of read (see `reads`).
     pub readers: usize,
     /// How other nodes are reached.
     pub transport: Arc<dyn Transport>,

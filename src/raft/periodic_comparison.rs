@@ -4,8 +4,9 @@
 //! program or a person has changed it on one of them. The leader has all members compute their
 //! [digests](super::digests) at one entry, at most once an interval, and sends them the result.
 //!
-//! Every member reads all of its data once for that, on a thread of its own. However short the
-//! interval, it does so for a twentieth of the time at most.
+//! For a comparison, every member reads all of its data once, on a separate thread. To limit this
+//! load, the leader then pauses at least [`PAUSE_FACTOR`] times as long as its own read took, even
+//! if the configured interval is shorter.
 //!
 //! [`ComparisonTask`] is the leader's part. [`ComparisonState`] is the part of every member.
 
@@ -24,27 +25,30 @@ use super::digests::Digests;
 use super::leadership_transfer::is_leader;
 use super::types::addresses;
 use crate::format::peer::{Answer, Call, Comparison, HeldData};
-use crate::storage::StateMachine;
-use crate::telemetry::{counters, events};
+use crate::storage::{StateMachine, StorageError};
+use crate::telemetry::{Chain, counters, events};
 
 /// The pause until the next comparison is at least this many times the time spent reading the data.
 const PAUSE_FACTOR: u32 = 20;
-/// Earlier comparisons are not known after a start. The first one comes after this time at the
-/// latest, so that a cluster whose nodes are restarted every day is compared, too.
+/// The longest delay between a start and the first comparison. A node does not remember comparisons
+/// from before its start. If it waited for a whole interval, a cluster whose nodes restart more
+/// often than that would never be compared.
 const FIRST_DELAY: Duration = Duration::from_secs(60 * 60);
 /// How often a node that does not lead checks whether it has become the leader.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Members are asked about the entry that the cluster is expected to reach after this time. By then
-/// all members have received the request.
+/// The leader asks for the digests at the entry that it expects to apply this far in the future. So
+/// the request can reach every member before the member applies that entry.
 const LEAD_TIME: Duration = Duration::from_millis(250);
 /// The first and the longest interval at which members are polled for their digests.
 const DIGEST_POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
-/// How long a member may take to answer. It answers without waiting until it has read its data.
+/// How long a member may take to answer a poll. The answer does not wait for the digests: a member
+/// that still reads its data says so.
 const CALL_TIME: Duration = Duration::from_secs(5);
-/// How many entries are tried if a member is not at the requested entry.
+/// How many attempts a comparison makes, each at a new entry, if a member misses the requested
+/// entry.
 const ATTEMPTS: usize = 5;
-/// During a comparison, the leader polls at least this often. A later request belongs to a new
-/// comparison, so the data is read again.
+/// The longest gap between two polls of the same comparison. After a longer gap, a member treats
+/// the poll as a new comparison, and reads its data again.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Starts a task that compares the members at most once per `interval`, whenever this node leads.
@@ -102,8 +106,9 @@ impl ComparisonTask {
         members.into_iter().collect()
     }
 
-    /// Which members hold the same data; `None` if that is not known. They all agree only if all
-    /// have answered: a member that does not answer may be the one that differs.
+    /// Groups the members by their data. Returns `None` if the result is inconclusive. That
+    /// includes equal data with one member missing, because the missing member may be the one that
+    /// differs.
     async fn compare(&self) -> Option<Comparison> {
         if self.others().is_empty() {
             return None;
@@ -113,8 +118,8 @@ impl ComparisonTask {
             sleep(LEAD_TIME).await;
             let now = self.last_applied();
             let at = now + (now - before);
-            // The last attempt compares only the members that reach the entry: one may always be
-            // far behind.
+            // The last attempt compares only the members that reach the entry. Otherwise a member
+            // that is always far behind would prevent every comparison.
             if let Some(held) = self.collect_digests(at, attempt < ATTEMPTS).await {
                 let groups = groups(held);
                 let compared = groups.iter().map(Vec::len).sum::<usize>();
@@ -183,7 +188,8 @@ impl ComparisonTask {
         let reply = others
             .iter()
             .map(|(id, address)| self.ask(*id, address, call));
-        // A member that misses this hears of the next comparison.
+        // Failures are ignored: a member that misses this result gets the result of the next
+        // comparison.
         drop(join_all(reply).await);
         self.comparison.record_result(found);
     }
@@ -284,7 +290,16 @@ impl ComparisonState {
                     counters::COMPARISONS.observe(digest_duration);
                     (data, digest_duration)
                 }
-                _ => (HeldData::NotThere, Duration::ZERO),
+                // `Closed` means that the node is stopping.
+                Ok(None) | Err(StorageError::Closed) => (HeldData::NotThere, Duration::ZERO),
+                Err(error) => {
+                    tracing::error!(
+                        MESSAGE_ID = events::STORAGE_FAILED,
+                        "Cannot read this node's data to compare it with other members: {}",
+                        Chain(&error)
+                    );
+                    (HeldData::NotThere, Duration::ZERO)
+                }
             };
             // Only this task sets the slot.
             let _ = slot.set(result);

@@ -1,8 +1,9 @@
-//! Raises the cluster's feature level once every member, learners too, reads a higher one
-//! (`format::versions`).
+//! Raises the cluster's feature level once every member, including the learners, supports a higher
+//! level (`format::versions`).
 //!
-//! The leader has connected to each member, and knows the release of the process that answered
-//! last. A member that is downgraded at this very moment is refused from then on, and reports that.
+//! The leader knows each member's highest level from the last handshake with that member. A member
+//! may be downgraded between that handshake and the raise. Its later handshakes are then refused,
+//! and it reports the reason.
 //!
 //! A member that is permanently gone blocks the raise until an operator removes it. So the leader
 //! logs the members that the cluster waits for.
@@ -24,11 +25,11 @@ use crate::telemetry::events;
 /// How long until the members' releases are checked again.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the cluster waits for the same members before the log names them.
+/// When the same members have blocked the raise for this long, the leader logs their ids.
 const LOG_AFTER: Duration = Duration::from_secs(60);
 
-/// The members that do not read the next feature level, as far as this node knows; none if its own
-/// release knows no higher one.
+/// The members that are not known to support the next feature level. Empty if this node's own
+/// release supports no higher level.
 pub(super) fn waits_for(local: &Local, members: &RaftMembers) -> Vec<u64> {
     let next = local.feature_level() + 1;
     if next > versions::feature_level() {
@@ -39,7 +40,8 @@ pub(super) fn waits_for(local: &Local, members: &RaftMembers) -> Vec<u64> {
     behind.map(|(id, _)| id).collect()
 }
 
-/// Returns once the cluster is at the level of this release, the highest that this node allows.
+/// Raises the feature level whenever this node leads and all members support a higher one. Returns
+/// once the cluster uses the highest level that this release supports.
 pub(super) async fn raise(leader: &LeaderClient, machine: &dyn StateMachine) {
     let (raft, local) = (&leader.context.raft, leader.context.peers.local());
     let mut before = None;

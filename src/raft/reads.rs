@@ -17,7 +17,7 @@ use crate::blocking_pool::READS;
 use crate::storage::{StateMachine, StorageError};
 use crate::telemetry::{Chain, events};
 
-/// Reads that one round holds at most: bounds its transaction and its memory.
+/// The maximum number of reads in one round. It limits the round's transaction time and memory.
 const MAX_ROUND: usize = 256;
 
 type ReadResult = Result<Option<String>, RequestError>;
@@ -96,7 +96,8 @@ async fn serve(
         let Ok(permit) = Arc::clone(&rounds).acquire_owned().await else {
             return;
         };
-        // Reads that have arrived meanwhile join the round, as do requests that are arriving right now.
+        // Yield once, so that tasks that are about to queue a read can do so. All queued reads then
+        // join this round, up to the limit.
         yield_now().await;
         while round.len() < MAX_ROUND
             && let Ok(next) = queue.try_recv()
@@ -126,7 +127,8 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
         .into_iter()
         .map(|read| (read.key, read.answer))
         .unzip();
-    // Long values are read one after the other: each is sent before the next is in memory.
+    // `get` stops after about 1 MiB of values. This loop passes those values on before it reads the
+    // remaining keys.
     while !answers.is_empty() {
         let state_machine = Arc::clone(&store.state_machine);
         let _under_way = store.condition.reading.begin();
@@ -139,7 +141,7 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
             return;
         };
         keys = asked;
-        // A client that went away does not wait for its answer.
+        // `send` fails only if the client has gone away, so its result is ignored.
         match read {
             Ok(values) => {
                 keys.drain(..values.len());

@@ -60,8 +60,8 @@ async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
     }
 }
 
-/// Logs when this node's leader becomes silent and no other node replaces it. Also logs when this node
-/// hears from that leader again.
+/// Logs when this node's leader becomes silent and no other node replaces it. Also logs when this
+/// node hears from that leader again.
 async fn watch_leader(raft: &Raft, local: &Local, election: Duration) {
     let metrics = raft.metrics();
     let mut silent = None;
@@ -93,8 +93,8 @@ async fn watch_leader(raft: &Raft, local: &Local, election: Duration) {
     }
 }
 
-/// Starts watching. Logs the leader at the start, but not the members: each member was logged when it
-/// joined.
+/// Starts watching. Logs the leader at the start, but not the members: each member was logged when
+/// it joined.
 pub(super) fn start(context: &Context) -> AbortHandle {
     let (raft, local) = (context.raft.clone(), Arc::clone(context.peers.local()));
     let (id, election) = (local.id(), context.election);

@@ -26,7 +26,7 @@ pub(super) struct SnapshotFile {
 pub(super) struct SnapshotFiles {
     state_machine: Arc<dyn StateMachine>,
     path: Arc<Mutex<PathBuf>>,
-    /// Has one more handle for each snapshot that is on its way to a peer.
+    /// A counter: each snapshot that is being sent to a peer holds a clone of this `Arc`.
     transfers: Arc<()>,
 }
 
@@ -54,8 +54,8 @@ impl SnapshotFiles {
         self.make_with(|_| Ok(())).await
     }
 
-    /// Makes a copy for an operator while serving. It is marked, so that no node uses it as its own
-    /// state.
+    /// Makes a copy for an operator while serving. The file is marked as a backup, so that no node
+    /// opens it as its own state machine.
     pub(super) async fn make_backup(&self) -> Result<SnapshotFile, StorageError> {
         self.make_with(sqlite::backup::mark).await
     }

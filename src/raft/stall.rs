@@ -1,20 +1,22 @@
 //! Detects a disk that hangs or takes seconds for a sync, so that another node can lead.
 //!
 //! The log and the state machine each count requested and completed operations. If one of them
-//! completes nothing for the stall timeout while work is pending, this node has *stalled*. The stall
-//! timeout is the election timeout, but at least [`MIN_STALL_TIMEOUT`]. The check costs nothing, and
-//! it covers every cause: a disk that hangs, a full disk, a lock held by another process.
+//! completes nothing for the stall timeout while work is pending, this node has *stalled*. The
+//! stall timeout is the election timeout, but at least [`MIN_STALL_TIMEOUT`]. The check costs
+//! nothing, and it covers every cause: a disk that hangs, a full disk, a lock held by another
+//! process.
 //!
-//! - A leader that has stalled, or whose disk is nearly full, hands leadership over if another
-//!   voter could lead, and the voters whose disks accept writes are a majority without the leader.
-//!   The leader asks them first, so that leadership does not move back and forth when all disks are
-//!   slow or full. Otherwise it remains the leader.
+//! - A leader that has stalled, or whose disk is nearly full, hands leadership over on two
+//!   conditions: another voter could lead, and a majority of the voters can store writes without
+//!   the leader. The leader first asks the voters about their disks. So leadership does not move
+//!   back and forth when all disks are slow or full.
 //! - A stalled node does not stand for election: it could not make its own vote durable.
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for
-//!   [`RECOVERY_TIMEOUTS`] stall timeouts: a disk that takes seconds for each sync is one stall. Full
+//!   [`RECOVERY_TIMEOUTS`] stall timeouts. So a series of slow syncs is logged as one stall. Full
 //!   disks and locks are logged where they are detected (`full_disk_and_locks`).
-//! - Two lesser faults are only reported: syncs that are too slow for an election (`vote_durability`), and reads
-//!   that do not end. A healthy disk may need seconds for many cold keys, so reads stop no write.
+//! - Two other faults are reported, but cause no hand-over and refuse no write: syncs that are too
+//!   slow for an election (`vote_durability`), and reads that do not end. Even a healthy disk may
+//!   need seconds to read many keys that are not cached.
 
 use std::cmp::max_by_key;
 use std::sync::Arc;
@@ -45,7 +47,7 @@ const RECOVERY_TIMEOUTS: u32 = 3;
 /// Reads count as slow when none has ended for this long.
 const SLOW_READ: Duration = Duration::from_secs(5);
 
-/// One part of the node, and for how long it has done nothing.
+/// Tracks how long one part of the node has had pending work without completing any.
 struct ProgressTracker {
     name: &'static str,
     done: u64,
@@ -84,7 +86,7 @@ struct Monitor {
 #[derive(Clone, Copy, Default)]
 struct Observation {
     hangs: bool,
-    /// Whether something hangs, or did so within the last [`RECOVERY_TIMEOUTS`].
+    /// Whether an operation hangs, or hung within the last [`RECOVERY_TIMEOUTS`] stall timeouts.
     is_stalled: bool,
 }
 
@@ -109,7 +111,7 @@ impl StallMonitor {
     }
 }
 
-/// Starts to watch a node, which stands for election once `vote_lease` lets it.
+/// Starts the monitor. The monitor also enables elections, but not before `vote_lease` has expired.
 pub(super) fn watch(context: &Context, vote_lease: VoteLease, votes: Votes) -> StallMonitor {
     let monitor = Arc::new(Monitor {
         context: context.clone(),
@@ -135,7 +137,8 @@ impl Monitor {
         loop {
             sleep(interval).await;
             let now = Instant::now();
-            // Time during which this process was suspended does not count.
+            // Count two intervals at most, so that a suspended process does not look like a hung
+            // disk.
             let passed = (now - last_poll).min(2 * interval);
             last_poll = now;
             let condition = &gate.condition;

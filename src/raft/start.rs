@@ -51,7 +51,7 @@ pub enum StartError {
     /// The state machine cannot be read.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The data directory is another node's.
+    /// The data directory belongs to another node.
     #[error(
         "node.id is {configured}, but {} belongs to node {recorded} of cluster {cluster_id}; set \
          node.id = {recorded}, or set node.data_dir to a directory that belongs to node \
@@ -68,7 +68,7 @@ pub enum StartError {
         /// The log that records it.
         path: PathBuf,
     },
-    /// Legacy data whose cluster does not know this node.
+    /// The data has no recorded identity, like legacy data, and its membership lacks this node.
     #[error(
         "node.id is {configured}, but the data in {} belongs to a cluster of the nodes {}; set \
          node.id to the id that this node had", durable::parent(path).display(), members
@@ -117,7 +117,7 @@ pub enum StartError {
         /// How many there are.
         found: usize,
     },
-    /// A state machine of several nodes that came without its log.
+    /// The Raft log is missing, and this node is not alone in its cluster.
     #[error("{0}")]
     NoLog(String),
     /// The state machine and the log belong to different clusters.
@@ -131,7 +131,7 @@ pub enum StartError {
     OtherCluster {
         /// The state machine's cluster.
         found: String,
-        /// The log's.
+        /// The log's cluster.
         recorded: String,
         /// The log.
         log: PathBuf,
@@ -240,8 +240,8 @@ pub(super) fn check_member(
     })
 }
 
-/// Returns why a state machine without its log cannot take part in a cluster: this node's promises
-/// to other nodes were lost with the log. `None` if the node is alone.
+/// Returns why a state machine without its log cannot take part in a cluster: the log held the
+/// votes and entries that this node has confirmed to other nodes. `None` if the node is alone.
 pub(super) fn orphan_reason(
     membership: &Membership,
     options: &NodeOptions,
@@ -345,9 +345,10 @@ pub(super) struct LogAndState<'a> {
     pub(super) applied: &'a Applied,
     /// What the log holds.
     pub(super) bounds: Bounds,
-    /// The id of the log entry at the state machine's last applied index, if the log has that entry.
+    /// The id of the log entry at the state machine's last applied index, if the log has that
+    /// entry.
     pub(super) at_applied: Option<LogId>,
-    /// The snapshot that was installed last, after which the log begins anew.
+    /// The last entry of the snapshot that was installed last, or was about to be installed.
     pub(super) installing: Option<LogId>,
     /// The log, for the message.
     pub(super) log: &'a Path,
@@ -363,7 +364,8 @@ pub(super) fn check(input: &LogAndState<'_>) -> Result<(), StartError> {
     let at = |id: Option<LogId>| id.map_or("nothing".to_owned(), |id| id.to_string());
     let applied = input.applied.last_applied;
     if let Some(applied) = applied {
-        // A crash came between a snapshot's installation and the purge that follows.
+        // The log may end before the state machine in one case: the node installed a snapshot, and
+        // crashed before it purged the log up to that snapshot.
         let installed = input.installing == Some(applied);
         if !installed && last.is_none_or(|last| last.index < applied.index) {
             return Err(StartError::Inconsistent(format!(

@@ -68,9 +68,9 @@ pub(super) struct Machine {
     pub(super) durable: watch::Receiver<Durable>,
     /// Applies entries.
     pub(super) worker: Worker,
-    /// Keeps entries from being applied until a view is taken.
+    /// Pauses applying while `digests` opens a view of the data at a given entry.
     pub(super) barrier: Arc<Barrier>,
-    /// Where a copy of another live state machine is made before it is installed.
+    /// The temporary file into which a [`SnapshotData::Live`] is copied before it is installed.
     pub(super) copy: PathBuf,
 }
 
@@ -104,8 +104,8 @@ impl Machine {
         }
     }
 
-    /// Applies the committed entries that the state machine lost in a crash. openraft would do it,
-    /// too, but it reads 64 entries at once, and each may have 8 MiB.
+    /// Applies the committed entries that the state machine lost in a crash. openraft would also do
+    /// that, but could need 512 MiB of memory: it reads 64 entries at once, each of up to 8 MiB.
     pub(super) async fn replay(&mut self) -> io::Result<()> {
         let end = self.log.committed().map_or(0, |last| last.index + 1);
         loop {
@@ -257,8 +257,8 @@ impl RaftStateMachine<Types> for Machine {
                     copy
                 }
             };
-            // Until the log is purged up to the snapshot, the log may be behind the state machine.
-            // After a crash, the next start has to know why.
+            // Until the log is purged up to the snapshot, the log may end before the state machine.
+            // After a crash, this record tells the next start that the gap is not corruption.
             if let Some(position) = position {
                 identity_records::record_installing(&log, position).map_err(io::Error::other)?;
             }
@@ -270,9 +270,10 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
-        // openraft calls this at startup, before and after the replay, and may purge the log up to the
-        // result. So the applied entries are made durable first. Later calls come between two batches
-        // of entries, for a member that lacks entries. Then a slow disk must not delay writes.
+        // At startup, openraft calls this before and after the replay, and may purge the log up to
+        // the result. So these calls first make the applied entries durable. Later, openraft calls
+        // this only to send a snapshot to a member. Those calls skip the sync: they run between two
+        // batches of entries, so a slow sync would delay writes.
         let meta = match self.condition.started.load(Ordering::Relaxed) {
             false => self.blocking(persist).await?,
             true => meta_if_applied(&self.state_machine.applied())?,

@@ -42,10 +42,10 @@ pub trait Transport: Debug + Send + Sync {
 const LOOK_UP_TIME: Duration = Duration::from_millis(500);
 
 /// The last addresses that each name resolved to. With them, nodes can reconnect while no name
-/// server answers. The host that has the address by then must still prove which node it is.
+/// server answers. An outdated address is safe: the handshake checks which node answers there.
 static LAST_KNOWN: Mutex<BTreeMap<String, Vec<SocketAddr>>> = Mutex::new(BTreeMap::new());
 
-/// The addresses of `host`, which has a port. Only a name has to be looked up.
+/// Resolves `host`, which has the form `HOST:PORT`. An IP address needs no lookup.
 pub(super) async fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse() {
         return Ok(vec![address]);
@@ -75,8 +75,9 @@ type LookupState = Option<Result<Vec<SocketAddr>, Arc<io::Error>>>;
 static LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<LookupState>>> = Mutex::new(BTreeMap::new());
 
 /// Resolves a name with `resolver`, on a thread that may block. Only one lookup per name runs at a
-/// time, and all callers wait for it. A connection is retried long before a lookup times out. Without
-/// this limit, one node's name would soon occupy every thread, and no other node could be reached.
+/// time, and all callers wait for it. This limit is needed because connections are retried much
+/// faster than a lookup times out. Without it, the lookups of one name that gets no answer would
+/// occupy every thread, and no other name could be resolved.
 async fn look_up(
     host: &str,
     resolver: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
@@ -129,7 +130,7 @@ pub trait Listener: Send + Sync {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Connection>, SocketAddr)>>;
 }
 
-/// TCP, where small messages are sent at once.
+/// TCP with `TCP_NODELAY`, so that small messages are sent at once.
 #[derive(Clone, Copy, Debug)]
 pub struct Tcp;
 

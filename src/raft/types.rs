@@ -6,9 +6,10 @@
 //! own encoding of these types is the same.
 //!
 //! A write is encoded once and decoded once. [`to_entry`] and [`from_entry`] only move it; they
-//! copy no key or value. Our [`Entry`] cannot be openraft's entry type, because openraft borrows a
-//! leader id from each entry, and [`LogId`] has no such field. The log does not store openraft's
-//! entry either, because then a new release of openraft could change the bytes on disk.
+//! copy no key or value. Two entry types are needed. openraft cannot use our [`Entry`], because it
+//! needs a reference to a leader id struct inside each entry, and [`LogId`] has no such field. The
+//! log cannot store openraft's entry, because a new release of openraft could then change the bytes
+//! on disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -76,7 +77,7 @@ pub(super) fn to_entry(entry: RaftEntry) -> Entry {
     }
 }
 
-/// Fails on a membership that no node can have written.
+/// Fails if the entry has an invalid membership, such as a voter without an address.
 pub(super) fn from_entry(entry: Entry) -> io::Result<RaftEntry> {
     Ok(RaftEntry {
         log_id: from_log_id(entry.log_id),

@@ -1,8 +1,9 @@
 //! Tracks this node's votes until they are durable, and measures how long that takes.
 //!
-//! A candidate waits for a vote for [`VOTE_TIME`], and asks again only in a new term, which needs a
-//! new sync. So voters whose syncs take longer elect no leader. This module finds that out, and
-//! `stall` reports it.
+//! A voter must sync its vote before it answers, and a candidate waits only [`VOTE_TIME`] for the
+//! answer. The candidate's next attempt has a new term, so the voter must sync again. If the
+//! voters' syncs always take longer than that wait, no leader is ever elected. This module detects
+//! such slow syncs, and `stall` reports them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use super::election_timing::VOTE_TIME;
 /// After this many election timeouts, a vote's sync time is too old to judge the disk by.
 const MAX_AGE_TIMEOUTS: u32 = 5;
 
-/// A cheap handle.
+/// Counts the pending votes, and keeps the sync times of the last two votes. Clones share the
+/// state.
 #[derive(Clone, Default)]
 pub(super) struct Votes(Arc<watch::Sender<Saving>>);
 
@@ -49,8 +51,8 @@ impl Votes {
         }
     }
 
-    /// Returns once all votes for other nodes are durable, and never if the log has failed. Answers
-    /// to other nodes wait for this.
+    /// Returns once all votes for other nodes are durable. If the log fails to save one of them,
+    /// this never returns. Answers to other nodes wait for this.
     pub(super) async fn durable(&self) {
         if self.0.borrow().pending > 0 {
             // This cannot fail, because `self` holds the sender.
@@ -58,8 +60,8 @@ impl Votes {
         }
     }
 
-    /// How long votes take at least, if that is longer than a candidate waits. One slow sync is not
-    /// enough.
+    /// The shorter sync time of the last two votes, if both are recent and both took longer than a
+    /// candidate waits. Two votes are required, so that a single slow sync is not reported.
     pub(super) fn too_slow(&self, election: Duration) -> Option<Duration> {
         let [Some(first), Some(second)] = self.0.borrow().last else {
             return None;

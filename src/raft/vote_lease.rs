@@ -1,10 +1,11 @@
 //! The vote lease that this node may have granted before it was started.
 //!
-//! A voter that has heard from its leader elects no other node for [`VOTERS_LEASE`], and the leader
-//! relies on this promise to answer reads. openraft keeps the promise in memory only. A node that
-//! was killed and restarted at once could elect another leader while the old leader still relies on
-//! the promise. So a node that has ever voted neither votes nor stands for election until the
-//! longest possible lease has expired, unless the leader itself transfers leadership to it.
+//! After a voter has heard from its leader, it votes for no other node for [`VOTERS_LEASE`]. The
+//! leader relies on this lease to answer reads. openraft keeps the lease in memory only. So a node
+//! that was killed and restarted at once could elect another leader while the old leader still
+//! relies on the lease. To prevent this, a node that has ever voted waits for a whole lease after
+//! its start before it votes or stands for election. A leadership transfer is exempt, because the
+//! leader itself asks for that election.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 use super::election_timing::{SHORTEST_WAIT, VOTERS_LEASE};
 use crate::storage::log::Log;
 
-/// The time until which the node is bound by the lease; `None` if it has promised nothing.
+/// The time until which the node is bound by the lease; `None` if it cannot have granted one.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VoteLease(Option<Instant>);
 
@@ -30,7 +31,8 @@ impl VoteLease {
         self.0.is_some_and(|end| Instant::now() < end)
     }
 
-    /// The earliest time at which the node stands for election; `None` (at once) if it is not bound.
+    /// The earliest time at which the node stands for election; `None` (at once) if it is not
+    /// bound.
     pub(super) fn earliest_election(self, election: Duration) -> Option<Instant> {
         // Nodes that were started together must not all ask for votes at once.
         let pause = SHORTEST_WAIT.of(election).mul_f64(rand::random());

@@ -1,4 +1,5 @@
-//! Handles SIGBUS: a page of a mapped file is unavailable. `wait_for_page` waits for the page.
+//! Handles SIGBUS, which the kernel sends when it cannot provide a page of a mapped file. If the
+//! cause is a full disk, the thread waits for space and the process keeps running.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -41,7 +42,7 @@ pub fn waiting_for_space() -> Option<String> {
 static WAITING: AtomicU32 = AtomicU32::new(0);
 /// Whether SIGTERM has come.
 static TERMINATED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
-/// Bytes of a page, or a part of one where the machine's are larger.
+/// The smallest page size of Linux, in bytes. Some machines have larger pages.
 const SMALLEST_PAGE: usize = 4096;
 
 /// Handles SIGBUS: a page of a mapped file is unavailable.

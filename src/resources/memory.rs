@@ -1,7 +1,8 @@
 //! How much memory is available for the page cache.
 //!
-//! The pages of files that a process reads count against its control group, as
-//! its own memory does: `MemoryMax=` of a service, or the limit of a container.
+//! The cached pages of the files that a process reads count against the memory limit of its control
+//! group, like the process's own memory. That limit is `MemoryMax=` of a service, or the limit of a
+//! container.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -57,7 +58,7 @@ fn limit(mounted: &Path, groups: &str) -> Option<u64> {
 }
 
 /// Reads a file that the kernel provides.
-#[allow(clippy::disallowed_methods)] // no one else can put a link there
+#[allow(clippy::disallowed_methods)] // only the kernel creates files in /proc and /sys
 fn read(path: &Path) -> Option<String> {
     let mut text = String::new();
     std::fs::File::open(path)

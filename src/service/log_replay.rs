@@ -1,6 +1,6 @@
 //! After a crash, entries of the log are applied again. This module reports that to the service
 //! manager, only when there is progress and never merely because time has passed. It also reports
-//! a lock of another process that the entries wait for.
+//! when the replay waits for a lock that another process holds.
 
 use std::sync::Arc;
 use std::time::Duration;

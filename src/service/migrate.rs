@@ -57,7 +57,8 @@ impl Lifecycle {
             }),
             _ => None,
         };
-        // Dropped when this returns: then the node itself listens at that address.
+        // Answers other nodes on the peer address with the progress. It is dropped when this
+        // function returns, which frees the address for the node's own listener.
         let mut announcing =
             std::pin::pin!(raft::announce_migration(self.node_options(), progress));
         let result = loop {
@@ -70,7 +71,7 @@ impl Lifecycle {
                 },
             }
         };
-        // A panic was reported when it happened, and has dropped the sender.
+        // The channel fails only if the migration's thread panicked. The panic is logged already.
         match result.map_err(|_| NodeError::Bug)? {
             Ok(prepared) => {
                 reporter.completed(&prepared);

@@ -10,10 +10,10 @@
 //! 8. `STOPPING=1`, hand leadership over, finish requests, close storage, exit 0.
 //!
 //! A signal to stop during step 4 stops the migration; the data is then unchanged and the exit is
-//! clean. A signal before step 6 ends the process within 2 s, whatever it is waiting for. The event
-//! loop never blocks: migration and storage work happen on other threads, so that the watchdog can
-//! distinguish a hang from work. From step 1 to 6 the start's own watchdog checks for progress
-//! (`start_watchdog`).
+//! clean. Until the node is ready, a signal to stop ends the process within 2 s, whatever it is
+//! waiting for. The event loop never blocks: migration and storage work happen on other threads, so
+//! that the watchdog can distinguish a hang from work. From step 1 to 6 the start's own watchdog
+//! checks for progress (`start_watchdog`).
 
 mod arguments;
 mod error;
@@ -59,8 +59,9 @@ use crate::storage::{self, StateMachine, StorageError};
 use crate::telemetry::{self, Chain, TelemetryError, events};
 use crate::threads;
 
-/// Threads that a node runs at the same time in addition to those of the event loop: for signals, the
-/// log, its file, entries, checkpoints, and to wait for the disk. A migration needs the same number.
+/// The number of threads that a node needs in addition to those of the event loop. They receive
+/// signals, write the text log and the Raft log, apply entries, run checkpoints, and wait for the
+/// disk. A migration needs the same number.
 const OTHER_THREADS: usize = 9;
 
 /// Name and version, for records.
@@ -318,10 +319,11 @@ impl Lifecycle {
             "Ready after {milliseconds} ms: {backend} on {scheme}://{address}"
         );
         let ready = format!("Ready: {backend} on {scheme}://{address}");
-        // A panic was logged when it happened.
+        // Write the log before `READY=1`. An error here is a panic, which is logged already.
         let _ = blocking(telemetry::flush_unless_stuck).await;
         self.notify.ready(&ready);
-        // Log rotation reloads nodes that are ready, and this start may have taken hours.
+        // Log rotation sends SIGHUP only to nodes that are ready. This start may have taken hours
+        // and missed a rotation, so reopen the log file now.
         let configuration = Arc::clone(&self.configuration);
         let _ = blocking(move || configuration.reopen_log()).await;
         self.serve_until_stopped(locked, &ready, (&node, &state_machine), signals, server)

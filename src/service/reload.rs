@@ -1,6 +1,7 @@
 //! Applies a newer configuration to a running node. All of this reads files, so it must not run on
 //! the event loop.
 
+use std::mem::discriminant;
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
@@ -29,7 +30,7 @@ impl Configuration {
     /// restart. Errors are logged and returned.
     pub(super) fn reload(&self, node: Option<&Node>) -> Vec<String> {
         let mut file_had_values = self.file_had_values.lock();
-        self.reopen_log();
+        let is_log_reopened = self.reopen_log();
         let file = self.loaded.file.as_ref();
         let file = file.map(|file| file.display().to_string());
         let loaded = match self.load_current(&mut file_had_values) {
@@ -52,9 +53,15 @@ impl Configuration {
             );
             return vec![why];
         }
-        let http_error = self.reload_tls_and_auth(&loaded.settings.http);
-        let peer_error =
-            node.and_then(|node| self.reload_peer_credentials(node, &loaded.settings.cluster));
+        let http = self.reload_tls_and_auth(&loaded.settings.http);
+        let peers = self.reload_peer_credentials(node, &loaded.settings.cluster);
+        let log_file = if is_log_reopened { ", log file" } else { "" };
+        let credentials = match (&http, &peers) {
+            (Ok(true), Ok(true)) => ", secrets and certificates",
+            (Ok(true), _) => ", secrets and certificates for clients only",
+            (_, Ok(true)) => ", secrets and certificates for peers only",
+            _ => "",
+        };
         let (old, new) = (&self.loaded.settings, &loaded.settings);
         let mut needs_restart = old.changes_that_need_a_restart(new);
         if node.is_none() && old.cluster != new.cluster && !needs_restart.contains(&"[cluster]") {
@@ -68,15 +75,16 @@ impl Configuration {
         tracing::info!(
             MESSAGE_ID = events::RELOADED,
             ASPEN_CONFIG = loaded.file.as_ref().map(|file| file.display().to_string()),
-            "Reloaded: log filter {:?}, log file, secrets and certificates; {restart_note}",
+            "Reloaded: log filter {:?}{log_file}{credentials}; {restart_note}",
             loaded.settings.log.filter
         );
-        http_error.into_iter().chain(peer_error).collect()
+        http.err().into_iter().chain(peers.err()).collect()
     }
 
-    /// Loads the current configuration, or returns why it cannot be used. If the file used at the
-    /// start is gone, it is being edited or was removed by mistake. Falling back to the defaults
-    /// would remove its tokens.
+    /// Loads the current configuration, or returns why it cannot be used. Fails if the file that
+    /// was read at the start is gone, or no longer sets any value. Probably an editor is saving the
+    /// file, or it was removed by mistake. Using the defaults instead would remove the file's
+    /// tokens from the running node.
     fn load_current(&self, file_had_values: &mut bool) -> Result<Loaded, String> {
         let newer = self.arguments.load();
         let newer = newer.map_err(|error| Chain(&error).to_string())?;
@@ -85,7 +93,7 @@ impl Configuration {
                 "the configuration file {} no longer exists; restore it, or restart the node to run without it",
                 file.display()
             )),
-            // An editor may be writing it.
+            // An editor may have truncated the file, and not yet written the new content.
             (_, Some(file)) if *file_had_values && !newer.has_file_values() => Err(format!(
                 "the configuration file {} sets no value any more; restore it, or restart the node to use the defaults",
                 file.display()
@@ -97,29 +105,31 @@ impl Configuration {
         }
     }
 
-    /// Reopens the log file by its name, after a rotation.
-    pub(super) fn reopen_log(&self) {
-        if let Err(error) = self.log.reopen_file() {
+    /// Reopens the log file by its name, after a rotation. Returns false if that failed.
+    pub(super) fn reopen_log(&self) -> bool {
+        let reopened = self.log.reopen_file();
+        if let Err(error) = &reopened {
             let file = self.loaded.settings.log.file.as_ref();
             tracing::warn!(
                 MESSAGE_ID = events::LOG_FILE_UNAVAILABLE,
                 ASPEN_LOG_FILE = file.map(|file| file.display().to_string()),
                 "{}",
-                Chain(&error)
+                Chain(error)
             );
         }
+        reopened.is_ok()
     }
 
     /// Applies the new certificate, tokens and limits, if nothing else in `[http]` has changed.
-    /// Returns the error message, if any.
-    fn reload_tls_and_auth(&self, newer: &HttpSettings) -> Option<String> {
+    /// Returns whether they were applied, or the error message.
+    fn reload_tls_and_auth(&self, newer: &HttpSettings) -> Result<bool, String> {
         if self.loaded.settings.http.needs_a_restart_for(newer) {
-            return None;
+            return Ok(false);
         }
         match self.access.reload(newer) {
             Ok(warnings) => {
                 warn_of_certificate(newer, &warnings);
-                None
+                Ok(true)
             }
             Err(error) => {
                 let why = format!("The certificate in use stays: {}", Chain(&error));
@@ -128,20 +138,29 @@ impl Configuration {
                     ASPEN_CERTIFICATE = newer.tls().map(|(path, _)| path.display().to_string()),
                     "{why}"
                 );
-                Some(why)
+                Err(why)
             }
         }
     }
 
     /// Applies new peer certificates or a new secret. Switching between certificates and a secret
-    /// needs a restart. Returns the error message, if any.
-    fn reload_peer_credentials(&self, node: &Node, newer: &ClusterSettings) -> Option<String> {
-        let own = self.loaded.settings.cluster.protection()?;
-        let newer = newer.protection()?;
-        if std::mem::discriminant(&own) != std::mem::discriminant(&newer) {
-            return None;
-        }
-        let error = node.renew(&newer).err()?;
+    /// needs a restart. Returns whether the node now uses what `newer` says, or the error message.
+    fn reload_peer_credentials(
+        &self,
+        node: Option<&Node>,
+        newer: &ClusterSettings,
+    ) -> Result<bool, String> {
+        let own = self.loaded.settings.cluster.protection();
+        let (node, newer) = match (node, own, newer.protection()) {
+            (_, None, None) => return Ok(true),
+            (Some(node), Some(own), Some(newer)) if discriminant(&own) == discriminant(&newer) => {
+                (node, newer)
+            }
+            _ => return Ok(false),
+        };
+        let Err(error) = node.renew(&newer) else {
+            return Ok(true);
+        };
         let certificate = match &newer {
             Protection::Certificates(files) => Some(files.certificate.display().to_string()),
             Protection::Secret { .. } => None,
@@ -155,7 +174,7 @@ impl Configuration {
             ASPEN_CERTIFICATE = certificate,
             "{why}"
         );
-        Some(why)
+        Err(why)
     }
 }
 

@@ -44,11 +44,11 @@ impl Lifecycle {
                 "The event loop pings the watchdog every {milliseconds} ms"
             );
         }
-        // Without a watchdog the timer only has to exist.
+        // Without a watchdog a ping does nothing, so the interval of one hour is arbitrary.
         let mut watchdog_pings = interval(watchdog.unwrap_or(Duration::from_secs(3600)));
         let mut expiry_checks = interval_at(Instant::now() + DAY, DAY);
         let mut retries = interval(RETRY);
-        // A process that was suspended for a day does not catch up on the missed ticks.
+        // After the process was suspended, these timers must not fire once for every missed tick.
         for ticks in [&mut watchdog_pings, &mut retries] {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
@@ -104,7 +104,7 @@ impl Lifecycle {
                 errors
             });
             let errors = errors.await;
-            // Only now: the node may have been barred or removed during the reload.
+            // Read the status after the reload: the node may have been barred or removed meanwhile.
             let ready = status_line(&ready, &node);
             let status = match errors {
                 Ok(errors) if errors.is_empty() => ready,
@@ -116,8 +116,8 @@ impl Lifecycle {
     }
 }
 
-/// What `systemctl status` shows. Other members report a node that takes no part as unreachable, and
-/// send the operator there.
+/// The line that `systemctl status` shows. It says if the node is barred or removed. The other
+/// members report such a node only as unreachable, so the operator looks here for the reason.
 fn status_line(ready: &str, node: &Node) -> String {
     let status = node.status();
     match (status.barred, status.membership) {
@@ -127,8 +127,9 @@ fn status_line(ready: &str, node: &Node) -> String {
     }
 }
 
-/// Why consensus has ended. A file that was overwritten has an exit code of its own, so that the
-/// service manager does not start the node while the other program may still write.
+/// Finds out why consensus has ended. If another program has overwritten the state machine's file,
+/// returns that error instead of `reason`. The exit code of that error keeps the service manager
+/// from restarting the node while the other program may still be writing.
 async fn cause_of_failure(reason: String, state_machine: &Arc<dyn StateMachine>) -> NodeError {
     let state_machine = Arc::clone(state_machine);
     let checked = blocking(move || state_machine.require_own_content());

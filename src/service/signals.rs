@@ -22,7 +22,8 @@ pub(super) enum Signal {
 }
 
 /// Blocks SIGHUP until the node listens for it, on this thread and all threads that it starts.
-/// SIGUSR1 and SIGUSR2 stay blocked: they have a meaning for other servers, but would end this one.
+/// SIGUSR1 and SIGUSR2 stay blocked for ever. Operators send them to other servers, for example to
+/// reopen logs, and their default action would end this process.
 pub fn hold_signals() {
     let held = [Received::SIGHUP, Received::SIGUSR1, Received::SIGUSR2];
     // If blocking fails, these signals keep their default action and end the process.

@@ -21,14 +21,15 @@ use crate::threads::{self, NoThread};
 
 /// How long a start may go without progress.
 const LIMIT: Duration = Duration::from_secs(5 * 60);
-/// The number of checks within that time. Checks are counted instead of elapsed time: a process or
-/// a machine that was suspended has made no progress, but does not hang.
+/// The number of checks within [`LIMIT`]. The watchdog counts checks instead of measuring time. So
+/// time in which the process or the machine was suspended is not mistaken for a hang.
 const POLLS_PER_TIMEOUT: u32 = 300;
 /// After each progress report, the service manager is asked to extend its timeout, if any, by this
-/// much. It is longer than the slowest single step: syncing the data left in memory to a slow disk.
+/// much. It is longer than the slowest step that cannot report progress: an fsync of much cached
+/// data to a slow disk.
 const EXTENSION: Duration = Duration::from_secs(120);
 
-/// Clones watch over the same start.
+/// A handle to the start's watchdog. All clones report to the same thread.
 #[derive(Clone)]
 pub(super) struct StartWatchdog(Arc<Start>);
 
@@ -81,7 +82,7 @@ impl StartWatchdog {
         self.0.notify.extend_timeout(EXTENSION);
     }
 
-    /// The node serves: from now on the service manager has a watchdog for it.
+    /// Ends this watchdog when the node begins to serve. The service manager's watchdog takes over.
     pub(super) fn end(&self) {
         self.0.is_over.store(true, Ordering::Relaxed);
     }
@@ -99,7 +100,7 @@ impl Start {
             polls = if progress == seen { polls + 1 } else { 0 };
             seen = progress;
         }
-        // Not `lock`: a thread that hangs while it holds the lock must not stop this one.
+        // Use `try_lock`: a thread that hangs while it holds the lock must not block the watchdog.
         let step = self.step.try_lock().map_or("unknown", |step| *step);
         self.abort(&Hung { step, limit });
     }
@@ -124,7 +125,8 @@ impl Start {
 }
 
 /// Megabytes that this process has read from disks and written to files. I/O that hangs does not
-/// count, nor do a few pages of the program that are read again.
+/// count. The number is rounded down to whole megabytes, so that reading a few evicted pages of the
+/// executable again does not look like progress.
 fn megabytes_of_io() -> u64 {
     let io = Process::myself().and_then(|process| process.io());
     io.map_or(0, |io| (io.read_bytes + io.write_bytes) >> 20)

@@ -112,7 +112,7 @@ impl ReporterState {
 
     /// The overall progress in percent, with each file weighted by its size.
     fn percent(&self) -> f64 {
-        #[allow(clippy::cast_precision_loss)] // a percentage needs no more
+        #[allow(clippy::cast_precision_loss)] // f64 is precise enough for a percentage
         let log_share = self.log_bytes as f64 / (self.log_bytes + self.redb_bytes).max(1) as f64;
         let done = self.work.iter().map(|(phase, work)| {
             let weight = match phase.is_log_phase() {
@@ -262,7 +262,8 @@ impl Reporter {
         // 0 to 99 after the clamp
         let percent = state.percent().clamp(0.0, 99.0) as u8;
         let overall = seconds_left(self.began.elapsed(), state.percent());
-        // Fast earlier steps do not predict the duration of a slow one.
+        // The overall estimate is too low if the earlier phases were fast and this one is slow. So
+        // estimate this phase alone too, and report the larger value.
         let for_phase = seconds_left(work.since.elapsed(), 100.0 * fraction(work));
         self.shared.set(http::NodePhase::Migrating(http::Progress {
             phase: phase.name(),
@@ -316,7 +317,7 @@ fn fraction(work: &PhaseProgress) -> f64 {
     match (work.ended, work.total) {
         (Some(_), _) => 1.0,
         (_, 0) => 0.0,
-        #[allow(clippy::cast_precision_loss)] // a fraction needs no more
+        #[allow(clippy::cast_precision_loss)] // f64 is precise enough for a fraction
         (_, total) => (work.done as f64 / total as f64).min(1.0),
     }
 }
@@ -329,7 +330,7 @@ fn describe(phase: Phase, work: &PhaseProgress) -> String {
         Unit::Bytes => ("MiB", 1 << 20),
     };
     let seconds = work.since.elapsed().as_secs_f64().max(0.001);
-    #[allow(clippy::cast_precision_loss)] // a rate needs no more
+    #[allow(clippy::cast_precision_loss)] // f64 is precise enough for a rate
     let rate = work.done as f64 / seconds / size as f64;
     let (name, done, total) = (phase.name(), work.done / size, work.total / size);
     format!("{name}, {done} of {total} {unit}, {rate:.0} {unit}/s")

@@ -12,9 +12,9 @@ pub enum VerifiedPart {
     Count(u64),
     /// Rows were compared.
     Rows {
-        /// How many of a sample were compared; `None` when all were.
+        /// The size of the sample; `None` if all rows were compared.
         sampled: Option<u64>,
-        /// How many there are.
+        /// The total number of rows.
         of: u64,
     },
     /// The metadata.

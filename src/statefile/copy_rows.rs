@@ -16,7 +16,7 @@ use crate::threads;
 /// A batch is sent when it holds this many bytes: large enough that passing it between threads costs
 /// almost nothing, small enough to stay in the processor's cache.
 const BATCH_BYTES: usize = 256 << 10;
-/// Batches under way at once.
+/// Maximum number of full batches that wait for the writer.
 const BATCHES: usize = 4;
 /// Maximum number of keys that a sampled verification compares (the guide's number).
 pub const SAMPLE_KEYS: u64 = 100;
@@ -40,7 +40,7 @@ pub struct Feed {
     full: Receiver<(BatchContents, RowBatch)>,
     empty: Sender<RowBatch>,
     table: BatchContents,
-    /// The first batch of the other table.
+    /// The first batch of idempotent writes, if it was received while the pairs were being read.
     peeked: Option<(BatchContents, RowBatch)>,
     batch: RowBatch,
     row: usize,
@@ -257,7 +257,7 @@ impl RowSender<'_> {
 
     fn finish(mut self) -> ReadSummary {
         if !self.batch.is_empty() {
-            // A writer that has gone reports its own error.
+            // If the writer has ended early, it returns its own error.
             let _ = self.send();
         }
         self.keys.batch(&self.key_batch);

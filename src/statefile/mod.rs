@@ -8,7 +8,8 @@
 //! - [`copy_control`]: progress reporting and cancellation for a copy.
 //!
 //! Migrations and the snapshots of a running node use the same code, so every copy is verified in
-//! the same way. These callers decide when a file is copied, and what the copy replaces.
+//! the same way. The caller, not this module, decides when a file is copied, and what the copy
+//! replaces.
 
 pub mod copy_control;
 pub mod copy_rows;

@@ -1,14 +1,13 @@
-//! A source that is only ever read, on which redb can still do its recovery.
+//! Lets redb open and recover a source without writing to the file.
 //!
-//! redb writes even to a file that it opens to read: it marks it in use,
-//! repairs it after a crash, sometimes grows it on close. The overlay gives it
-//! a file of its own to do so: reads come from the source's descriptor, which
-//! is opened read-only, and writes stay in memory, page by page, on top.
+//! redb writes even to a file that it opens to read: redb marks the file as in use, repairs the
+//! file after a crash, and sometimes grows the file on close. So redb gets the overlay instead of
+//! the file. The overlay keeps written pages in memory, and reads all other pages from the source's
+//! read-only descriptor.
 //!
-//! Invariants: the source's descriptor cannot write, so no defect here or in
-//! redb can change one byte of it; a page is in memory only after a write to
-//! it; bytes beyond `base`, the shortest length that redb ever set, read as
-//! zeros unless written.
+//! Invariants: the descriptor is read-only, so no defect here or in redb can change the source. A
+//! page is in memory only after redb wrote to it. `base` is the shortest length that the file has
+//! had in redb's view; bytes beyond `base` read as zeros until redb writes them.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -131,7 +130,7 @@ impl Overlay {
         Ok(())
     }
 
-    /// Whether the kernel [can hold](memory::can_hold) the source.
+    /// Whether the kernel [can cache](memory::can_hold) the whole source.
     #[must_use]
     pub fn fits_into_memory(&self) -> bool {
         use std::os::unix::fs::MetadataExt as _;
@@ -151,14 +150,15 @@ impl Overlay {
         *self.0.layout.write() = header.map(|header| header.layout());
     }
 
-    /// Reads a page of a tree, and [its children ahead](Self::read_children_ahead).
+    /// Reads a page of a tree. If [`read_children_ahead`](Self::read_children_ahead) is on, also
+    /// asks the kernel to read the children of that page.
     ///
     /// # Errors
     /// As [`read_at`](Self::read_at).
     pub fn read_page(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
         self.read_at(offset, page)?;
         if let Some(layout) = *self.0.layout.read() {
-            let places = redb_tree::children(page).filter_map(|number| layout.place(number));
+            let places = redb_tree::children(page).filter_map(|number| layout.locate(number));
             for (at, length) in ranges_ahead(places) {
                 durable::read_ahead(&self.0.source, at, length);
             }
@@ -167,9 +167,9 @@ impl Overlay {
     }
 
     /// Makes the kernel read the whole source sequentially into its cache, until `enough` is set.
-    /// redb visits pages in key order, which is random order on disk: with a cold cache, this makes
-    /// the check many times faster. Skipped if the source does not fit into memory, because it
-    /// would only evict its own pages.
+    /// redb visits pages in key order, which is random order on disk: with a cold cache, reading
+    /// ahead makes the check many times faster. Skipped if the source does not fit into memory,
+    /// because its later pages would evict the earlier ones.
     pub fn read_ahead(&self, enough: &AtomicBool) {
         let length = self.length();
         if !self.fits_into_memory() {
@@ -206,7 +206,8 @@ impl Overlay {
         if length < written.length {
             let first_gone = length.div_ceil(PAGE);
             written.pages.split_off(&first_gone);
-            // The rest of a page cut in two must read as zeros if the file grows again.
+            // If the new end is inside a page, the rest of that page must read as zeros when the
+            // file grows again.
             if let Some(cut) = written.pages.get_mut(&(length / PAGE)) {
                 cut[index(length % PAGE).unwrap_or(0)..].fill(0);
             }
@@ -237,8 +238,8 @@ impl WrittenPages {
     }
 }
 
-/// The first [`AHEAD_BYTES`] of `places`, each an offset and a length, in the order of the file.
-/// Neighbours are joined.
+/// The ranges to read ahead, each an offset and a length. Takes ranges from `places` while their
+/// total is at most [`AHEAD_BYTES`], sorts them by offset, and joins adjacent ones.
 fn ranges_ahead(places: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)> {
     let mut bytes = 0_u64;
     let first = places.take_while(|(_, length)| {
@@ -267,7 +268,7 @@ impl redb2::StorageBackend for Overlay {
     }
 
     fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        // A damaged length must not ask for memory that the file cannot fill.
+        // `len` may come from a damaged page. Do not allocate more bytes than the file has.
         if len as u64 > self.length() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -15,7 +15,8 @@ pub(super) trait Rows {
     /// Whether the key was there.
     fn delete(&mut self, key: &str) -> Result<bool, Self::Error>;
 
-    /// The index of the entry that applied a client's key, and the record of its outcome.
+    /// Looks up an idempotency key. Returns the index of the entry that first used the key, and the
+    /// record of that entry's outcome.
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
     /// The first record in the order of the log.
     fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
@@ -41,7 +42,8 @@ pub(super) fn apply<R: Rows>(rows: &mut R, entries: &[Entry]) -> Result<Vec<Outc
     outcomes.collect()
 }
 
-/// Applies a request, unless its key is remembered: a repeated request changes nothing.
+/// Applies an idempotent request, unless its idempotency key already has a record: a repeated
+/// request changes nothing.
 fn apply_once<R: Rows>(
     rows: &mut R,
     index: u64,
@@ -66,7 +68,7 @@ fn apply_once<R: Rows>(
     Ok(outcome)
 }
 
-/// Repeats the answer that the entry at `index` got.
+/// The outcome of a repeated request: the recorded outcome of the first one, the entry at `index`.
 fn replayed(index: u64, result: RecordedOutcome) -> Outcome {
     match result {
         RecordedOutcome::Applied { deleted } => Outcome::ReplayedDone { index, deleted },

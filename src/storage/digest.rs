@@ -8,11 +8,12 @@ use crate::format::idempotency;
 use crate::format::raft_metadata::LogId;
 use crate::statefile::reader::StopScan;
 
-/// Rows between two checks whether to stop: a millisecond, if they are small.
+/// The number of rows between two checks of the stop flags. This many small rows take about a
+/// millisecond.
 const ROWS_PER_STOP_CHECK: u64 = 1000;
 
-/// Digests the rows of one view: all pairs in key order, and all idempotent writes in the order of
-/// the log.
+/// Digests the rows of one consistent view of a state machine: all pairs in key order, and all
+/// idempotent writes in the order of the log.
 pub(super) struct Digesting<'a> {
     stops: [&'a AtomicBool; 2],
     rows: u64,
@@ -55,7 +56,8 @@ impl<'a> Digesting<'a> {
         StopScan::when(self.rows.is_multiple_of(ROWS_PER_STOP_CHECK) && self.stopped())
     }
 
-    /// Whether to stop. What was read may then be incomplete.
+    /// Whether a stop flag is set. If so, the scan may have ended early, and the digests are
+    /// invalid.
     pub(super) fn stopped(&self) -> bool {
         self.stops.iter().any(|stop| stop.load(Ordering::Relaxed))
     }

@@ -1,5 +1,5 @@
-//! Keeps disk space free for writes that were accepted: a write is refused before it enters the
-//! Raft log, or it is carried out.
+//! Keeps some disk space free, so that every write that enters the Raft log can be completed. When
+//! space is short, a write is refused before it enters the log.
 //!
 //! An entry in the log has to be applied, copied into snapshots and purged, and all of that takes
 //! space. A node that accepted writes until the last block was used could do none of it. So a part
@@ -19,8 +19,8 @@ use crate::telemetry::events;
 use crate::telemetry::log_limit::RateLimit;
 use crate::threads::{self, NoThread};
 
-/// Maximum size of the reserve: some seconds of writing at full speed into log and state machine,
-/// more than requests in flight can add.
+/// Maximum size of the reserve. It is enough for some seconds of writing at full speed into the log
+/// and the state machine, which is more than the requests in flight can write.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 /// On a small file system, the reserve is its size divided by this: 5 %, as in ext4.
 pub const RESERVE_PART: u64 = 20;
@@ -109,7 +109,8 @@ impl Space {
     /// # Errors
     /// When the file system has less than its reserve free.
     pub fn check(&self) -> Result<(), NoSpace> {
-        // A file system that cannot be asked refuses writes by itself, with a better reason.
+        // If the free space is unknown, the write is allowed. If the file system is broken, the
+        // write then fails with a more precise error.
         match self.free() {
             Some(found) if found.free < found.reserved => Err(NoSpace {
                 dir: self.dir.clone(),
@@ -126,8 +127,8 @@ impl Space {
         &self.dir
     }
 
-    /// Whether twice the reserve is free. With less, a node that takes over from one with a full
-    /// disk would soon have a full disk itself.
+    /// Whether at least twice the reserve is free. A node needs this margin to take over as leader:
+    /// with less, it would soon have to refuse writes, too.
     #[must_use]
     pub fn is_ample(&self) -> bool {
         self.free()
@@ -140,8 +141,8 @@ impl Space {
         *self.latest.lock()
     }
 
-    /// Logs that writes are refused, or accepted again, when that changes. A disk that is just at
-    /// its limit gets no more than one message per `LOG_INTERVAL`.
+    /// Logs that writes are refused, or accepted again, when that changes. Free space may cross the
+    /// limit again and again, so there is at most one message per `LOG_INTERVAL`.
     fn log_change(&self, full: Option<&NoSpace>) {
         let mut messages = self.messages.lock();
         if messages.reported_full == full.is_some() || messages.limit.allow().is_none() {

@@ -1,10 +1,10 @@
 //! Treats a full disk as a slow one: an operation that lacks space is retried until it succeeds.
 //!
-//! The Raft log retries below redb, because redb refuses every operation after one failed write.
-//! redb would have to be closed and repaired, on a disk that has no space for that. So redb never
-//! sees the error, and reads continue. There is one exception: while a quota keeps the file from
-//! growing, redb blocks reads of it. Only the threads that write wait, and only when they write to
-//! a file or extend it.
+//! After one failed write, redb refuses every operation until it is closed and repaired, and a full
+//! disk has no space for the repair. So the Raft log retries in the storage backend that redb
+//! writes to. redb never sees the error. Only the threads that write to the file or extend it wait,
+//! and reads continue. There is one exception: while a quota keeps the file from growing, redb also
+//! blocks reads.
 //!
 //! Applying entries also retries: an error would end the node, and nothing is lost by waiting.
 //!
@@ -20,10 +20,11 @@ use parking_lot::{Condvar, Mutex};
 use crate::resources::Exhausted;
 use crate::telemetry::{Chain, events};
 
-/// Pause between two attempts on a full disk: too short for an operator who frees space to notice.
+/// Pause between two attempts on a full disk. It is short, so that an operator who frees space
+/// notices no delay.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// State shared by the threads that wait for space and the threads that query the wait.
+/// State shared by the threads that wait for space and the threads that ask why they wait.
 #[derive(Debug)]
 pub(crate) struct EnospcRetry {
     /// Log text: the work that stops while there is no space.
@@ -122,7 +123,7 @@ impl EnospcRetry {
         result
     }
 
-    /// Waits a moment; false if this thread is not to wait.
+    /// Waits for up to `PAUSE`. Returns false at once if this thread must not wait for space.
     fn pause(&self, why: Exhausted, error: &(dyn Error + 'static), has_waited: bool) -> bool {
         let mut state = self.state.lock();
         let waits = |threads: &Vec<ThreadId>| threads.contains(&std::thread::current().id());

@@ -93,7 +93,7 @@ pub enum StorageError {
         .0.display()
     )]
     Overwritten(PathBuf),
-    /// The file is mounted by itself, as containers allow.
+    /// The file is a mount point: a container has mounted this single file, not its directory.
     #[error(
         "{} is mounted as a single file. The newest writes are in files beside it, and would be lost \
          with its directory; mount the whole data directory",
@@ -203,8 +203,8 @@ impl StorageError {
             Self::OpenRedb { source, .. } | Self::Redb { source, .. } => {
                 check_and_open::exit(source)
             }
-            // Same code as `LockError::Lost`, so that the service manager does not restart the node:
-            // it might find no data, and start empty.
+            // Same code as `LockError::Lost`, so that the service manager does not restart the
+            // node. A restarted node might find no data, and start empty.
             Self::Replaced(_) | Self::Overwritten(_) => Exit::NoInput,
             Self::Mounted(_) => Exit::Config,
             Self::Sqlite { .. } => Exit::Io,

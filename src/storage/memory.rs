@@ -2,12 +2,12 @@
 //!
 //! Applied entries are never durable, and [`persist`](StateMachine::persist) reports that. So the
 //! node never shortens the log, and applies the whole log again at each start. The exception is a
-//! snapshot from another node: it replaces the earlier entries of the log. So the file of that
-//! snapshot is kept, and is loaded first at each start.
+//! snapshot from another node: once it is installed, the log no longer has the entries that it
+//! covers. So the file of that snapshot is kept, and is loaded first at each start.
 //!
-//! A snapshot shares the map by reference. The first apply while the snapshot is still being
-//! written copies the map: two pointers for each pair, not the pairs. For a million pairs that is
-//! about 50 MB and a tenth of a second.
+//! Writing a snapshot does not copy the map of pairs, but shares it through an `Arc`. If an entry
+//! is applied meanwhile, the map is copied then. That copies two pointers for each pair, not the
+//! strings. For a million pairs that is about 50 MB and a tenth of a second.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

@@ -64,7 +64,8 @@ pub struct Range {
     pub prefix: String,
     /// The key after which the page begins, exclusive; it need not exist.
     pub after: Option<String>,
-    /// The maximum number of pairs; exceeded if the last key is too long to be sent in a request.
+    /// The maximum number of pairs. A page may have more if it would otherwise end with a key that
+    /// is too long for a client to send as `after`.
     pub limit: usize,
     /// The maximum bytes of keys and values together; a page holds at least one pair.
     pub max_bytes: usize,
@@ -117,12 +118,12 @@ pub struct Sizes {
     pub wal: Option<u64>,
 }
 
-/// Progress of work that is done in the order of its requests, counted since the start.
+/// Counts the requested and the completed operations since the start, to detect a stall.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Work {
-    /// How much was asked for.
+    /// How many operations were requested.
     pub asked: u64,
-    /// How much of that is done.
+    /// How many of them are completed.
     pub done: u64,
 }
 
@@ -148,19 +149,20 @@ pub trait StateMachine: Send + Sync {
     /// How far the state machine has applied the log. Does not access the disk.
     fn applied(&self) -> Applied;
 
-    /// Applies entries in their order, in one transaction, with the last one's
-    /// position inside it. Reads that begin afterwards see them.
+    /// Applies entries in their order, in one transaction that also updates `last_applied`. Reads
+    /// that begin afterwards see the changes.
     ///
     /// # Errors
     /// When the disk fails, is full ([`StorageError::is_full`]) or another process holds a lock
     /// ([`StorageError::locked`]); nothing was applied.
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError>;
 
-    /// Does the remaining work after one [`apply`](Self::apply), before the next. No client waits
-    /// for it.
+    /// Does the work that can wait until the clients of an [`apply`](Self::apply) have their
+    /// answers. Call it before the next `apply`.
     fn finish_apply(&self) {}
 
-    /// Checks that the file still has the content that this node gave it. Only SQLite has that check.
+    /// Checks that no other program has overwritten the file. Only the SQLite engine implements
+    /// this check.
     ///
     /// # Errors
     /// [`StorageError::Overwritten`].
@@ -191,7 +193,8 @@ pub trait StateMachine: Send + Sync {
 
     /// Computes the digests of one consistent view, in bounded memory, and holds that view only as
     /// long as it takes to read all of it once. Reading and applying continue meanwhile.
-    /// `on_view_taken` is called once the view is fixed: it lacks the entries that are applied later.
+    /// `on_view_taken` is called as soon as the view is taken: entries that are applied after that
+    /// do not change the digests.
     ///
     /// # Errors
     /// When the file cannot be read; [`StorageError::Closed`] once `stop` is true.
@@ -214,7 +217,7 @@ pub trait StateMachine: Send + Sync {
     /// an engine that has none.
     ///
     /// # Errors
-    /// When the disk fails, or readers hold on to the log for too long.
+    /// When the disk fails, or readers use the write-ahead log for too long.
     fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
         Ok(None)
     }
@@ -230,7 +233,7 @@ pub trait StateMachine: Send + Sync {
     fn close(&self) -> Result<(), StorageError>;
 }
 
-/// Opens the state machine. `pool_size` read connections at most are kept on SQLite.
+/// Opens the state machine. The SQLite engine keeps at most `pool_size` read connections.
 ///
 /// # Errors
 /// When the file cannot be opened, is no state machine, or is mounted without its directory.

@@ -5,7 +5,8 @@ use std::ops::Bound;
 use super::{PairPage, Range};
 use crate::format::limits::MAX_KEY_BYTES;
 
-/// A page ends once it exceeds this size, however long its keys are.
+/// A hard limit: a page ends once it exceeds this size, even if its last key is too long for a
+/// client to send as `after`.
 const MAX_BYTES: usize = 8 << 20;
 
 /// A read stops after this many bytes of values; the other keys need another call.
@@ -44,8 +45,9 @@ impl<'a> Collector<'a> {
         }
     }
 
-    /// Where the scan begins. There is no upper bound: a prefix such as `"\u{10FFFF}"` has no
-    /// successor in UTF-8. So [`offer`](Self::offer) ends the scan.
+    /// Where the scan begins. The scan has no upper bound, because some prefixes, such as
+    /// `"\u{10FFFF}"`, have no next string that could be the bound. Instead, [`offer`](Self::offer)
+    /// ends the scan at the first key without the prefix.
     pub(super) fn start(range: &Range) -> Bound<&str> {
         match &range.after {
             Some(after) if *after >= range.prefix => Bound::Excluded(after),

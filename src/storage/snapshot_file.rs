@@ -1,5 +1,5 @@
-//! Snapshots as files: checking one before it is installed, and making one
-//! from rows where the engine is not SQLite itself.
+//! Snapshots as files, which are always SQLite databases. Checks a snapshot before it is installed,
+//! and builds one from the rows of the redb or memory engine.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -74,8 +74,8 @@ pub(super) fn write(
     disable_wal(to)
 }
 
-/// Switches a closed database to a rollback journal, so that it can be read where nothing may be
-/// written beside it.
+/// Switches a closed database from WAL mode to a rollback journal. SQLite can then read it without
+/// creating files beside it, for example in a read-only directory.
 pub(super) fn disable_wal(path: &Path) -> Result<(), StorageError> {
     let failed = |source| StorageError::sqlite("finish the snapshot", path, source);
     // Without locks, shared memory or syncs: the file has no other user.
@@ -85,7 +85,8 @@ pub(super) fn disable_wal(path: &Path) -> Result<(), StorageError> {
     connection.close().map_err(|(_, error)| failed(error))
 }
 
-/// Opens a file that has no other user, and that may be lost in a crash.
+/// Opens a database with an exclusive lock and without syncs. Use it only for a file that has no
+/// other user, and whose loss in a crash does no harm.
 pub(super) fn open_exclusive(path: &Path) -> rusqlite::Result<Connection> {
     /// A small cache: pages only pass through it.
     const CACHE_KIB: i64 = 1024;

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Transactions of the Raft log: from the first entry written to its commit.
+/// Writes to the Raft log: the time to write one batch of changes, including its sync.
 pub static LOG_WRITES: DurationHistogram = DurationHistogram::new();
 /// `fdatasync` of the Raft log, which takes most of a transaction's time.
 pub static LOG_SYNCS: DurationHistogram = DurationHistogram::new();
@@ -41,8 +41,8 @@ pub static CERTIFICATE_EXPIRY: Count = Count::new();
 /// When the certificate that other nodes see expires, in the same form.
 pub static PEER_CERTIFICATE_EXPIRY: Count = Count::new();
 
-/// Upper bounds of the buckets, in nanoseconds: from a read in memory to
-/// the longest that a request may take.
+/// Upper bounds of the buckets, in nanoseconds. They range from 0.1 ms, for a read from memory, to
+/// 30 s, the timeout of a request.
 const BOUNDS: [u64; 17] = [
     100_000,
     250_000,
@@ -150,7 +150,7 @@ impl DurationHistogram {
 
     /// Reads the whole histogram. A concurrent event may be in one number and not yet in another.
     #[must_use]
-    #[allow(clippy::cast_precision_loss)] // seconds need no more
+    #[allow(clippy::cast_precision_loss)] // f64 is precise enough for seconds
     pub fn histogram(&self) -> Histogram {
         let bounds = BOUNDS.iter().map(|bound| *bound as f64 / 1e9);
         let bounds = bounds.chain([f64::INFINITY]);

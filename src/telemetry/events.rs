@@ -66,7 +66,8 @@ events! {
     START_HUNG = "142a774517c641349a9fe682cbb35169" [ASPEN_PHASE, ASPEN_EXIT];
     /// Another process holds the data directory.
     DATA_DIR_LOCKED = "50cb105b368640b093c0670ce845cd77" [ASPEN_DATA_DIR];
-    /// The data on disk and the configuration leave a choice that only an operator can make.
+    /// The node refuses to start: the data on disk and the configuration require an operator's
+    /// decision.
     START_REFUSED = "74bea29056334eed98e23015e36ab527" [ASPEN_DATA_DIR, ASPEN_EXIT];
     /// The node runs on the legacy redb backend.
     BACKEND_DEPRECATED = "abd69cb35e12499bb81964bd3e0d13f3" [ASPEN_SOURCE];
@@ -82,11 +83,12 @@ events! {
     SORTING_FAILED = "38f45ffcdd724fd1868ee4dc51f7978d" [ASPEN_SOURCE];
     /// The source of a migration is damaged.
     SOURCE_DAMAGED = "f6c616980dad4fbea332c4172ce46d8a" [ASPEN_SOURCE];
-    /// The legacy Raft log is in the current file format.
+    /// The legacy Raft log was converted to the current file format.
     RAFT_LOG_TAKEN_OVER = "a3244b3c19024bfdaf52fc352a16012f" [ASPEN_SOURCE, ASPEN_BACKUP, ASPEN_FORMAT_FROM, ASPEN_FORMAT_TO, ASPEN_ENTRIES, ASPEN_DURATION_MS];
     /// A migration is complete: verified, published, recorded.
     MIGRATION_COMPLETED = "1eafa8d1880e457aaeb0f88c97fc8bb6" [ASPEN_SOURCE, ASPEN_TARGET, ASPEN_BACKUP, ASPEN_KEYS, ASPEN_CHECKSUM, ASPEN_DURATION_MS];
-    /// A migration is complete, and its record could not be written or read everywhere.
+    /// A migration is complete, but its record in the database or in `migrations.jsonl` could not
+    /// be updated.
     RECORD_NOT_WRITTEN = "4adeac9070ad423880a91e2a2c9c8ee3" [ASPEN_DATA_DIR];
     /// The source of a complete migration cannot be renamed or removed.
     SOURCE_NOT_RETIRED = "a33afe99313cf6f167582ea48322ccdf" [ASPEN_SOURCE];
@@ -114,7 +116,7 @@ events! {
     STORAGE_INITIALIZED = "790a06756d6b4d16bf9b0c7bb541a2ab" [ASPEN_STORAGE];
     /// The state machine is loaded; see [`state_machine_loaded`].
     STATE_MACHINE_LOADED = "53af3064fb284c8f863883b55c6fe9d6" [ASPEN_LAST_APPLIED];
-    /// There is data and no Raft log; a new log begins after it.
+    /// There is a state machine but no Raft log. A new log begins after the last applied entry.
     RAFT_LOG_MISSING = "1e8136bc3428492786e8b498abea314c" [ASPEN_PATH, ASPEN_LAST_APPLIED];
     /// The watchdog of the service manager is on, and the node notifies it at intervals.
     WATCHDOG_ENABLED = "1a6c7886e3824d50b3a6b4653ad4d796" [ASPEN_INTERVAL_MS];
@@ -144,9 +146,10 @@ events! {
     FEATURE_LEVEL_RAISED = "0c5d2f8e8f3b4f0f9ad47b7f4be1c6a2" [ASPEN_FEATURE_LEVEL];
     /// This node is a member of its cluster no more.
     NODE_REMOVED = "ef01b85ad54249e384781dc204d50caf" [ASPEN_MEMBER];
-    /// This node's id was known with other data; it takes no part in the cluster.
+    /// This node is barred, because its data is lost or is an older copy, or because it runs twice.
+    /// It takes no part in the cluster.
     NODE_BARRED = "3f04b424ac964df08a13e04d04ecf6f9" [ASPEN_MEMBER];
-    /// This node is alone, and its configuration names other members.
+    /// The configuration names nodes that are not members of this node's cluster.
     MEMBERS_MISSING = "8c59440b26cf4f0ba91f4100f4ec3fa3" [ASPEN_MEMBER];
     /// A member lacks entries that it has confirmed to this leader; nothing more is sent to it.
     MEMBER_FORGOT = "f146021f22c443d09aa08a4b1c04143e" [ASPEN_MEMBER];
@@ -154,11 +157,11 @@ events! {
     PEER_CONNECTED = "74a571d8c84c487c93bcc57c68f654c1" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS];
     /// Another node cannot be reached.
     PEER_UNREACHABLE = "d7e8d43dac5444fdb6938c71be6a41e9" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS];
-    /// A connection to the address for other nodes was refused.
+    /// This node refused a connection to its peer address.
     PEER_REFUSED = "26750f6ee1d540d88f85a672d17b541b" [ASPEN_PEER_ADDRESS];
     /// Another node of the cluster sent a message that this node does not understand.
     PEER_MISUNDERSTOOD = "49af2173851a49268cf139d75f614568" [ASPEN_MEMBER];
-    /// The address for other nodes cannot be listened on.
+    /// This node cannot listen on its peer address.
     PEER_LISTENER_FAILED = "8451a43e765443d28ec71f99069b4fa5" [ASPEN_PEER_ADDRESS];
     /// A snapshot was sent to another node, because the log no longer has the entries that it needs.
     SNAPSHOT_SENT = "b44f4aa190764dfb986197fcca56bf47" [ASPEN_MEMBER, ASPEN_BYTES, ASPEN_DURATION_MS];
@@ -184,7 +187,7 @@ events! {
     WAL_LARGE = "fefce159299040448f1b24ef1de781d5" [ASPEN_PATH, ASPEN_WAL_BYTES];
     /// The database in use holds a table that is not Aspen's: the next start will refuse it.
     DATABASE_ALTERED = "bb99cd0458114506ada3fcdaaf6e6db1" [ASPEN_PATH];
-    /// A file of the node failed.
+    /// An operation on the state machine, the Raft log or a snapshot file failed.
     STORAGE_FAILED = "ce2cbeb69e7c47de81eab237efeaa740" [];
     /// Another process holds the database's write lock.
     DATABASE_BUSY = "cfa5afcff1934fb9b710ab658c899a0b" [ASPEN_PATH];

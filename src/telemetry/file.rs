@@ -1,5 +1,5 @@
-//! The log file beside the main output. Lines are appended, the file is reopened after rotation,
-//! and it never blocks the node.
+//! The optional log file, which gets the log in addition to the main output. Lines are appended,
+//! the file is reopened after rotation, and it never blocks the node.
 //!
 //! A line that cannot be written is lost, and counted: a disk that is full must
 //! stop neither the node nor its main log. When writing works again the file
@@ -10,6 +10,7 @@ use crate::fs::durable;
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tracing::Level;
 
@@ -53,8 +54,10 @@ impl TextLogFile {
     pub(super) fn reopen(&self) -> io::Result<()> {
         let file = durable::open_log(&self.path, MODE)?;
         let mut state = self.state.lock();
+        // Without a rotation, this is the same file, and its last line is still incomplete.
+        let is_same = |old: &File| inode(old).is_some_and(|old| inode(&file) == Some(old));
+        state.torn = state.torn && state.file.as_ref().is_some_and(is_same);
         state.file = Some(file);
-        state.torn = false;
         Ok(())
     }
 
@@ -99,6 +102,12 @@ impl TextLogFile {
             );
         }
     }
+}
+
+/// The device and inode of `file`.
+fn inode(file: &File) -> Option<(u64, u64)> {
+    let metadata = file.metadata().ok()?;
+    Some((metadata.dev(), metadata.ino()))
 }
 
 /// Writes as many bytes as possible, and returns their number.
@@ -228,6 +237,23 @@ mod tests {
         assert_eq!(lines[..2], ["whole", "cut sho"]);
         assert!(lines[2].ends_with("1 lines before this one could not be written to this file"));
         assert_eq!(lines[3..], ["next"]);
+    }
+
+    #[test]
+    fn after_a_reopen_an_incomplete_line_is_ended_only_in_the_same_file() {
+        for (is_rotated, expected) in [(false, "cut sho\nnext\n"), (true, "next\n")] {
+            let dir = tempfile::tempdir().unwrap();
+            let log = log_in(&dir);
+            fs::write(log.path(), "cut sho").unwrap();
+            log.reopen().unwrap();
+            log.state.lock().torn = true;
+            if is_rotated {
+                fs::rename(log.path(), dir.path().join("node.log.1")).unwrap();
+            }
+            log.reopen().unwrap();
+            log.append(b"next\n").unwrap();
+            assert_eq!(fs::read_to_string(log.path()).unwrap(), expected);
+        }
     }
 
     #[test]

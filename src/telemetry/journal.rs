@@ -46,8 +46,8 @@ pub(super) fn check_socket() -> io::Result<()> {
     UnixDatagram::unbound()?.connect(SOCKET)
 }
 
-/// Whether the journal may be listening. Without a free descriptor that cannot be checked, so the
-/// answer is yes: the entry may report exactly that shortage.
+/// Whether the journal may be listening. The check needs a new descriptor. If none is free, returns
+/// true: the entry to be sent may be the one that reports the lack of descriptors.
 fn may_listen() -> bool {
     let Ok(socket) = UnixDatagram::unbound() else {
         return true;
@@ -55,13 +55,15 @@ fn may_listen() -> bool {
     socket.connect(SOCKET).is_ok()
 }
 
-/// A separate subscriber without a dispatcher: a dispatcher would affect which events are logged.
+/// The subscriber that sends captured events to the journal. It is called directly, and not through
+/// a `tracing::Dispatch`: creating one would change which events the whole process logs.
 type JournalSubscriber = Layered<tracing_journald::Layer, Registry>;
 
 /// Connects to the journal. Blocks while the journal's queue is full, as sending an entry does.
 ///
-/// Field names get no prefix: `MESSAGE_ID` works only under its own name, and `ASPEN_` is prefix
-/// enough. `SYSLOG_IDENTIFIER` is the name of the program.
+/// `tracing-journald` must not add its prefix to field names: `MESSAGE_ID` works only under exactly
+/// that name, and Aspen's other fields already begin with `ASPEN_`. `SYSLOG_IDENTIFIER` is the name
+/// of the program.
 fn connect() -> io::Result<JournalSubscriber> {
     let layer = tracing_journald::layer()?;
     let layer = layer

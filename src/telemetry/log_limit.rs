@@ -53,8 +53,9 @@ pub(crate) enum Line {
     TooMany,
 }
 
-/// Allows [`MAX_LINES_PER_SUBJECT`] lines about each subject in one interval, and no line twice. A
-/// subject may cause any number of messages, and may control a part of the reason's text.
+/// Allows [`MAX_LINES_PER_SUBJECT`] lines about each subject in one interval, and no line twice.
+/// The limit is needed because a subject, such as an unknown host, can cause any number of messages
+/// and can choose a part of their text.
 #[derive(Debug)]
 pub(crate) struct ReasonLimit {
     interval: Duration,

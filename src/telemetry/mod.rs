@@ -4,9 +4,9 @@
 //! [`init`] is called once, when the settings are known; from then on the macros of `tracing` write
 //! to the log. [`events`] lists the events that an operator may want to find.
 //!
-//! Logging never fails, never waits and never stops the node: each output has a
-//! thread that waits for it (`queue`). A line that cannot be written is lost and
-//! counted, and another output, if there is one, gets a warning. Call [`flush`]
+//! Logging never fails, never waits and never stops the node: each output has its own queue and
+//! thread, and only that thread blocks when the output is slow (`queue`). A line that cannot be
+//! written is lost and counted, and another output, if there is one, gets a warning. Call [`flush`]
 //! before the process ends.
 
 pub mod counters;
@@ -15,7 +15,7 @@ mod file;
 mod journal;
 pub(crate) mod log_limit;
 mod queue;
-pub mod recent;
+pub mod recent_events;
 mod text;
 
 use crate::config::log_filter::{self, FilterError};
@@ -69,7 +69,7 @@ pub enum TelemetryError {
     /// The log needs threads of its own.
     #[error(transparent)]
     Thread(#[from] NoThread),
-    /// The log has been taken down.
+    /// The subscriber that holds the filter no longer exists.
     #[error("Cannot change the log filter; restart the node to change it")]
     Reload(#[source] reload::Error),
 }
@@ -166,8 +166,9 @@ pub fn flush() {
     }
 }
 
-/// Like `flush`, but waits only once for a stalled output. Call this before an operation is
-/// reported as done, because its log lines may be searched for then.
+/// Like `flush`, but skips an output that is still stalled since an earlier flush timed out. Call
+/// this before an operation is reported as done, because an operator or a script may then search
+/// for the operation's log lines.
 pub fn flush_unless_stuck() {
     let end = Instant::now() + OUTPUT_TIMEOUT;
     for output in OUTPUTS.get().into_iter().flatten() {
@@ -228,7 +229,7 @@ pub fn init(settings: &LogSettings) -> Result<LoggingHandle, TelemetryError> {
     let opened = handle.reopen_file();
     subscriber.try_init().map_err(TelemetryError::Init)?;
     let file_queue = handle.file.as_ref().map(|(_, queue)| queue.clone());
-    // The file comes first, because its errors are logged to the main output.
+    // The file is flushed first, because its errors add lines to the main output.
     let outputs = file_queue.into_iter().chain([main_queue]).collect();
     // This is the first call: otherwise `try_init` would have failed.
     let _ = OUTPUTS.set(outputs);
@@ -252,7 +253,8 @@ pub fn init(settings: &LogSettings) -> Result<LoggingHandle, TelemetryError> {
     Ok(handle)
 }
 
-/// Logs a panic. A direct write to standard error could block the panicking thread on its reader.
+/// Logs a panic. It is not written directly to standard error, because a slow reader would then
+/// block the panicking thread.
 fn log_panic(panic: &PanicHookInfo<'_>) {
     let backtrace = Backtrace::capture();
     let backtrace = match backtrace.status() {
@@ -295,7 +297,7 @@ fn assemble(
     };
     let file = handle.file.clone();
     let file = file.map(|(_, queue)| text_output(move || queue.clone(), false));
-    let outputs = [main, recent::RecentEventsLayer.boxed()]
+    let outputs = [main, recent_events::RecentEventsLayer.boxed()]
         .into_iter()
         .chain(file);
     let outputs: Vec<OutputLayer> = outputs.collect();
@@ -332,14 +334,15 @@ fn main_output(
 /// Starts the thread of the main output.
 fn start(main: MainOutput) -> Result<(OutputLayer, Queue), NoThread> {
     let to_stderr = || {
-        // A reader that has gone is no reason to stop.
+        // If the reader has closed the pipe, the line counts as lost and the node keeps running.
         Queue::start("standard error", "log", |line| {
             io::stderr().write_all(line).is_ok()
         })
     };
     Ok(match main {
         MainOutput::Journal => {
-            // Only `JournalLayer` writes there.
+            // This closure is never called: `JournalLayer` queues each entry with its own function
+            // to send it.
             let queue = Queue::start("the journal", "log", |_| true)?;
             (journal::JournalLayer::new(queue.clone()).boxed(), queue)
         }

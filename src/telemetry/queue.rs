@@ -181,7 +181,8 @@ impl SharedOutputQueue {
             // another warning.
             if state.lost > 0 && !state.last_write_failed {
                 let lost = std::mem::take(&mut state.lost);
-                // The thread is still busy: the warning adds a line to the queue.
+                // Release the lock, because the warning adds a line to this queue. `is_busy` stays
+                // set, so that a flush waits for that line too.
                 drop(state);
                 self.log_lost_lines(lost);
                 state = self.state.lock();

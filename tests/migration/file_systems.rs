@@ -68,6 +68,27 @@ fn a_migration_works_on_a_file_system_without_rename_noreplace() {
     assert_eq!(scenario.copy_to(disk.path()).complete(), expected);
 }
 
+/// Regression test: the backup of the Raft log kept the legacy file's mode, which lets all read it.
+#[test]
+fn backups_are_private_on_a_file_system_that_cannot_exchange_names() {
+    if !is_root("a file system of a program") || !has(&["bindfs"]) {
+        return;
+    }
+    let (legacy, disk) = (fixture::one("legacy", "plain").unpack(), Disk::fuse());
+    let data = disk.path().join("data");
+    std::fs::create_dir(&data).unwrap();
+    for name in listing(&legacy) {
+        std::fs::copy(legacy.join(&name), data.join(&name)).unwrap();
+        set_permissions(data.join(&name), Permissions::from_mode(0o644)).unwrap();
+    }
+    node_on(&data).start().ready_then_stop();
+    let backups = listing(&data)
+        .into_iter()
+        .filter(|name| name.contains(".backup-"));
+    let mode = |name| data.join(name).metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!(backups.map(mode).collect::<Vec<_>>(), [0o600; 2]);
+}
+
 #[test]
 fn a_node_migrates_and_starts_on_a_file_system_without_modes() {
     if !is_root("a file system without modes") || !has(&["bindfs"]) {

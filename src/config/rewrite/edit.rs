@@ -28,7 +28,7 @@ const RECORD_HEADER: &[&str] = &[
 type KeyAndValue = (&'static str, Value);
 
 fn record(migrated: &Migrated) -> Vec<KeyAndValue> {
-    // No disk can hold a count that exceeds TOML's integers.
+    // TOML's integers end at `i64::MAX`. No real count of keys or index of an entry reaches that.
     let number = |n: u64| Value::from(i64::try_from(n).unwrap_or(i64::MAX));
     let mut rows = vec![
         ("from", migrated.from.name().into()),
@@ -117,7 +117,8 @@ fn parse(text: &str) -> Result<Document<&str>, RewriteFailure> {
 /// How a table is written, which decides how it is extended.
 enum Form<'a> {
     Absent,
-    /// Only tables inside it have headers.
+    /// Without a header of its own: only the tables inside it have headers, such as
+    /// `[cluster.sqlite]`.
     Implicit(&'a Table),
     /// With a header, which ends at the offset.
     Header(&'a Table, usize),
@@ -252,7 +253,8 @@ impl<'a> Edits<'a> {
         Ok(())
     }
 
-    /// Removes the line of a key that an earlier record had and this one has not.
+    /// Removes the line of `last_applied` if the old record has this key and the new record does
+    /// not.
     fn drop_stale(&mut self, old_record: &Form<'_>, migrated: &Migrated) {
         let Some(table) = old_record.table() else {
             return;

@@ -249,7 +249,13 @@ fn the_secrets_of_a_unit_are_found_where_root_keeps_them() {
     let [plain, instance] = ["of-the-plain-unit", "of-the-instance-a"];
     std::fs::write(store.join("aspen-node.http.token"), plain).unwrap();
     std::fs::write(store.join("aspen-node@a.http.token"), instance).unwrap();
-    for (name, token) in [("config", Some(plain)), ("a", Some(instance)), ("b", None)] {
+    for (name, token) in [
+        ("config", Some(plain)),
+        ("a", Some(instance)),
+        ("b", None),
+        ("../aspen/config", Some(plain)),
+        ("../aspen/a", Some(instance)),
+    ] {
         let file = etc.join(name).with_extension("toml");
         std::fs::write(&file, "").unwrap();
         let overrides = Overrides {

@@ -54,8 +54,9 @@ pub(crate) struct CappedBatch {
     pub(crate) delete: CappedList<String>,
 }
 
-/// The first items of a list, up to the limit of a batch. The others are only counted: a body has
-/// room for millions of empty keys, which need ten times as much space in memory.
+/// The first items of a list, up to the limit of a batch. The others are only counted, to limit
+/// memory: a request body can hold millions of empty keys, and each takes about ten times more
+/// bytes in memory than in JSON.
 pub(crate) struct CappedList<T> {
     pub(crate) items: Vec<T>,
     pub(crate) excess: usize,
@@ -90,7 +91,8 @@ pub(crate) struct Lead {
 /// The node that is to become a member.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-// The schema has another name: a generated Go client has a constructor `NewMember` for `Member`.
+// The schema is not called `NewMember`: in a generated Go client, that is already the name of the
+// constructor of `Member`.
 #[schema(as = SetMember)]
 pub(crate) struct NewMember {
     /// Its id, never used before by another node.

@@ -84,8 +84,8 @@ pub fn write_contents(path: &Path, contents: &Contents) -> Result<(), OpenError>
     written.map_err(OpenError::sqlite(path))
 }
 
-/// Removes the summary of a backup from the metadata and returns it. A summary that a later release
-/// wrote may fail to decode.
+/// Removes the summary of a backup from the metadata and returns it. Returns `None` if there is no
+/// summary, or if it cannot be decoded, as may happen when a later release wrote it.
 pub fn take_contents(
     records: &mut std::collections::BTreeMap<String, Vec<u8>>,
 ) -> Option<Contents> {

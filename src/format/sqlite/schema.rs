@@ -1,10 +1,10 @@
 //! What a state machine in SQLite may contain.
 //!
-//! A trigger changes values that were confirmed, a view or a virtual table can have the name of one of
-//! Aspen's tables, and an unknown table holds data that a copy would leave behind. So the schema of an
-//! incoming file is compared with the statements that make the tables, token by token: an addition to a
-//! definition (checks, defaults, collations, generated columns) is refused. The tables that `ANALYZE`
-//! writes hold derived data and are allowed.
+//! Foreign objects are dangerous. A trigger could change values that were confirmed. A view or a
+//! virtual table could have the name of one of Aspen's tables. An unknown table holds data that a
+//! copy would lose. So the schema of an incoming file is compared with the statements that make the
+//! tables, token by token: an addition to a definition (checks, defaults, collations, generated
+//! columns) is refused. The tables that `ANALYZE` writes hold derived data and are allowed.
 
 use std::path::Path;
 
@@ -26,8 +26,8 @@ CREATE TABLE sqlite_stat1(tbl,idx,stat);
 CREATE TABLE sqlite_stat4(tbl,idx,neq,nlt,ndlt,sample);
 CREATE TABLE sqlite_sequence(name,seq);";
 
-/// Maximum characters of a statement that may be Aspen's. A foreign statement may be long, and its
-/// tokens take many times as much memory as its text.
+/// A statement with more characters is not Aspen's, and is not compared. The limit bounds memory:
+/// the tokens of a statement take many times as much as its text.
 const MAX_CHARACTERS: usize = 4096;
 
 /// A row of `sqlite_schema`.
@@ -43,7 +43,8 @@ struct SchemaObject {
 impl SchemaObject {
     fn is_known(&self, known: &[Vec<String>]) -> bool {
         match &self.sql {
-            // The index belongs to a constraint, and the table's own statement defines the constraints.
+            // Only an index that SQLite made for a constraint has no statement. It is enough to
+            // check its name: the constraint is checked with the statement of its table.
             None => {
                 let name = format!("sqlite_autoindex_{}_", self.table);
                 self.kind == "index"
@@ -88,8 +89,8 @@ impl SchemaObject {
 }
 
 /// The tokens of a statement, in lower case, since SQLite ignores case. The quotes that SQLite puts
-/// around the name of a renamed table are dropped. `IF NOT EXISTS` and comments need no care: SQLite
-/// does not keep the former, and no release wrote the latter.
+/// around the name of a renamed table are dropped. `IF NOT EXISTS` needs no handling, because
+/// SQLite does not store it. Nor do SQL comments, because no release wrote any.
 fn tokens(sql: &str) -> Vec<String> {
     let mut tokens = Vec::new();
     let mut token = String::new();
@@ -175,7 +176,8 @@ pub fn strip(connection: &Connection) -> rusqlite::Result<()> {
         .filter(|o| o.is_removable())
     {
         match connection.execute_batch(&object.drop_statement()) {
-            // SQLite needs an extension to drop it. It stays, and the receiver of the copy decides.
+            // SQLite cannot drop a virtual table whose extension is not loaded. The object stays,
+            // and the receiver of the copy decides whether to accept it.
             Err(error) if error.sqlite_error_code() == Some(ErrorCode::Unknown) => {}
             dropped => dropped?,
         }

@@ -1,17 +1,22 @@
 //! Checks whether a write-ahead log belongs to a database.
 //!
-//! SQLite replays any intact log into the database beside it. If an older copy of one of the two files
-//! was put back, old and new pages are mixed, usually without any error. So a count identifies each
-//! state of a database: the number of entries that its commits have applied. The count only grows. The
-//! first commit of each log records the count from before that commit, in a field of the header that
-//! SQLite keeps for applications (`user_version`, <https://sqlite.org/fileformat2.html>). A checkpoint
-//! copies the log's pages from there on. So the count in the database alone is never lower than the
-//! count at the beginning of its log, and never higher than the count of database and log together.
+//! SQLite replays any intact log into the database beside it. If an older copy of one of the two
+//! files was put back, old and new pages are mixed, usually without any error. To detect this, each
+//! state of a database is identified by a *count*: the number of Raft entries that were applied to
+//! it. The count only grows.
+//!
+//! The first commit of each log records the count from before that commit. It uses `user_version`,
+//! a field of the database header that SQLite keeps for applications
+//! (<https://sqlite.org/fileformat2.html>). A log begins when the database is at that count, and
+//! checkpoints only move the database forward. So if the two files belong together:
+//!
+//! count at the beginning of the log <= count of the database alone <= count of database and log
 //!
 //! The header is on the first page, and SQLite writes the pages of a commit in their order. So the
-//! recorded count is at a known offset in the log. It has no commit of its own: a log with only that
-//! commit would not show how far the log extends. Later commits leave the field unchanged, since each
-//! of them would have to write the first page, too.
+//! recorded count is at a known offset in the log. The count is written in the same commit as the
+//! first entries. A separate commit could leave a log that has the count but no last applied entry,
+//! and such a log would not show which state it ends in. Later commits leave the field unchanged,
+//! to save the write of the first page.
 //!
 //! The first page may hold an older count, or none (0), if another program or a release before 0.2
 //! began the log. Then less is known about that log, which is not an error. The same is true if the
@@ -52,8 +57,8 @@ pub fn count_at_wal_start(log: &File) -> io::Result<Option<u32>> {
     Ok(recorded.filter(|count| *count != 0))
 }
 
-/// The count that is recorded in a database file, without its log; 0 if there is none. `None` if the
-/// file is not in WAL mode, as a backup is not.
+/// The count that is recorded in a database file, without its log; 0 if there is none. `None` if
+/// the file is not in WAL mode, for example if it is a backup.
 ///
 /// # Errors
 /// When it cannot be read.
@@ -88,7 +93,8 @@ pub fn last_applied(connection: &Connection) -> rusqlite::Result<Option<LogId>> 
 pub fn count_seen_by(connection: &Connection) -> rusqlite::Result<u32> {
     let next = last_applied(connection)?.map(|last| last.index.wrapping_add(1));
     let applied = u32::try_from(next.unwrap_or(0) & u64::from(u32::MAX)).unwrap_or(0);
-    // The field never decreases, whichever program wrote it.
+    // Return the larger of the two numbers, so that the recorded count never decreases, even if
+    // another program has set `user_version`.
     let recorded = connection.query_row("PRAGMA user_version", [], |row| row.get::<_, i32>(0))?;
     let recorded = recorded.cast_unsigned();
     Ok(match recorded != 0 && is_at_most(applied, recorded) {
@@ -107,8 +113,9 @@ pub fn record_count_in_transaction(connection: &Connection) -> rusqlite::Result<
     Ok(count)
 }
 
-/// Whether a file that had the count `before` can have `count` now, if no log records more than
-/// `highest`.
+/// Whether checkpoints can explain that the count in a database file went from `before` to `count`.
+/// `highest` is the highest count that was written to a log. A `before` of 0 means that the file
+/// had no count.
 #[must_use]
 pub fn is_between(before: u32, count: u32, highest: u32) -> bool {
     count == before || ((before == 0 || is_at_most(before, count)) && is_at_most(count, highest))

@@ -19,8 +19,8 @@ pub const COPY_CHUNK: u64 = 8 << 20;
 /// Bytes of a hole that are checked at once.
 const HOLE_BYTES: usize = 1 << 20;
 static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
-/// The kernel cuts a read-ahead request to the disk's `max_sectors_kb`. Most disks accept the first of
-/// these lengths, and all accept the second.
+/// Lengths of read-ahead requests. The kernel shortens a request to the disk's `max_sectors_kb`.
+/// Most disks accept the first of these lengths, and all accept the second.
 const AHEAD_BYTES: [u64; 2] = [1 << 20, 128 << 10];
 
 /// How [`copy`] made its copy.
@@ -92,12 +92,13 @@ fn copy_data(
     Ok(())
 }
 
-/// The next range of data at or after `at`. It is empty if only a hole follows, or if the part that was
-/// checked is a hole.
+/// The next range of data at or after `at`, as start and end. An empty range means that the file
+/// has only a hole from `at` to the returned offset.
 ///
-/// Holes are read, which needs no disk I/O: file systems have reported holes where a program had just
-/// written (ZFS has done so for years), and programs that trusted them made copies full of zeros. But
-/// reading takes time, so no more than [`COPY_CHUNK`] is read at once.
+/// A reported hole is not trusted, but read and checked for zeros. File systems have reported holes
+/// where a program had just written (ZFS has done so for years), and programs that trusted them
+/// made copies full of zeros. Reading a hole needs no disk I/O but takes time, so one call reads at
+/// most [`COPY_CHUNK`] bytes.
 fn next_data(file: &File, at: u64, length: u64) -> io::Result<(u64, u64)> {
     let (start, end) = reported_data(file, at, length)?;
     let checked_end = start.min(at + COPY_CHUNK);
@@ -196,21 +197,23 @@ pub fn write_back(file: &File, offset: u64, length: u64) -> io::Result<()> {
     }
 }
 
-/// Tells the kernel to read far ahead: the file is read from end to end. A hint, as above. The kernel's
-/// own read-ahead takes a third of the time of [`read_ahead`], because it uses larger pages.
+/// Tells the kernel to read far ahead: the file is read from end to end. This is only a hint, so
+/// errors are ignored. The kernel's own read-ahead takes a third of the time of [`read_ahead`],
+/// because it uses larger pages.
 pub fn advise_sequential(file: &File) {
     advise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_SEQUENTIAL);
 }
 
-/// Tells the kernel not to read ahead: reads jump between distant places. A hint, as above.
+/// Tells the kernel not to read ahead: reads jump between distant places. This is only a hint.
 pub fn advise_random(file: &File) {
     advise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM);
 }
 
-/// Asks the kernel to start reading a range, without waiting. A hint, as above.
+/// Asks the kernel to start reading a range, without waiting. This is only a hint.
 pub fn read_ahead(file: impl AsFd, offset: u64, length: u64) {
     let end = offset.saturating_add(length);
-    // Long requests need fewer operations of the disk. The short ones cover what was cut off.
+    // Request the range twice. Long requests come first, because they need fewer disk operations.
+    // Short requests follow, and cover whatever the kernel cut from the long ones.
     for max_bytes in AHEAD_BYTES {
         let mut at = offset;
         while at < end {
@@ -224,8 +227,8 @@ pub fn read_ahead(file: impl AsFd, offset: u64, length: u64) {
     }
 }
 
-/// Tells the kernel that a range is not read again soon: it need not keep it in
-/// memory, where other data is of more use. A hint, as above.
+/// Asks the kernel to drop a range from the page cache, because the range is not read again soon.
+/// This is only a hint.
 pub fn forget(file: &File, offset: u64, length: u64) {
     advise(
         file,
@@ -249,7 +252,7 @@ pub fn read_again(path: &Path) {
     if let Ok(file) = super::open(path) {
         forget(&file, 0, 0);
         let (mut at, length) = (0, file.metadata().map_or(0, |metadata| metadata.len()));
-        // Holes would take memory, too.
+        // Skip the holes: reading them would fill the page cache with zeros.
         while let Ok((start, end)) = reported_data(&file, at, length)
             && start < end
         {
@@ -259,8 +262,9 @@ pub fn read_again(path: &Path) {
     }
 }
 
-/// Whether `file` has at least `bytes` bytes of data, as the file system reports it. The file's block
-/// count is out of date for some seconds after a write (ZFS).
+/// Whether `file` has at least `bytes` bytes of data, as the file system reports it. This seeks for
+/// data instead of using the file's block count, which on ZFS is out of date for some seconds after
+/// a write.
 #[must_use]
 pub fn has_data(file: &File, bytes: u64) -> bool {
     let length = file.metadata().map_or(0, |metadata| metadata.len());

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
-/// What offsets, lengths and memory are aligned to: no disk has larger sectors.
+/// The alignment of offsets, lengths and buffers. It fits the sector size of common disks.
 const ALIGNMENT: usize = 4096;
 
 /// Writes to a file with direct I/O, until this value is dropped.

@@ -4,8 +4,8 @@
 //! writer would have to wait for the disk all at once. A thread does this work, so that the writer
 //! waits only if it is more than two pieces ahead of the disk.
 //!
-//! All of it is a hint. Errors are ignored: the file's owner writes it back or syncs it through another
-//! descriptor, which reports them.
+//! This is only an optimization, so errors are ignored. The code that writes the file later syncs
+//! it or writes it back through another descriptor, and gets the errors there.
 
 use std::fs::File;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -14,10 +14,10 @@ use std::thread::JoinHandle;
 use super::copy::{COPY_CHUNK, forget, start_writeback, write_back};
 use crate::threads;
 
-/// Follows the writer of one file, until it is dropped.
+/// Writes the finished parts of one growing file to the disk, until this value is dropped.
 #[derive(Debug)]
 pub struct WriteBehind {
-    /// `None` if no thread can be had. The kernel then writes the file when it sees fit.
+    /// `None` if the thread could not be started. The kernel then writes the file when it sees fit.
     thread: Option<(SyncSender<u64>, JoinHandle<()>)>,
     reached: u64,
 }
@@ -34,7 +34,7 @@ impl WriteBehind {
         }
     }
 
-    /// The data before byte `end` does not change any more.
+    /// Reports that the data before byte `end` is final, so that it may be written to the disk.
     pub fn reach(&mut self, end: u64) {
         if let Some((ends, _)) = &self.thread
             && end >= self.reached + COPY_CHUNK
@@ -46,8 +46,9 @@ impl WriteBehind {
 }
 
 impl Drop for WriteBehind {
-    /// Waits until the thread has closed the file: that drops this process's POSIX locks on it, so it
-    /// must not happen at some later moment.
+    /// Waits until the thread has closed the file. Closing any descriptor of a file releases all
+    /// POSIX locks of this process on that file. A later close could release locks that were taken
+    /// in the meantime.
     fn drop(&mut self) {
         if let Some((ends, thread)) = self.thread.take() {
             drop(ends);
@@ -56,7 +57,8 @@ impl Drop for WriteBehind {
     }
 }
 
-/// Starts the writeback of each piece, then waits for that of the piece before.
+/// Starts the writeback of each piece, then waits until the previous piece is written, and drops
+/// that piece from the page cache.
 fn follow(file: &File, kept: u64, ends: &Receiver<u64>) {
     let (mut gone, mut begun) = (kept, 0);
     for end in ends {

@@ -24,9 +24,10 @@ pub(super) enum Stage {
 /// Which deadline a client has missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MissedDeadline {
-    /// For the rest of a body: the route gets an error, and can answer.
+    /// The deadline for the rest of a request's body. The route gets an error, and can still
+    /// answer.
     Body,
-    /// Anything else.
+    /// Any other deadline. The connection is closed.
     Other,
 }
 
@@ -109,8 +110,9 @@ impl Activity {
         }
     }
 
-    /// Records the result of writing a part of an answer. hyper is done with a body before the client
-    /// has all of it.
+    /// Records the result of writing a part of an answer. hyper drops a body before it has written
+    /// all bytes, so the stage may be `Idle` already. The idle time therefore starts again with
+    /// each write.
     pub(super) fn record_write(&mut self, polled: &Poll<io::Result<usize>>) {
         self.record_progress(polled);
         if self.stage == Stage::Idle && polled.is_ready() {
@@ -154,12 +156,12 @@ impl Activity {
         all.min_by_key(|(at, _)| *at)
     }
 
-    /// A deadline has passed; false when the connection has to end.
+    /// Handles a missed deadline. Returns false if the connection must be closed.
     pub(super) fn expire(&mut self, missed: MissedDeadline) -> bool {
         if self.body_expired || missed == MissedDeadline::Other {
             return false;
         }
-        // The route gets the error when it is polled next, which is now.
+        // The caller polls the connection again at once, and the route then gets the error.
         (self.body_expired, self.body_awaited_since) = (true, Some(Instant::now()));
         true
     }

@@ -1,6 +1,6 @@
-//! The two text formats: OpenMetrics, which the library writes, and the older
-//! one of Prometheus, which tools such as `promtool check metrics` read. They
-//! differ in how a counter and an info are announced, and in the last line.
+//! The two text formats of metrics. The library writes OpenMetrics. Tools such as
+//! `promtool check metrics` read the older format of Prometheus. The formats differ in the `# HELP`
+//! and `# TYPE` lines of counters and info metrics, and only OpenMetrics has `# UNIT` and `# EOF`.
 
 use axum::http::{HeaderMap, HeaderValue};
 

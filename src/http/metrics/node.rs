@@ -116,7 +116,7 @@ fn raft(raft: &mut Registry, status: &RaftStatus) {
     let help = "The Raft role of this node: 1 for the current role, 0 for the others";
     raft.register("role", help, one_of("role", &ROLES, status.role));
     if let Some(milliseconds) = status.quorum_age_ms {
-        #[allow(clippy::cast_precision_loss)] // seconds need no more
+        #[allow(clippy::cast_precision_loss)] // f64 is precise enough for seconds
         let seconds = ConstGauge::new(milliseconds as f64 / 1000.0);
         let help = "Time since a majority last confirmed this leader";
         raft.register_with_unit("quorum_age", help, Unit::Seconds, seconds);
@@ -147,7 +147,7 @@ fn members(raft: &mut Registry, status: &RaftStatus) {
             gauge.set(is_reachable.into());
         }
         if let Some(milliseconds) = member.last_heard_ms {
-            #[allow(clippy::cast_precision_loss)] // seconds need no more
+            #[allow(clippy::cast_precision_loss)] // f64 is precise enough for seconds
             let seconds = milliseconds as f64 / 1000.0;
             heard.get_or_create_owned(&label).set(seconds);
         }

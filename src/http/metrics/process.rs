@@ -14,7 +14,7 @@ pub(super) fn registry() -> Registry {
     };
     let all = registry.sub_registry_with_prefix("process");
     if let Ok(stat) = process.stat() {
-        #[allow(clippy::cast_precision_loss)] // seconds need no more
+        #[allow(clippy::cast_precision_loss)] // f64 is precise enough for seconds
         let seconds = (stat.utime + stat.stime) as f64 / procfs::ticks_per_second().max(1) as f64;
         let help = "User and system processor time";
         all.register_with_unit("cpu", help, Unit::Seconds, ConstCounter::new(seconds));

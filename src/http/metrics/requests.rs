@@ -12,7 +12,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::histogram::HistogramMetric;
-use super::recent::RequestWindow;
+use super::recent_failures::RequestWindow;
 use crate::format::api::answers::RecentRequests;
 use crate::telemetry::counters::DurationHistogram;
 

@@ -103,7 +103,7 @@ pub enum Problem {
          service (systemctl edit), or `ulimit -u` of the shell"
     )]
     NoThread,
-    /// A SQLite companion file exists where the copy's companion would be.
+    /// A file already has the name of one of the copy's SQLite companion files, such as `-wal`.
     #[error(
         "{} belongs to a database that is not there, and SQLite would replay it into the copy; \
          if that database is of no use any more: {}",

@@ -78,9 +78,11 @@ impl LeaderClient {
         }
     }
 
-    /// Refuses to add a node under the id of an earlier node that had other data, or while that is not
-    /// known yet: members that knew the earlier node would never admit the new one, and would wait for
-    /// it. A leader cannot check itself: it hands leadership over, and the next leader checks.
+    /// Refuses to add the node at `peer` if an earlier node had the same id and other data. Members
+    /// that knew the earlier node would never accept the new one, and would wait for it. If `id` is
+    /// that of a former member, also refuses while the node at `peer` cannot be asked. A leader
+    /// cannot do this check for its own new address: it hands leadership over, and the next leader
+    /// checks.
     async fn check_incarnation(&self, id: u64, peer: &str) -> Result<(), Refusal> {
         if members::changes_own_address(&self.context.raft, id, peer) {
             leadership_transfer::transfer(&self.context, None).await?;
@@ -106,7 +108,7 @@ impl LeaderClient {
         Ok(CommandOutcome::Members { leader, members })
     }
 
-    /// One change of members at a time.
+    /// Takes the lock that allows one membership change at a time. Fails at once if it is held.
     fn begin_change(&self) -> Result<MutexGuard<'_, ()>, Refusal> {
         let busy = |_| Refusal::NotYet("another change of members is under way".into());
         self.membership_change.try_lock().map_err(busy)
@@ -114,7 +116,7 @@ impl LeaderClient {
 
     /// Completes a membership change that another leader left unfinished.
     pub(in crate::raft) async fn complete_change(&self) {
-        // If the lock is taken, the change under way completes the old one first.
+        // If another change holds the lock, that change completes the unfinished one first.
         if let Ok(_guard) = self.begin_change()
             && let Err(refusal) = members::complete_change(&self.context.raft).await
         {

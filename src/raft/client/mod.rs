@@ -1,21 +1,27 @@
 //! Requests to the leader, whether that is this node or another.
 //!
 //! `write_batcher` groups writes. A write is retried only if it certainly had no effect, or if it
-//! is idempotent. The caller sets the time limit.
+//! is idempotent. The caller sets how long a request waits for a leader to be elected.
 //!
-//! The leader confirms reads (`read_index`), in one of two ways. *Majority* (ReadIndex): a majority
-//! has answered the leader since the read began. This relies on no clock. *Lease*: a majority has
-//! answered it within the last third of the election timeout. These voters elect no other leader for
-//! twice that time, even after a restart (`vote_lease`). This relies on two things: the rates of two
-//! monotonic clocks never differ by a factor of two, and no machine resumes from a suspend with its
-//! clock behind. A leader serves no lease reads during a leadership transfer.
+//! The leader confirms reads (`read_index`) in one of two ways:
 //!
-//! The only member of a cluster needs no confirmation: it answers a write after it has applied it, and
-//! no other node answers. So its reads do not wait for a write that a lock or a full disk blocks.
+//! - *Majority* (ReadIndex): a majority has answered the leader since the read began. This relies
+//!   on no clock.
+//! - *Lease*: a majority has answered the leader within the last third of the election timeout.
+//!   After its answer, each of these voters elects no other leader for more than twice that time,
+//!   even if it restarts (`vote_lease`). This relies on two things: no monotonic clock runs twice
+//!   as fast as another, and no machine resumes from a suspend with its clock behind. A leader
+//!   serves no lease reads during a leadership transfer.
 //!
-//! A read with bounded staleness needs no leader if the local data is recent enough. The node remembers
-//! the *start* time of the last round that a majority confirmed and whose index is applied here. Every
-//! entry committed before that time is applied, too. Only this node's monotonic clock matters.
+//! If a cluster has only one member, reads need no confirmation. No other node answers writes, and
+//! this node applies each write before it answers. So a read does not have to wait for a write that
+//! is blocked by a lock or a full disk.
+//!
+//! A read with bounded staleness needs no leader if the local data is recent enough. A *round* is
+//! one request for a read index that a majority confirms. Once the node has applied that index, it
+//! remembers when the round *began*: every entry that was committed before that time is applied
+//! here. The age of the local data is measured from that time, with this node's monotonic clock
+//! only.
 
 mod forward_command;
 mod read_index;
@@ -58,15 +64,17 @@ pub(super) enum Confirmation {
 #[derive(Clone)]
 pub(super) struct LeaderClient {
     pub(super) context: Context,
-    /// Bounded by the number of requests that the API lets in.
+    /// The writes that wait for `write_batcher`. The channel needs no limit of its own, because the
+    /// API limits the number of concurrent requests.
     queue: mpsc::UnboundedSender<PendingWrite>,
-    /// Has a receiver for each message of forwarded writes that is under way.
+    /// Counts the batches of writes that other nodes have forwarded and that are not answered yet:
+    /// each batch holds one receiver. No value is ever sent.
     forwarded_writes: Arc<watch::Sender<()>>,
     /// Held during a membership change.
     membership_change: Arc<tokio::sync::Mutex<()>>,
     /// The start time of the last round that a majority confirmed and whose index is applied here.
     last_confirmed_round: Arc<Mutex<Option<Instant>>>,
-    /// How long the majority took to confirm the last read on this node as their leader.
+    /// How long this node, as the leader, last waited for a majority to confirm a read.
     round_trip: Arc<Mutex<Duration>>,
 }
 
@@ -88,8 +96,8 @@ impl LeaderClient {
             last_confirmed_round: Arc::default(),
             round_trip: Arc::default(),
         };
-        // The task ends when the last handle is dropped, so its own handle must not keep the queue
-        // open.
+        // The batcher's task must end when the last `LeaderClient` of the callers is dropped. So
+        // the batcher's own copy gets a dummy sender, which does not keep the queue open.
         let batcher = Self {
             queue: mpsc::unbounded_channel().0,
             ..leader.clone()
@@ -98,8 +106,8 @@ impl LeaderClient {
         leader
     }
 
-    /// Writes on the leader. If there is none, waits for one for `time_limit`. An unconfirmed write
-    /// is tried again only if it is idempotent.
+    /// Writes on the leader. If there is no leader, waits up to `time_limit` for one. An
+    /// unconfirmed write is tried again only if it is idempotent.
     pub(super) async fn write(
         &self,
         request: Request,
@@ -112,10 +120,10 @@ impl LeaderClient {
         let mut unconfirmed = false;
         loop {
             let result = match self.write_refusal() {
-                // Refused at once: the writes before it in the queue may wait for the disk.
+                // Refuse without queuing: earlier writes in the queue may be waiting for the disk.
                 Some(result) => result,
-                // Cloning the request for each attempt would keep the event loop busy during the
-                // election.
+                // Do not queue the write while there is no leader. Each attempt clones the request,
+                // which would keep the event loop busy during the election.
                 None if matches!(self.known_leader(), KnownLeader::Unknown) => {
                     WriteResult::NotLeader
                 }
@@ -178,7 +186,8 @@ impl LeaderClient {
         }
     }
 
-    /// Whether this node is the only member, and has applied every entry that another node has seen.
+    /// Whether this node is the only member, leads, and has applied the entry that made it the only
+    /// member. Then it has applied every write that a former member may have answered.
     fn is_up_to_date_sole_member(&self) -> bool {
         let metrics = self.context.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -192,7 +201,7 @@ impl LeaderClient {
     /// here.
     fn record_confirmed_round(&self, began: Instant) {
         let mut last = self.last_confirmed_round.lock();
-        // Rounds may overtake each other.
+        // An earlier round may finish after a later one, so keep the latest start time.
         *last = (*last).max(Some(began));
     }
 
@@ -220,7 +229,8 @@ impl LeaderClient {
                 Some(upto) => {
                     self.wait_until_applied(upto, remaining(REQUEST_TIME))
                         .await?;
-                    // A lease relies on the clocks of other nodes, and bounded staleness must not.
+                    // A lease read does not count as a round: it relies on the clocks of other
+                    // nodes, and reads with bounded staleness must rely only on the local clock.
                     if confirmation == Confirmation::Majority {
                         self.record_confirmed_round(asked);
                     }
@@ -244,8 +254,8 @@ impl LeaderClient {
         }
     }
 
-    /// Returns once another node leads and the local disk hangs. Writes that this node accepted may
-    /// still be committed, but this node will not learn of that soon.
+    /// Returns once this node no longer leads and the local disk hangs. Writes that this node
+    /// accepted may still be committed, but this node will not learn of that soon.
     async fn until_deposed_and_stalled(&self) {
         self.until_deposed(self.context.gate.id).await;
         self.context.gate.condition.until_hung().await;
@@ -256,7 +266,8 @@ impl LeaderClient {
         self.forwarded_writes.closed().await;
     }
 
-    /// Why this node refuses writes at the moment, if it leads.
+    /// Why this node, as the leader, refuses writes now; `None` if it accepts them or does not
+    /// lead.
     fn write_refusal(&self) -> Option<WriteResult> {
         let leads = {
             let metrics = self.context.raft.server_metrics();
@@ -298,7 +309,8 @@ impl LeaderClient {
             (stored.log_id().is_some(), known)
         };
         let why = match (joined, known && !local.is_removed()) {
-            // This node has a cluster, whose leader will send it the first entry.
+            // This node has no membership yet, but it does not wait to be added: it belongs to a
+            // cluster already, and the leader will send it the first entry.
             (false, _) if !local.joins() => return None,
             (false, _) => "this node waits to be added to a cluster with `aspenctl members add`",
             (true, false) => "this node was removed from the cluster; ask a member of it",
@@ -353,7 +365,8 @@ impl LeaderClient {
         let mut metrics = self.context.raft.server_metrics();
         // Changes from before this call do not count.
         let _ = metrics.changed().now_or_never();
-        // The wait is short: perhaps only the other node was wrong about the leader.
+        // Wait only briefly. The node that refused the request may have been wrong about the
+        // leader, and then no change will ever show here.
         match timeout(PAUSE.min(time_limit), metrics.changed()).await {
             Ok(Err(_)) => Err(RequestError::Stopping),
             Ok(Ok(())) | Err(_) => Ok(()),

@@ -1,23 +1,24 @@
-//! Which entry has to be applied before a read (ReadIndex).
+//! Finds the read index: the entry that has to be applied before a read (Raft's ReadIndex).
 //!
-//! It is the last entry that the leader knows to be committed, provided that no later leader had
-//! been elected when the read began. The leader checks this with answers that a majority of the
-//! voters has sent since then, in one of three ways:
+//! The read index is the last entry that the leader knows to be committed, provided that no later
+//! leader had been elected when the read began. The leader checks this with answers that a majority
+//! of the voters has sent since then, in one of three ways:
 //!
 //! - *Heartbeats.* openraft has at most one in flight to each voter. So a read that arrives while
 //!   one is in flight waits for up to two round trips.
 //! - *Piggybacked votes.* A follower sends its last vote with its read request. In a cluster of
 //!   three, that follower and the leader are a majority, so no other node is asked.
 //! - *Queried votes.* If heartbeats have not confirmed the read within [`HEAD_START`], the leader
-//!   asks the other voters for their last vote. If the last read took longer than that, it asks at
-//!   once. Many such queries may be in flight.
+//!   asks the other voters for their last vote. If the previous read took longer than
+//!   [`HEAD_START`] to confirm, the leader asks at once. Many such queries may be in flight.
 //!
-//! **Why votes are enough.** Assume that a later leader had been elected when the read began. Then a
-//! majority had voted for it. Two majorities have a voter in common, so one of the voters that now
-//! report their last vote had voted for it. Votes only grow, and no vote leaves a node before it is
-//! saved (`log_storage`). So that voter names the later leader, or one after it. If no voter in a
-//! majority does, there was no later leader. Every entry that was committed when the read began was
-//! then committed by this leader or an earlier one, and the index covers it. No clock matters.
+//! **Why votes are enough.** Assume that a later leader L had been elected when the read began.
+//! Then a majority had voted for L. Two majorities have a voter in common, so one of the voters
+//! that now report their last vote had voted for L. A node grants a vote only once the vote is
+//! durable (`vote_durability`), and never goes back to an earlier vote. So that voter reports L, or
+//! a leader after L. Therefore, if a majority reports no later leader, there was none. Every entry
+//! that was committed when the read began was then committed by this leader or an earlier one, and
+//! is at or before the read index. This argument relies on no clock.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,26 +39,28 @@ use crate::raft::types::{to_log_id, to_vote};
 use crate::raft::{REQUEST_TIME, RequestError};
 
 /// How long a read on the leader waits for a heartbeat's answer before the voters are queried:
-/// longer than a round trip within one building, and a small part of a long-distance one.
+/// longer than a round trip in a local network, where heartbeats are enough, and much shorter than
+/// a long-distance round trip, where the queries save time.
 const HEAD_START: Duration = Duration::from_millis(5);
 
 /// What a leader knows when a read has begun.
 struct LeaderView {
-    /// The last committed entry, or the leader's first one if that comes later. Its term and node are
-    /// the leader's.
+    /// The read index: the last committed entry, or the leader's first entry if that comes later.
+    /// So the term and the node id in it are always those of this leader.
     upto: LogId,
-    /// The voters; two sets while they change.
+    /// The voters. During a membership change there are two sets, the old and the new one.
     voters: Vec<BTreeSet<u64>>,
 }
 
 impl LeaderView {
-    /// Whether these nodes are a majority, of both sets while the voters change.
+    /// Whether `nodes` are a majority of each set of voters.
     fn is_majority(&self, nodes: &BTreeSet<u64>) -> bool {
         let mut sets = self.voters.iter();
         sets.all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
     }
 
-    /// Whether a node that gave this vote last has voted for no later leader.
+    /// Whether a node's last `vote` is for this leader or an earlier one, or the node has not
+    /// voted.
     fn is_latest_for(&self, vote: Option<Vote>) -> bool {
         let leader = (self.upto.term, self.upto.node_id);
         vote.is_none_or(|vote| (vote.term, vote.node_id) <= leader)
@@ -81,7 +84,8 @@ impl LeaderClient {
                 *self.round_trip.lock() = began.elapsed();
                 confirmed
             }
-            // If the answers are too old for the lease, the leader asks for new ones.
+            // If the lease has expired, the leader sends heartbeats and waits for a majority's
+            // answers.
             Confirmation::Lease => {
                 let lease = Some(READERS_LEASE.of(self.context.election));
                 self.confirm_by_heartbeats(LinearizerOption::new(lease, true))
@@ -122,7 +126,8 @@ impl LeaderClient {
         }
     }
 
-    /// The read index, confirmed by votes; `None` if no majority answers that it knows no later leader.
+    /// The read index, once a majority has reported votes for no later leader. `None` if too few
+    /// voters report that.
     async fn confirm_by_votes(&self) -> Option<LogId> {
         let was_fast = *self.round_trip.lock() < HEAD_START;
         if was_fast {
@@ -145,8 +150,8 @@ impl LeaderClient {
         Some(leader_view.upto)
     }
 
-    /// `None` if this node does not lead, or has not heard from a majority for a while: then
-    /// heartbeats decide.
+    /// The read index and the voters, as this leader knows them. `None` if this node does not lead,
+    /// or has not heard from a majority for a while. Then only heartbeats can confirm the read.
     async fn leader_view(&self) -> Option<LeaderView> {
         let upto = self.confirm_by_heartbeats(ReadPolicy::LeaseRead.into());
         let state = self.context.raft.with_raft_state(|state| {
@@ -158,8 +163,9 @@ impl LeaderClient {
         });
         let (upto, state) = tokio::join!(upto, state);
         let (upto, (vote, voters)) = (upto.ok()??, state.ok()?);
-        // Between these two answers, a later leader may have added voters that have never voted.
-        // Only this leader's own voters can confirm that there was no later leader.
+        // `upto` and `voters` come from two separate calls to openraft. Between the calls, a later
+        // leader may have added voters that have never voted. Only the voters of this leader can
+        // confirm that there was no later leader, so both results must belong to the same leader.
         let is_same = (vote.term, vote.node_id) == (upto.term, upto.node_id);
         is_same.then_some(LeaderView { upto, voters })
     }
@@ -187,7 +193,7 @@ impl LeaderClient {
         let answered = tokio::select! {
             biased;
             answered = asked => answered,
-            // The next leader can answer as well.
+            // Do not wait for a deposed leader: the caller asks the next one.
             () = self.until_deposed(id) => return Ok(None),
         };
         match answered {

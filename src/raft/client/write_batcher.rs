@@ -17,14 +17,14 @@ use crate::format::write_result::WriteResult;
 use crate::raft::REQUEST_TIME;
 use crate::telemetry::Chain;
 
-/// Most writes in one message.
+/// The maximum number of writes in one message.
 const MAX_BATCH: usize = 256;
 
-/// A message with this many bytes of keys and values takes no further write.
+/// Once the keys and values in a message reach this size, no further write is added to it.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// How many messages with writes may be in flight at once. Each waits for one fsync on the leader
-/// and one on a follower, and the log batches their writes again.
+/// How many messages with writes may be in flight at once. Each message waits for one fsync on the
+/// leader and one on a follower. The log can sync the writes of several messages together.
 const MAX_IN_FLIGHT: usize = 8;
 
 /// A write that waits to be sent.
@@ -51,7 +51,7 @@ impl Responder {
 }
 
 impl LeaderClient {
-    /// Writes that another node forwarded; never forwarded again.
+    /// Proposes writes that another node has forwarded to this one. They are never forwarded again.
     pub(in crate::raft) async fn propose_for_others(
         &self,
         requests: Vec<Request>,
@@ -60,8 +60,9 @@ impl LeaderClient {
         self.propose_all(requests).await
     }
 
-    /// Proposes a request that only a leader may make, if this node leads; the state machine shows the
-    /// result. Never forwarded: another leader would refuse it, and the rest of its message too.
+    /// Proposes a request that only a leader may make, if this node leads. Returns no result: the
+    /// caller sees the effect in the state machine. The request is never forwarded, because another
+    /// leader would refuse it, together with all other writes in the same message.
     pub(in crate::raft) async fn propose_as_leader(&self, request: Request) {
         self.propose_all(vec![request]).await;
     }
@@ -69,8 +70,9 @@ impl LeaderClient {
     /// Writes on this node, if it leads; never forwarded.
     async fn propose_all(&self, requests: Vec<Request>) -> Vec<WriteResult> {
         let count = requests.len();
-        // Nothing has entered the log yet, so wait for a short lock to end, unless another node
-        // becomes the leader meanwhile.
+        // If another process has locked the database, wait briefly for that lock to end: these
+        // writes are not in the log yet, so they can still be refused. Stop waiting if this node no
+        // longer leads.
         tokio::select! {
             biased;
             _ = self.context.gate.condition.unlocked() => {}
@@ -88,15 +90,17 @@ impl LeaderClient {
                         index: written.log_id.index(),
                         outcome: written.response,
                     },
-                    // Refused before it was appended. An entry that was appended and then replaced
-                    // by another leader's is reported as discarded; other nodes may still have it.
+                    // openraft returns this error only for a write that it has not appended, so a
+                    // retry is safe. An entry that was appended and then overwritten gets another
+                    // error, and is unconfirmed: other nodes may still have it.
                     Err(ClientWriteError::ForwardToLeader(_)) => WriteResult::NotLeader,
                     Err(_) => WriteResult::Unconfirmed,
                 });
             }
             Some(())
         };
-        // Writes that have no result by then are unconfirmed, whatever the reason.
+        // Stop waiting after the timeout, if the database stays locked, or if this node no longer
+        // leads and its disk hangs. Writes that have no result yet are unconfirmed.
         tokio::select! {
             biased;
             _ = timeout(REQUEST_TIME, proposed) => {}
@@ -120,8 +124,8 @@ impl LeaderClient {
                 if waiting.recv_many(&mut queued, MAX_BATCH).await == 0 {
                     return;
                 }
-                // Requests that are being read right now join, too: for consensus and log, many
-                // writes are little more work than one.
+                // Let the HTTP tasks run once more, so that their writes join this batch. For Raft
+                // and the log, a batch is little more work than a single write.
                 yield_now().await;
                 while queued.len() < MAX_BATCH
                     && let Ok(next) = waiting.try_recv()

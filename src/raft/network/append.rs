@@ -1,9 +1,11 @@
 //! The stream of appends, from both ends.
 //!
-//! The leader's end does not wait for answers, up to a window of bytes. The first appends go with
-//! the request for the stream: so a heartbeat, which is a stream of its own, takes one round trip.
-//! This end runs in openraft's task: when openraft drops it, it reads nothing more from its input,
-//! and the next attempt gets the rest.
+//! The leader's end sends appends without waiting for their answers, until [`WINDOW_BYTES`] are
+//! unanswered. It does not wait for the peer to accept the stream, either. So a heartbeat, which
+//! opens a stream of its own, takes only one round trip.
+//!
+//! The leader's end runs in openraft's task, not in a task of its own. So once openraft drops the
+//! stream, no further append is taken from the input, and the next attempt gets the remaining ones.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -68,7 +70,7 @@ struct Pending {
 struct AppendSender<S> {
     peers: Peers,
     link: Link,
-    /// `None` when there is no more to send.
+    /// The appends to send, and the channel to the peer; `None` when there is no more to send.
     input: Option<(S, mpsc::Sender<Bytes>)>,
     answers: AppendAnswers,
     pending: VecDeque<Pending>,
@@ -110,7 +112,7 @@ where
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
-    /// The next answer; sends meanwhile.
+    /// Waits for the next answer, and sends further appends while it waits.
     async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, PeerError>> {
         loop {
             let deadline = self.last_progress + APPEND_TIME;
@@ -162,11 +164,13 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         Ok(())
     }
 
-    /// Whether the next append ends at the same entry: it has no entries, and only carries the
-    /// commit index. Then only the answer to that later append is passed on. openraft treats an
-    /// answer as the answer to all appends that end at that entry, including later ones, and would
-    /// start the lease from the last of them. But the follower may have started its own lease from
-    /// the first, and elected another leader since.
+    /// Whether the next pending append also ends at `upto`: it has no entries, and only carries the
+    /// commit index. In that case openraft gets only the answer to the later append.
+    ///
+    /// The reason is the lease. openraft takes one answer as the answer to all appends that end at
+    /// that entry, and starts the leader's lease when the last of them was sent. But the follower
+    /// may have received only the first. Its vote lease then ends earlier than the leader assumes,
+    /// and it may elect another leader while this one still serves lease reads.
     fn is_repeated(&self, upto: Option<&Id>) -> bool {
         let next = self.pending.front();
         next.is_some_and(|next| next.last == upto.map(to_log_id))
@@ -198,8 +202,8 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
                 Ok(upto.map(from_log_id))
             }
             Appended::Conflict(at) if Some(at) == pending.prev => {
-                // openraft assumes that a follower never loses confirmed entries, and would go on
-                // with the next entries for ever.
+                // openraft assumes that a follower never loses confirmed entries, and would keep
+                // sending the entries after the lost ones for ever.
                 self.peers.check_conflict(id, pending.vote, at)?;
                 Err(StreamAppendError::Conflict(from_log_id(at)))
             }
@@ -319,7 +323,7 @@ fn lost_writes_advice(id: u64) -> String {
     )
 }
 
-/// Whether a leader can have sent this.
+/// Checks that the append is consistent, and that it names its sender `from` as the leader.
 fn check(append: &Append, from: u64) -> Result<(), &'static str> {
     if !append.vote.committed || append.vote.node_id != from {
         return Err("it is not from the leader that it names");

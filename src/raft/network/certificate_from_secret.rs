@@ -1,7 +1,7 @@
 //! The certificate that a node makes for itself from `cluster.secret`.
 //!
-//! Every node derives the same authority from the secret, and signs its own certificate with it.
-//! So a certificate proves that its node knows the secret.
+//! Every node derives the same certificate authority from the secret, and signs its own certificate
+//! with it. So a certificate proves that its node knows the secret.
 
 use ::ring::hkdf;
 use rcgen::{
@@ -21,8 +21,8 @@ const ED25519_KEY: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
-/// Makes the certificate of node `id`, which has this name, from `secret`. Adds the authorities of
-/// both secrets to those that are trusted.
+/// Makes a certificate with `name` for node `id`, signed by the authority of `secret`. Adds the
+/// authorities of `secret` and `second` to the trusted `authorities`.
 pub(super) fn make(
     name: &str,
     id: u64,
@@ -37,7 +37,7 @@ pub(super) fn make(
     let key = KeyPair::generate_for(&rcgen::PKCS_ED25519)?;
     let mut params = CertificateParams::new([name.to_owned()])?;
     params.serial_number = Some(id.into());
-    // A machine without a clock believes that it is 1970.
+    // The certificate must also be valid on a machine without a clock, whose time starts in 1970.
     params.not_before = date_time_ymd(1970, 1, 1);
     params.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,

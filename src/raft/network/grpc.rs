@@ -15,8 +15,8 @@ use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Status, Streaming};
 
-/// The maximum size of one message. Requests over 8 MiB do not enter the log, but legacy nodes had
-/// no such limit. They could not send more than this either.
+/// The maximum size of one message. A new write has at most about 8 MiB, but the log of a legacy
+/// node may hold larger entries. This is also the largest message that a legacy node could send.
 pub(in crate::raft) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
 /// The flow-control window of HTTP/2, per stream and per connection.
@@ -71,7 +71,7 @@ impl Decoder for BytesCodec {
     }
 }
 
-/// An open HTTP/2 connection, as tonic wants it.
+/// An open HTTP/2 connection, wrapped as the `Service` that tonic's client needs.
 #[derive(Clone)]
 pub(in crate::raft) struct Http2(pub(in crate::raft) SendRequest<Body>);
 

@@ -2,15 +2,16 @@
 //!
 //! 1. The connecting node sends [`Hello`]: its cluster, its id, the node that it wants to reach,
 //!    and which process it is.
-//! 2. The node that listens checks that against the certificate and what it knows, and answers with
-//!    a [`Verdict`]. Requests may follow.
+//! 2. The listening node checks the hello against the certificate and its own records, and answers
+//!    with a [`Verdict`]. Requests may follow.
 //!
-//! An unknown process on known data may be a restart, or a second process on a copy. So the
-//! listening node asks which process answers at that node's address, and makes the new process
-//! repeat its hello. If two processes answer, they run at the same time, and both are barred. If
-//! only the new process answers, but its data is an older copy, it is barred.
+//! A hello may show a known incarnation with a new session. Then the peer has restarted, or a
+//! second process runs on a copy of its data directory. To find out which, the listening node
+//! connects to the peer's address and asks which process answers there. It also has the new process
+//! repeat its hello, to prove that this process still runs. If two different processes answer, both
+//! are barred. If only the new process answers, but its data is an older copy, it is barred.
 //!
-//! Each message is its length as `u16`, little-endian, and JSON.
+//! Each message is JSON, preceded by its length as a little-endian `u16`.
 
 use std::io;
 use std::time::Duration;
@@ -28,11 +29,12 @@ use crate::format::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
 use crate::format::versions;
 use crate::raft::transport::Connection;
 
-/// The maximum size of a message: reasons are truncated to fit.
+/// The maximum size of a message. A larger message is neither sent nor read.
 const MAX_BYTES: u16 = 4096;
-/// The maximum number of characters in a reason.
-const MAX_REASON: usize = 400;
-/// The timeout for the TCP connection: less than `CONNECT_TIME`.
+/// The maximum number of characters that [`sanitize`] keeps of a text from a peer. Every
+/// reason that a node sends must fit, with any node id.
+const MAX_REASON: usize = 500;
+/// The timeout for the TCP connection. It is a little shorter than `CONNECT_TIME`: see [`connect`].
 const TCP_CONNECT_TIME: Duration = Duration::from_millis(1800);
 
 /// Why there is no connection.
@@ -68,7 +70,7 @@ pub(in crate::raft) enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Adds the reason why the channel failed, if it is known.
+    /// Adds the reason why TLS failed, if it is known.
     pub(in crate::raft) fn explained(self, local: &Local) -> Self {
         match self {
             Self::Io(source) => match local.explain(&source) {
@@ -88,8 +90,8 @@ pub(in crate::raft) struct Agreed {
     pub(in crate::raft) protocol: u32,
 }
 
-/// Connects to `address`. If that takes too long, the error says so: the caller times out a little
-/// later, and would not know which step was slow.
+/// Connects to `address`. This step has its own timeout, so that the error can name the slow step.
+/// The caller's timeout expires a little later, and covers TLS and the handshake, too.
 pub(in crate::raft) async fn connect(
     local: &Local,
     address: &str,

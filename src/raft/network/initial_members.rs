@@ -11,7 +11,7 @@ use super::peer_connections::Peers;
 use crate::format::peer::Purpose;
 
 impl Peers {
-    /// The id of one of these nodes that answers and belongs to another cluster, if there is one.
+    /// The id of a node in `members` that answers and belongs to another cluster, if there is one.
     pub(in crate::raft) async fn member_of_other_cluster(
         &self,
         members: &BTreeMap<u64, String>,

@@ -9,13 +9,13 @@ use crate::raft::Raft;
 use crate::raft::types::{to_log_id, to_vote};
 use crate::storage::log::Log;
 
-/// How far ahead of this node another node can be: a hundred years of continuous elections, or of a
-/// million writes a second.
+/// How far ahead of this node another node can be. It takes over a hundred years to get that far:
+/// with 20 elections a second for the term, and with a million writes a second for the index.
 const MAX_TERMS_AHEAD: u64 = 1 << 36;
 const MAX_ENTRIES_AHEAD: u64 = 1 << 52;
 
-/// Why no node can have sent this, if so: elections and writes never reach such a term or index. If
-/// this node adopted it, there might be no next term or index.
+/// Says what is impossible about a message's `vote` and `last` entry; `None` if both are plausible.
+/// If this node adopted an impossibly high term or index, the next one might overflow.
 pub(in crate::raft) fn implausible(
     raft: &Raft,
     vote: &Vote,
@@ -34,11 +34,13 @@ pub(in crate::raft) fn implausible(
     (last.term > vote.term).then_some("an entry of a later term than its own")
 }
 
-/// Converts the vote that a peer `answered` into one that the leader with vote `sent` may adopt.
+/// The vote to pass to openraft when a peer has `answered` with a higher vote than this leader
+/// `sent`.
 ///
-/// A copy of this node may have asked for votes in a later term. openraft would adopt that vote as its
-/// own, and go on leading in the earlier term. So it gets a vote for node 0, which does not exist, and
-/// steps down.
+/// A second process with this node's id, on a copy of its data, may have asked for votes in a later
+/// term. The peer's vote then names this node. openraft would take that vote for its own, and keep
+/// leading in the earlier term. So the vote is changed to name node 0, which does not exist. That
+/// makes openraft step down.
 pub(in crate::raft) fn adoptable_vote(answered: Vote, sent: Vote) -> Vote {
     match answered.node_id == sent.node_id && answered.term > sent.term {
         true => Vote {
@@ -52,31 +54,34 @@ pub(in crate::raft) fn adoptable_vote(answered: Vote, sent: Vote) -> Vote {
 
 /// The last entry that this node has applied, if the append would roll it back.
 ///
-/// An elected leader has all that a majority has confirmed, unless a member was restored from an
-/// older copy and has forgotten it. openraft assumes that this never happens.
+/// An elected leader has every committed entry, unless a member was restored from an older copy and
+/// has forgotten entries. openraft assumes that this never happens.
 pub(in crate::raft) fn reverted_entry(raft: &Raft, append: &Append) -> Option<LogId> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let applied = metrics.last_applied.as_ref().map(to_log_id)?;
     let known = to_vote(&metrics.vote);
     if (append.vote.term, append.vote.node_id) < (known.term, known.node_id) {
-        // From an earlier leader: openraft refuses it. One term can have two leaders.
+        // The append is from an earlier leader, so openraft refuses it anyway. The node id is
+        // compared, too, because openraft allows several leaders in one term, ordered by node id.
         return None;
     }
     let entries = append.entries.iter().map(|entry| entry.log_id);
     let upto = append.prev.into_iter().chain(entries);
-    // Terms never decrease in a log, so the last of these entries that is applied here is enough.
+    // Of the log ids in the append, take the last one at or before the applied index. Terms never
+    // decrease in a log, so it is enough to compare that one.
     let last = upto.take_while(|id| id.index <= applied.index).last()?;
     let leader_of = |id: LogId| (id.term, id.node_id);
     let is_other = last.index == applied.index && last != applied;
     (is_other || leader_of(last) > leader_of(applied)).then_some(applied)
 }
 
-/// An entry of the append that this node has under the same id, with another content.
+/// An entry in the append that this node already has, with the same log id but different content.
 ///
-/// No leader writes two entries at one index. But a leader whose virtual machine was rolled back with
-/// its memory has forgotten the entries that it wrote since, and openraft mistakes the new entries for
-/// those. Only entries in memory are compared: the others elect another leader before there are many.
+/// A leader never writes two entries at one index. But if its virtual machine is rolled back
+/// together with its memory, it forgets its latest entries and reuses their log ids. openraft would
+/// take the new entries for the old ones. Only entries that are still in memory are compared. That
+/// is enough, because the other nodes soon elect another leader.
 pub(in crate::raft) fn rewritten_entry(log: &Log, append: &Append) -> Option<LogId> {
     let (first, last) = (append.entries.first()?, append.entries.last()?);
     let first = first.log_id.index;

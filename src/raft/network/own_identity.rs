@@ -1,12 +1,12 @@
-//! This node, as its peers know it, and what it knows of them ([`PeerIdentities`]).
+//! This node's own identity, and what it knows about its peers ([`PeerIdentities`]).
 //!
 //! Every node records the incarnation of each member before it exchanges a vote or an entry with it.
 //! `membership_watcher` ensures a handshake with every member. A member that comes back with other data
 //! is refused, and is barred once it learns of the refusal. The remedy is a new member with a new id.
 //!
-//! The same happens to a node whose directory was restored from an older copy: its start count is
-//! too low, or it lacks entries that it has confirmed to the leader. And it happens to two processes
-//! that run on copies of one directory.
+//! A node is also barred if its directory was restored from an older copy: its start count is too
+//! low, or it lacks entries that it has confirmed to the leader. Two processes that run on copies
+//! of one directory are both barred.
 
 #[cfg(test)]
 mod tests;
@@ -44,7 +44,7 @@ pub(in crate::raft) struct Local {
     process: Process,
     /// The [`Process::short_session`] of each of the latest starts on this data, newest first.
     pub(in crate::raft) history: Vec<u64>,
-    /// The log in which changes are recorded.
+    /// The Raft log, which stores the cluster id and the peers' identities, and its path.
     pub(in crate::raft) log_and_path: Option<(Log, PathBuf)>,
     /// Held while a record is written to the log.
     recording: Mutex<()>,
@@ -199,7 +199,7 @@ impl Local {
         state.provisional = provisional;
     }
 
-    /// From now on this node joins the cluster of the first node that connects.
+    /// Makes this node join the cluster of the first node that connects.
     pub(in crate::raft) fn wait_for_cluster(&self) {
         self.state.write().joins = true;
     }
@@ -222,7 +222,7 @@ impl Local {
         self.state.read().joins
     }
 
-    /// Sets the membership that this node knows.
+    /// Sets the members and their addresses. `at` is the log index of this membership.
     pub(in crate::raft) fn set_members(&self, at: Option<u64>, members: BTreeMap<u64, String>) {
         let mut state = self.state.write();
         (state.members_at, state.members) = (at, members);
@@ -233,7 +233,7 @@ impl Local {
         *self.leader_heard.lock() = Some(Instant::now());
     }
 
-    /// Whether a majority has accepted this process: it has elected this node, or this node's leader.
+    /// Whether this process has led, or heard from a leader. That counts as accepted by a majority.
     pub(in crate::raft) fn is_admitted(&self) -> bool {
         self.leader_heard.lock().is_some()
     }
@@ -298,7 +298,8 @@ impl Local {
         }
     }
 
-    /// Whether another node knows a later membership, to which this one does not belong.
+    /// Whether a peer has reported a membership that lacks this node and is newer than the local
+    /// one.
     pub(in crate::raft) fn is_removed(&self) -> bool {
         let state = self.state.read();
         state.removed_at > state.members_at
@@ -374,8 +375,9 @@ impl Local {
         self.state.read().identities.session(id)
     }
 
-    /// Makes `process` the current process of node `id`. `before` is the session that the caller saw
-    /// earlier. Fails if another process came meanwhile, or the node was found to have lost data.
+    /// Makes `process` the current process of node `id`. `before` was the current session when the
+    /// handshake began. Fails if a third process became current since, or the node has lost its
+    /// data.
     pub(in crate::raft) async fn accept_process(
         &self,
         id: u64,
@@ -410,7 +412,8 @@ impl Local {
         Ok(())
     }
 
-    /// Records the incarnation of node `id`, now a member, if it is known. Returns whether that worked.
+    /// Records the incarnation of the new member `id`. Returns `false` if it is unknown or not
+    /// saved.
     pub(in crate::raft) async fn record_incarnation_if_known(&self, id: u64) -> bool {
         let _recording = self.recording.lock().await;
         let was_met = self.state.read().identities.incarnation(id).is_some();

@@ -34,7 +34,7 @@ use crate::telemetry::{Chain, events};
 /// The maximum number of pending vote queries to a peer. Many more would block appends to it.
 const MAX_VOTE_QUERIES: usize = 64;
 
-/// How long requests in flight may continue with a node that would now be refused.
+/// How long requests in flight may continue after their peer is no longer accepted.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// A connection to a peer; a cheap handle.
@@ -165,7 +165,8 @@ impl Peers {
         self.0.reachability.failures()
     }
 
-    /// The connection to a node, made if there is none.
+    /// The connection to node `id`; connects if there is none. `stored` is the fallback for the
+    /// node's address: see [`Self::address`].
     pub(in crate::raft) async fn link(
         &self,
         id: u64,
@@ -227,7 +228,7 @@ impl Peers {
         slot.usable(&self.address(id, ""))
     }
 
-    /// Records that node `id` has confirmed the log up to `upto` to the leader with this vote.
+    /// Records that node `id` has confirmed the log up to `upto`. `vote` is this leader's vote.
     pub(super) fn record_confirmed(&self, id: u64, vote: Vote, upto: LogId) {
         let mut confirmed = self.0.confirmed.lock();
         let before = confirmed.get(&id).filter(|(of, _)| *of == vote);
@@ -236,8 +237,9 @@ impl Peers {
         confirmed.insert(id, (vote, highest));
     }
 
-    /// Node `id` reports to the leader with this vote that it lacks the entry `at`. If it had
-    /// confirmed that entry, this node stops all communication with it, and returns an error.
+    /// Handles the answer of node `id` that it lacks the entry `at`. `vote` is this leader's vote.
+    /// If the node had confirmed that entry under the same vote, it has lost data. Then this node
+    /// stops all communication with it, and returns an error.
     pub(super) fn check_conflict(&self, id: u64, vote: Vote, at: LogId) -> Result<(), PeerError> {
         let confirmed = self.0.confirmed.lock().get(&id).copied();
         let Some((_, upto)) = confirmed.filter(|(of, upto)| *of == vote && at.index <= upto.index)
@@ -258,7 +260,7 @@ impl Peers {
             upto.index
         );
         let local = Arc::clone(self.local());
-        // This closes its connections.
+        // `mark_data_lost` also closes the connections to and from that node.
         tokio::spawn(async move {
             if let Err(why) = local.mark_data_lost(id).await {
                 tracing::debug!("Cannot record that node {id} has lost entries: {why}");
@@ -267,14 +269,15 @@ impl Peers {
         Err(PeerError::LostEntries { id })
     }
 
-    /// A separate connection for a snapshot, which would delay all other requests on the shared one.
+    /// A separate connection for a snapshot. On the shared connection, a snapshot would delay all
+    /// other requests.
     pub(super) async fn dedicated_link(&self, id: u64, stored: &str) -> Result<Link, PeerError> {
         Ok(self.connect(id, &self.address(id, stored)).await?.link)
     }
 
     /// Connects to member `id`: each node records the other's incarnation, and learns its process.
     pub(in crate::raft) async fn exchange_identities(&self, id: u64, stored: &str) {
-        // The caller tries again.
+        // Errors are ignored: the caller repeats this until the member's process is known.
         if !self.local().record_incarnation_if_known(id).await {
             let _ = self.connect(id, &self.address(id, stored)).await;
         } else if self.local().session(id).is_none() {
@@ -295,7 +298,8 @@ impl Peers {
     }
 
     /// Whether the node at `address` has another incarnation than the one recorded for node `id`.
-    /// As a member, it would be refused by all nodes that know the earlier incarnation.
+    /// If such a node became a member, it would be refused by all nodes that know the earlier
+    /// incarnation.
     pub(in crate::raft) async fn has_other_data(
         &self,
         id: u64,

@@ -66,7 +66,8 @@ impl PeerError {
 /// Encodes a message for node `id`.
 pub(super) fn encode_for(id: u64, message: &impl Serialize) -> Result<Bytes, PeerError> {
     encode(message).map(Bytes::from).map_err(|error| {
-        // Only the source fits here: the error's own text is about damaged data.
+        // Use the text of the error's source. The error's own text speaks of damaged data, which is
+        // misleading for a message that cannot be encoded.
         let what = error.source().unwrap_or(&error).to_string();
         PeerError::NotEncoded { id, what }
     })

@@ -1,20 +1,22 @@
 //! The incarnation and the session of each peer, as learned in handshakes.
 //!
-//! Each data directory has an *incarnation*, a random number made with it, and each process that
-//! works on it a *session*. A node whose data was lost, copied or set back has forgotten votes that
-//! it gave and entries that it confirmed. Its vote could elect a leader that lacks a confirmed write.
-//! There are three signs of that:
+//! Each data directory has an *incarnation*, a random number that is drawn when the directory is
+//! made. Each process has a *session*, a random number that is drawn at its start. A node whose
+//! data was lost, copied or restored from an older copy may have forgotten votes that it gave and
+//! entries that it confirmed. Its vote could elect a leader that lacks a confirmed write. There are
+//! three signs of such a node:
 //!
 //! - An id comes back with another incarnation: the data was lost.
 //! - Two sessions are alive at once: they work on two copies of one directory.
-//! - The history of the data lacks the last known process: the data is an older copy.
+//! - The *history*, the list of the latest sessions that a directory stores, lacks the node's last
+//!   known session: the data is an older copy.
 //!
 //! Invariants:
 //!
 //! - A member's incarnation and its last process are durable. The identities of other nodes are
 //!   kept in memory only, and are bounded by [`MAX_NON_MEMBERS`].
-//! - The last process that appeared under an id is the current one. So if an earlier one speaks
-//!   again, both run at once.
+//! - The last process that appeared under an id is the current one. So if an earlier process
+//!   connects again, both run at the same time.
 
 use std::collections::BTreeMap;
 
@@ -39,14 +41,15 @@ struct PeerIdentity {
     sessions: Vec<u128>,
     /// The sessions that were found to run at the same time.
     duplicates: Vec<u128>,
-    /// The peer's last known process, seen by this process or by an earlier one.
+    /// The peer's last known process. It may be from before this node's last restart.
     last: Option<Process>,
 }
 
 /// The classification of a process that claims a node id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum ProcessClass {
-    /// The first process under its id, or the current one.
+    /// The current process of its node id, or the first one that this node sees since its own
+    /// start.
     Known,
     /// A new process on the known data.
     Restarted,
@@ -111,7 +114,8 @@ impl PeerIdentities {
         let (incarnation, session) = (process.incarnation, process.session);
         let is_older_than = |last: Process| !continues_from(process, history, last);
         match identity.sessions.last() {
-            // The id is not a member's, so neither side has promised anything under it.
+            // Only the incarnations of members are recorded. A non-member has given no vote and
+            // confirmed no entry, so its id may come back with other data.
             _ if identity.incarnation != incarnation && !identity.recorded => ProcessClass::Known,
             _ if identity.incarnation != incarnation => ProcessClass::OtherData,
             _ if identity.duplicates.contains(&session) => ProcessClass::Duplicate,
@@ -155,7 +159,7 @@ impl PeerIdentities {
         let non_members = self.0.iter().filter(|(_, identity)| !identity.recorded);
         let non_members: Vec<_> = non_members.map(|(id, _)| *id).collect();
         if non_members.len() >= MAX_NON_MEMBERS && !self.0.contains_key(&id) {
-            // Any non-member may be forgotten.
+            // Make room. It does not matter which non-member is forgotten.
             if let Some(forgotten) = non_members.first() {
                 self.0.remove(forgotten);
             }
@@ -181,7 +185,7 @@ impl PeerIdentities {
         }
     }
 
-    /// These processes of node `id` run at once.
+    /// Notes that these two processes of node `id` run at the same time.
     pub(in crate::raft) fn mark_duplicates(&mut self, id: u64, sessions: [u128; 2]) {
         if let Some(identity) = self.0.get_mut(&id) {
             identity.duplicates = sessions.to_vec();
@@ -232,8 +236,13 @@ pub(in crate::raft) fn other_data_message(id: u64) -> String {
     )
 }
 
-/// Whether `process` works on the data that `last` left, as far as its history shows: the history has
-/// `last` at the expected position. An older copy never has it there, however often it is started.
+/// Whether `process` runs on the data that the process `last` left behind, and not on an older
+/// copy.
+///
+/// `history` lists the latest sessions on the data, newest first. If the start count has grown by n
+/// since `last`, then `history[n]` must be the session of `last`. An older copy never has it there,
+/// however often it is started. Returns `true` if a start count is unknown or the history is too
+/// short to tell.
 fn continues_from(process: Process, history: &[u64], last: Process) -> bool {
     if process.starts == 0 || last.starts == 0 || process.session == last.session {
         return true;

@@ -1,7 +1,7 @@
 //! Which refusals are logged.
 //!
 //! A refused peer can reconnect as often as it likes, and can choose a part of the reason, such as
-//! a name. So in an hour there are only a few lines about each node, and no reason is logged twice.
+//! a name. So each peer gets only a few lines an hour, and the same reason is logged once an hour.
 //! All further refusals together get one line a minute, with their count.
 
 use std::time::Duration;

@@ -1,18 +1,19 @@
 //! The transfer of a snapshot from the leader's state machine to another node's.
 //!
-//! 1. The leader makes a copy, as a file without a name, and its digest.
-//! 2. It offers the copy. The other node answers from which byte on it needs the copy. The transfer
-//!    ends here if there is a newer leader, or if the node already has these entries.
-//! 3. The bytes follow, and are written as they arrive. Writeback is started every few megabytes,
-//!    so that the last sync is short.
-//! 4. When all are there, the digest is checked and the file synced. The last entry and the
-//!    membership in the file are compared with the offer. Then the file is installed.
+//! 1. The leader copies its state machine into an unnamed file, and computes the file's digest.
+//! 2. The leader offers the copy. The other node answers with the offset of the first byte it
+//!    needs. The transfer ends here if there is a newer leader, or if the node already has these
+//!    entries.
+//! 3. The leader sends the bytes, and the node writes them as they arrive. Writeback is started
+//!    every few megabytes, so that the last sync is short.
+//! 4. When all bytes have arrived, the digest is checked and the file synced. The last entry and
+//!    the membership in the file are compared with the offer. Then the file is installed.
 //!
 //! Invariants:
 //!
-//! - One snapshot is received at a time: its file has one name. The file belongs to the task that
-//!   holds the lock of [`Receiver`]. It is kept as long as the same copy may be offered again, but
-//!   not across a restart.
+//! - Only one snapshot is received at a time, because the file always has the same path. The file
+//!   belongs to the task that holds the lock of [`Receiver`]. A partial file is kept so that the
+//!   transfer can resume, until another copy is offered or the node restarts.
 //! - After a broken connection the transfer of the same copy resumes where it stopped. Another
 //!   copy starts from the first byte.
 //! - A snapshot that was not received completely and correctly is never installed.
@@ -49,8 +50,7 @@ use crate::raft::types::{from_vote, to_log_id, to_vote};
 use crate::storage::{self, Applied};
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
-/// How long a transfer may make no progress before it is given up, and the
-/// consensus library begins another one.
+/// How long a transfer may make no progress before it is given up. openraft then begins a new one.
 const STALL_TIME: Duration = Duration::from_secs(30);
 
 /// Writeback is started each time this many bytes have been written.
@@ -86,7 +86,8 @@ impl Receiver {
         }
     }
 
-    /// The file for an offer, and how many bytes of it are there already.
+    /// Creates the file for an offered copy, or reuses the partial file of the same copy. Returns
+    /// how many bytes the file has already.
     async fn open_partial(
         &self,
         mut guard: PartialGuard,
@@ -100,7 +101,7 @@ impl Receiver {
             return Ok((guard, received));
         }
         let path = self.path.clone();
-        // Removes the partial file of another copy: freeing its blocks takes time.
+        // On a blocking thread: removing the partial file of another copy can take a long time.
         let created = blocking(move || {
             *guard = None;
             storage::discard_snapshot(&path)?;
@@ -141,7 +142,8 @@ pub(in crate::raft) fn receive(
 ) -> BoxStream<'static, Result<Bytes, Status>> {
     let (answers, mut outgoing) = mpsc::channel(2);
     let receiver = Arc::clone(receiver);
-    // In a task of its own: an installation that has begun must not be given up.
+    // In a task of its own, so that a broken connection cannot cancel an installation that has
+    // begun.
     tokio::spawn(async move {
         if let Err(status) = receive_and_install(&receiver, from, messages, &answers).await {
             let subject = format!("snapshot of {from}");
@@ -189,7 +191,7 @@ async fn receive_and_install(
         }
     }
     let installed = install(receiver, from, head, partial).await;
-    // The file was consumed, or is of no use.
+    // The file is no longer needed, whether the installation succeeded or failed.
     receiver.discard_partial(guard).await;
     send_answer(answers, SnapshotAnswer::Done(installed?)).await
 }
@@ -207,8 +209,8 @@ async fn send_answer(answers: &AnswerSender, answer: SnapshotAnswer) -> Result<(
     answers.send(Ok(answer.into())).await.map_err(gone)
 }
 
-/// The vote to answer with when the snapshot is not needed; an error when no
-/// leader can have sent it.
+/// Checks an offer. Returns `None` if this node needs the snapshot, and otherwise the vote to
+/// answer with. Fails if no correct leader can have sent the offer.
 fn check_offer(
     receiver: &Receiver,
     from: u64,
@@ -252,7 +254,10 @@ fn check_offer(
 impl Partial {
     async fn write(&mut self, chunk: Bytes) -> Result<(), Status> {
         let length = chunk.len() as u64;
-        if length == 0 || length > self.bytes - self.received {
+        if length == 0 {
+            return Err(Status::invalid_argument("a chunk of the snapshot is empty"));
+        }
+        if length > self.bytes - self.received {
             return Err(Status::invalid_argument(
                 "the snapshot is longer than its announced size",
             ));
@@ -273,7 +278,8 @@ impl Partial {
     }
 }
 
-/// Step 4. Returns the vote in effect afterwards.
+/// Verifies and installs the file: step 4 in the module documentation. Returns this node's vote
+/// after that.
 async fn install(
     receiver: &Receiver,
     from: u64,

@@ -1,8 +1,9 @@
 //! The channel between nodes: TLS 1.3, in which both ends show a certificate.
 //!
-//! Certificates come from files, or from the secret: every node derives the same authority from the
-//! secret, and signs a certificate for itself. Such a certificate proves that the node knows the
-//! secret. In all other ways it works like one from a file. For the reasons, see `docs/design.md`.
+//! Certificates come from files, or from the secret: every node derives the same certificate
+//! authority from the secret, and signs a certificate for itself. Such a certificate proves that
+//! the node knows the secret. In all other ways it works like one from a file. For the reasons, see
+//! `docs/design.md`.
 //!
 //! Invariants:
 //!
@@ -10,7 +11,8 @@
 //!   servers and clients.
 //! - Newer secrets and certificates also apply to existing connections:
 //!   [`PeerTls::until_distrusted`] finds the connections that would be refused now.
-//! - No session is resumed: a ticket would outlive the certificate for which it was given.
+//! - TLS sessions are never resumed: a session ticket would stay valid after its certificate is no
+//!   longer trusted.
 
 use std::io;
 use std::sync::Arc;
@@ -57,7 +59,7 @@ struct Current {
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// A connection and the peer's certificates; `None` without TLS.
+/// A connection, and the peer's certificates if the connection uses TLS.
 pub(in crate::raft) type Secured = (Box<dyn Connection>, Option<PeerCertificates>);
 
 /// The certificates that a peer has shown, and when.
@@ -159,8 +161,8 @@ impl PeerTls {
         })
     }
 
-    /// Resolves once a peer with this certificate would be refused. A certificate that has only
-    /// expired since then stays accepted: it was valid when it was shown.
+    /// Resolves once a peer with this certificate would be refused. Expiry alone does not count:
+    /// the certificate is verified for the time at which the peer showed it.
     pub(in crate::raft) fn until_distrusted(
         &self,
         certificates: PeerCertificates,
@@ -262,7 +264,8 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<(OwnCertificate, Verifiers),
     {
         return Err(TlsError::RevokedByOther(path()));
     }
-    // Old connections stay open, so this would show only when a node restarts.
+    // Warn now if no trusted authority has signed this node's certificate. Existing connections
+    // stay open, so the operator would otherwise notice only when a node restarts.
     if let Some(rustls::Error::InvalidCertificate(
         CertificateError::UnknownIssuer | CertificateError::BadSignature,
     )) = refusal_without_lists

@@ -28,8 +28,8 @@ const PAGE_BYTES: usize = 1 << 20;
 /// How long a member may take to report its condition: the caller waits for all members.
 const CONDITION_TIME: Duration = Duration::from_millis(300);
 
-/// How long `note_backup` waits until the backup is recorded. A disk that is full or hangs records
-/// it later.
+/// How long `note_backup` waits for its record to become durable. If the disk is full or hangs, the
+/// call returns after this time, and the record is written later.
 const RECORD_TIME: Duration = Duration::from_secs(1);
 
 impl Node {
@@ -39,7 +39,8 @@ impl Node {
         self.0.service.disk_usage.refresh().await;
     }
 
-    /// Transfers leadership to `to`, or else to the voter with the most entries. Returns once it leads.
+    /// Transfers leadership to `to`, or else to the voter with the most entries. Returns once the
+    /// successor leads.
     ///
     /// # Errors
     /// See [`CommandError`]. A transfer that is not complete yet may complete a moment later.
@@ -95,8 +96,8 @@ impl Node {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Records that a backup of this node was kept at this time, in seconds since 1970. The record
-    /// survives a restart.
+    /// Records that a backup of this node was verified and stored. `at` is the time, in seconds
+    /// since 1970. The record survives a restart.
     pub async fn note_backup(&self, at: u64) {
         counters::LAST_BACKUP.set(at);
         let (sender, recorded) = oneshot::channel();
@@ -108,8 +109,8 @@ impl Node {
         let _ = timeout(RECORD_TIME, recorded).await;
     }
 
-    /// Makes node `id` a member that others reach at `peer`: a voter, once it has caught up, or a
-    /// learner. A repeated request continues the change.
+    /// Makes node `id` a member with the address `peer`. With `voter`, the node becomes a voter
+    /// once it has caught up; otherwise it is a learner. A repeated request continues the change.
     ///
     /// # Errors
     /// See [`CommandError`].
@@ -183,7 +184,8 @@ impl Node {
     }
 }
 
-/// Passes every pair to `take`, page by page, so that no view is held for long.
+/// Passes every pair to `take`. Reads page by page, so that no read transaction stays open for
+/// long.
 fn for_each_pair(
     machine: &dyn StateMachine,
     take: &mut dyn FnMut(&str, &str),

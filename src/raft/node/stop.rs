@@ -1,4 +1,4 @@
-//! How a node ends: leadership first, then consensus, then its files.
+//! How a node stops: it hands leadership over, then stops consensus, then closes its files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::raft::leadership_transfer;
 use crate::raft::start::StartError;
 use crate::telemetry::events;
 
-/// How long writes that others forwarded may take to be answered once another
-/// node leads: as long as the disk may take.
+/// How long a stopping node waits, after the hand-over, to answer the writes that other nodes
+/// forwarded to it. It must apply those writes first, so this time allows for a slow disk.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
-/// How long closing the files may go on once the disk hangs.
+/// How much longer a stop waits for the files to close after it finds that the disk hangs.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
 impl Node {
@@ -37,7 +37,7 @@ impl Node {
             |metrics| metrics.state != ServerState::Candidate,
             "no candidate any more",
         );
-        // A candidate that gets no answers cannot win.
+        // A timeout is harmless: a candidate that got no answers in this time cannot win.
         let _ = decided.await;
         match leadership_transfer::transfer(&node.context, None).await {
             Ok(_) | Err(Refusal::NotLeader) => {}
@@ -48,7 +48,8 @@ impl Node {
                 "Leadership was not handed over in time: {refusal:?}"
             ),
         }
-        // This node may have been the leader until a moment ago.
+        // Wait even if this node does not lead now: it may have accepted forwarded writes while it
+        // led.
         let answered = node.leader.until_forwarded_writes_end();
         if timeout(ANSWER_TIME, answered).await.is_err() {
             tracing::warn!(
@@ -79,7 +80,7 @@ impl Node {
         closed
     }
 
-    /// Returns once the disk hangs, and still does [`CLOSE_TIME`] later.
+    /// Returns, with a warning, once the disk hangs and still hangs [`CLOSE_TIME`] later.
     async fn give_up_on_hung_disk(&self) {
         let gate = &self.0.context.gate;
         let (condition, dir) = (&gate.condition, gate.space.dir());

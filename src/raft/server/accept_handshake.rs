@@ -14,7 +14,8 @@ use crate::raft::network::peer_identities::{
 use crate::raft::network::tls::{PeerCertificates, name_of};
 use crate::raft::network::{Local, Peers};
 
-/// The timeout for identifying the process at a node's address: less than the connecting peer waits.
+/// The timeout for asking which process runs at a node's address. That happens during a handshake,
+/// so it must be well below `CONNECT_TIME`, for which the connecting peer waits.
 const IDENTIFY_TIME: Duration = Duration::from_millis(700);
 
 /// The listening side of the handshake. Returns the peer, if it wants to send requests.
@@ -98,7 +99,8 @@ where
                 false => other_data_message(from),
             }));
         }
-        // The process that replaced this one: both are running.
+        // A later process has replaced the connecting one, which still runs. So there are two, and
+        // `before` is the session of the later one.
         ProcessClass::Replaced => before,
         ProcessClass::Restarted | ProcessClass::OlderCopy => {
             let answering = identify(peers, from).await;
@@ -108,7 +110,8 @@ where
         }
     };
     if found == ProcessClass::OlderCopy || before.is_some_and(|before| before != process.session) {
-        // This hello may have waited unread since its process ended.
+        // The hello may be from a process that ended while the hello waited in the socket. Have the
+        // process repeat it, to prove that it still runs.
         write(stream, &Verdict::Again).await?;
         let again: Hello = read(stream).await?;
         if again.process != process {
@@ -128,8 +131,9 @@ where
         notify_barred(peers, from, other);
         return Ok(Verdict::Barred(duplicate_message(from)));
     }
-    // If a majority has accepted the older copy, it is too late to bar it. `message_checks` detects
-    // the entries that it rolls back.
+    // An older copy that has already led, or followed a leader (`admitted`), is not barred: a
+    // majority has accepted it, so it is too late. If it tries to roll back applied entries,
+    // `message_checks` detects that.
     if found == ProcessClass::OlderCopy && !hello.admitted {
         return Ok(Verdict::Barred(older_copy_message(from)));
     }
@@ -215,7 +219,9 @@ fn check_hello(
         }
         Some(cluster) => {
             choose_cluster_id(hello, local, cluster).map_err(|verdict| match verdict {
-                // A barred node serves no clients, so a peer that checks for another cluster can ignore it.
+                // `OtherCluster` can make the peer's start fail, so that two clusters do not both
+                // serve clients. A barred node serves no clients, so it answers with a plain
+                // refusal.
                 Verdict::OtherCluster(why) if local.barred().is_some() => Verdict::Refused(why),
                 verdict => verdict,
             })?
@@ -246,13 +252,14 @@ fn feature_level_mismatch(hello: &Hello, local: &Local) -> Option<String> {
     })
 }
 
-/// Decides between two different cluster ids, if the cluster has not agreed on one yet, or one end
-/// has not learned of it.
+/// Chooses between two different cluster ids. Two nodes of one cluster can have different ids while
+/// at least one of them does not know an agreed id yet.
 ///
-/// Until then a node derives an id from the members that it knows. A legacy node that was behind
-/// when it was upgraded knows older members, and has another id. So the agreed id wins, or else the
-/// id of the later membership. Both memberships must have the same addresses for both nodes; the
-/// memberships of two different clusters do not.
+/// Until it knows the agreed id, a node derives a provisional id from its membership. A legacy node
+/// that was behind when it was upgraded has an older membership, and so a different id. An agreed
+/// id wins over a provisional one. Of two provisional ids, that of the later membership wins. In
+/// both cases, the two memberships must list the same addresses for both nodes. Otherwise the nodes
+/// belong to different clusters.
 fn choose_cluster_id(
     hello: &Hello,
     local: &Local,

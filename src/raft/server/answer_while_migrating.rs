@@ -1,5 +1,5 @@
 //! Reports the progress of this node's migration to other nodes, which would otherwise only find a
-//! closed port. They show the progress on their pages and in their logs.
+//! closed port. They show the progress on their status pages and in their text logs.
 //!
 //! The data is not open yet, so the node cannot check a peer against it. Every [`Hello`] gets the
 //! same answer, and no connection stays open. With TLS, only nodes of the cluster get the answer.
@@ -22,8 +22,8 @@ use crate::raft::start::StartError;
 use crate::raft::transport::{Connection, Listener};
 use crate::telemetry::Chain;
 
-/// How often a starting node checks whether a migration is running. A shorter migration ends before
-/// any peer asks.
+/// How often a starting node checks whether a migration is running. A migration that is shorter
+/// than this may go unreported, which does no harm.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of connections that are answered at a time. Further peers have to retry.
 const MAX_HANDSHAKES: usize = 64;
@@ -39,14 +39,15 @@ pub async fn announce_migration(
     while progress().is_none() {
         sleep(POLL_INTERVAL).await;
     }
-    // A node without peers does not listen, just as when it serves.
+    // A node without peers does not open its peer port, neither now nor later when it serves.
     if !options.join && !has_others(options.members.keys(), options.id) {
         return pending().await;
     }
     let (local, listener) = match listen(&options).await {
         Ok(listening) => listening,
         Err(error) => {
-            // The start fails with its own error if it gets as far as listening.
+            // No warning is needed. If the problem remains, the start reports it when it opens the
+            // peer port after the migration.
             tracing::debug!(
                 "Other nodes are not told of the migration: {}",
                 Chain(&error)
@@ -98,7 +99,7 @@ async fn answer(
     let hello: Hello = handshake::read(&mut stream).await?;
     let verdict = match versions::common_protocol(hello.protocols) {
         Some(_) => Verdict::Migrating(progress),
-        // Other releases may not know that answer.
+        // A peer without a common protocol version may not understand `Verdict::Migrating`.
         None => Verdict::Refused("this node migrates its data".to_owned()),
     };
     handshake::write(&mut stream, &verdict).await

@@ -1,11 +1,13 @@
 //! Connections whose handshake is under way.
 //!
-//! Any client that reaches the listener can connect as often as it likes and send nothing. If other
-//! connections had to wait for a slot, it could lock every member out. So each connection is
+//! An attacker that reaches the listener can open many connections and send nothing. If new
+//! connections had to wait for a free slot, that would lock every member out. So each connection is
 //! admitted at once. If there would be more than [`MAX_PENDING_PEERS`], one is closed: the oldest
-//! connection of the origin with the most connections. A member needs a few round trips for its
-//! handshake. To evict it, an attacker has to connect within that time from as many origins as
-//! there are slots, or from the member's own origin.
+//! connection of the origin with the most connections. An *origin* is an IPv4 address or an IPv6
+//! /64 network.
+//!
+//! A member needs only a few round trips for its handshake. To evict it, an attacker has to connect
+//! within that time from as many origins as there are slots, or from the member's own origin.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
@@ -65,8 +67,8 @@ impl HandshakeQueue {
         self.pending_peers.push(PendingPeer { from, task });
     }
 
-    /// The next node that has completed its handshake. Never resolves while there is no handshake;
-    /// may be dropped at any time.
+    /// The next node that has completed its handshake. Stays pending while no handshake is under
+    /// way. Cancel-safe.
     pub(super) async fn next(&mut self) -> IdentifiedPeer {
         loop {
             let (task, identified) = match self.handshakes.join_next_with_id().await {
@@ -104,7 +106,8 @@ fn index_to_evict(from: &[IpAddr]) -> Option<usize> {
     (0..from.len()).max_by_key(order)
 }
 
-/// The network in which one machine can choose any address.
+/// The origin of an address: an IPv4 address itself, or the /64 network of an IPv6 address. One
+/// machine can usually choose any address in its /64 network.
 fn origin(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
@@ -115,7 +118,8 @@ fn origin(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Identifies the peer, and logs a refusal. The port is left out, since it changes each time.
+/// Runs TLS and the handshake, and logs the reason if the peer is refused. `from` has no port,
+/// because the port changes with each connection.
 async fn run_handshake(
     stream: Box<dyn Connection>,
     from: IpAddr,
@@ -162,7 +166,6 @@ async fn run_handshake(
 fn log_refusal(from: IpAddr, why: Option<String>) {
     if let Some(why) = why {
         tracing::warn!(
-            target: "aspen::raft::peer::server",
             MESSAGE_ID = events::PEER_REFUSED,
             ASPEN_PEER_ADDRESS = %from,
             "A peer at {from} was refused: {why}"

@@ -31,8 +31,9 @@ use crate::lingering_close::LingeringClose;
 use crate::raft::transport::Listener;
 use crate::telemetry::{Chain, events};
 
-/// The maximum number of connections from members: two from each of a handful, and as many again
-/// that are broken but not yet detected.
+/// The maximum number of connections from peers. A peer needs two: the shared one, and one for a
+/// snapshot. So this is enough for 16 peers, even if each also has two broken connections that are
+/// not detected yet.
 const MAX_CONNECTIONS: usize = 64;
 
 /// The maximum number of concurrent requests on one connection.
@@ -44,8 +45,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How long until an address that could not be listened on is tried again.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Serves until the future is dropped, which closes every connection. A single node has no listener
-/// yet; it starts to listen when the cluster gets another member.
+/// Serves until the future is dropped, which closes every connection. `listener` is `None` for the
+/// only member of a cluster, which starts to listen when the cluster gets another member.
 pub(super) async fn serve(
     listener: Option<Box<dyn Listener>>,
     address: SocketAddr,
@@ -62,7 +63,7 @@ pub(super) async fn serve(
     accept(listener.as_ref(), &service).await;
 }
 
-/// A listener once there is another member; `None` when the node stops before.
+/// Waits until there is another member, and then listens. `None` if the node stops first.
 async fn listen_when_peers_exist(
     address: SocketAddr,
     service: &Service,
@@ -120,7 +121,7 @@ async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
 
 async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
     let (from, session) = (peer.id, peer.process.session);
-    // Held until the connection ends: a stop waits for that.
+    // This receiver marks the connection as open: `Service::leave` waits until all are dropped.
     let _open = service.leaving.subscribe();
     let until_stopping = service.until_stopping();
     let until_rejected = service
@@ -149,7 +150,7 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
     let served = tokio::select! {
         served = &mut serving => served,
         () = leaving => {
-            // Requests that are under way end, and no others begin.
+            // Let the requests in flight finish, and accept no new ones.
             serving.as_mut().graceful_shutdown();
             serving.await
         }

@@ -47,7 +47,8 @@ pub(in crate::raft) struct Service {
     pub(in crate::raft) votes: Votes,
     pub(in crate::raft) comparison: ComparisonState,
     pub(in crate::raft) disk_usage: DiskUsageReader,
-    /// Turns true when the node stops; has a receiver for each connection.
+    /// Turns true when the node stops. Each open connection holds a receiver, so that a stop can
+    /// wait until all are closed.
     pub(in crate::raft) leaving: watch::Sender<bool>,
 }
 
@@ -100,11 +101,11 @@ impl StreamingService<Bytes> for Rpc {
 }
 
 impl Service {
-    /// Closes all connections, but answers requests that arrive before the peers learn of that.
-    /// Returns when all are closed, or after `LEAVE_TIME`.
+    /// Tells the peers that their connections are closing, and answers the requests that are
+    /// already on their way. Returns when all connections are closed, or after `LEAVE_TIME`.
     pub(in crate::raft) async fn leave(&self) {
         self.leaving.send_replace(true);
-        // A peer that misses the shutdown detects it by itself.
+        // The timeout does no harm: a peer that is still connected sees its connection break.
         let _ = timeout(LEAVE_TIME, self.leaving.closed()).await;
     }
 
@@ -149,7 +150,8 @@ impl Service {
             self.local().refusals.log_invalid_message(from, &what);
             Status::invalid_argument(error.to_string())
         })?;
-        // Otherwise writes of megabytes would be in memory twice until they are done.
+        // Free the encoded message now. Otherwise a write of several megabytes would be in memory
+        // twice until it is answered.
         drop(message);
         let answer = self.execute(from, call).await?;
         let answer = encode(&answer).map_err(|error| Status::internal(error.to_string()))?;
@@ -157,8 +159,10 @@ impl Service {
         Ok(Box::pin(futures_util::stream::once(answer)))
     }
 
-    /// Refuses node `from` if it is no member, with the index of the membership. A candidate that may
-    /// know a later membership than this node is not refused.
+    /// Refuses the call if node `from` is not a member. The answer has the log index of the
+    /// membership that this node knows. There are two exceptions: a leadership transfer, and a vote
+    /// request from a candidate whose log reaches that index. Such a candidate may have been added
+    /// by a later entry that this node does not have yet.
     fn refuse_non_member(&self, from: u64, call: &Call) -> Option<Answer> {
         let at = self.local().members_at()?;
         let last_log_id = match call {
@@ -277,7 +281,7 @@ impl Service {
         }
     }
 
-    /// A candidate may ask for itself only.
+    /// Checks and converts a vote request. A candidate may ask for votes only for itself.
     fn vote_request(&self, candidacy: &Candidacy, from: u64) -> Result<VoteRequest<Types>, Status> {
         if candidacy.vote.node_id != from || candidacy.vote.committed {
             return Err(self.refused(from, "a vote request that is not its own"));

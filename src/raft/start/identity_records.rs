@@ -18,17 +18,19 @@ const IDENTITY: &str = "identity";
 /// encoded like the other log ids.
 const INSTALLING: &str = "installing_snapshot";
 
-/// Key of the reason why this node takes part in no cluster: its state machine came without its log.
+/// Key of the reason why this node is barred after a start that found a state machine but no log.
 const ORPHANED: &str = "orphaned";
 
 /// Key of the incarnation, 16 bytes, little-endian: see [`Local`](crate::raft::network::Local).
 const INCARNATION: &str = "incarnation";
 
-/// Key of the number of starts of this data, and of the [marks](Process::short_session) of its last
-/// processes, the newest first: 8 bytes each, little-endian.
+/// Key of the start history: the number of starts on this data, then one mark for each recent
+/// start, the newest first. A mark is the [short session](Process::short_session) of the process.
+/// Each value has 8 bytes, little-endian.
 const STARTS: &str = "starts";
 
-/// Maximum number of marks kept. After more starts, other nodes cannot recognise an older copy.
+/// The maximum number of marks in the start history. A peer detects an older copy of this data by
+/// the mark of the last start that it saw. It cannot do that once the mark has left the history.
 const MAX_MARKS: usize = 64;
 
 /// Key of the incarnations of other nodes by id: JSON.
@@ -47,7 +49,8 @@ const LAST_BACKUP: &str = "last_backup";
 pub(in crate::raft) struct NodeIdentity {
     pub(in crate::raft) node_id: u64,
     pub(in crate::raft) cluster_id: String,
-    /// Whether the id is only derived from the initial members, until they have agreed on an id.
+    /// Whether `cluster_id` is only derived from the initial members. This is the case until the
+    /// members have agreed on a random id.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::raft) provisional: bool,
     /// If a new cluster began on old data: the index of the entry that names the new cluster. A
@@ -112,8 +115,8 @@ pub(in crate::raft) fn last_met(
     Ok(read_json(log, LAST_MET, path)?.unwrap_or_default())
 }
 
-/// Records these processes without waiting. Otherwise a peer that comes back would have to wait for
-/// space on this node's disk.
+/// Records the last known process of each peer. Does not wait for the disk: otherwise a restarted
+/// peer could not connect while this node's disk is full.
 pub(in crate::raft) fn save_last_met(log: &Log, last: &BTreeMap<u64, Process>) {
     if let Ok(bytes) = serde_json::to_vec(last) {
         log.save_meta(LAST_MET, &bytes, Box::new(drop));

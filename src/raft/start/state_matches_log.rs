@@ -1,9 +1,10 @@
 //! Checks that the state machine contains the last writes of the log.
 //!
-//! A node that is alone keeps its term when it restarts. So two copies of its data that each ran
-//! for a while have different entries under the same log ids, and the ids do not show which state
-//! machine belongs to which log. The last writes do show it, except for writes whose effect depends
-//! on the previous state.
+//! A node that is alone keeps its term when it restarts. So if two copies of its data run
+//! separately, they get different entries under the same log ids. Log ids therefore cannot show
+//! whether a state machine belongs to a log. This check compares the values instead: the state
+//! machine must hold what the last applied entries wrote. It skips writes whose effect depends on
+//! the previous state.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -70,7 +71,8 @@ enum FinalValue<'r> {
 
 type KeyWrite<'r> = (&'r str, FinalValue<'r>);
 
-/// The keys that a request may write. If a key occurs twice, the last value counts.
+/// The keys that a request may write. If a request sets a key twice, the final value comes first in
+/// the list, because the caller uses only the first occurrence.
 fn writes_of(request: &Request) -> Vec<KeyWrite<'_>> {
     writes_of_change(request, |once| {
         // The request may repeat an earlier one, and then it writes nothing.

@@ -9,8 +9,9 @@ use crate::format::redb_header::Header;
 use crate::format::redb_tree::{self, Scope, TreeError};
 use crate::statefile::overlay::Overlay;
 
-/// Walks `scope` of the commit that a reader must see, and of the other commits that redb may
-/// follow. Reads through `overlay`, which lies over `file` and counts the bytes read.
+/// Checks the trees that `scope` selects, in the current commit and in the other commits that redb
+/// may use when it opens the file. Reads through `overlay`, which lies over `file` and counts the
+/// bytes read.
 ///
 /// # Errors
 /// When redb could not follow a tree, or durable data fails its checksum.

@@ -101,7 +101,7 @@ pub enum SourceError {
         /// The commit that would be lost.
         transaction: u64,
     },
-    /// Its rows cannot be sorted, or not correctly: its engine has to read them in key order.
+    /// Sorting its rows failed or gave a wrong result, so its engine has to read them in key order.
     #[error("cannot sort the rows of {}", path.display())]
     Unsortable {
         /// The source.
@@ -117,7 +117,7 @@ pub enum SourceError {
         /// The first complaint.
         complaint: String,
     },
-    /// A database, but of something else.
+    /// It is a valid database, but does not have the tables that Aspen expects.
     #[error("{} is no Aspen {wanted}: {why}", path.display())]
     WrongContent {
         /// The source.
@@ -155,10 +155,10 @@ pub enum SourceError {
 /// Why the rows of a source that is larger than memory cannot be sorted. Its engine then reads them.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsortable {
-    /// Only redb knows the content of the file after recovery.
+    /// The file needs recovery. Only redb can read the recovered content.
     #[error("it was not closed, and redb has to recover it")]
     NotClosed,
-    /// Sorting holds whole leaves of redb, and whole rows of SQLite, in memory.
+    /// A row is too large: sorting must hold a whole redb leaf, or a whole SQLite row, in memory.
     #[error("it has a row of more than {} MiB", LONGEST_LEAF_BYTES >> 20)]
     LongRow,
     /// There is no room to sort.
@@ -167,13 +167,13 @@ pub enum Unsortable {
     /// The file that sorting needs cannot be made.
     #[error("its rows cannot be sorted")]
     NoFile(#[from] DurableError),
-    /// Its branch pages are damaged, or those of another table.
+    /// The branch pages of the table of the pairs are damaged, or another table is damaged.
     #[error("its B-trees cannot be read")]
     Tree(#[from] TreeError),
     /// Its leaves are damaged.
     #[error("its leaves do not match their checksums")]
     Leaves,
-    /// It does not have the rows in the order of their keys.
+    /// The source's own tree or index does not list the rows in key order.
     #[error("its keys are out of order")]
     OutOfOrder,
     /// Its engine reports a different number of rows, or a different value for a key.

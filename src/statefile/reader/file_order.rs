@@ -3,10 +3,10 @@
 //! Reading in key order makes redb and SQLite access the file at random. That is fast while the
 //! kernel caches the file, and otherwise many times slower than a sequential read. So the rows of a
 //! larger file are read in file order and sorted in an unnamed file. redb's rows are verified as
-//! they are read. SQLite's rows are read in table order, after SQLite's own check, and must match
-//! the order of the index once they are sorted.
+//! they are read. SQLite's rows are read in table order, after SQLite's own check. Once sorted,
+//! they must have the same order as in the index.
 //!
-//! The engine is the authority. If anything goes wrong here (damage, no space, or rows that the
+//! Sorting is only an optimization. If anything goes wrong here (damage, no space, or rows that the
 //! engine reads differently), the engine reads the source in key order. That takes longer, but the
 //! engine can report what is wrong.
 
@@ -26,7 +26,7 @@ use crate::statefile::overlay::Overlay;
 /// How many rows are compared with what the engine reads.
 const COMPARED_ROWS: u64 = 100;
 
-/// Whether the rows of a source are sorted, so that its file is read in its own order.
+/// Whether the source is read in file order and then sorted, and how far that work is.
 #[derive(Debug, Default)]
 pub(super) enum Sorting {
     /// No sorting is needed: the source fits into memory, or has its rows in key order.
@@ -95,7 +95,7 @@ impl Source {
         }
     }
 
-    /// Why the engine reads the rows although the source is larger than memory, if so.
+    /// Why the rows could not be sorted; `None` if they were sorted or need no sorting.
     pub(crate) fn left_to_engine(&self) -> Option<&Unsortable> {
         match &self.sorting {
             Sorting::LeftToEngine(why) => Some(why),
@@ -136,7 +136,8 @@ impl Source {
         let (mut sorter, mut forgotten) = (Sorter::new(durable::create_unnamed(dir)?), 0);
         durable::advise_sequential(&self.file);
         let mut read_once = |at: u64, chunk: &mut [u8]| {
-            // In whole pieces: the kernel keeps a large page of which only a part is given up.
+            // Drop the data that was read from the page cache, in whole chunks: the kernel does not
+            // drop a large page if the range covers only a part of that page.
             let passed = at - at % durable::COPY_CHUNK;
             if passed > forgotten {
                 durable::forget(&self.file, forgotten, passed - forgotten);

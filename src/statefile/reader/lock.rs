@@ -11,8 +11,8 @@ use super::sqlite::hot_journal;
 use crate::fs::{durable, lock};
 
 /// Where SQLite's locks lie in a database file: one pending, one reserved and 510 shared bytes
-/// (<https://sqlite.org/src/file/src/os.h>). Readers lock all of the shared bytes together, and so
-/// do writers.
+/// (<https://sqlite.org/src/file/src/os.h>). SQLite always locks all 510 shared bytes at once, to
+/// read and to write.
 const LOCK_BYTES: (i64, i64) = (0x4000_0000, 512);
 
 /// Takes a shared lock until `file` is closed. A legacy node needs an exclusive one.
@@ -29,7 +29,8 @@ pub fn lock_shared(path: &Path, file: &File) -> Result<(), SourceError> {
     }
 }
 
-/// Locks the database until `file` is closed. Fails if it cannot be read without being changed.
+/// Locks the database until `file` is closed. Fails if SQLite would have to change the database
+/// before it can read it, which is the case with a hot rollback journal.
 pub(super) fn lock_sqlite(path: &Path, file: &File) -> Result<(), SourceError> {
     let read = SourceError::read(path);
     if !lock_as_reader(file).map_err(read)? {
@@ -49,10 +50,10 @@ pub(super) fn lock_sqlite(path: &Path, file: &File) -> Result<(), SourceError> {
 /// Takes SQLite's shared lock on the database for as long as `file` is open: other programs cannot
 /// write to that file meanwhile. `false` if another process has it open.
 ///
-/// The lock belongs to this descriptor. SQLite's own locks belong to the process, which loses them
-/// when it closes any descriptor of the file. Only the last of the shared bytes is locked, and the
-/// others are checked for locks of other programs. So two readers of ours do not exclude each
-/// other.
+/// This lock belongs to the descriptor (an OFD lock). SQLite's own locks would not be enough: a
+/// process loses them when it closes any descriptor of the file. This function locks only the last
+/// shared byte, which is enough to block a writer. It tests the other bytes for locks, to detect
+/// other programs. So two of Aspen's readers do not exclude each other.
 fn lock_as_reader(file: &File) -> io::Result<bool> {
     let (start, length) = LOCK_BYTES;
     if !lock::lock_range(file, nix::libc::F_RDLCK, (start + length - 1, 1))? {

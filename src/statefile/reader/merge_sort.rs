@@ -5,11 +5,12 @@
 //! first keys and written to an unnamed file, as a *run*. Meanwhile the next groups are buffered.
 //! Then all runs are merged.
 //!
-//! Invariants: for up to 32 GB of rows, memory is 64 MiB and a group or two; beyond that it grows
-//! by a thousandth of the rows. Under a limit of less than 256 MiB, the buffers shrink with the
-//! limit. The file has no name and is gone with the process. The result is verified:
-//! each group has a checksum from before it was written, keys must ascend, and the
-//! groups must come in the order of the source's own tree or index, each exactly once ([`OrderHash`]).
+//! Invariants: for up to 32 GB of rows, sorting needs 64 MiB of memory plus one or two groups.
+//! Beyond that, each further run of 16 MiB needs a read buffer of 16 KiB. If the process may use
+//! less than 256 MiB, the buffers are smaller in proportion. The file has no name and is gone with
+//! the process. The result is verified: each group has a checksum from before it was written, keys
+//! must ascend, and the groups must come in the order of the source's own tree or index, each
+//! exactly once ([`OrderHash`]).
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -30,7 +31,8 @@ use crate::threads;
 
 /// Maximum bytes of a run that are read at once.
 const READ_BYTES: usize = 1 << 20;
-/// Minimum bytes of a run that are read at once: 32 MiB are enough for 2,000 runs, 32 GB of rows.
+/// Minimum bytes of a run that are read at once. The read buffers of all runs share 32 MiB, so this
+/// minimum is reached at about 2,000 runs, which hold 32 GB of rows.
 const MIN_READ_BYTES: usize = 16 << 10;
 /// The header of each group: its length, its checksum, its position in the source.
 const HEADER_BYTES: usize = 8 + 8 + 8;
@@ -45,8 +47,9 @@ pub(super) const ROW_OVERHEAD_BYTES: u64 = (HEADER_BYTES + 2 * LENGTH_BYTES) as 
 /// Bytes that sorting leaves free for other users of the disk.
 const RESERVE_BYTES: u64 = 64 << 20;
 
-/// Bytes of the groups that become a run, if the process may use `memory` bytes. While one run is
-/// written, the next is buffered. Merging takes twice as much, for the parts of all runs.
+/// The size of a run, if the process may use `memory` bytes. Two runs are in memory at once: one is
+/// written while the next is buffered. The merge also uses twice this size, for the read buffers of
+/// all runs together.
 fn run_bytes(memory: u64) -> usize {
     usize::try_from(memory / 16).map_or(16 << 20, |bytes| bytes.clamp(1 << 20, 16 << 20))
 }
@@ -220,7 +223,7 @@ fn split_field(rows: &[u8]) -> Option<(&[u8], &[u8])> {
 #[derive(Debug)]
 pub(super) struct Sorted {
     file: Arc<File>,
-    /// Where in it each run begins and ends.
+    /// Where in the file each run begins and ends.
     runs: Vec<(u64, u64)>,
     order: u64,
 }

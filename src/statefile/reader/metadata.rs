@@ -57,7 +57,7 @@ impl Metadata {
         })
     }
 
-    /// The contents that a backup of these rows has if it is made now.
+    /// The summary that a backup made now would store: the given digests, and that of the metadata.
     #[must_use]
     pub fn contents(&self, pairs: RowsDigest, idempotency: RowsDigest) -> Contents {
         let mut records = Digester::default();

@@ -2,10 +2,10 @@
 //! format 2 or 3, or SQLite.
 
 mod check_trees;
+mod detect_format;
 mod error;
 mod file_order;
 mod idempotency;
-mod identity;
 mod lock;
 mod log;
 mod merge_sort;
@@ -21,10 +21,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+pub use self::detect_format::{Identity, identify};
+use self::detect_format::{identity_of, open_file};
 pub use self::error::{SourceError, Unsortable};
 use self::file_order::Sorting;
-pub use self::identity::{Identity, identify};
-use self::identity::{identity_of, open_file};
 pub use self::lock::lock_shared;
 use self::lock::lock_sqlite;
 pub use self::metadata::Metadata;
@@ -78,7 +78,7 @@ impl LockedSource {
     /// `stop` is true, reading ends with [`SourceError::Stopped`].
     ///
     /// # Errors
-    /// When it is missing, forbidden, in use, or no database by its header.
+    /// When the file is missing, inaccessible or in use, or its header is not that of a database.
     pub fn lock(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
         let read = SourceError::read(path);
         let file = open_file(path)?;
@@ -135,7 +135,7 @@ impl LockedSource {
                 overlay.read_children_ahead(self.identity.recovers && !overlay.fits_into_memory());
                 let scope = match self.identity.version {
                     _ if self.identity.recovers => Scope::Everything,
-                    // redb 4.6.0 repairs some files that were closed, too.
+                    // redb 4.6.0 may repair a file even if it was closed cleanly.
                     Some(3) => Scope::OwnTables,
                     _ => Scope::Tables,
                 };
@@ -186,7 +186,7 @@ impl Source {
     /// [`check_integrity`](Self::check_integrity).
     ///
     /// # Errors
-    /// When it is missing, forbidden, in use, damaged or no database.
+    /// When the file is missing, inaccessible, in use, damaged, or not a database.
     pub fn open(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
         LockedSource::lock(path, stop)?.open()
     }
@@ -236,17 +236,20 @@ impl Source {
         unless_stopped(&self.stop, SourceError::Damaged { path, source })
     }
 
-    /// Verifies every checksum of the file. Then checks that the file has the expected role, and
-    /// holds no data that a copy would leave behind.
+    /// Verifies every checksum of a redb file. Then checks that the file has the expected role, and
+    /// holds no data that a copy would leave behind. A SQLite file has no checksums, so its
+    /// structure is checked instead.
     ///
     /// # Errors
     /// When anything is damaged, or the file is something else.
     pub fn check_integrity(&mut self, role: FileRole) -> Result<(), SourceError> {
-        // A Raft log was written in key order: the kernel's own read-ahead works better for it.
+        // Only a state machine needs this. A Raft log was written in key order, so the kernel's own
+        // read-ahead works better for it.
         if let (Some(overlay), FileRole::StateMachine) = (&self.overlay, role) {
             overlay.read_children_ahead(!overlay.fits_into_memory());
         }
-        // Either way every checksum is verified. SQLite has none, and its own check comes first.
+        // Every checksum of a redb file is verified: by the sorting, by the walk below, or, if the
+        // file was recovered, by the walk in `open`. A SQLite file is sorted after its check.
         let sorted = self.identity.kind == Kind::Redb && self.sort();
         let overlay = self.overlay.as_ref().filter(|_| !self.identity.recovers);
         if let Some(overlay) = overlay.filter(|_| !sorted) {
@@ -268,7 +271,7 @@ impl Source {
                     false => Ok(()),
                 };
             }
-            // The walk verified every checksum; redb's own check would take longer.
+            // Every checksum is verified already; redb's own check would take longer.
             Engine::Redb(_) if sorted || self.identity.is_legacy() => Ok(true),
             Engine::Redb(engine) => engine.check_integrity(),
         };

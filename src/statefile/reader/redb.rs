@@ -15,9 +15,9 @@ use crate::format::redb_tree::TreeError;
 use crate::panics;
 use crate::statefile::overlay::Overlay;
 
-/// redb's page cache; the inner pages of one path fit. A scan visits each page once, so a larger
-/// cache would not help. It would even cost time: pages that stay in the processor's own cache are
-/// read nearly twice as fast (`docs/benchmarks.md`).
+/// The size of redb's page cache: enough for the branch pages from the root to one leaf. A scan
+/// visits each page once, so a larger cache would not help. It would even cost time: pages that
+/// stay in the processor's own cache are read nearly twice as fast (`docs/benchmarks.md`).
 const CACHE_BYTES: usize = 512 << 10;
 
 /// An error from either release of redb.
@@ -29,7 +29,7 @@ pub enum EngineError {
     /// Damage in its trees, found before redb opened it.
     #[error(transparent)]
     Tree(TreeError),
-    /// A table that should be small is not.
+    /// The metadata table exceeds its size limit.
     #[error(transparent)]
     Metadata(#[from] TooMuchMetadata),
     /// A key is not greater than the previous key, so a lookup could not find it.
@@ -52,7 +52,8 @@ pub(super) struct Table {
 
 /// An open database of either format.
 pub(super) trait Redb: fmt::Debug + Send {
-    /// Verifies every checksum; false when only bookkeeping had to be rebuilt.
+    /// Verifies every checksum. Returns false if the rows are intact, but redb had to rebuild its
+    /// allocator state.
     fn check_integrity(&mut self) -> Result<bool, EngineError>;
 
     /// Every table of the file, by name.
@@ -237,6 +238,7 @@ fn redb_error(error: impl std::error::Error + Send + Sync + 'static) -> EngineEr
 
 /// Runs `work`; a panic in it becomes an error and prints nothing.
 fn contained<T>(work: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
-    // After a panic, any inconsistent state is either overlay memory or leaked by the caller.
+    // Catching the panic is safe. It can leave only two things inconsistent: the overlay's pages in
+    // memory, and the database, which the caller then leaks.
     panics::contained(work).unwrap_or_else(|reason| Err(EngineError::Panic(reason)))
 }

@@ -5,9 +5,10 @@
 //! index in memory (exclusive locking mode through the VFS that does not lock) and is configured
 //! not to checkpoint on close. If there is no log, `immutable=1` keeps SQLite from creating one.
 //!
-//! SQLite takes no lock either way; [`lock_sqlite`](super::lock::lock_sqlite) takes the one that its
-//! readers take. A rollback journal that a killed program left cannot be replayed without writing to
-//! the database, so such a source is refused ([`hot_journal`]).
+//! In both cases SQLite takes no lock. Instead, [`lock_sqlite`](super::lock::lock_sqlite) takes the
+//! shared lock that a SQLite reader normally holds. A rollback journal that a killed program left
+//! cannot be replayed without writing to the database, so such a source is refused
+//! ([`hot_journal`]).
 
 mod check;
 mod sort;
@@ -45,7 +46,8 @@ pub enum SqliteError {
         /// SQLite's reason.
         source: rusqlite::Error,
     },
-    /// A row that no release wrote. Its key is not named, since logs must not hold keys.
+    /// A key or a value is not text; no release writes such a row. The message omits the key, since
+    /// logs must not hold keys.
     #[error(
         "{} is damaged: the {column} in row {row} of state_machine_kv is {found}, not text; inspect the row \
          ({} {}) and correct or delete it, or restore the file from a backup",
@@ -87,7 +89,7 @@ impl SqliteError {
 pub(crate) struct SqliteReader {
     path: PathBuf,
     connection: Connection,
-    /// How many rows there are, once they were counted: that reads all of the index.
+    /// The number of rows, cached because counting them reads the whole index.
     rows: Cell<Option<u64>>,
 }
 
@@ -236,7 +238,8 @@ fn require_matching_wal(connection: &Connection, path: &Path) -> Result<(), Open
         wal_matches_database::count_seen_by(&without_wal),
         wal_matches_database::count_seen_by(connection),
     );
-    // Without its log, a database may look truncated. Damage that remains with the log is found later.
+    // If a count cannot be read, skip the comparison. An intact database may look truncated without
+    // its write-ahead log, and real damage is found later.
     if let (Ok(in_database), Ok(with_log)) = counts
         && !wal_matches_database::belong_together(at_wal_start, in_database, with_log)
     {
@@ -257,8 +260,8 @@ fn open_without_wal(path: &Path) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-/// SQLite has no checksum of its content. So the length and modification time of the database and
-/// its log distinguish one state from another.
+/// The fingerprint of a SQLite database. The file has no checksum of its content, so this is a hash
+/// of the lengths and modification times of the database and its write-ahead log.
 pub(crate) fn fingerprint(path: &Path, metadata: &std::fs::Metadata) -> String {
     use std::os::unix::fs::MetadataExt as _;
     let log = durable::metadata(&wal_path(path)).ok();

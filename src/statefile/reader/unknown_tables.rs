@@ -20,8 +20,8 @@ impl FileRole {
         }
     }
 
-    /// The tables that are carried over. Each must be there: a damaged file can
-    /// repair to an empty one.
+    /// The tables that are copied. Each must exist: redb's repair can turn a damaged file into an
+    /// empty database, which must not be accepted.
     fn tables(self) -> [&'static str; 2] {
         match self {
             Self::StateMachine => [tables::KV, tables::META],
@@ -75,7 +75,7 @@ impl Source {
         }
     }
 
-    /// How many rows a redb file's table has; none where there is no such table.
+    /// How many rows a redb file's table has; 0 if there is no such table.
     pub(super) fn rows_of(&self, name: &str) -> Result<u64, SourceError> {
         let tables = match &self.engine {
             Engine::Redb(engine) => engine.tables().map_err(|error| self.damaged(error))?,

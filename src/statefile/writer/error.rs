@@ -36,7 +36,7 @@ pub enum TargetError {
         /// redb's reason.
         source: Box<::redb::Error>,
     },
-    /// The copy does not open as the node would open it.
+    /// Opening the copy in the same way as a node failed.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// SQLite's or redb's own check of the copy fails.

@@ -5,7 +5,7 @@
 //! The files contain only data that a legacy node knows: the pairs, the last applied entry, the
 //! last membership, and the metadata of the Raft log.
 
-// Errors of redb 2 are large, but occur only once.
+// The error type of redb 2 is large. That costs little, because the first error ends the work.
 #![allow(clippy::result_large_err)]
 
 use std::fs::File;
@@ -76,8 +76,8 @@ pub(crate) fn verify(
     Ok(())
 }
 
-/// Makes a Raft log in the empty `file` that has the metadata `records` and no
-/// entry, and reads it back.
+/// Makes a Raft log in the empty `file`, and reads it back. The log has the metadata `records` and
+/// no entries.
 pub(crate) fn build_log(path: &Path, file: &File, records: &Records) -> Result<(), TargetError> {
     with_context("create", path, || {
         let database = open(file)?;

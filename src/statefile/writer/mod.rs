@@ -48,7 +48,8 @@ impl Expected<'_> {
         Ok(())
     }
 
-    /// Reports that all rows match, or the rows of `sample`. Their number was compared before.
+    /// Reports that the rows match: all of them, or only those of `sample`. The caller has already
+    /// compared the number of rows.
     fn report_rows(&self, sample: Option<&[SampledRow]>, control: &CopyControl<'_>) {
         control.observer.verified(VerifiedPart::Rows {
             sampled: sample.map(|sample| sample.len() as u64),

@@ -1,5 +1,5 @@
-//! Making a redb copy in the current file format (v3), and verifying it: the
-//! way back from SQLite, and the way forward from format v2.
+//! Making a redb copy in the current file format (v3), and verifying it. This is used for a
+//! rollback from SQLite, and for an upgrade from format v2.
 
 use std::fs::File;
 use std::path::Path;
@@ -71,7 +71,8 @@ fn write_idempotency(database: &Database, feed: &mut Feed) -> Result<(), redb::E
     Ok(write.commit()?)
 }
 
-/// Verifies redb's own checksums, every row's checksum, or a sample, and the metadata.
+/// Verifies redb's own checksums, the rows and the metadata. With a `sample`, only those rows are
+/// compared; without one, the digest of all rows is compared.
 pub(crate) fn verify(
     path: &Path,
     file: &File,

@@ -1,8 +1,8 @@
 //! Writes redb files and reads them back, in both formats. A macro generates the same code for two
 //! releases of redb: their types are unrelated, although their methods agree.
 
-/// redb's page cache; also bounds what it keeps of an uncommitted transaction. Rows come in key order,
-/// so that only the last pages are needed again.
+/// The size of redb's page cache. It also limits how much of an uncommitted transaction stays in
+/// memory. Rows come in key order, so that only the last pages are needed again.
 pub(super) const CACHE_BYTES: usize = 8 << 20;
 /// Bytes of rows in one transaction.
 pub(super) const TRANSACTION_BYTES: u64 = 8 << 20;
@@ -37,8 +37,9 @@ macro_rules! functions {
             })
         }
 
-        /// Opens `file` by its descriptor. This way redb shares its lock with the descriptor's other
-        /// users, and the file cannot have been replaced by another one. Closing releases the lock.
+        /// Opens the database through the descriptor `file`, not by path. So redb cannot open
+        /// another file that has taken the name, and redb's lock does not conflict with the
+        /// caller's lock on `file`. Closing the database releases that lock.
         pub(super) fn open(file: &File) -> Result<$redb::Database, $redb::Error> {
             let file = $redb::backends::FileBackend::new(file.try_clone()?)?;
             Ok($redb::Builder::new()

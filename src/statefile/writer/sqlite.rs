@@ -1,9 +1,9 @@
 //! Making a SQLite copy as fast as it can be made.
 //!
 //! SQLite pulls the rows itself, by `INSERT ... SELECT` from a virtual table
-//! over the [`Feed`] (`virtual_table`): a third faster than a statement for each row, and eight
-//! times faster than that with a journal. The file is temporary until it is
-//! complete, verified and durable, so that it needs no journal.
+//! over the [`Feed`] (`virtual_table`). This is a third faster than one statement for each row, and
+//! eight times faster than such statements with a journal. The file needs no journal, because it is
+//! temporary until it is complete, verified and durable.
 
 mod verify;
 mod virtual_table;
@@ -24,10 +24,11 @@ use crate::fs::sqlite_vfs::with_large_writes;
 use crate::statefile::copy_rows::Feed;
 use crate::statefile::reader::Metadata;
 
-/// Page cache while the copy is made. Rows arrive in key order, so only the last path of each tree
-/// is needed again. A cache that is larger than the processor's own makes writing slower.
+/// Page cache while the copy is made. Rows arrive in key order, so only the pages from the root to
+/// the last leaf of each tree are needed again. A cache that is larger than the processor's own
+/// makes writing slower.
 const BUILD_CACHE_KIB: i64 = 2 * 1024;
-/// Bytes at the end of the file where SQLite may still have pages to write.
+/// Bytes at the end of the file where SQLite may still have pages to write: twice its page cache.
 const DIRTY_TAIL_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
 /// SQLite instructions between two checks of the stop flag: about a millisecond.
 const INSTRUCTIONS_PER_STOP_CHECK: c_int = 100_000;

@@ -1,12 +1,13 @@
-//! Estimates how many bytes the log takes from any index on, with one count per thousand entries.
+//! Estimates the size in bytes of the entries from any index to the end of the log. It keeps a
+//! running total (a `Point`) for every 1024th entry, and interpolates between these points.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// The number of entries between two counts. Each count takes 16 bytes of memory.
+/// The number of entries between two points. Each point takes 16 bytes of memory.
 const STEP: u64 = 1024;
 
-/// Counts of bytes over the indexes `points[0].index..end.index`.
+/// Running totals of bytes for the indexes `points[0].index..end.index`.
 pub(super) struct EntrySizes {
     /// In ascending order; the first point is at the beginning of the log.
     points: VecDeque<Point>,
@@ -72,7 +73,7 @@ impl EntrySizes {
         self.end.index = self.end.index.max(index);
     }
 
-    /// The lowest index such that the entries from there on take about `bytes` at most.
+    /// The index at which the last `bytes` bytes of the log begin, approximately.
     pub(super) fn index_for_last(&self, bytes: u64) -> u64 {
         let before = self.end.bytes.saturating_sub(bytes);
         let n = self.points.partition_point(|point| point.bytes < before);
@@ -85,7 +86,8 @@ impl EntrySizes {
             before - low.bytes,
             high.bytes - low.bytes,
         );
-        // Rather one entry fewer than one too many.
+        // Round the index up, so that the entries from there on take less than `bytes` rather than
+        // more.
         (low.index + share + 1).min(high.index)
     }
 

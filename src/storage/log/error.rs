@@ -10,9 +10,10 @@ use crate::fs::durable::{self, DurableError};
 use crate::resources::{self, Exhausted};
 use crate::storage::redb::check_and_open;
 
-/// What an operator can do about a damaged log. A single node continues from its state machine,
-/// which has all but the last writes; the memory engine has the writes up to its snapshot. A
-/// cluster would bar a node that rejoins under its id without its log, or with an older copy.
+/// What an operator can do about a damaged log. A single node can continue without the log: its
+/// state machine lacks only the last writes (with the memory engine, all writes after its
+/// snapshot). A member of a cluster needs a new id: the cluster bars a node that returns under its
+/// old id with no log, or with an older copy of the log.
 const RECOVERY_ADVICE: &str = "if this is the only node, move it and raft-log.journal away \
     (mv, never rm), and start again: the last writes may be missing, and with \
     storage_backend = \"memory\" all writes after memory-snapshot.db; in a cluster, remove this node, \
@@ -116,7 +117,7 @@ pub enum LogError {
         /// redb's reason.
         source: Arc<redb::Error>,
     },
-    /// Entries that would leave a gap or replace others: a defect of the caller.
+    /// The caller tried to append entries that would leave a gap or replace others. This is a bug.
     #[error("the Raft log {} expects entry {expected} next, but got entry {found}", path.display())]
     Order {
         /// The log.

@@ -1,8 +1,9 @@
 //! The log's file: two tables in redb, format v3.
 //!
-//! Every transaction is durable when it is committed (redb's default): one fdatasync, no second
-//! phase, no allocator state. In return, a start after a kill walks over the file, which takes 0.2
-//! to 0.5 s per 300 MB. That costs less than a second fdatasync in every commit.
+//! Every transaction is durable when it is committed. A commit uses redb's defaults: it has one
+//! phase, so one fdatasync, and does not save the state of the page allocator. The price is that
+//! redb must read the whole file at a start after a kill, which takes 0.2 to 0.5 s per 300 MB. That
+//! costs less than a second fdatasync in every commit.
 
 use std::fs::File;
 use std::io;
@@ -16,7 +17,7 @@ use redb::backends::FileBackend;
 use redb::{Builder, Database, ReadableDatabase as _, Table};
 
 use super::LogError;
-use super::disk::{Disk, DiskFile};
+use super::disk_interface::{Disk, DiskFile};
 use super::error::{cannot_open, damaged};
 use super::inspect::{LogSummary, summarize};
 use super::recent_entries::Encoded;
@@ -31,8 +32,8 @@ use crate::fs::names;
 use crate::storage::enospc_retry::EnospcRetry;
 use crate::storage::redb::check_and_open::{self, Opened, commit_empty, contained};
 
-/// Memory for cached pages: those that a large transaction changes, and the inner pages. Recent
-/// entries have a cache of their own. redb's default is 1 GiB.
+/// Memory for cached pages: enough for the pages that a large transaction changes, and for the
+/// inner pages of the B-tree. Recent entries have a cache of their own. redb's default is 1 GiB.
 const CACHE_BYTES: usize = 16 << 20;
 
 /// The open file.
@@ -66,8 +67,9 @@ impl LogFile {
         begins_after: Option<LogId>,
         disk: &dyn Disk,
     ) -> Result<(Self, LogSummary), LogError> {
-        // The previous process may have died in a failed sync. The page cache would still hold data
-        // that never reached the disk, and the WAL would count as flushed.
+        // The previous process may have died in a failed sync. The page cache may then hold a flush
+        // of the WAL that never reached the disk, and this start would remove a WAL that is still
+        // needed. So read the file from the disk.
         durable::read_again(path);
         let existing = durable::open_to_write(path);
         let file = match existing {
@@ -103,7 +105,7 @@ impl LogFile {
         } else {
             wal::require_flushed(path, found.bounds.last, found.flushed.as_deref())?;
         }
-        // The file has no mark now, so nothing in the WAL counts.
+        // The log's file has no WAL mark now: it holds the whole log, and the WAL is not needed.
         durable::remove_spare(&names::raft_log_wal(path))?;
         contained(|| commit_empty(&database))
             .map_err(|error| LogError::of("write", path, error))?;
@@ -165,8 +167,8 @@ impl LogFile {
     /// Reads a metadata record.
     pub(super) fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, redb::Error> {
         self.with(|database| {
-            // The table keeps the transaction open; a value read from the table does not. Without
-            // the table, the writer could free the page that is being read.
+            // `table` must live until the value is copied: it keeps the read transaction open, and
+            // the value does not. Once the transaction ends, the writer may free the value's page.
             let table = database.begin_read()?.open_table(META)?;
             let bytes = table.get(name)?;
             Ok(bytes.map(|bytes| bytes.value().to_vec()))
@@ -242,12 +244,13 @@ pub(super) fn save_position(
     Ok(())
 }
 
-/// Saves a vote for the leader that wrote the entry at `position`. Without it a new log would begin
-/// in term 0. Its node could then lead in an older term than that of the entries it has applied,
-/// and its first new entry would be ordered before them.
+/// Saves a vote for the leader that wrote the entry at `position`. Without this vote, a new log
+/// would begin in term 0. The node could then become leader in a term that is older than the
+/// entries it has applied, and its first new entry would be ordered before those entries.
 fn save_term(meta: &mut MetaTable<'_>, position: LogId) -> Result<(), redb::Error> {
-    // Not committed: otherwise a single node would go on leading in that term, and could give new
-    // entries the positions of entries in the lost log.
+    // The vote is not committed, so that a new election is needed. Otherwise a single node would go
+    // on leading in that term, and its new entries could get the same log ids as entries of the
+    // lost log.
     let vote = Vote {
         term: position.term,
         node_id: position.node_id,

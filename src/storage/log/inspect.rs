@@ -17,11 +17,11 @@ use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::format::tables;
 use crate::storage::redb::check_and_open::{contained, missing_table};
 
-/// Entries that are read when the log is opened, to check them and to estimate the size of all. A
-/// power of two.
+/// The number of entries that are read when the log is opened, to check them and to estimate the
+/// size of the whole log. It must be a power of two.
 const SAMPLE: u64 = 64;
-/// Sampling stops at this many bytes, but not before [`MIN_SAMPLE`] entries: a start with large entries
-/// takes no longer than one with small ones.
+/// Sampling stops after this many bytes, so that large entries do not slow down the start. But at
+/// least [`MIN_SAMPLE`] entries are read.
 const SAMPLE_BYTES: u64 = 1 << 20;
 /// The minimum sample size. A smaller sample would say too little about entries of different sizes.
 const MIN_SAMPLE: u64 = 8;
@@ -96,7 +96,8 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
     let ends = ends.map(|((first, _), (last, _))| (*first, *last));
     for id in sample.ids.into_values() {
         let id = id?;
-        // The last entry ends the log, unless all entries are left over from a purge.
+        // The ids come in ascending order, so the last one becomes the end of the log. Entries that
+        // are recorded as purged but are still in the file are ignored.
         if id.index >= after_purged {
             found.bounds.last = Some(id);
         }
@@ -163,7 +164,8 @@ fn sample(
     Ok(sample)
 }
 
-/// The indexes to sample: both ends, then indexes between them. Every prefix is spread evenly.
+/// The indexes to sample: both ends, then indexes between them. The order is such that the sample
+/// is spread evenly over the log even if sampling stops early.
 fn sample_indexes(first: u64, last: u64) -> impl Iterator<Item = u64> {
     let between = (1..SAMPLE).map(move |n| {
         // The bits of n in reverse order: 1/2, 1/4, 3/4, 1/8, 5/8, ...
@@ -174,7 +176,8 @@ fn sample_indexes(first: u64, last: u64) -> impl Iterator<Item = u64> {
     [first, last].into_iter().chain(between)
 }
 
-/// Decodes a position: bare, as legacy nodes wrote it, or else as an `Option`.
+/// Decodes a position. Tries a plain `LogId` first, as legacy nodes wrote it, then an
+/// `Option<LogId>`.
 fn position(name: &'static str, bytes: &[u8]) -> Result<Option<LogId>, RecordError> {
     let bare = raft_metadata::position(name, bytes).map(Some);
     bare.or_else(|error| raft_metadata::last_applied(bytes).map_err(|_| error))

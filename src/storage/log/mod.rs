@@ -1,20 +1,21 @@
 //! The Raft log, in redb: entries, vote, committed and purged position.
 //!
-//! One thread writes; in a simulation, the `disk` decides when. Operations wait in a `queue`, in order.
-//! The `writer` makes all queued operations durable with one fdatasync: in the `wal`, from which a
-//! `wal_flusher` flushes them into redb, or directly in redb. Readers see an operation as soon as it is
-//! queued: bounds, vote and the newest entries are in memory (`recent_entries`), older entries in the
-//! `file`, which `inspect` checks when it is opened. On a full disk, writes wait for space
-//! (`redb_backend`).
+//! Operations wait in a `queue`, in order. The `writer` makes all queued operations durable with
+//! one fdatasync. It writes them either directly into redb, or into the `wal`, from which the
+//! `wal_flusher` later moves them into redb. The writer has its own thread; in a simulation, the
+//! [`Disk`] calls it instead. On a full disk, writes wait for space (`redb_backend`).
+//!
+//! Readers see an operation as soon as it is queued. The bounds, the vote and the newest entries
+//! are in memory (`recent_entries`). Older entries are in the `file`, which `inspect` checks when
+//! it is opened.
 //!
 //! Invariants:
 //!
-//! - `done` is called once for every operation, with `Ok` only when it and all before it are
-//!   durable. The calls come in the order of the operations, except for purges and after the log
-//!   has failed.
-//! - An operation becomes durable as a whole, and never before an earlier one. Only a long purge
-//!   becomes durable in pieces. Each piece has its own record, so the file never lacks an entry
-//!   that its records say it has.
+//! - `done` is called once for every operation, with `Ok` only when the operation is durable. The
+//!   calls come in the order of the operations, except for purges and after the log has failed.
+//! - An operation becomes durable as a whole, and never before an earlier one. The exception is a
+//!   purge: later operations may overtake it, and a long one becomes durable in pieces. Each piece
+//!   also saves the purged position, so the file always has every entry after that position.
 //! - A read returns consecutive entries, as they were at one moment between the call and its return.
 //!
 //! What may fail, and what then holds:
@@ -25,10 +26,10 @@
 //!   refused long before that ([`disk_reserve`](super::disk_reserve)).
 //! - Any other error is final: all waiting and all later operations fail with it, because the state
 //!   of the disk after a failed fsync is unknown. Reads continue where possible.
-//! - The file is damaged, foreign or of an older format: an error that names it,
-//!   never an empty log.
+//! - The file is damaged, is not a Raft log, or has an older format: opening fails with an error
+//!   that names the file. The file is never treated as an empty log.
 
-mod disk;
+mod disk_interface;
 mod entry_sizes;
 mod error;
 mod file;
@@ -52,8 +53,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use self::disk::FileSystem;
-pub use self::disk::{Disk, DiskFile, ManualWriter};
+use self::disk_interface::FileSystem;
+pub use self::disk_interface::{Disk, DiskFile, ManualWriter};
 pub use self::error::LogError;
 use self::file::LogFile;
 use self::queue::{LogChange, QueuedLog, WriteQueue};
@@ -65,7 +66,8 @@ use crate::format::raft_metadata::LogId;
 use crate::storage::Work;
 use crate::threads;
 
-/// How often a caller that waits for a record to be set checks whether the disk is full.
+/// While a caller waits for a metadata record to become durable, it checks at this interval whether
+/// the disk is full.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Called once, when an operation is durable or has failed for good. It must be quick: it runs on
@@ -403,7 +405,7 @@ impl Log {
         self.shared().file.enospc_retry.reason()
     }
 
-    /// The lowest index such that the entries from there on take about `bytes` at most.
+    /// The index at which the last `bytes` bytes of the log begin, approximately.
     #[must_use]
     pub fn index_for_last(&self, bytes: u64) -> u64 {
         self.shared().state().recent.index_for_last(bytes)

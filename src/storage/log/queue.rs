@@ -19,11 +19,12 @@ use crate::storage::Work;
 /// The maximum number of entries in a transaction, unless one operation alone has more: about 20 ms
 /// of work, so that later operations do not wait long.
 const MAX_ENTRIES: usize = 4096;
-/// The maximum bytes in a transaction, unless one operation alone has more: redb holds no more than
-/// half its cache in memory before it begins to write.
+/// The maximum bytes in a transaction, unless one operation alone has more. The changed pages
+/// should fit into half of redb's cache: beyond that, redb writes pages before the commit.
 const MAX_BYTES: u64 = 4 << 20;
-/// Shortest time between two saves of the committed position that cost a page of their own. The
-/// position only spares a restarted node the wait for its leader.
+/// Shortest time between two saves of the committed position in direct writes to the file, where
+/// each save writes an extra page. An outdated position does no harm: a restarted node then waits
+/// for its leader to learn the current one.
 const COMMITTED_SAVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A change to be written.
@@ -85,7 +86,7 @@ pub(super) enum FlusherState {
 /// How the flusher's job ended.
 pub(super) enum JobResult {
     WalCreated(io::Result<Wal>),
-    /// The end of a purge, if it is complete.
+    /// A flush has ended. If it completed a purge, it returns the last purged entry.
     Flushed(Result<Option<LogId>, LogError>),
 }
 
@@ -96,8 +97,8 @@ impl WriteQueue {
         vote: Option<Vote>,
         committed: Option<LogId>,
     ) -> Self {
-        // The saved position may lie beyond the log's end: a majority may have had entries that
-        // were not yet durable here.
+        // The saved committed position may lie beyond the end of this log: a majority may have had
+        // entries that were not yet durable on this node. Such a position is ignored.
         let next = recent.next().unwrap_or(0);
         let state = QueuedLog {
             recent,
@@ -215,12 +216,13 @@ impl QueuedLog {
             || !self.queue.is_empty()
     }
 
-    /// Whether the file lacks the committed position.
+    /// Whether the committed position has changed since it was last saved in the file.
     pub(super) fn is_committed_unflushed(&self) -> bool {
         self.committed != self.committed_flushed
     }
 
-    /// Records that the file holds the first `count` operations, and `committed`.
+    /// Records that the file holds the first `count` operations. `committed` is the committed
+    /// position that was saved with them, or `None` if it was not saved.
     pub(super) fn mark_flushed(&mut self, count: u64, committed: Option<Option<LogId>>) {
         if let Some(committed) = committed {
             self.committed_flushed = committed;
@@ -266,8 +268,8 @@ impl QueuedLog {
 }
 
 impl LogChange {
-    /// The new entries in these changes, and the index of the first; `Some(None)` if there are
-    /// none, `None` if anything else is changed.
+    /// If `changes` only append entries, returns the index of the first entry and all the entries.
+    /// Returns `Some(None)` if they change nothing, and `None` if one of them is not an append.
     pub(super) fn appended_entries(changes: &[Self]) -> Option<Option<(u64, Vec<&Encoded>)>> {
         let mut found: Option<(u64, Vec<&Encoded>)> = None;
         for change in changes {

@@ -4,11 +4,11 @@
 //!
 //! - The log holds the entries from `begin` to `bounds.last`. Those below
 //!   `first` are in the file, those from `first` on are here.
-//! - Entries below `first` are durable in the file, and no waiting operation changes them. Only a
-//!   purge removes them, and `begin` has passed them by then. So readers take them from the file
-//!   and all others from here, and never get an outdated entry.
-//! - An entry leaves this memory only when the operation that appended it is
-//!   in the file; that it is durable in the WAL is not enough.
+//! - Entries below `first` are durable in the file, and no waiting operation changes them. A purge
+//!   may remove them from the file, but it moves `begin` past them first. So readers can take these
+//!   entries from the file and all others from memory, and never get an outdated entry.
+//! - An entry is evicted from memory only after it was written to the file. Being durable in the
+//!   WAL is not enough, because readers do not read the WAL.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -34,12 +34,13 @@ pub(super) struct RecentEntries {
     pub(super) begin: u64,
     /// The index of `entries[0]`, or of the next entry if `entries` is empty.
     pub(super) first: u64,
-    /// How often entries were removed from the end. A reader that sees this change may have mixed
-    /// old entries with new ones.
+    /// How often entries were removed from the end. If this number changes during a read, the
+    /// reader may have mixed removed entries with new ones, and must read again.
     pub(super) truncations: u64,
     entries: VecDeque<Recent>,
     bytes: u64,
-    /// The limit of `bytes`. Entries that are not yet in the file are kept beyond it.
+    /// The limit of `bytes`. It may be exceeded: entries that are not yet in the file are never
+    /// evicted.
     capacity: u64,
     sizes: EntrySizes,
 }
@@ -62,8 +63,8 @@ pub(super) enum Purge {
 }
 
 impl RecentEntries {
-    /// Begins with a file whose entries take about `bytes`. Of later entries, `capacity` bytes
-    /// are kept here.
+    /// Starts with no entries in memory. `bytes` is the estimated size of the entries in the file.
+    /// Up to `capacity` bytes of the entries that are appended later are kept in memory.
     pub(super) fn new(bounds: Bounds, begin: u64, bytes: u64, capacity: u64) -> Self {
         let next = bounds.last.map_or(0, |last| last.index.saturating_add(1));
         Self {
@@ -154,8 +155,8 @@ impl RecentEntries {
         }
     }
 
-    /// Drops the oldest entries beyond the limit, but only those that operations up to `flushed`
-    /// have appended.
+    /// Drops the oldest entries from memory until the rest fits into `capacity`. Drops only entries
+    /// that are in the file: `flushed` is the number of the last operation that the file holds.
     pub(super) fn evict(&mut self, flushed: u64) {
         while self.bytes > self.capacity
             && self

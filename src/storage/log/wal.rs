@@ -1,24 +1,26 @@
 //! The Raft log's write-ahead log (WAL), in which appended entries become durable first: a file
 //! beside the log's file, written sequentially and reused in a cycle.
 //!
-//! A redb transaction writes seven or more pages all over its file, however small the entry. Here
-//! the same entry takes one page after the last one, so an fdatasync takes little more than the
-//! disk's minimum. The entries are flushed into the log's file thousands at a time.
+//! A redb transaction writes seven or more pages all over its file, however small the entry. In the
+//! WAL the same entry takes one page, directly after the previous record. So an fdatasync takes
+//! little more than the disk's minimum. The entries are flushed into the log's file thousands at a
+//! time.
 //!
 //! The WAL has two segments: while one is being flushed, the other is written. Each time a segment
 //! is written anew, an *epoch* begins: 1, 2, 3, ..., the odd ones in one segment, the even ones in
 //! the other. The log's file has a *mark*, which names its WAL and the first epoch that is not
-//! flushed. The transaction that flushes changes the mark too. So, whenever a crash comes, every
-//! record counts either in the file or here, never in both.
+//! flushed. The transaction that flushes changes the mark too. So after a crash at any moment,
+//! recovery takes each record either from the log's file or from the WAL, never from both.
 //!
 //! Invariants:
 //!
 //! - If the file has a mark, the log is the file's content, followed by the complete records of the
-//!   marked epoch and of the next one. If the file has no mark, there is no WAL, and a file with
-//!   the WAL's name does not count.
-//! - No page of a confirmed record is written again before it is flushed: records share no pages.
-//! - The epoch after the marked one begins when the marked one is full or ended, with all
-//!   of its records durable. A later one begins only when the mark has moved.
+//!   marked epoch and of the next one. If the file has no mark, it holds the whole log, and a
+//!   leftover WAL is not replayed.
+//! - Records share no pages. So no page of a confirmed record is overwritten before the record is
+//!   flushed.
+//! - At most two epochs are unflushed: the marked one and the next. The next one begins only when
+//!   all records of the marked one are durable.
 //! - Only appends of at most 256 KiB are written to the WAL. Everything else goes directly into the
 //!   file, after all records of the WAL (`writer`). So there is no gap between the entries of two
 //!   records.
@@ -44,7 +46,7 @@ use redb::StorageBackend;
 use redb::backends::FileBackend;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::disk::{Disk, DiskFile};
+use super::disk_interface::{Disk, DiskFile};
 use super::recent_entries::Encoded;
 use super::tables::{MetaTable, decode};
 use super::{LogError, error};
@@ -54,15 +56,15 @@ use crate::fs::names;
 use crate::storage::disk_reserve::RESERVE_BYTES;
 use crate::telemetry::counters;
 
-/// The name of the mark among the file's records.
+/// The key of the mark in the metadata table of the log's file.
 pub(super) const MARK: &str = crate::format::entry::WAL_MARK;
 /// The name of the record that holds the id of the WAL that was flushed last.
 pub(super) const FLUSHED: &str = crate::format::entry::WAL_FLUSHED;
 
 /// Records begin at multiples of this, so that no two share a page.
 const PAGE: usize = 4096;
-/// The maximum size of a record. For more data, writing it twice costs more than writing it once,
-/// to pages all over the file.
+/// The maximum size of a record. Data in the WAL is written twice: here, and later into the log's
+/// file. Above this size, it is faster to write the data directly into the log's file.
 const MAX_RECORD_BYTES: usize = 256 << 10;
 /// The maximum length of a WAL.
 const MAX_WAL_BYTES: u64 = 128 << 20;
@@ -72,7 +74,7 @@ static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 /// What the file says about the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
-    /// A random number, drawn when the WAL was made. Records with another one do not count.
+    /// A random number, drawn when the WAL was made. Records with another id belong to another WAL.
     id: u64,
     /// The first epoch that is not in the file.
     epoch: u64,
@@ -101,8 +103,9 @@ impl Mark {
     }
 }
 
-/// Bytes of a record's header: id, epoch, checksum of all else, bytes of the entries with their
-/// lengths, index of the first entry, and the committed position: 0 or 1, term, node, index.
+/// Bytes of a record's header. It has nine `u64`: the WAL's id; the epoch; the checksum of the rest
+/// of the record; the bytes of the entries, including their length fields; the index of the first
+/// entry; and four for the committed position (1 if there is one, else 0; term; node; index).
 const HEADER: usize = 9 * 8;
 const CHECKSUM: std::ops::Range<usize> = 16..24;
 
@@ -199,8 +202,8 @@ impl Wal {
         self.offset + size(entries).next_multiple_of(PAGE) as u64 <= self.mark.segment
     }
 
-    /// Writes a record, which must fit into this epoch; it is durable when this returns true. False
-    /// if the disk has no room: then nothing more may be written in this epoch.
+    /// Writes a record, which must fit into this epoch. Returns true once the record is durable.
+    /// Returns false if the disk is full: then nothing more may be written in this epoch.
     pub(super) fn write(
         &mut self,
         first: u64,
@@ -268,7 +271,7 @@ pub(super) struct Unflushed {
     pub(super) committed: Option<Option<LogId>>,
 }
 
-/// Records in the file that its WAL is completely flushed and no longer counts.
+/// Records in the file that its WAL is completely flushed and must not be replayed.
 pub(super) fn retire(meta: &mut MetaTable<'_>) -> Result<(), redb::Error> {
     let id = meta
         .remove(MARK)?
@@ -279,8 +282,9 @@ pub(super) fn retire(meta: &mut MetaTable<'_>) -> Result<(), redb::Error> {
     Ok(())
 }
 
-/// Checks the WAL beside a log that has no mark. Fails if that WAL has entries after `last` and is
-/// not the one that was `flushed` last: then the log's file was restored from an older copy.
+/// Detects that the log's file, which has no mark, was replaced with an older copy. That is the
+/// case if a WAL beside it has entries after `last`, the file's last entry, and the id of that WAL
+/// is not `flushed`, the id of the WAL that the file received last.
 pub(super) fn require_flushed(
     path: &Path,
     last: Option<LogId>,
@@ -288,7 +292,8 @@ pub(super) fn require_flushed(
 ) -> Result<(), LogError> {
     let wal = names::raft_log_wal(path);
     if durable::metadata(&wal).is_ok_and(|metadata| !metadata.is_file()) {
-        // A link was planted under the WAL's name: no entries were written there.
+        // Something other than a regular file, such as a symbolic link, has the WAL's name. The log
+        // never writes entries to such a file.
         return Ok(());
     }
     let read = || {
@@ -429,7 +434,7 @@ impl<'b> WalRecord<'b> {
             entries.push(entry);
             rest = after;
         }
-        // No log has an index that overflows.
+        // Reject a record whose indexes would overflow: no real log has such a record.
         number(4).checked_add(entries.len() as u64)?;
         let committed = LogId {
             term: number(6),

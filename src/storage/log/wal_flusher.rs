@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use redb::ReadableTable as _;
 
 use super::LogError;
-use super::disk::Disk;
+use super::disk_interface::Disk;
 use super::file::{Tables, save_committed, save_position};
 use super::queue::{FlusherState, JobResult, LogChange, WriteQueue};
 use super::wal::{self, MARK, Mark, Wal};
@@ -41,7 +41,8 @@ pub(super) struct FlushBatch {
 }
 
 impl FlushBatch {
-    /// Writes the batch to the file. Returns the end of the purge, if that is now complete.
+    /// Writes the batch to the file. If this completes the running purge, returns the last purged
+    /// entry.
     pub(super) fn write(&self, shared: &WriteQueue) -> Result<Option<LogId>, LogError> {
         let written = shared.file.write(|tables| {
             for change in &self.changes {
@@ -123,7 +124,8 @@ impl WalFlusher {
     pub(super) fn stop_thread(&mut self) {
         if let Some((jobs, thread)) = self.thread.take() {
             drop(jobs);
-            // The thread's last result is in the state, or there will be none.
+            // The result of `join` is not needed: the thread reports its results in
+            // `flusher_state`.
             let _ = thread.join();
         }
     }
@@ -196,8 +198,8 @@ fn apply(tables: &mut Tables<'_>, change: &LogChange) -> Result<(), redb::Error>
 fn purge_step(tables: &mut Tables<'_>, upto: LogId) -> Result<bool, redb::Error> {
     let first = tables.entries.first()?.map(|(index, _)| index.value());
     let last = first.map(|first| first.saturating_add(PURGE_STEP - 1));
-    // The record needs the id of the last entry of the piece. If that entry cannot be read,
-    // everything up to `upto` is removed at once.
+    // To save the purged position, this step needs the log id of the last entry that it removes. If
+    // that entry cannot be read, the step removes everything up to `upto`, whose id is known.
     let mut position = upto;
     if let Some(last) = last.filter(|last| *last < upto.index)
         && let Some(bytes) = tables.entries.get(last)?

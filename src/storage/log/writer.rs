@@ -5,10 +5,11 @@
 //! of it is full. Everything else goes into the file in one transaction, after the entries that are
 //! not yet flushed.
 //!
-//! A long purge is done in pieces, so that no other operation has to wait for all of it. Each piece is
-//! part of a flush, and records how far the purge got. Later operations may become durable before the
-//! purge is complete. That does no harm: a purge removes entries at the other end of the log. Only a
-//! purge of everything, after which the log continues with a gap, keeps its place in the order.
+//! A long purge is done in pieces, so that no other operation has to wait for all of it. Each piece
+//! is part of a flush, and records how far the purge got. Later operations may become durable
+//! before the purge is complete. That does no harm: a purge removes entries at the other end of the
+//! log. The exception is a purge of all entries (`Clear`), after which the log continues with a
+//! gap. It is written in the order of the queue.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::disk::Disk;
+use super::disk_interface::Disk;
 use super::queue::{Group, JobResult, LogChange, Operation, WriteQueue};
 use super::wal::Wal;
 use super::wal_flusher::{FlushBatch, FlusherJob, WalFlusher};
@@ -58,7 +59,8 @@ pub(super) struct QueueWriter {
     purging: Option<LogId>,
     purge_waiters: Vec<Done>,
     /// The callbacks of the current group: of its purges, until they join `purge_waiters`, and of
-    /// its other operations. They are not local variables, because a panic would drop those.
+    /// its other operations. They are fields, not local variables, so that `fail` can still call
+    /// them after a panic.
     group_purge_waiters: Vec<Done>,
     group_waiters: VecDeque<Done>,
     closed: bool,
@@ -127,7 +129,8 @@ impl QueueWriter {
         let closed = file.close();
         let closed = closed.map_err(|error| LogError::of("close", &file.path, error));
         if flushed.is_ok() {
-            // Without a mark the WAL does not count. If this fails, the next start removes it.
+            // The file has no mark now, so the WAL is not needed. If the removal fails, the next
+            // start removes the WAL.
             let _ = durable::remove_spare(&names::raft_log_wal(&file.path));
         }
         flushed.and(closed)
@@ -166,8 +169,9 @@ impl QueueWriter {
         let remaining = self
             .check_not_failed()
             .and_then(|()| self.write_to_wal(changes, group.committed));
-        // Set the purge only now. The call above may flush only the older entries, and the purge
-        // may cover newer ones.
+        // Set `purging` only after `write_to_wal`. That call may start a flush that contains only
+        // earlier groups. The purge must not be part of that flush, because it may cover entries of
+        // this group.
         self.purging = purge.or(self.purging);
         self.purge_waiters.append(&mut self.group_purge_waiters);
         let written = remaining.and_then(|rest| match rest {
@@ -223,7 +227,7 @@ impl QueueWriter {
                 self.unflushed.extend(changes);
                 Ok(None)
             }
-            // No space for the WAL. A write to the file waits for space.
+            // The disk is full. Write to the log's file instead: that write waits for space.
             Ok(false) => Ok(Some(changes)),
             Err(error) => {
                 let path = &self.shared.file.path;
@@ -278,7 +282,8 @@ impl QueueWriter {
             let batch = FlushBatch {
                 changes: std::mem::take(&mut self.unflushed),
                 upto: self.upto,
-                // Not the current position: it may lie beyond what the file then holds.
+                // The committed position of the last written group. The current position may refer
+                // to an entry that is not part of this flush.
                 committed: Some(self.committed),
                 purge: self.purging,
                 mark: Some(wal.next_mark()),
@@ -336,7 +341,7 @@ impl QueueWriter {
         }
     }
 
-    /// The committed position, if the file lacks it.
+    /// The committed position, if it has changed since it was last saved in the file.
     fn unflushed_committed(&self) -> Option<Option<LogId>> {
         let state = self.shared.state();
         state.is_committed_unflushed().then_some(state.committed)

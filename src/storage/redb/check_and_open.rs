@@ -1,9 +1,10 @@
 //! Opens a redb file in place. The file may be damaged, or come from an untrusted source.
 //!
-//! A migration verifies all of its source before redb may read it. A node opens its own files at
-//! each start, and that time must not grow with their size. redb 4.6.0 enforces some bounds itself:
-//! no tree has more than 128 levels, and a repair reads no more pages of a tree than the file has.
-//! This module enforces the other bounds, for the state machine and for the Raft log:
+//! A migration verifies all of its source before redb may read it. A node cannot do that for its
+//! own files: it opens them at each start, and the time for a start must not grow with their size.
+//! redb 4.6.0 enforces some bounds itself: no tree has more than 128 levels, and a repair reads no
+//! more pages of a tree than the file has. This module enforces the other bounds, for the state
+//! machine and for the Raft log:
 //!
 //! | what a file could do | what prevents it |
 //! |---|---|
@@ -50,8 +51,8 @@ impl From<Damage> for io::Error {
     }
 }
 
-/// An open database. Closing it writes to the file, and a panic of redb on a damaged file must not
-/// end the process.
+/// An open database that catches a panic of redb while it is closed or dropped. Closing writes to
+/// the file, so redb may panic then if the file is damaged.
 pub(in crate::storage) struct Opened(ManuallyDrop<Database>);
 
 impl Deref for Opened {
@@ -97,7 +98,8 @@ pub(in crate::storage) fn open(
         Ok(Opened(ManuallyDrop::new(database)))
     });
     opened.map_err(|error| match error {
-        // Nothing is wrong with the disk.
+        // `CheckedFile` can report damage only as an I/O error. Report it as corruption, because
+        // the disk has not failed.
         redb::Error::Io(error) if error.get_ref().is_some_and(|why| why.is::<Damage>()) => {
             redb::Error::Corrupted(error.to_string())
         }
@@ -105,14 +107,17 @@ pub(in crate::storage) fn open(
     })
 }
 
-/// Makes an empty one-phase commit. Closing or repairing the file was a two-phase commit. After
-/// such a commit, the header cannot distinguish a crash in the next commit from a flipped bit
-/// ([`Header::commit`]), unless that next commit changes no data.
+/// Makes an empty one-phase commit. Call it after opening a file, before the first real write.
+///
+/// redb closes and repairs a file with a two-phase commit. A crash in the commit that follows can
+/// leave a header that looks as if a bit had flipped. [`Header::commit`] refuses such a header,
+/// unless the interrupted commit changed no data. So the first commit must be empty.
 pub(in crate::storage) fn commit_empty(database: &Database) -> Result<(), redb::Error> {
     Ok(database.begin_write()?.commit()?)
 }
 
-/// Runs `work`; a panic in redb, which trusts a file that was closed cleanly, becomes an error.
+/// Runs `work`, and turns a panic into an error. redb does not verify a file that was closed
+/// cleanly, so it may panic on damage in such a file.
 pub(in crate::storage) fn contained<T>(
     work: impl FnOnce() -> Result<T, redb::Error>,
 ) -> Result<T, redb::Error> {

@@ -5,11 +5,12 @@
 //!   batch durable. But then an error such as a full disk would undo *earlier* batches too, and
 //!   redb would reuse no page before the next durable commit.
 //! - After one failed read or write redb refuses everything else (`PreviousIo`). The next operation
-//!   then opens the database again and finds what was committed. A full disk should not get that
-//!   far: free space is checked before a transaction begins.
+//!   then opens the database again and finds what was committed. A full disk should not cause such
+//!   a failure: free space is checked before a transaction begins.
 //! - A snapshot is installed as a new file. That file is opened before it gets its final name, so
 //!   that nothing can fail after the rename, which is the commit point.
-//! - Only the file that is in use is replaced, or opened again ([`ExaminedFile`]).
+//! - Before the engine replaces or reopens its file, it checks that the path still names that file
+//!   ([`ExaminedFile`]). It does not touch a file that another program has put there.
 
 pub(super) mod check_and_open;
 mod scan;
@@ -58,12 +59,14 @@ const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
 /// Memory for cached pages; redb would take 1 GiB.
 const CACHE_BYTES: usize = 64 << 20;
 /// Space that must be free before a transaction begins: for the tree's pages that a batch of small
-/// writes changes, and for the growth of the file. On a small file system it is half of the reserve
-/// that keeps new writes out of the log, so that the entries in the log can still be applied.
+/// writes changes, and for the growth of the file. On a small file system, half of the reserve of
+/// `disk_reserve` is required instead, if that is less. So the node refuses new writes first, and
+/// can still apply the entries that are already in the log.
 const RESERVE_BYTES: u64 = 16 << 20;
 /// Space that a row needs, as a multiple of its length: its page is written anew.
 const GROWTH: u64 = 2;
-/// The largest file that a start rereads from the disk. That takes a second or two.
+/// At a start, a file up to this size is dropped from the page cache and read again from the disk.
+/// At this size, that takes a second or two.
 const READ_AGAIN_BYTES: u64 = 256 << 20;
 
 /// An open database.
@@ -73,17 +76,19 @@ pub(super) struct RedbEngine {
     file: Mutex<ExaminedFile>,
     state: RwLock<DatabaseState>,
     applied: RwLock<Applied>,
-    /// Locked for reading while a snapshot is made, for writing while the file is exchanged.
+    /// Locked for reading while a snapshot or a digest is made, for writing while the file is
+    /// exchanged.
     snapshots: RwLock<()>,
     stop: Arc<AtomicBool>,
-    /// A commit did not reach the disk. The page cache may still hold it, and no later sync fails:
-    /// the file must not be opened again.
+    /// Set when a commit did not reach the disk. This process must then not reopen the file: it
+    /// could find the commit in the page cache and take it for durable, and no later sync would
+    /// report the loss.
     sync_failed: AtomicBool,
 }
 
 enum DatabaseState {
     Open(Opened),
-    /// It failed and has to be opened again.
+    /// An I/O error occurred, so the database has to be opened again.
     Failed,
     Closed,
 }
@@ -120,7 +125,8 @@ impl RedbEngine {
     ) -> Result<T, StorageError> {
         assert_may_wait();
         let mut state = self.state.read();
-        // Another thread may find it failed again before this one has the lock back.
+        // A loop, because another thread may mark the database as failed again between `open_again`
+        // and the next `read`.
         while matches!(*state, DatabaseState::Failed) {
             drop(state);
             self.open_again()?;
@@ -178,7 +184,8 @@ impl RedbEngine {
         self.applied.read().last_applied
     }
 
-    /// Fails when the disk is nearly full, while nothing is broken yet.
+    /// Fails if the disk is nearly full. This is checked first, because after a failed write redb
+    /// would have to be opened again.
     fn require_space(&self, entries: &[Entry]) -> Result<(), StorageError> {
         let Some(found) = disk_reserve::free(durable::parent(&self.path)) else {
             return Ok(());
@@ -284,7 +291,8 @@ impl StateMachine for RedbEngine {
             }
             drop(meta);
             let committed = write.commit().map_err(redb::Error::from);
-            // Recorded before another thread can open the file again.
+            // Set `sync_failed` while the lock on `state` is held, so that no other thread can
+            // reopen the file first.
             let failed =
                 matches!(&committed, Err(redb::Error::Io(error)) if !durable::is_full(error));
             self.sync_failed.store(failed, Ordering::Release);
@@ -353,8 +361,8 @@ impl StateMachine for RedbEngine {
 
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
         let (mut source, metadata) = snapshot_file::check(from, &self.stop)?;
-        // Not the name of a migration's copy: a file that a crash leaves under this name is always
-        // removed, whatever it holds.
+        // Use a temporary name that differs from that of a migration's copy. If a crash leaves a
+        // file under this name, the next start always removes it, whatever it holds.
         let temporary = names::temporary_backup(&self.path);
         durable::remove(&temporary)?;
         let file = durable::create_new(&temporary)?;
@@ -400,7 +408,8 @@ impl StateMachine for RedbEngine {
 
     fn close(&self) -> Result<(), StorageError> {
         self.stop.store(true, Ordering::Relaxed);
-        // Closing writes what the next open needs. If that fails, the next open recovers.
+        // Dropping the database closes it, which writes to the file. An error is ignored: the next
+        // open then repairs the file.
         *self.state.write() = DatabaseState::Closed;
         Ok(())
     }

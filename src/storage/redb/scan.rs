@@ -19,8 +19,9 @@ pub(super) fn records(read: &ReadTransaction) -> Result<BTreeMap<String, Vec<u8>
     Ok(records)
 }
 
-/// Fails unless `key` comes after the key `before` it. If pages share child pages, a scan could be
-/// endless, but its keys would not be in order.
+/// Fails unless `key` is greater than the previous key, `before`. In a damaged file, several
+/// branches may refer to the same child page, and a scan could then be endless. Such a scan repeats
+/// keys, so this check ends it.
 fn require_order<K: Ord + Copy>(before: Option<K>, key: K) -> Result<(), redb::Error> {
     match before.is_none_or(|before| before < key) {
         true => Ok(()),

@@ -4,13 +4,13 @@
 //! because a reader is always using the log. So a thread checkpoints, with its own connection:
 //!
 //! 1. `PASSIVE` passes copy pages into the database, and sync it, while the writer continues. They
-//!    repeat until a pass finds that little was added since the previous pass.
+//!    repeat until few pages remain, or until a pass no longer halves the remaining pages.
 //! 2. The last step: while the writer waits, copy and sync the few remaining pages, and reset the
 //!    log. The wait is bounded by the number of these pages, and by [`READER_WAIT`] for readers
-//!    that are still in the old part.
+//!    that still use the log.
 //!
-//! Meanwhile the log is written to the disk as it grows, so that the sync at the beginning
-//! of a checkpoint has little left to do.
+//! Between checkpoints, the log is written to the disk as it grows, so that the sync at the
+//! beginning of a checkpoint has little left to do.
 //!
 //! A manual checkpoint is not urgent. It writes the pages that the first pass has copied piece by
 //! piece, with pauses: thousands of scattered pages, sent to the disk at once, would delay every
@@ -42,19 +42,21 @@ use crate::telemetry::{counters, events, milliseconds};
 /// is written again and again is copied once, short enough to be read quickly
 /// after a crash.
 pub(super) const THRESHOLD_BYTES: u64 = 32 << 20;
-/// The last step begins when no more than this is left: to copy and sync so much takes some
-/// milliseconds.
+/// The passes end when at most this much of the log remains to be copied. The last step copies and
+/// syncs that amount in a few milliseconds.
 const REST_BYTES: u64 = 1 << 20;
-/// How many pieces the database is written in, with pauses between them. With the pages of a log of
-/// [`THRESHOLD_BYTES`] all over it, each piece takes the disk a fraction of a millisecond.
+/// A manual checkpoint writes the database to the disk in this many pieces, with pauses. If a log
+/// of [`THRESHOLD_BYTES`] changed pages all over the database, a piece has 128 KiB to write, which
+/// takes a fraction of a millisecond.
 const PIECES: u64 = 256;
 /// A piece that took no longer than this had nothing to write, and needs no pause.
 const EMPTY_PIECE_TIME: Duration = Duration::from_micros(50);
-/// How long the last step waits for readers, and the writer with it.
+/// How long the last step waits for readers. The writer is blocked during this time.
 const READER_WAIT: Duration = Duration::from_millis(20);
 /// How long a manual checkpoint retries, including the time that it waits for other checkpoints.
 const MANUAL_WAIT: Duration = Duration::from_secs(5);
-/// It tries at least this long: longer than this node's own reads take.
+/// A manual checkpoint retries for at least this long, even if [`MANUAL_WAIT`] has passed. This
+/// node's own reads end within this time.
 const MIN_MANUAL_WAIT: Duration = Duration::from_millis(500);
 /// The pause between two tries of a manual checkpoint.
 const MANUAL_PAUSE: Duration = Duration::from_millis(50);
@@ -80,9 +82,9 @@ pub(super) struct Checkpointer {
 /// What `PRAGMA wal_checkpoint` answers.
 struct Pass {
     blocked: bool,
-    /// Pages in the log when it began.
+    /// Pages in the log when the pass began.
     pages: u64,
-    /// Pages of it that are in the database.
+    /// How many of these pages are now in the database.
     copied: u64,
 }
 
@@ -151,19 +153,22 @@ impl SharedDatabase {
         last_step: &'static str,
         paced: bool,
     ) -> Result<CheckpointOutcome, StorageError> {
-        // SQLite first writes to the index of the log, which is memory-mapped.
+        // A checkpoint first writes to the memory-mapped index of the log. On a disk that hangs,
+        // that could block the whole process, so wait for the disk here.
         durable::wait_for_disk(&checkpointer.database);
         let checkpoint = |mode| {
             checkpointer.expected.check_file()?;
             let pass = checkpointer
                 .pass(mode)
                 .map_err(|source| self.checkpoint_failed(source))?;
-            // Again, so that the next check knows the count that this pass has brought.
+            // Check again: the pass may have raised the count in the file's header, and the check
+            // remembers the new count as its lower bound.
             checkpointer.expected.check_file().map(|()| pass)
         };
         let (began, before) = (Instant::now(), self.sizes());
         let rest_pages = REST_BYTES / self.wal_monitor.page_bytes().max(1);
-        // Syncs the database as well, which SQLite leaves to the last step.
+        // One pass, then a sync of the database. SQLite would leave that sync to the last step,
+        // during which the writer waits.
         let round = |paced| {
             let pass = checkpoint(PASSIVE)?;
             if paced {
@@ -178,15 +183,17 @@ impl SharedDatabase {
             let next = round(false)?;
             let added = next.pages.saturating_sub(pass.copied);
             pass = next;
-            // Pages that were added during the pauses do not show that the writer is too fast.
+            // Give up if a pass does not halve the remaining pages: the writer is too fast. Allow
+            // one exception after a paced pass, whose pauses gave the writer extra time.
             if added > left / 2 && !std::mem::take(&mut paused) {
                 break;
             }
             left = added;
         }
         let (mut complete, mut held, mut after) = (false, Duration::ZERO, None);
-        // If the writer is faster than the passes, it has to wait here. If a reader of an old state
-        // keeps pages from being copied, this step is left out.
+        // Step 2. Skip it if the last pass left many pages uncopied: a reader of an old state
+        // blocks them. Pages that were added after that pass began do not count here, so a fast
+        // writer cannot prevent this step.
         if pass.pages.saturating_sub(pass.copied) <= rest_pages {
             // A snapshot pins the log for a long time, so waiting for it is useless.
             if let Some(_no_snapshot) = self.snapshots.try_write() {
@@ -224,7 +231,8 @@ impl SharedDatabase {
         let checkpointer = checkpointer.as_ref().ok_or(StorageError::Closed)?;
         let before = self.sizes();
         let mut done = self.run_until_complete(checkpointer, RESTART, true, began)?;
-        // Freeing the log's blocks takes tens of milliseconds: writers wait only for that.
+        // Truncate in a second checkpoint. Freeing the log's blocks takes tens of milliseconds, and
+        // this way the writer does not also wait for many pages to be copied.
         let emptied = self.run_until_complete(checkpointer, TRUNCATE, false, began)?;
         done.after = emptied.after;
         done.took += emptied.took;
@@ -360,9 +368,9 @@ struct Report {
     pages: u64,
     took: Duration,
     held: Duration,
-    /// A reader's hold on the log was reported.
+    /// Whether the warning that a reader pins the log was already logged.
     warned: bool,
-    /// A table that is not Aspen's was reported.
+    /// Whether the warning about a foreign object in the schema was already logged.
     altered: bool,
 }
 

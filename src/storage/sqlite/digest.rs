@@ -1,7 +1,7 @@
-//! The digest of one view, read once from end to end by a connection of its own.
+//! Computes the digests of the database in one read transaction, on a separate connection.
 //!
-//! The write-ahead log cannot be reset while the view is held, and grows meanwhile. So nothing else
-//! is done in that view, and it ends with the last row.
+//! While that transaction is open, the write-ahead log cannot be reset, and grows. So the
+//! transaction only reads the rows once, and ends after the last row.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -54,7 +54,8 @@ fn read<'a>(
     Ok(digesting)
 }
 
-/// `None` where SQLite reads the pairs in key order faster, or they cannot be sorted.
+/// Digests the pairs by reading them in file order and sorting them. Returns `None` if reading in
+/// key order is faster, or if the sort fails.
 fn sorted_pairs<'a>(reader: &SqliteReader, stops: [&'a AtomicBool; 2]) -> Option<Digesting<'a>> {
     if !reader.is_worth_sorting() {
         return None;

@@ -42,8 +42,9 @@ fn other_holders(path: &Path, holds: impl Fn(u64, u64) -> bool) -> String {
 
 /// The processes other than `own` that hold such a lock on the file with this inode.
 ///
-/// Other file systems have the same inode numbers, and on some of them `stat` reports a different
-/// device than `/proc/locks`. So the device is taken from the lock that each connection of `own` holds.
+/// An inode number is unique only within one device, so the device must match, too. On some file
+/// systems, `stat` and `/proc/locks` report different devices. So the device is taken from a lock
+/// of the process `own`: each of its connections holds a lock on this file.
 fn holders(locks: &str, own: u32, inode: u64, holds: impl Fn(u64, u64) -> bool) -> BTreeSet<u32> {
     let locks = locks.lines().filter_map(parse);
     let (ours, others): (Vec<_>, Vec<_>) = locks
@@ -64,7 +65,8 @@ fn named(process: u32) -> String {
 
 #[allow(clippy::disallowed_methods)] // the kernel makes these files
 fn read_proc_file(path: &str) -> std::io::Result<String> {
-    // In few reads: the kernel skips a line if a lock is released between two of them.
+    // A large buffer keeps the number of reads low. If a lock is released between two reads, the
+    // kernel skips a line.
     let mut text = String::with_capacity(64 << 10);
     std::fs::File::open(path)?.read_to_string(&mut text)?;
     Ok(text)

@@ -56,9 +56,10 @@ use crate::threads;
 
 const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
 
-/// During a copy, applying slows down once the write-ahead log reaches this multiple of the
-/// checkpoint threshold (192 MiB). At twice that length applying is slowest, so that the log stays
-/// below the length that counts as unhealthy.
+/// While a snapshot or a digest is made, applying slows down once the write-ahead log reaches this
+/// multiple of the checkpoint threshold: 6 x 32 MiB = 192 MiB. The pause grows to [`LONGEST_PAUSE`]
+/// at twice that length. The aim is to keep the log below 500 MB, where `/health` reports the node
+/// as unhealthy.
 const THROTTLE_FACTOR: u64 = 6;
 /// The longest pause before a batch. The write-ahead log then grows by about 10 MB a second.
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
@@ -80,9 +81,11 @@ struct SharedDatabase {
     checkpointer: Mutex<Option<Checkpointer>>,
     pool: Pool,
     applied: RwLock<Applied>,
-    /// Locked for reading while a snapshot is made, for writing while the file is exchanged.
+    /// Locked for reading while a snapshot or a digest is made, for writing while the file is
+    /// exchanged.
     snapshots: RwLock<()>,
-    /// Copies that are being made: while there are any the write-ahead log only grows.
+    /// The number of snapshots and digests that are being made. While it is not 0, the write-ahead
+    /// log cannot be reset.
     copying: AtomicU64,
     wal_monitor: Arc<WalMonitor>,
     /// Length of the log at which a checkpoint begins.
@@ -129,7 +132,8 @@ impl SharedDatabase {
         StorageError::sqlite(operation, &self.path, source)
     }
 
-    /// The error for a write-ahead log that a copy of this node, or another process, keeps pinned.
+    /// The error for a write-ahead log that cannot be reset because a reader pins it. The reader is
+    /// a snapshot or a digest of this node, or another process.
     fn pinned(&self) -> StorageError {
         StorageError::Pinned {
             path: self.path.clone(),
@@ -140,7 +144,8 @@ impl SharedDatabase {
         }
     }
 
-    /// Uses paths: opening and closing the files would drop SQLite's locks on them.
+    /// Reads the sizes by path, without opening the files: opening and closing the files would drop
+    /// SQLite's locks on them.
     fn sizes(&self) -> Sizes {
         let bytes = |path: &Path| durable::metadata(path).map_or(0, |metadata| metadata.len());
         let [log, ..] = names::sqlite_companions(&self.path);
@@ -168,9 +173,10 @@ impl SharedDatabase {
     /// Ends the process after a failed sync of the write-ahead log, or of the pages that a
     /// checkpoint has copied from it into the database.
     ///
-    /// The kernel may have dropped these pages, and reports no error the next time. SQLite would
-    /// not copy them again, not even when it closes the database. It would overwrite the log, which
-    /// still has them. After the next start, the first checkpoint copies the whole log.
+    /// The kernel may have dropped these pages, and the next sync would report no error. SQLite
+    /// considers them copied and would not copy them again, not even when it closes the database.
+    /// Later SQLite would overwrite the log, which has the only good copy. If the process ends now,
+    /// the log stays, and the first checkpoint after the next start copies all of it.
     fn end_after_failed_sync(&self, error: &(dyn std::error::Error + 'static)) -> ! {
         tracing::error!(
             MESSAGE_ID = events::STORAGE_FAILED,
@@ -315,7 +321,8 @@ impl StateMachine for SqliteEngine {
         writer.expected.check(&writer.connection, applied)
     }
 
-    /// Pauses only for this node's copies, which end soon. Other processes may read for days.
+    /// Pauses only while this node makes a snapshot or a digest, because these end soon. Another
+    /// process may pin the log for days, and must not slow down the node for so long.
     fn pause(&self) -> Duration {
         let database = &self.shared;
         if database.copying.load(Ordering::Relaxed) == 0 {

@@ -27,7 +27,8 @@ use crate::storage::StorageError;
 pub(super) struct ExpectedContents {
     path: PathBuf,
     file: Arc<File>,
-    /// The count that the file had at the last check, and the highest that a checkpoint can bring.
+    /// The valid range of the count in the file's header: from its value at the last check to the
+    /// highest value that this node has committed, which a checkpoint may copy into the file.
     counts: Mutex<(u32, u32)>,
 }
 
@@ -55,14 +56,15 @@ impl ExpectedContents {
     /// Fails if the file was overwritten without SQLite.
     pub(super) fn check_file(&self) -> Result<(), StorageError> {
         let mut counts = self.counts.lock();
-        // Twice: a checkpoint may write these bytes while they are read.
+        // Try twice: a checkpoint may write these bytes during the read, which can give a wrong
+        // count.
         for _ in 0..2 {
             match wal_matches_database::count_in_file(&self.file) {
                 Ok(Some(found)) if wal_matches_database::is_between(counts.0, found, counts.1) => {
                     counts.0 = found;
                     return Ok(());
                 }
-                // A disk that fails is reported by SQLite.
+                // An I/O error does not show an overwrite. SQLite reports it at its next access.
                 Err(error) if error.kind() != std::io::ErrorKind::UnexpectedEof => return Ok(()),
                 _ => {}
             }
@@ -79,7 +81,8 @@ impl ExpectedContents {
         self.check_file()?;
         match wal_matches_database::last_applied(connection) {
             Ok(found) if found != applied => Err(StorageError::Overwritten(self.path.clone())),
-            // A lock or a damaged page is reported by the read or the write that it stops.
+            // Errors, such as a lock or a damaged page, are ignored here. The next read or write
+            // that meets them reports them.
             _ => Ok(()),
         }
     }

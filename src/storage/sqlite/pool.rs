@@ -1,5 +1,5 @@
-//! A fixed number of read connections, opened before they are needed. To open one may block on a disk
-//! that hangs, while data in the kernel's memory can still be read.
+//! A fixed number of read connections, opened before they are needed. If the disk hangs, opening a
+//! connection may block, but an open connection can still read the data in the kernel's page cache.
 
 use std::path::{Path, PathBuf};
 

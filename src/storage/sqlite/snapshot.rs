@@ -11,8 +11,8 @@
 //!    not changed yet.
 //! 2. Wait for running snapshots of the old database; stop checkpoints, writer and readers.
 //! 3. Empty the write-ahead log into the old database: **SQLite would replay a log that is left
-//!    beside the new one**. Close, and remove log and index, which another process (a `sqlite3`
-//!    shell) may have kept.
+//!    beside the new one**. Close the database. Remove the log and its index, which still exist if
+//!    another process (a `sqlite3` shell) has the database open.
 //! 4. Rename, sync the directory. **The commit point.** Only the file that was open is replaced: if
 //!    another program has put one in its place, that one stays, and the node ends.
 //! 5. Open the file that now has the name, and resume checkpoints, writer and readers.
@@ -35,7 +35,7 @@ use crate::format::sqlite::{self, Access, schema};
 use crate::fs::durable::{self, WriteBehind};
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::sqlite_vfs::{with_large_reads, with_large_writes};
-use crate::fs::{lease, names};
+use crate::fs::{names, other_writers};
 use crate::resources::memory;
 use crate::storage::{Applied, StorageError, snapshot_file};
 
@@ -83,7 +83,8 @@ impl SharedDatabase {
                 // This step may be the last, which commits.
                 false => backup.step(pages),
             };
-            // Only the backup's own connections could make a step busy, and they do not write.
+            // A step can also report `Busy` or `Locked`. That is not expected here: the source
+            // already holds its read transaction, and no other connection uses the target.
             if matches!(step.map_err(failed)?, StepResult::Done) {
                 return Ok(());
             }
@@ -137,7 +138,7 @@ impl SharedDatabase {
         let records = self.pool.read(migration_records)?;
         let written = (|| {
             let mut connection = snapshot_file::open_exclusive(from)?;
-            // No journal on disk: a file that a crash leaves here is never read.
+            // No rollback journal on disk is needed: after a crash, this file is never read again.
             connection.pragma_update(None, "journal_mode", "MEMORY")?;
             let transaction = connection.transaction()?;
             transaction.execute_batch(sqlite::MIGRATIONS_SCHEMA)?;
@@ -184,12 +185,13 @@ impl SharedDatabase {
         // This opens another descriptor, but no connection is left that could lose its locks.
         let old = database.try_clone().and_then(ExaminedFile::new);
         let old = old.map_err(file_error)?;
-        // A connection of another program keeps the old log and its index once it has read. A
-        // connection that has not read yet would find the new log and index, and move their content
-        // into the old file.
+        // Another program may have the old database open. If it has read from it, it also has the
+        // old log and index open, and keeps using these: that is harmless. If it has not read yet,
+        // it would later open the new log and index by name, and checkpoint their content into the
+        // old file. So refuse the exchange in that case.
         let [_, index, _] = names::sqlite_companions(&self.path);
         let is_open =
-            |path| durable::open(path).is_ok_and(|file| lease::is_written_elsewhere(&file));
+            |path| durable::open(path).is_ok_and(|file| other_writers::is_written_elsewhere(&file));
         if is_open(&self.path) && !is_open(&index) {
             return Err(self.pinned());
         }
@@ -215,7 +217,7 @@ impl SharedDatabase {
     }
 }
 
-/// A copy under way; counted until dropped.
+/// Counts a running snapshot or digest in `SharedDatabase::copying`, until this guard is dropped.
 pub(super) struct Copying<'a>(&'a AtomicU64);
 
 impl<'a> Copying<'a> {

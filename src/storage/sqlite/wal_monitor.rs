@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// How often the thread is woken on the way to the threshold.
+/// How many times the checkpointing thread is woken while the log grows from empty to the
+/// threshold.
 const STEPS: u64 = 8;
 
 /// The length of the write-ahead log as of the last commit.
@@ -29,7 +30,8 @@ impl WalMonitor {
         }
     }
 
-    /// A database was opened. The content of its log is unknown, so the log does not count as empty.
+    /// Records that a database was opened. The length of its log is unknown, so one page is
+    /// assumed: the checkpointing thread would ignore an empty log.
     pub(super) fn opened(&self, page_bytes: u64) {
         self.page_bytes.store(page_bytes, Ordering::Relaxed);
         self.committed(1);
@@ -80,8 +82,10 @@ impl WalMonitor {
         *self.stop.lock()
     }
 
-    /// Waits until the log passes a step on the way to the threshold, but no longer than `at_most`
-    /// unless the log is empty. Returns false once the monitor is stopped.
+    /// Waits until the log has grown by another step (see [`STEPS`]), or until `at_most` has
+    /// passed. While the log is empty, waits for the next commit, without a time limit. Does not
+    /// wait if the log has reached the threshold, unless `pinned` is true. Returns false once the
+    /// monitor is stopped.
     pub(super) fn wait(&self, at_most: Duration, pinned: bool) -> bool {
         let mut stop = self.stop.lock();
         if *stop {

@@ -2,7 +2,8 @@
 //!
 //! `synchronous = NORMAL`: a commit does not wait for the disk. The Raft log is durable before an
 //! entry is applied, so commits that a power cut removes from the end of the write-ahead log are
-//! applied again. Frames are checksummed and valid only up to a commit, so that nothing is torn.
+//! applied again. SQLite verifies the checksums in the write-ahead log and uses only complete
+//! commits, so no transaction is recovered in part.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -25,8 +26,9 @@ use crate::fs::{durable, lock, names};
 use crate::storage::StorageError;
 use crate::storage::apply::{self, Rows};
 
-/// Page cache of the writer: random keys find the inner pages and many of the
-/// leaves here. The largest part of a node's budget of 256 MiB.
+/// Page cache of the writer. It holds the inner pages of the B-trees and many leaves, so that
+/// writes to random keys seldom read the file. It is the largest part of a node's memory budget of
+/// 256 MiB.
 const CACHE_KIB: i64 = 48 * 1024;
 /// The size to which the write-ahead log's file is truncated after it had to grow.
 const LOG_KEPT_BYTES: i64 = 64 << 20;
@@ -41,7 +43,7 @@ pub(super) struct SqliteWriter {
     /// Closed after every connection of this process: closing any descriptor of
     /// the file drops the locks that they hold on it.
     pub(super) database: Arc<File>,
-    /// Has a handle of `database`, too.
+    /// Also holds `database`, so it too must be dropped after the connections.
     pub(super) expected: Arc<ExpectedContents>,
     /// Whether the next commit may be the first of its write-ahead log: see
     /// [`wal_matches_database`].
@@ -141,9 +143,10 @@ impl SqliteWriter {
         self.begins_log.set(true);
     }
 
-    /// Reads once after a commit. The first reader after a commit records that in the shared index
-    /// of the write-ahead log. If a quota is used up, there may be no space for that later, and
-    /// readers would wait; right after a commit there is space.
+    /// Does one read right after a commit. The first reader after a commit must write a read mark
+    /// into the shared index of the write-ahead log. Later, a full quota could block that write,
+    /// and readers would wait. Right after a successful commit there is space, so the mark is
+    /// written now.
     pub(super) fn prime_read_mark(&self) {
         let read = self
             .connection
@@ -155,14 +158,16 @@ impl SqliteWriter {
 
 /// Makes SQLite read the write-ahead log from the disk, and copy all of it at the next checkpoint.
 /// The previous process may have died of a failed sync: the page cache then still holds data that
-/// never reached the disk. While another program has the database open, the index says that this
-/// data was copied.
+/// never reached the disk. Also, if another program has kept the database open, the log's index has
+/// survived, and wrongly says that this data is already in the database.
 ///
-/// To be called before this process opens the database: closing the files drops its locks.
+/// Call this before this process opens the database. This function opens and closes files, which
+/// would drop the process's locks on them.
 fn discard_cached_wal(path: &Path) {
     let [log, index, _] = names::sqlite_companions(path);
     match durable::open_to_write(&index) {
-        // Another program may be writing at this moment, and it relies on the index.
+        // The index was not cleared: another program may be writing now, and relies on it. Leave
+        // the log alone, too.
         Ok(index) if !invalidate_index(&index).unwrap_or(false) => {}
         _ => durable::read_again(&log),
     }

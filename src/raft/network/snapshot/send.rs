@@ -21,10 +21,10 @@ use crate::raft::network::{Link, PeerError, Peers, grpc};
 use crate::raft::snapshot_files::SnapshotFile;
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
-/// Bytes of one message.
+/// The maximum number of bytes of the snapshot in one message.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Few messages wait for the connection, since it has a buffer of its own.
+/// How many chunks may wait to be sent. A few are enough: the connection has a buffer of its own.
 const MAX_QUEUED_CHUNKS: usize = 2;
 
 /// How long the receiver may take to install: it checks and syncs every page.
@@ -33,7 +33,8 @@ const INSTALL_TIME: Duration = Duration::from_secs(600);
 /// How long to wait before the next attempt.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Sends a copy until it is installed. Returns the vote in effect at the other end.
+/// Sends the snapshot `copy` to node `id`, and resumes after failures. Gives up after
+/// [`STALL_TIME`] without progress. Returns the receiver's current vote.
 pub(in crate::raft) async fn send(
     peers: &Peers,
     id: u64,
@@ -43,7 +44,7 @@ pub(in crate::raft) async fn send(
 ) -> Result<Vote, PeerError> {
     let file = Arc::new(copy.file);
     let hashed = Arc::clone(&file);
-    // If the copy cannot be read, openraft asks for another one.
+    // If the snapshot cannot be read, return the error: openraft then asks for a new snapshot.
     let digest = blocking(move || digest(&hashed)).await;
     let digest = digest.map_err(|error| unreadable(id, &error))?;
     let (bytes, digest) = digest.map_err(|error| unreadable(id, &error))?;
@@ -67,7 +68,8 @@ pub(in crate::raft) async fn send(
         };
         match attempt.await {
             Ok(vote) => {
-                // Nothing was sent to a node that needed nothing.
+                // `reached` is still 0 if the node did not need the snapshot. Then there is no
+                // transfer to report.
                 if reached > 0 {
                     report_sent(id, bytes, began.elapsed());
                 }

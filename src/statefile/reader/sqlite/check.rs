@@ -1,4 +1,4 @@
-//! Verifies an incoming SQLite file.
+//! Verifies the integrity of a SQLite source.
 //!
 //! `PRAGMA integrity_check` searches the index for each row of the table. If the file does not fit
 //! into memory, each search may wait for the disk. In that case the table of the pairs and its
@@ -6,10 +6,12 @@
 //!
 //! - `PRAGMA quick_check` verifies the pages of all trees.
 //! - The keys of the index must ascend, so each key is unique.
-//! - A search must find each key, because a search decodes an entry differently from a scan. In key
-//!   order, the searches need only pages that were just read.
-//! - Table and index must have the same keys with the same row ids. Each entry adds a hash to a sum,
-//!   which does not depend on the order. The hash has a random key, so no file can be crafted to match.
+//! - A search in the index must find each key. A scan alone does not prove this, because SQLite
+//!   decodes an entry differently when it searches. In key order, the searches need only pages that
+//!   were just read.
+//! - Table and index must have the same keys with the same row ids. So the hashes of their entries
+//!   must have the same sum; a sum does not depend on the order. The hash function has a random
+//!   seed, so nobody can craft a file whose sums match although its entries differ.
 //!
 //! The other tables are small, and get SQLite's complete check.
 

@@ -1,8 +1,9 @@
 //! The rows of a SQLite database that is larger than memory, in key order.
 //!
-//! A table stores its rows in insertion order. A migration inserts them in key order, so SQLite
-//! reads them sequentially. Clients insert them in any order, so SQLite waits for the disk once for
-//! each row. Such a table is read in its own order and sorted.
+//! A table stores its rows in insertion order. If a migration inserted them, that is key order, and
+//! a scan in key order reads the file sequentially. If clients inserted them, the order is random,
+//! and such a scan waits for the disk once for each row. A table of the second kind is read in
+//! insertion order and then sorted.
 
 use std::io;
 use std::path::Path;
@@ -20,9 +21,10 @@ const SAMPLED_ROWS: u32 = 200;
 /// Bytes that a solid-state disk reads sequentially in the time of one random page read.
 const SEEK_COST_BYTES: f64 = 65_536.0;
 
-/// Estimates how many rows are not followed in the table by the row with the next key. It samples
-/// `?1` rows that are spread over the table. The golden ratio avoids a regular stride, which could
-/// coincide with the size of a client's batches.
+/// Estimates the number of seeks in a scan in key order. A row causes a seek if the row with the
+/// next key is not the next row in the table. The query samples `?1` rows that are spread over the
+/// table. Their positions are multiples of the golden ratio (618034 / 1000003), because a regular
+/// stride could coincide with the size of a client's batches.
 const ESTIMATE_SEEKS: &str = "
     WITH RECURSIVE
       ends(low, high) AS (SELECT (SELECT min(rowid) FROM state_machine_kv),
@@ -57,8 +59,8 @@ impl SqliteReader {
         Ok(self.bytes()?.saturating_add(overhead))
     }
 
-    /// Sorts the rows by means of a file in `dir`, until `stopped`. Each row is a group, and its
-    /// row id is the group's position.
+    /// Sorts the rows, using an unnamed file in `dir`. Fails once `stopped` returns true. For the
+    /// [`Sorter`], each row is a group of its own, and the row id is the group's position.
     pub(in crate::statefile::reader) fn sort(
         &self,
         dir: &Path,
@@ -71,7 +73,8 @@ impl SqliteReader {
             StopScan::when(stopped())
         });
         indexed.map_err(io::Error::other)?;
-        // The same amount again must stay free: for the copy, or for the writes of a node that serves.
+        // Require the size of the database twice: once for the sorted rows, and once for the copy
+        // or for the writes of a running node.
         let bytes = self.bytes().map_err(io::Error::other)?;
         require_room(dir, 2 * bytes + rows * ROW_OVERHEAD_BYTES)?;
         let (mut sorter, mut added) = (Sorter::new(durable::create_unnamed(dir)?), Ok(()));
@@ -93,7 +96,8 @@ impl SqliteReader {
         Ok(sorter.finish(order.finish())?)
     }
 
-    /// Sorts the rows beside the database, and hands them to `sink` in key order.
+    /// Sorts the rows, using a file in the database's directory, and hands them to `sink` in key
+    /// order.
     ///
     /// # Errors
     /// When they cannot be sorted, or `stopped` is true. The rows that `sink` received are then

@@ -17,14 +17,15 @@ use crate::statefile::reader::SourceError;
 use crate::statefile::writer::{Expected, TargetError, compare_records, compare_sample};
 use crate::threads;
 
-/// Page cache of each pass that reads the copy back, from end to end and once.
+/// Page cache of each pass that reads the copy back. It is small, because a pass reads each page
+/// only once.
 const VERIFY_CACHE_KIB: i64 = 512;
-/// Rows between two reports of a walk. The index's walk waits for each report of the table's walk,
-/// so that it finds its pages in memory.
+/// Rows between two progress reports of a walk. After this many rows, the index walk also waits for
+/// the table walk, so that the pages of the index are already in memory.
 const ROWS_PER_REPORT: i64 = 1_000;
 
-/// Verifies everything: structure, table and index against the source and so
-/// against each other, and the metadata, through the node's own open path.
+/// Verifies the whole copy, opened as a node opens it: its structure, its table, its index and its
+/// metadata. Table and index are each compared with the source, so they also match each other.
 ///
 /// `PRAGMA integrity_check` looks up the index entry of every row, which takes
 /// longer than the copy did. The same is proven here by three passes side by
@@ -32,9 +33,9 @@ const ROWS_PER_REPORT: i64 = 1_000;
 /// table shows that row n is the source's n-th row; a walk of the index shows
 /// that its n-th entry is the source's n-th key and points at row n.
 ///
-/// Where the copy does not fit into memory, each pass reads it from the disk, from end to
-/// end. But the index's pages lie between those of the rows: its walk follows that of the
-/// table and finds them in memory.
+/// If the copy does not fit into memory, `quick_check` and the table walk each read the whole file
+/// from the disk. The index walk does not: the pages of the index lie between those of the table,
+/// so the index walk stays just behind the table walk and finds its pages in memory.
 pub(crate) fn verify(
     path: &Path,
     expected: Expected<'_>,

@@ -17,8 +17,9 @@ use crate::fs::durable::{self, WriteBehind};
 use crate::resources::memory;
 use crate::statefile::copy_rows::Feed;
 
-/// Makes the table. `written` is the file that the table's rows are written to. The feed holds more
-/// data after the rows, so the returned closure gives the feed back.
+/// Makes the table. `written` is the file that the table's rows are written to. The returned
+/// closure gives the feed back, so that the caller can read the idempotent writes that follow the
+/// rows.
 pub(super) fn create(
     connection: &Connection,
     feed: Feed,
@@ -79,7 +80,7 @@ struct FeedCursor {
 }
 
 impl Drop for FeedCursor {
-    /// Gives the feed back, because the feed holds more data after the rows.
+    /// Gives the feed back: it still holds the idempotent writes, which follow the rows.
     fn drop(&mut self) {
         let mut shared = self.shared.lock();
         *shared = self.rows.take();

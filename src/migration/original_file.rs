@@ -3,8 +3,8 @@
 //!
 //! Other programs ignore our locks: an operator may rename a newer file over the source, or copy
 //! one into it, during the migration. A file other than the examined one is never removed, replaced
-//! or permanently renamed. Before the commit point, the migration ends; after it, the next start
-//! finds two state machines and decides.
+//! or permanently renamed. If such a change is found before the commit point, the migration fails.
+//! If it is found later, the next start finds two state machines and decides what to do.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -97,8 +97,9 @@ impl Original {
         }
     }
 
-    /// Replaces `error` by its cause, if another program wrote to the file or, if the file is to be
-    /// `retired`, gave its name to another file.
+    /// Returns [`MigrationError::Replaced`] instead of `error` if another program wrote to the
+    /// file, because that write probably caused `error`. If the file is to be `retired`, the same
+    /// applies when another file now has its name. A stop request is returned unchanged.
     pub(super) fn explain(&self, error: MigrationError, retired: bool) -> MigrationError {
         let checked = match retired {
             true => self.check(),
@@ -114,7 +115,8 @@ impl Original {
         MigrationError::Replaced(self.path.clone())
     }
 
-    /// Exchanges names with the file `new`, then removes the name `new`, which this file has by then.
+    /// Replaces this file by the file `new`. The two files exchange their names. Then this file is
+    /// removed under the name `new`.
     pub(super) fn replace_with(&self, new: &Path) -> Result<(), MigrationError> {
         if !self.handle.replace(&self.path, new)? {
             return Err(self.replaced());
@@ -166,10 +168,12 @@ impl Original {
         Ok(kept)
     }
 
-    /// Removes `name`, the file's last name that is not a backup's. First makes a hard-linked
-    /// backup private: it shares the file's mode, and legacy nodes make their files world-readable.
+    /// Removes `name`, a name of this file. If the file has another hard link, that link may be its
+    /// backup, so the file is first made private: legacy nodes make their files world-readable.
     fn remove(&self, name: &Path) -> Result<(), DurableError> {
-        if self.handle.link_count().is_ok_and(|names| names > 1) {
+        // `name` is gone already where a file system cannot exchange two names.
+        let own = u64::from(durable::exists(name));
+        if self.handle.link_count().is_ok_and(|names| names > own) {
             let _ = self.handle.keep_private(name);
         }
         durable::remove(name).map(|_| ())

@@ -1,5 +1,5 @@
-//! The disk below a log: the file system, or in tests a simulated disk, which also decides when
-//! operations are written.
+//! The disk that a log is written to. In production it is the file system. In tests it may be a
+//! simulated disk, which also decides when the queued operations are written.
 
 use std::fmt::Debug;
 use std::sync::Weak;
@@ -11,7 +11,8 @@ use super::OpenLog;
 
 /// Decides where a log is written, and when.
 pub trait Disk: Debug + Send + Sync {
-    /// Returns the backend to read and write in place of `file`, which only this log has open.
+    /// Returns the backend through which the log reads and writes `file`. Only this log has `file`
+    /// open.
     fn attach(&self, part: DiskFile, file: FileBackend) -> Box<dyn StorageBackend>;
 
     /// Signals that an operation is queued. The disk must call `writer.write()` until that
@@ -24,7 +25,8 @@ pub trait Disk: Debug + Send + Sync {
         64 << 10
     }
 
-    /// How many groups of operations are written before a WAL is made.
+    /// How many groups of operations are written directly into the log's file before a WAL is
+    /// created.
     fn groups_without_wal(&self) -> u64 {
         0
     }

@@ -20,14 +20,14 @@ pub struct Identity {
     pub version: Option<u8>,
     /// Whether the last writer closed it.
     pub closed_cleanly: bool,
-    /// Whether redb recovers it when it opens it, which reads all of it.
+    /// Whether redb has to recover the file on opening. Recovery reads the whole file.
     pub recovers: bool,
     /// Length in bytes.
     pub length: u64,
 }
 
 impl Identity {
-    /// Whether only legacy nodes write to such a file: redb's format v2.
+    /// Whether the file has redb's format v2, which legacy nodes use.
     #[must_use]
     pub fn is_legacy(&self) -> bool {
         self.version == Some(2)
@@ -37,7 +37,8 @@ impl Identity {
 /// Opens `path` for reading and identifies it.
 ///
 /// # Errors
-/// When it is missing, forbidden, no database, of an unknown file format, or its header is damaged.
+/// When the file is missing, inaccessible or not a database, has an unknown file format, or has a
+/// damaged header.
 pub fn identify(path: &Path) -> Result<(File, Identity), SourceError> {
     let file = open_file(path)?;
     let identity = identity_of(path, &file)?;

@@ -6,12 +6,13 @@ use std::os::fd::AsRawFd as _;
 use nix::errno::Errno;
 use nix::libc::{F_RDLCK, F_SETLEASE, F_UNLCK, SIGURG, c_int, fcntl};
 
-/// Which signal the kernel sends when another process opens the file (`asm-generic/fcntl.h`).
+/// The `fcntl` command that chooses the signal which the holder of a lease gets when another
+/// process opens the file (`asm-generic/fcntl.h`).
 const F_SETSIG: c_int = 10;
 
 /// Whether another descriptor has the file open for writing, in any process; `file` must be open for
-/// reading only. SQLite's locks do not show this: a connection that has not read yet has none. False
-/// where the kernel cannot say, as on NFS.
+/// reading only. SQLite's locks do not show this: a connection holds no lock before its first read.
+/// False where the kernel cannot say, as on NFS.
 #[must_use]
 pub fn is_written_elsewhere(file: &File) -> bool {
     match set(file, F_RDLCK) {
@@ -23,7 +24,8 @@ pub fn is_written_elsewhere(file: &File) -> bool {
 fn set(file: &File, lease: c_int) -> nix::Result<()> {
     let file = file.as_raw_fd();
     // SAFETY: plain system calls on an open descriptor. If a process opens the file while the lease is
-    // held, the kernel sends a signal, and the default signal would end this process.
+    // held, the kernel sends a signal. The default, SIGIO, would end this process, so SIGURG is
+    // chosen, which is ignored by default.
     Errno::result(unsafe {
         fcntl(file, F_SETSIG, SIGURG);
         fcntl(file, F_SETLEASE, lease)

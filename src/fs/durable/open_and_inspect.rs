@@ -72,8 +72,8 @@ pub fn require_plain_companions(database: &Path) -> Result<(), (PathBuf, io::Err
     Ok(())
 }
 
-/// Fails unless `path` leads to a directory. Unlike that of a file, the path of a directory may
-/// contain links, to another disk for example.
+/// Fails unless `path` leads to a directory. A directory may be a symbolic link, for example to
+/// another disk; a file may not.
 ///
 /// # Errors
 /// When it is missing or is not a directory.
@@ -139,9 +139,9 @@ fn is_descriptor(path: &Path) -> bool {
     path.starts_with("/proc") || path.starts_with("/dev/fd")
 }
 
-/// Reads at most `max_bytes` bytes of a file that the command line names, its links followed as by
-/// [`follow`]. It may be a descriptor that this process was given, such as the shell's `<(...)`, or
-/// another pipe, which is waited for.
+/// Reads at most `max_bytes` bytes of a file that the command line names, after following links as
+/// [`follow`] does. The path may also name an inherited descriptor, such as the shell's `<(...)`,
+/// or a named pipe. Reading a pipe blocks until its writer is done.
 ///
 /// # Errors
 /// As [`follow`], or when it cannot be read.
@@ -158,11 +158,11 @@ pub fn read_given(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Reads at most `max_bytes` bytes of a file that the configuration names, its links followed: tools
-/// that renew certificates make such links.
+/// Reads at most `max_bytes` bytes of a file that the configuration names. Symbolic links are
+/// followed, because tools that renew certificates make such links.
 ///
-/// The configuration may belong to the node's own user, and root reads it, too. So only a regular file
-/// is opened: merely opening a device can have side effects.
+/// Only a regular file is opened. The node's user may be able to edit the configuration, and could
+/// otherwise make root open a device. Merely opening a device can have side effects.
 ///
 /// # Errors
 /// When it is something else, is missing, or cannot be read.
@@ -183,8 +183,8 @@ fn read(file: File, max_bytes: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Opens the log file that an operator named, for appending; made with `mode` when absent. It
-/// may be a device or a pipe, which is never waited for.
+/// Opens the log file that an operator named, for appending; made with `mode` when absent. It may
+/// be a device or a pipe. It is opened with `O_NONBLOCK`, so a pipe never blocks the caller.
 ///
 /// # Errors
 /// As [`follow`], or when it can neither be opened nor made.

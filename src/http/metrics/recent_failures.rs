@@ -54,8 +54,8 @@ impl RequestWindow {
         let Some(slot) = self.slots.get(slot_index(now)) else {
             return;
         };
-        // One of the first threads in a new time slot resets it. Counts that other threads add at
-        // that moment may be lost, which costs less than a lock.
+        // The first thread that sees a new slot number resets the slot. Counts that other threads
+        // add at that moment may be lost. That small error is accepted to avoid a lock.
         if slot.number.load(Relaxed) != now && slot.number.swap(now, Relaxed) != now {
             slot.total.store(0, Relaxed);
             slot.failed.store(0, Relaxed);
