@@ -15,9 +15,9 @@ use crate::telemetry;
 
 /// How long `compare` tries to find all members at one entry, not counting the time to read the data.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The nodes are asked about an entry that will be written in about this time, at the current rate
-/// of writes. So each node gets the request before it applies that entry, and none has to wait
-/// long.
+/// How far `compare` looks ahead. It asks about the entry that the cluster will reach after this
+/// time, at the current rate of writes. So each node gets the request before it applies that entry,
+/// and none has to wait long.
 const LEAD_TIME_MS: u64 = 500;
 /// The pause before the nodes are asked about another entry.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -38,7 +38,7 @@ impl Compared {
 /// How long a node waits until it has applied the entry that it is asked about.
 const APPLY_WAIT: Duration = Duration::from_secs(10);
 
-/// Has the nodes at `endpoints` compute their digests at one entry.
+/// Asks the nodes at `endpoints` to compute their digests at the same entry.
 pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared, CtlError> {
     let mut until = Instant::now() + COMPARE_TIMEOUT;
     let mut previous_poll = None;
@@ -68,10 +68,10 @@ pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared,
 
 /// How many entries will be written within [`LEAD_TIME_MS`], judged by the last two polls.
 fn lead_entries(previous_poll: Option<(Instant, u64)>, last: u64) -> u64 {
-    let Some((at, index)) = previous_poll else {
+    let Some((polled_at, index)) = previous_poll else {
         return 0;
     };
-    let passed = telemetry::milliseconds(at.elapsed());
+    let passed = telemetry::milliseconds(polled_at.elapsed());
     last.saturating_sub(index).saturating_mul(LEAD_TIME_MS) / passed.max(1)
 }
 
@@ -100,7 +100,7 @@ fn digests_at(
         };
         if let Some(other) = id.and_then(|id| answered.insert(id, endpoint)) {
             return Err(CtlError::Transient(format!(
-                "one node answers at {other} and at {endpoint}, so another node is not compared; \
+                "{other} and {endpoint} lead to the same node, so the comparison misses a node; \
                  name the nodes themselves with --endpoint, not a load balancer"
             )));
         }

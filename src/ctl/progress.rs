@@ -4,9 +4,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::migration::progress::{MigrationEvent, Observer, Phase};
 
-const OF_BYTES: &str = "{bar:40} {bytes} of {total_bytes}, {eta} left";
-const OF_STEPS: &str = "{msg:7} {bar:40} {percent} %, {eta} left";
-const OF_KEYS: &str = "{human_pos} keys, {elapsed}";
+const BYTES_TEMPLATE: &str = "{bar:40} {bytes} of {total_bytes}, {eta} left";
+const STEPS_TEMPLATE: &str = "{msg:7} {bar:40} {percent} %, {eta} left";
+const KEYS_TEMPLATE: &str = "{human_pos} keys, {elapsed}";
 
 fn styled(bar: ProgressBar, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template);
@@ -16,20 +16,20 @@ fn styled(bar: ProgressBar, template: &str) -> ProgressBar {
 /// A progress bar for `length` bytes; the length may be unknown.
 pub(super) fn bytes(length: Option<u64>) -> ProgressBar {
     let bar = length.map_or_else(ProgressBar::no_length, ProgressBar::new);
-    styled(bar, OF_BYTES)
+    styled(bar, BYTES_TEMPLATE)
 }
 
 /// A counter for an unknown number of keys.
 pub(super) fn keys() -> ProgressBar {
-    styled(ProgressBar::no_length(), OF_KEYS)
+    styled(ProgressBar::no_length(), KEYS_TEMPLATE)
 }
 
-/// For a copy of a state machine: one bar for each step.
+/// Shows the progress of copying a state machine. The bar starts again for each [`Phase`].
 pub(super) struct Steps(ProgressBar);
 
 impl Steps {
     pub(super) fn new() -> Self {
-        Self(styled(ProgressBar::no_length(), OF_STEPS))
+        Self(styled(ProgressBar::no_length(), STEPS_TEMPLATE))
     }
 }
 

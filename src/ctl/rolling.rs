@@ -424,7 +424,10 @@ mod tests {
             timeout: u64::MAX,
         };
         let rolling = Rolling::new(&client, &options, false, false);
-        rolling.wait_until("it is true", || Ok(())).unwrap();
+        let answers = std::cell::Cell::new(Err("not yet".to_owned()));
+        rolling
+            .wait_until("it is true", || answers.replace(Ok(())))
+            .unwrap();
     }
 
     #[test]

@@ -24,7 +24,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _, ffi};
 
 use super::raft_metadata::MetadataSize;
 use crate::exit::Exit;
-use crate::fs::names::{unused, with_suffix};
+use crate::fs::names::with_suffix;
 use crate::fs::{durable, shell};
 use crate::resources::{Exhausted, cure};
 
@@ -106,7 +106,7 @@ pub enum OpenError {
         log.display(),
         path.display(),
         shell::path(log),
-        shell::path(&unused(with_suffix(log, ".set-aside"))),
+        shell::path(&durable::unused_name(with_suffix(log, ".set-aside"))),
         shell::path(index)
     )]
     MismatchedWal {

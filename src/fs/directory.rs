@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use super::names::parent;
 use crate::blocking_pool::assert_may_wait;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, RenameFlags, openat, readlinkat, renameat2};
 use nix::sys::stat::Mode;
@@ -150,9 +151,7 @@ pub(super) fn watch(path: &Path) -> io::Result<()> {
 pub(super) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf> {
     static KEPT: Mutex<Vec<File>> = Mutex::new(Vec::new());
     let entry = DirectoryEntry::of(path)?;
-    let full = super::durable::parent(path)
-        .canonicalize()?
-        .join(entry.name);
+    let full = parent(path).canonicalize()?.join(entry.name);
     if matches!(entry.directory, Directory::Opened(_)) && full.as_os_str().len() <= max_bytes {
         return Ok(full);
     }
@@ -249,7 +248,7 @@ impl<'p> DirectoryEntry<'p> {
         let name = path
             .file_name()
             .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the path names no file"))?;
-        let directory = Directory::of(super::durable::parent(path))?;
+        let directory = Directory::of(parent(path))?;
         Ok(Self { directory, name })
     }
 

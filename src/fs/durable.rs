@@ -31,6 +31,8 @@ use nix::sys::time::TimeSpec;
 pub use self::reflink::reflink;
 pub use self::write_behind::WriteBehind;
 use super::directory::{self, DirectoryEntry};
+pub use super::names::parent;
+use super::names::with_suffix;
 use crate::blocking_pool::assert_may_wait;
 use crate::exit::Exit;
 use crate::resources::Exhausted;
@@ -303,13 +305,14 @@ fn sync_directory(dir: &Path) -> Result<()> {
     context(synced, "fsync directory", dir)
 }
 
-/// The directory that holds `path`.
+/// `path`, or if that exists, the first unused name with a number appended: files that were set
+/// aside earlier are kept.
 #[must_use]
-pub fn parent(path: &Path) -> &Path {
-    match path.parent() {
-        Some(dir) if !dir.as_os_str().is_empty() => dir,
-        _ => Path::new("."),
-    }
+pub fn unused_name(path: PathBuf) -> PathBuf {
+    let others = (2_u32..).map(|n| with_suffix(&path, &format!("-{n}")));
+    let mut names = std::iter::once(path.clone()).chain(others);
+    let free = names.find(|name| !exists(name));
+    free.unwrap_or(path)
 }
 
 /// Renames without ever replacing: fails with `AlreadyExists` where `to` is

@@ -99,14 +99,13 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// `path`, or if that exists, the first unused name with a number appended: files that were set aside
-/// earlier are kept.
+/// The directory that holds `path`.
 #[must_use]
-pub fn unused(path: PathBuf) -> PathBuf {
-    let others = (2_u32..).map(|n| with_suffix(&path, &format!("-{n}")));
-    let mut names = std::iter::once(path.clone()).chain(others);
-    let free = names.find(|name| !super::durable::exists(name));
-    free.unwrap_or(path)
+pub fn parent(path: &Path) -> &Path {
+    match path.parent() {
+        Some(dir) if !dir.as_os_str().is_empty() => dir,
+        _ => Path::new("."),
+    }
 }
 
 /// The write-ahead log of the Raft log `log`, beside it.

@@ -59,15 +59,15 @@ pub(super) struct Database(Vec<u8>);
         StorageErrors,
     ))]
 pub(super) async fn backup(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     method: Method,
 ) -> Result<Response, ApiError> {
-    let node = shared.node()?;
+    let node = app.node()?;
     if method == Method::HEAD {
         return Ok(answer::without_body(SQLITE));
     }
-    let slot = shared.limits().backup()?;
-    let node_id = shared.status().await?.node_id;
+    let slot = app.limits().backup()?;
+    let node_id = app.status().await?.node_id;
     let began = Instant::now();
     let backup = node.backup().await.inspect_err(|error| {
         if matches!(error, RequestError::NoMember(_)) {
@@ -112,8 +112,8 @@ pub(super) struct Kept {
 /// such backup.
 #[utoipa::path(post, path = "/admin/backup", tag = "storage",
     responses((status = 200, description = "The backup is recorded", body = Kept), CommonErrors))]
-pub(super) async fn kept(State(shared): State<AppState>) -> Result<Response, ApiError> {
-    let node = shared.node()?;
+pub(super) async fn kept(State(app): State<AppState>) -> Result<Response, ApiError> {
+    let node = app.node()?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let kept_at = now.unwrap_or_default().as_secs();
     node.note_backup(kept_at).await;

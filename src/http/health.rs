@@ -115,9 +115,9 @@ impl Standing {
         headers(("Retry-After" = u32, description = "Seconds after which to ask again"))),
     PublicErrors,
 ))]
-pub(super) async fn health(State(shared): State<AppState>) -> Result<Response, ApiError> {
-    let health = match shared.phase() {
-        NodePhase::Serving(_) => serving(&shared.status().await?),
+pub(super) async fn health(State(app): State<AppState>) -> Result<Response, ApiError> {
+    let health = match app.phase() {
+        NodePhase::Serving(_) => serving(&app.status().await?),
         phase => not_serving(phase),
     };
     Ok(probe_answer(health.status == Standing::Healthy, &health))
@@ -130,9 +130,9 @@ pub(super) async fn health(State(shared): State<AppState>) -> Result<Response, A
         (status = 200, description = "The process answers", body = Live, example = json!({"status": "live"})),
         PublicQueryErrors,
     ))]
-pub(super) async fn livez(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+pub(super) async fn livez(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let verbose = input::verbose(uri.query())?;
-    let phase = shared.phase();
+    let phase = app.phase();
     let name = phase.name();
     let (steps, files) = match phase {
         NodePhase::Migrating(progress) if verbose => (progress.steps, progress.files),
@@ -141,7 +141,7 @@ pub(super) async fn livez(State(shared): State<AppState>, uri: Uri) -> Result<Re
     let live = Live {
         status: "live",
         phase: verbose.then_some(name),
-        uptime_seconds: verbose.then(|| shared.uptime().as_secs_f64()),
+        uptime_seconds: verbose.then(|| app.uptime().as_secs_f64()),
         steps,
         files,
     };
@@ -159,9 +159,9 @@ pub(super) async fn livez(State(shared): State<AppState>, uri: Uri) -> Result<Re
             headers(("Retry-After" = u32, description = "Seconds after which to ask again"))),
         PublicQueryErrors,
     ))]
-pub(super) async fn readyz(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+pub(super) async fn readyz(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
     let (verbose, check_restart) = input::readyz_flags(uri.query())?;
-    let (is_ready, checks) = match shared.phase() {
+    let (is_ready, checks) = match app.phase() {
         NodePhase::Serving(node) => {
             let restart = match check_restart {
                 true => Some(restart_obstacle(&node).await),
@@ -171,7 +171,7 @@ pub(super) async fn readyz(State(shared): State<AppState>, uri: Uri) -> Result<R
             let restart = restart.map(restart_check);
             // Only a verbose answer needs the status.
             if verbose {
-                let (status, ready) = tokio::join!(shared.status(), readiness(&node));
+                let (status, ready) = tokio::join!(app.status(), readiness(&node));
                 let (_, mut checks) = checks(&status?, Some(&ready));
                 checks.restart = restart;
                 (ready.is_ok() && restart_ok, Some(checks))

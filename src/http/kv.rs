@@ -37,8 +37,8 @@ const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-repl
             example = json!({"key": "greeting", "value": "hello"})),
         ReadKeyErrors,
     ))]
-pub(super) async fn get(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
-    let node = shared.node()?;
+pub(super) async fn get(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+    let node = app.node()?;
     let key = input::key(uri.path())?;
     let consistency = input::consistency(uri.query())?;
     let value = read(&node, &key, consistency).await?;
@@ -46,7 +46,7 @@ pub(super) async fn get(State(shared): State<AppState>, uri: Uri) -> Result<Resp
     let stored_bytes = key.len() + value.len();
     let (key, value) = (key.into(), value.into());
     let pair = KeyValue { key, value };
-    budgeted_answer(&shared, StatusCode::OK, stored_bytes, pair).await
+    budgeted_answer(&app, StatusCode::OK, stored_bytes, pair).await
 }
 
 async fn read(
@@ -73,14 +73,14 @@ async fn read(
         WriteKeyErrors,
     ))]
 pub(super) async fn post(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let node = shared.node()?;
+    let node = app.node()?;
     let uri = request.uri().clone();
     let key = input::key(uri.path())?;
     let idempotency = idempotency_key(request.headers())?;
-    let ReceivedBody { bytes, share } = json_body(&shared, request).await?;
+    let ReceivedBody { bytes, share } = json_body(&app, request).await?;
     let parsed = offload(bytes.len(), move || {
         let write = input::set(key, &bytes)?;
         drop(bytes);
@@ -88,13 +88,13 @@ pub(super) async fn post(
         Ok((build_write(write, idempotency)?, answer_body))
     });
     let (write, answer_body) = parsed.await?;
-    let written = submit(&shared, &node, write).await?;
+    let written = submit(&app, &node, write).await?;
     let result = match written.outcome {
-        Outcome::Conflict { current } => conflict(&shared, current).await,
+        Outcome::Conflict { current } => conflict(&app, current).await,
         Outcome::LargeConflict => {
             let key = input::key(uri.path())?;
             let current = read(&node, &key, Consistency::Linearizable).await?;
-            conflict(&shared, current).await
+            conflict(&app, current).await
         }
         // The answer repeats the key and the value, so it takes over the share of the request's
         // body.
@@ -121,8 +121,8 @@ pub(super) async fn post(
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
         WriteKeyErrors,
     ))]
-pub(super) async fn put(shared: State<AppState>, request: Request) -> Result<Response, ApiError> {
-    post(shared, request).await
+pub(super) async fn put(app: State<AppState>, request: Request) -> Result<Response, ApiError> {
+    post(app, request).await
 }
 
 /// Removes a key.
@@ -138,11 +138,11 @@ pub(super) async fn put(shared: State<AppState>, request: Request) -> Result<Res
         DeleteKeyErrors,
     ))]
 pub(super) async fn delete(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let node = shared.node()?;
+    let node = app.node()?;
     let key = input::key(uri.path())?;
     input::no_parameters(uri.query())?;
     let length = headers.get(header::CONTENT_LENGTH);
@@ -152,7 +152,7 @@ pub(super) async fn delete(
     }
     let idempotency = idempotency_key(&headers)?;
     let write = build_write(Plain::Delete { key: key.clone() }, idempotency)?;
-    let written = submit(&shared, &node, write).await?;
+    let written = submit(&app, &node, write).await?;
     let removed = Removed {
         key,
         deleted: true,
@@ -166,7 +166,7 @@ pub(super) async fn delete(
 }
 
 /// The answer to a compare-and-set that found `current` and changed nothing.
-async fn conflict(shared: &AppState, current: Option<String>) -> Result<Response, ApiError> {
+async fn conflict(app: &AppState, current: Option<String>) -> Result<Response, ApiError> {
     let (code, status) = (Code::Conflict, Code::Conflict.status());
     let message = "the key does not hold what was expected; nothing was changed";
     let error = Reason {
@@ -174,7 +174,7 @@ async fn conflict(shared: &AppState, current: Option<String>) -> Result<Response
         message: message.into(),
     };
     let stored_bytes = current.as_ref().map_or(0, String::len);
-    let answer = budgeted_answer(shared, status, stored_bytes, Conflict { error, current }).await?;
+    let answer = budgeted_answer(app, status, stored_bytes, Conflict { error, current }).await?;
     code.count();
     Ok(answer)
 }
@@ -215,14 +215,11 @@ pub(super) fn mark_if_replayed(result: Result<Response, ApiError>, replayed: boo
 }
 
 /// The body of a request that must be JSON and has no query.
-pub(super) async fn json_body(
-    shared: &AppState,
-    request: Request,
-) -> Result<ReceivedBody, ApiError> {
+pub(super) async fn json_body(app: &AppState, request: Request) -> Result<ReceivedBody, ApiError> {
     input::no_parameters(request.uri().query())?;
     input::require_json(request.headers())?;
     input::refuse_content_encoding(request.headers())?;
-    shared.limits().body(request.into_body()).await
+    app.limits().body(request.into_body()).await
 }
 
 /// Runs `work`, which processes `bytes` bytes, on a thread where it delays no other request.
@@ -246,25 +243,25 @@ pub(super) fn build_write(write: Plain, key: Option<String>) -> Result<Write, Ap
 
 /// Submits a write to the node, and records it in the metrics.
 pub(super) async fn submit(
-    shared: &AppState,
+    app: &AppState,
     node: &Node,
     write: Write,
 ) -> Result<AppliedWrite, ApiError> {
     let began = Instant::now();
     let written = timeout(NODE_TIMEOUT, node.write(write)).await;
-    shared.metrics().record_write(began.elapsed());
+    app.metrics().record_write(began.elapsed());
     Ok(written.unwrap_or(Err(RequestError::Unconfirmed))?)
 }
 
 /// Encodes an answer that holds `stored_bytes` of keys and values, within the budget for answers.
 pub(super) async fn budgeted_answer<T: Serialize + Send + 'static>(
-    shared: &AppState,
+    app: &AppState,
     status: StatusCode,
     stored_bytes: usize,
     value: T,
 ) -> Result<Response, ApiError> {
     // Reserve a share before encoding, because the encoded text is a second copy of the data.
-    let share = shared.limits().answer(stored_bytes)?;
+    let share = app.limits().answer(stored_bytes)?;
     let encoded = offload(stored_bytes, move || {
         let bytes = answer::encode(&value);
         drop(share);
@@ -273,7 +270,7 @@ pub(super) async fn budgeted_answer<T: Serialize + Send + 'static>(
     let bytes = encoded.await?;
     // Reserve a new share for the real length: JSON escapes can make the text up to six times as
     // long as the data.
-    let share = shared.limits().answer(bytes.len())?;
+    let share = app.limits().answer(bytes.len())?;
     Ok(answer::with_share(status, bytes, share))
 }
 

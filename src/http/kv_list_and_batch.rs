@@ -30,8 +30,8 @@ use crate::raft::RequestError;
             example = json!({"pairs": [{"key": "user/18", "value": "hello"}], "next": null})),
         ListErrors,
     ))]
-pub(super) async fn list(State(shared): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
-    let node = shared.node()?;
+pub(super) async fn list(State(app): State<AppState>, uri: Uri) -> Result<Response, ApiError> {
+    let node = app.node()?;
     let (range, consistency) = input::range(uri.query())?;
     let read = timeout(NODE_TIMEOUT, node.scan(range, consistency)).await;
     let page = read.unwrap_or(Err(RequestError::Timeout))?;
@@ -44,7 +44,7 @@ pub(super) async fn list(State(shared): State<AppState>, uri: Uri) -> Result<Res
     let pairs: Vec<_> = pairs.collect();
     let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len());
     let bytes = bytes.sum();
-    budgeted_answer(&shared, StatusCode::OK, bytes, Page { pairs, next }).await
+    budgeted_answer(&app, StatusCode::OK, bytes, Page { pairs, next }).await
 }
 
 /// Sets and deletes keys, all or none.
@@ -59,12 +59,12 @@ pub(super) async fn list(State(shared): State<AppState>, uri: Uri) -> Result<Res
         BatchErrors,
     ))]
 pub(super) async fn batch(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let node = shared.node()?;
+    let node = app.node()?;
     let idempotency = idempotency_key(request.headers())?;
-    let ReceivedBody { bytes, share } = json_body(&shared, request).await?;
+    let ReceivedBody { bytes, share } = json_body(&app, request).await?;
     let parsed = offload(bytes.len(), move || {
         let write = input::batch(&bytes)?;
         drop(bytes);
@@ -75,7 +75,7 @@ pub(super) async fn batch(
         Ok((build_write(write, idempotency)?, set))
     });
     let (write, set) = parsed.await?;
-    let written = submit(&shared, &node, write).await?;
+    let written = submit(&app, &node, write).await?;
     drop(share);
     let deleted = match written.outcome {
         Outcome::Done { deleted } => deleted,

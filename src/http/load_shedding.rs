@@ -15,7 +15,7 @@ use super::metrics::{self, Series};
 
 /// Admission control for one route.
 struct Admission {
-    shared: AppState,
+    app: AppState,
     series: Series,
     /// Whether the route is served even under overload: monitoring matters most when the node is busy.
     overload_exempt: bool,
@@ -25,13 +25,13 @@ struct Admission {
 /// 405.
 pub(super) fn wrap(
     methods: MethodRouter<AppState>,
-    shared: &AppState,
+    app: &AppState,
     template: &str,
     overload_exempt: bool,
 ) -> MethodRouter<AppState> {
     let admission = Arc::new(Admission {
-        shared: shared.clone(),
-        series: shared.metrics().route(template),
+        app: app.clone(),
+        series: app.metrics().route(template),
         overload_exempt,
     });
     methods.layer(middleware::from_fn_with_state(admission, admit))
@@ -41,7 +41,7 @@ async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: 
     let began = Instant::now();
     let method = metrics::method_index(request.method());
     // The guard also ends the count if this future is dropped because the client disconnected.
-    let (_in_flight, too_many) = admission.shared.limits().enter();
+    let (_in_flight, too_many) = admission.app.limits().enter();
     let response = match too_many && !admission.overload_exempt {
         false => next.run(request).await,
         true => ApiError::overloaded().into_response(),

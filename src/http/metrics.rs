@@ -35,18 +35,14 @@ use crate::raft::RaftStatus;
 
 impl RequestMetrics {
     /// Encodes all metrics in the OpenMetrics format.
-    fn text(
-        &self,
-        shared: &AppState,
-        status: Option<&RaftStatus>,
-    ) -> Result<String, std::fmt::Error> {
-        let in_flight = shared.limits().in_flight();
+    fn text(&self, app: &AppState, status: Option<&RaftStatus>) -> Result<String, std::fmt::Error> {
+        let in_flight = app.limits().in_flight();
         self.in_flight
             .set(i64::try_from(in_flight).unwrap_or(i64::MAX));
         let mut text = String::with_capacity(32 << 10);
         encode_registry(&mut text, &self.registry)?;
         encode_registry(&mut text, &counters::registry())?;
-        encode_registry(&mut text, &node::registry(shared, status))?;
+        encode_registry(&mut text, &node::registry(app, status))?;
         encode_registry(&mut text, &process::registry())?;
         encode_eof(&mut text)?;
         Ok(text)
@@ -60,16 +56,16 @@ impl RequestMetrics {
     MetricsErrors,
 ))]
 pub(super) async fn metrics(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let status = match shared.phase() {
+    let status = match app.phase() {
         // `status` fails only if the node began to stop just now. Its metrics are then left out.
-        NodePhase::Serving(_) => shared.status().await.ok(),
+        NodePhase::Serving(_) => app.status().await.ok(),
         _ => None,
     };
     let open = format::wants_open_metrics(&headers);
-    let text = PROCESS.run(move || shared.metrics().text(&shared, status.as_ref()));
+    let text = PROCESS.run(move || app.metrics().text(&app, status.as_ref()));
     let text = text.await.map_err(|_| ApiError::overloaded())?;
     let text = text.map_err(|_| ApiError::overloaded())?;
     let (kind, text) = match open {
@@ -92,8 +88,8 @@ mod tests {
     #[test]
     fn every_answer_is_counted_by_route_method_and_status() {
         let metrics = RequestMetrics::new("1.2.3", 1_700_000_000.5);
-        let shared = AppState::default();
-        let _under_way = shared.limits().enter();
+        let app = AppState::default();
+        let _under_way = app.limits().enter();
         let series = metrics.route("/api/kv/{key}");
         let time = Duration::from_micros(300);
         for _ in 0..3 {
@@ -115,7 +111,7 @@ mod tests {
             .record_answer(0, StatusCode::SERVICE_UNAVAILABLE, time);
         let recent = metrics.recent();
         assert_eq!((recent.total, recent.failed), (5, 1));
-        let text = metrics.text(&shared, None).unwrap();
+        let text = metrics.text(&app, None).unwrap();
         for line in [
             r#"aspen_http_requests_total{method="GET",route="/api/kv/{key}",status="200"} 3"#,
             r#"aspen_http_requests_total{method="PUT",route="/api/kv/{key}",status="507"} 1"#,
@@ -171,15 +167,15 @@ mod tests {
 
     #[test]
     fn a_migration_is_reported_while_it_lasts() {
-        let shared = AppState::default();
-        shared.set(NodePhase::Migrating(crate::http::Progress {
+        let app = AppState::default();
+        app.set(NodePhase::Migrating(crate::http::Progress {
             phase: "copy",
             percent: 37,
             done: 600,
             total: 1234,
             ..Default::default()
         }));
-        let text = shared.metrics().text(&shared, None).unwrap();
+        let text = app.metrics().text(&app, None).unwrap();
         for line in [
             r#"aspen_node_phase{phase="migrating"} 1"#,
             r#"aspen_migration_step{step="copy"} 1"#,
@@ -187,8 +183,8 @@ mod tests {
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
-        shared.set(NodePhase::Starting);
-        let text = shared.metrics().text(&shared, None).unwrap();
+        app.set(NodePhase::Starting);
+        let text = app.metrics().text(&app, None).unwrap();
         assert!(!text.contains("aspen_migration_"), "{text}");
     }
 

@@ -64,17 +64,17 @@ const NO_ROUTE: &str = "none";
 /// When the listener fails.
 pub async fn serve(
     listener: TcpListener,
-    shared: AppState,
+    app: AppState,
     access: ListenerAccess,
     stop: impl Future<Output = ()>,
 ) -> std::io::Result<()> {
-    server::serve(listener, router(shared), access, Timeouts::default(), stop).await
+    server::serve(listener, router(app), access, Timeouts::default(), stop).await
 }
 
 /// All routes, including `/openapi.json`, which describes them. Their protection is in [`server`]
 /// and [`request_guard`].
-fn router(shared: AppState) -> Router {
-    let route = |methods, overload_exempt| with_admission(methods, &shared, overload_exempt);
+fn router(app: AppState) -> Router {
+    let route = |methods, overload_exempt| with_admission(methods, &app, overload_exempt);
     let (routes, description) = OpenApiRouter::with_openapi(openapi::base())
         .routes(route(routes!(status_page::page), true))
         .routes(route(routes!(health::health), true))
@@ -105,17 +105,17 @@ fn router(shared: AppState) -> Router {
         .routes(route(routes!(admin::digest), false))
         .routes(route(routes!(admin::migration::check), false))
         .split_for_parts();
-    shared.set_description(openapi::finish(description));
-    let fallback = load_shedding::wrap(any(no_such_route), &shared, NO_ROUTE, false);
+    app.set_description(openapi::finish(description));
+    let fallback = load_shedding::wrap(any(no_such_route), &app, NO_ROUTE, false);
     routes
-        .fallback_service(fallback.with_state(shared.clone()))
-        .with_state(shared)
+        .fallback_service(fallback.with_state(app.clone()))
+        .with_state(app)
 }
 
 /// Adds the [`load_shedding`] layer to the methods of one path, and our error answer for all other methods.
 fn with_admission(
     (schemas, paths, methods): UtoipaMethodRouter<AppState>,
-    shared: &AppState,
+    app: &AppState,
     overload_exempt: bool,
 ) -> UtoipaMethodRouter<AppState> {
     let path = paths.paths.keys().next();
@@ -124,12 +124,12 @@ fn with_admission(
         let message = "this path does not take this method; the Allow header says which";
         ApiError::new(Code::MethodNotAllowed, message)
     });
-    let methods = load_shedding::wrap(methods, shared, &path, overload_exempt);
+    let methods = load_shedding::wrap(methods, app, &path, overload_exempt);
     (schemas, paths, methods)
 }
 
-async fn no_such_route(State(shared): State<AppState>) -> Result<Response, ApiError> {
-    shared.node()?;
+async fn no_such_route(State(app): State<AppState>) -> Result<Response, ApiError> {
+    app.node()?;
     let message = "there is nothing at this path";
     Err(ApiError::new(Code::NoSuchRoute, message))
 }

@@ -96,9 +96,9 @@ pub(super) fn template(path: &str) -> String {
     (status = 200, description = "This description", body = Object),
     CommonErrors,
 ))]
-pub(super) async fn document(State(shared): State<AppState>) -> Result<Response, ApiError> {
-    shared.node()?;
-    Ok(answer::encoded(StatusCode::OK, shared.description()))
+pub(super) async fn document(State(app): State<AppState>) -> Result<Response, ApiError> {
+    app.node()?;
+    Ok(answer::encoded(StatusCode::OK, app.description()))
 }
 
 /// The header that makes a write happen once.

@@ -53,8 +53,8 @@ impl RequestGuard {
             return Err(ApiError::new(Code::HostNotAllowed, message));
         }
         if is_cross_site(&hosts, request.headers()) {
-            let message = "the Origin header names another site than Host does; a proxy that changes Host \
-                           must send the original value in X-Forwarded-Host";
+            let message = "the Origin and Host headers name different sites; a proxy that changes \
+                           Host must send the original value in X-Forwarded-Host";
             return Err(ApiError::new(Code::HostNotAllowed, message));
         }
         let path = request.uri().path();
@@ -63,9 +63,10 @@ impl RequestGuard {
             return Err(ApiError::new(Code::TooManyConnections, message));
         }
         // A page of another site can send a GET without an `Origin`, for example as the address of
-        // an image. The page does not see the answer, but under `/admin` the node may read all its
-        // data to answer. Browsers send `Sec-Fetch-Site` only to loopback or over TLS. Any other
-        // listener needs `http.insecure`, with which the operator has accepted this risk.
+        // an image. The page does not see the answer, but a request under `/admin` can make the
+        // node read all its data. `Sec-Fetch-Site` reveals such a request. Browsers send that
+        // header only to loopback or over TLS, so other listeners are not protected. They need
+        // `http.insecure`: an operator who sets it accepts this risk.
         let fetch_site = request.headers().get("sec-fetch-site");
         if path.starts_with("/admin") && fetch_site.is_some_and(|site| site == "cross-site") {
             let message =
@@ -75,7 +76,7 @@ impl RequestGuard {
         self.access.auth().admit(path, request.headers())
     }
 
-    /// Sets the headers of every answer: no guessing of the type by browsers, and no caching.
+    /// Sets the headers of every answer. They forbid caching, and guessing the content type.
     pub(super) fn add_response_headers(&self, headers: &mut HeaderMap) {
         if self.over_the_limit {
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -86,14 +87,14 @@ impl RequestGuard {
     }
 }
 
-/// The host that a proxy's client asked for. A web page cannot set this header: the browser would
-/// ask the node first (CORS).
+/// The host that a proxy's client asked for. A web page of another site cannot set this header:
+/// the browser would first ask the node for permission (CORS), and the node does not give it.
 const FORWARDED_HOST: &str = "x-forwarded-host";
 
 /// The hosts that a request names, `None` for an invalid one. HTTP/1.0 may name no host at all.
 fn hosts(target: &Uri, headers: &HeaderMap) -> Vec<Option<String>> {
     // A host in the request target takes precedence over the header (RFC 9112, 3.2.2).
-    let target = target.authority().map(|host| Some(name(host)));
+    let target = target.authority().map(|host| Some(host_name(host)));
     target
         .into_iter()
         .chain(hosts_in_header(headers, header::HOST.as_str()))
@@ -107,7 +108,7 @@ fn hosts_in_header<'a>(
 ) -> impl Iterator<Item = Option<String>> + use<'a> {
     headers.get_all(header).iter().map(|host| {
         let text = host.to_str().ok()?;
-        text.parse::<Authority>().ok().map(|host| name(&host))
+        text.parse::<Authority>().ok().map(|host| host_name(&host))
     })
 }
 
@@ -117,7 +118,7 @@ fn is_cross_site(hosts: &[Option<String>], headers: &HeaderMap) -> bool {
     let mut origins = headers.get_all(header::ORIGIN).iter().map(|origin| {
         let text = origin.to_str().ok()?;
         let origin = text.parse::<Uri>().ok()?.into_parts().authority?;
-        Some(name(&origin))
+        Some(host_name(&origin))
     });
     origins.any(|origin| {
         let Some(origin) = origin else { return true };
@@ -128,7 +129,7 @@ fn is_cross_site(hosts: &[Option<String>], headers: &HeaderMap) -> bool {
 }
 
 /// The host without a port and without brackets.
-fn name(host: &Authority) -> String {
+fn host_name(host: &Authority) -> String {
     let name = host.host().trim_start_matches('[').trim_end_matches(']');
     name.to_ascii_lowercase()
 }

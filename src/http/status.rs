@@ -17,15 +17,15 @@ use crate::telemetry::recent_events::{RecentEvent, recent};
 /// The state of this node, and what it knows of the others.
 #[utoipa::path(get, path = "/status", tag = "node",
     responses((status = 200, description = "The state of this node", body = answers::Status), CommonErrors))]
-pub(super) async fn status(State(shared): State<AppState>) -> Result<Response, ApiError> {
-    let status = shared.status().await?;
-    let seconds = shared.uptime().as_secs_f64();
-    let mut body = body(status, VERSION, seconds, shared.migration());
+pub(super) async fn status(State(app): State<AppState>) -> Result<Response, ApiError> {
+    let status = app.status().await?;
+    let seconds = app.uptime().as_secs_f64();
+    let mut body = body(status, VERSION, seconds, app.migration());
     for member in &mut body.members {
-        member.http = shared.address(member.id).map(str::to_owned);
+        member.http = app.address(member.id).map(str::to_owned);
     }
     body.events = recent().into_iter().map(event).collect();
-    body.requests = shared.metrics().recent();
+    body.requests = app.metrics().recent();
     Ok(answer::json(StatusCode::OK, &body))
 }
 

@@ -101,14 +101,14 @@ const INDEX: Index = Index {
     PublicErrors,
 ))]
 pub(super) async fn page(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let serves = matches!(shared.phase(), NodePhase::Serving(_));
+    let serves = matches!(app.phase(), NodePhase::Serving(_));
     let mut response = match input::accepts(&headers, "text/html") {
         true => html(),
         false => {
-            shared.node()?;
+            app.node()?;
             answer::json(StatusCode::OK, &INDEX)
         }
     };

@@ -88,9 +88,9 @@ async fn json(response: Response) -> Value {
 }
 
 fn description() -> Value {
-    let shared = AppState::default();
-    let _ = router(shared.clone());
-    serde_json::from_slice(&shared.description()).unwrap()
+    let app = AppState::default();
+    let _ = router(app.clone());
+    serde_json::from_slice(&app.description()).unwrap()
 }
 
 /// Each path of the description with its methods.
@@ -126,15 +126,15 @@ async fn every_route_takes_the_methods_that_are_described_and_says_so() {
 
 #[tokio::test]
 async fn before_the_node_serves_all_routes_but_health_ask_for_a_retry() {
-    let shared = AppState::default();
-    let router = router(shared.clone());
+    let app = AppState::default();
+    let router = router(app.clone());
     for phase in [
         NodePhase::Starting,
         NodePhase::Locked("a lock".to_owned()),
         NodePhase::Migrating(Progress::default()),
         NodePhase::Stopping,
     ] {
-        shared.set(phase);
+        app.set(phase);
         for (path, methods) in described() {
             for method in methods {
                 let method = method.parse().unwrap();

@@ -25,9 +25,12 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
     let (redb, sqlite) = (dir.redb(), dir.sqlite());
     let (redb_name, sqlite_name) = (redb.display(), sqlite.display());
     // Paths for use in a command line.
-    let redb_aside = shell::path(&names::unused(names::with_suffix(&redb, ".set-aside")));
+    let redb_aside = shell::path(&durable::unused_name(names::with_suffix(
+        &redb,
+        ".set-aside",
+    )));
     // Move the write-ahead log too: SQLite would replay it into the next database of that name.
-    let aside = shell::path(&names::unused(dir.path().join("set-aside")));
+    let aside = shell::path(&durable::unused_name(dir.path().join("set-aside")));
     let set_sqlite_aside = format!("mkdir {aside} && mv {}* {aside}", shell::path(&sqlite));
     let (redb_arg, sqlite_arg) = (shell::path(&redb), shell::path(&sqlite));
     let explanation = match refusal {

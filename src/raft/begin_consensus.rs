@@ -221,7 +221,7 @@ pub(super) async fn peers(
         }
         local.load_and_record_in(&log, path)?;
         if let Some(identity) = recorded {
-            local.join(&identity.cluster_id, identity.provisional);
+            local.set_cluster(&identity.cluster_id, identity.provisional);
         }
         if let Some(why) = identity_records::orphaned(&log)? {
             local.bar(&why);
@@ -366,7 +366,7 @@ async fn establish_identity(
         provisional: opened.cluster.is_none() && members.len() > 1,
         since: None,
     };
-    local.join(&identity.cluster_id, identity.provisional);
+    local.set_cluster(&identity.cluster_id, identity.provisional);
     let (log, path) = (log.clone(), path.to_owned());
     blocking(move || identity_records::record(&log, &identity, &path))
         .await

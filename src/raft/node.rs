@@ -360,7 +360,7 @@ impl Node {
     #[cfg(test)]
     pub(super) fn has_met(&self, id: u64, other: &Self) -> bool {
         let local = self.0.context.peers.local();
-        local.has_met(id) && local.session(id) == Some(other.process().session)
+        local.is_recorded(id) && local.session(id) == Some(other.process().session)
     }
 
     /// openraft's handle.

@@ -6,17 +6,19 @@
 //! nothing, and it covers every cause: a disk that hangs, a full disk, a lock held by another
 //! process.
 //!
-//! - A leader that has stalled, or whose disk is nearly full, hands leadership over on two
-//!   conditions: another voter could lead, and a majority of the voters can store writes without
-//!   the leader. The leader first asks the voters about their disks. So leadership does not move
-//!   back and forth when all disks are slow or full.
-//! - A stalled node does not stand for election: it could not make its own vote durable.
+//! - A leader that has stalled, or whose disk is nearly full, starts a hand-over if two
+//!   conditions hold: another voter could lead, and a majority of the voters can store writes
+//!   without the leader. The leader first asks the voters about their disks. So leadership does not
+//!   move back and forth when all disks are slow or full.
+//! - While an operation hangs, the node does not stand for election: it could not make its own vote
+//!   durable.
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for
 //!   [`RECOVERY_TIMEOUTS`] stall timeouts. So a series of slow syncs is logged as one stall. Full
 //!   disks and locks are logged where they are detected (`full_disk_and_locks`).
-//! - Two other faults are reported, but cause no hand-over and refuse no write: syncs that are too
-//!   slow for an election (`vote_durability`), and reads that do not end. Even a healthy disk may
-//!   need seconds to read many keys that are not cached.
+//! - Two other problems are only reported: syncs that are too slow for an election
+//!   (`vote_durability`), and slow reads. The node keeps its leadership and still accepts writes.
+//!   Slow reads do not prove a fault: even a healthy disk may need seconds to read many keys that
+//!   are not cached.
 
 use std::cmp::max_by_key;
 use std::sync::Arc;
@@ -51,7 +53,7 @@ const SLOW_READ: Duration = Duration::from_secs(5);
 struct ProgressTracker {
     name: &'static str,
     done: u64,
-    idle: Duration,
+    waited: Duration,
 }
 
 impl ProgressTracker {
@@ -59,15 +61,15 @@ impl ProgressTracker {
         Self {
             name,
             done: 0,
-            idle: Duration::ZERO,
+            waited: Duration::ZERO,
         }
     }
 
     /// Records a poll. `passed` is the time since the previous poll.
     fn advance(&mut self, work: Work, passed: Duration) {
         let waits = work.asked > work.done && work.done == self.done;
-        self.idle = if waits {
-            self.idle + passed
+        self.waited = if waits {
+            self.waited + passed
         } else {
             Duration::ZERO
         };
@@ -145,19 +147,19 @@ impl Monitor {
             log.advance(gate.log.work(), passed);
             machine.advance(condition.applying.work(), passed);
             reads.advance(condition.reading.work(), passed);
-            let longest_idle = max_by_key(&machine, &log, |part| part.idle);
-            let (part, idle) = (longest_idle.name, longest_idle.idle);
-            let hangs = idle >= stall_timeout;
+            let slowest = max_by_key(&machine, &log, |part| part.waited);
+            let (part, waited) = (slowest.name, slowest.waited);
+            let hangs = waited >= stall_timeout;
             if hangs {
                 last_hang = Some(now);
             }
             let is_over =
                 last_hang.is_none_or(|last| now - last > RECOVERY_TIMEOUTS * stall_timeout);
-            self.report_stall(part, idle, hangs, is_over);
-            self.report_slow_disk(reads.idle);
+            self.report_stall(part, waited, hangs, is_over);
+            self.report_slow_disk(reads.waited);
             condition.update_disk_progress(|disk_progress| {
-                disk_progress.delayed = idle >= stall_timeout / 2;
-                disk_progress.log_delayed = log.idle >= stall_timeout / 2;
+                disk_progress.delayed = waited >= stall_timeout / 2;
+                disk_progress.log_delayed = log.waited >= stall_timeout / 2;
                 disk_progress.hangs = hangs;
             });
             let is_stalled = !is_over;
@@ -190,7 +192,7 @@ impl Monitor {
     }
 
     /// Records whether votes or reads are too slow, and logs when that begins and ends.
-    fn report_slow_disk(&self, reads_idle: Duration) {
+    fn report_slow_disk(&self, reads_waited: Duration) {
         let Context { raft, gate, .. } = &self.context;
         let (condition, dir) = (&gate.condition, gate.space.dir().display());
         let before = condition.disk_progress();
@@ -201,7 +203,7 @@ impl Monitor {
         let leader = raft.server_metrics().borrow_watched().current_leader;
         let votes = self.votes.too_slow(self.context.election);
         let votes = votes.filter(|_| leader.is_none()).map(SlowDisk::Votes);
-        let slow = votes.or((reads_idle >= SLOW_READ).then_some(SlowDisk::Reads(reads_idle)));
+        let slow = votes.or((reads_waited >= SLOW_READ).then_some(SlowDisk::Reads(reads_waited)));
         match (before.slow, slow) {
             (None, Some(slow)) => tracing::warn!(
                 target: "aspen::storage",
@@ -221,7 +223,7 @@ impl Monitor {
     }
 
     /// Records a stall, and logs when it begins and ends.
-    fn report_stall(&self, part: &'static str, idle: Duration, hangs: bool, is_over: bool) {
+    fn report_stall(&self, part: &'static str, waited: Duration, hangs: bool, is_over: bool) {
         let gate = &self.context.gate;
         let (condition, dir) = (&gate.condition, gate.space.dir().display());
         let before = condition.disk_progress().stall;
@@ -233,7 +235,7 @@ impl Monitor {
             }
             (None, true) => Some(Stall {
                 part,
-                waited: idle,
+                waited,
                 hangs,
             }),
             (Some(_), _) if is_over => None,
@@ -243,7 +245,7 @@ impl Monitor {
             }),
             (Some(stall), true) => Some(Stall {
                 part,
-                waited: idle.max(stall.waited),
+                waited: waited.max(stall.waited),
                 hangs,
             }),
         };
@@ -258,7 +260,7 @@ impl Monitor {
                 target: "aspen::storage",
                 MESSAGE_ID = events::DISK_ANSWERS,
                 ASPEN_DATA_DIR = %dir,
-                "The disk answers again; {} had waited for it for {:.1} s at most",
+                "The disk answers again; {} had to wait for up to {:.1} s",
                 stall.part,
                 stall.waited.as_secs_f64()
             ),
@@ -273,12 +275,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_is_idle_only_if_it_has_pending_work_and_makes_no_progress() {
+    fn a_part_waits_only_if_it_has_pending_work_and_makes_no_progress() {
         let step = Duration::from_millis(100);
         let mut worker = ProgressTracker::new("the Raft log");
         for (asked, done, waits) in [
             (0, 0, 0),
-            // A part that makes progress between polls is not idle, however much work is pending.
+            // A part that makes progress between polls does not wait, however much work is pending.
             (5, 1, 0),
             (9, 2, 0),
             (9, 2, 1),
@@ -289,7 +291,7 @@ mod tests {
             (12, 12, 0),
         ] {
             worker.advance(Work { asked, done }, step);
-            assert_eq!(worker.idle, waits * step, "{asked} asked, {done} done");
+            assert_eq!(worker.waited, waits * step, "{asked} asked, {done} done");
         }
     }
 

@@ -294,7 +294,7 @@ pub(super) fn check_cluster(
 /// until the restore has succeeded: otherwise the next start could find no data and begin empty.
 pub(super) fn restore_command(log: &Path, backend: &str, options: &NodeOptions) -> String {
     let dir = log.parent().unwrap_or(Path::new("."));
-    let beside = |suffix| names::unused(names::with_suffix(dir, suffix));
+    let beside = |suffix| durable::unused_name(names::with_suffix(dir, suffix));
     let (old, new) = (beside(".old"), beside(".restored"));
     let file = match backend {
         "sqlite" => names::STATE_MACHINE_SQLITE,
@@ -408,7 +408,8 @@ fn advice_for_older_state(input: &LogAndState<'_>) -> String {
         }
         "redb" => {
             let redb = input.log.with_file_name(names::STATE_MACHINE_REDB);
-            let beside = |suffix| shell::path(&names::unused(names::with_suffix(&redb, suffix)));
+            let beside =
+                |suffix| shell::path(&durable::unused_name(names::with_suffix(&redb, suffix)));
             let (old, new, redb) = (beside(".set-aside"), beside(".new"), shell::path(&redb));
             format!(
                 "If you have newer data in SQLite, convert it: aspen-migrate --source \

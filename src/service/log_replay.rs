@@ -47,12 +47,12 @@ impl<'a> ReplayProgress<'a> {
                 service.watchdog.step("wait for another process's lock");
             }
             service.notify.status(&format!("Waiting: {lock}"));
-            service.shared.set(NodePhase::Locked(lock));
+            service.app_state.set(NodePhase::Locked(lock));
             return;
         }
         if std::mem::take(&mut self.was_locked) {
             service.watchdog.step("replay");
-            service.shared.set(NodePhase::Starting);
+            service.app_state.set(NodePhase::Starting);
         }
         let now = applied(self.state_machine.as_ref());
         if let Some(index) = now

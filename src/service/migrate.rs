@@ -35,7 +35,7 @@ impl Lifecycle {
         let reporter = Arc::new(Reporter::new(
             self.notify.clone(),
             self.watchdog.clone(),
-            self.shared.clone(),
+            self.app_state.clone(),
             locked.dir(),
         ));
         let (locked, stop) = (Arc::clone(locked), Arc::clone(&self.stop));
@@ -49,8 +49,8 @@ impl Lifecycle {
             // The receiver outlives this thread, unless the process ends.
             let _ = done.send(migration::prepare(&locked, &options, &control));
         })?;
-        let shared = self.shared.clone();
-        let progress = move || match shared.phase() {
+        let app_state = self.app_state.clone();
+        let progress = move || match app_state.phase() {
             NodePhase::Migrating(progress) => Some(MigrationProgress {
                 percent: progress.percent,
                 seconds_left: progress.seconds_left,

@@ -151,7 +151,7 @@ struct Lifecycle {
     configuration: Arc<Configuration>,
     notify: Notify,
     watchdog: StartWatchdog,
-    shared: AppState,
+    app_state: AppState,
     stop: Arc<AtomicBool>,
     began: Instant,
     /// The phase in which a migration failed.
@@ -164,7 +164,7 @@ impl Lifecycle {
             configuration: Arc::new(configuration),
             notify,
             watchdog,
-            shared: AppState::default(),
+            app_state: AppState::default(),
             stop: Arc::default(),
             began: Instant::now(),
             failed_in: None,
@@ -234,7 +234,7 @@ impl Lifecycle {
         let (drain, draining) = oneshot::channel::<()>();
         let mut server = tokio::spawn(http::serve(
             listener,
-            self.shared.clone(),
+            self.app_state.clone(),
             self.configuration.access.clone(),
             async {
                 // A drain request and a dropped sender both mean stop.
@@ -246,7 +246,7 @@ impl Lifecycle {
             .start_and_serve(locked, address, &mut signals, &mut server)
             .await;
         let draining_since = Instant::now();
-        self.shared.set(match &served {
+        self.app_state.set(match &served {
             Ok(Some(node)) => NodePhase::Draining(node.clone()),
             Ok(None) | Err(_) => NodePhase::Stopping,
         });
@@ -275,13 +275,13 @@ impl Lifecycle {
             return Ok(None);
         };
         if let Some(record) = &prepared.record {
-            self.shared.set_migration(record.clone());
+            self.app_state.set_migration(record.clone());
         }
-        self.shared
+        self.app_state
             .set_backup_kind(self.settings().migration.backup);
         let members = self.settings().cluster.initial_members.iter();
         let addresses = members.map(|(id, member)| (*id, member.http.clone()));
-        self.shared.set_addresses(addresses.collect());
+        self.app_state.set_addresses(addresses.collect());
         let pool_size = self.settings().cluster.sqlite.pool_size;
         self.watchdog.step("open");
         let opened = blocking(move || {
@@ -308,7 +308,7 @@ impl Lifecycle {
         };
         signals.serving();
         self.watchdog.end();
-        self.shared.set(NodePhase::Serving(node.clone()));
+        self.app_state.set(NodePhase::Serving(node.clone()));
         let milliseconds = telemetry::milliseconds(self.began.elapsed());
         let scheme = self.configuration.access.scheme();
         tracing::info!(

@@ -56,10 +56,11 @@ impl Configuration {
         let http = self.reload_tls_and_auth(&loaded.settings.http);
         let peers = self.reload_peer_credentials(node, &loaded.settings.cluster);
         let log_file = if is_log_reopened { ", log file" } else { "" };
+        let has_peer_credentials = self.loaded.settings.cluster.protection().is_some();
         let credentials = match (&http, &peers) {
             (Ok(true), Ok(true)) => ", secrets and certificates",
             (Ok(true), _) => ", secrets and certificates for clients only",
-            (_, Ok(true)) => ", secrets and certificates for peers only",
+            (_, Ok(true)) if has_peer_credentials => ", secrets and certificates for peers only",
             _ => "",
         };
         let (old, new) = (&self.loaded.settings, &loaded.settings);

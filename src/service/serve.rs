@@ -17,7 +17,7 @@ use crate::telemetry::{self, events};
 
 /// How often the node checks whether the data directory still exists. Writes to removed files can
 /// continue for at most this long.
-const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often to resend messages that did not fit into the service manager's queue, and to check
 /// whether the status has changed.
@@ -30,7 +30,7 @@ impl Lifecycle {
     pub(super) async fn serve_until_stopped(
         &mut self,
         locked: &Arc<LockedDir>,
-        ready: &str,
+        ready_line: &str,
         (node, state_machine): (&Node, &Arc<dyn StateMachine>),
         signals: &mut Signals,
         server: &mut JoinHandle<std::io::Result<()>>,
@@ -52,7 +52,7 @@ impl Lifecycle {
         for ticks in [&mut watchdog_pings, &mut retries] {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
-        let mut status = ready.to_owned();
+        let mut status = ready_line.to_owned();
         let mut lost = std::pin::pin!(wait_for_data_loss(locked, state_machine));
         let mut failed = std::pin::pin!(node.failed());
         loop {
@@ -60,10 +60,10 @@ impl Lifecycle {
                 _ = watchdog_pings.tick() => self.notify.ping_watchdog(),
                 _ = retries.tick() => {
                     self.notify.retry();
-                    let now = status_line(ready, node);
-                    if now != status {
-                        self.notify.status(&now);
-                        status = now;
+                    let new_status = status_line(ready_line, node);
+                    if new_status != status {
+                        self.notify.status(&new_status);
+                        status = new_status;
                     }
                 }
                 error = &mut lost => return Err(error),
@@ -73,9 +73,9 @@ impl Lifecycle {
                         self.stop_requested(cause);
                         return Ok(());
                     }
-                    Signal::Reload => self.reload_serving(node, ready),
+                    Signal::Reload => self.reload_serving(node, ready_line),
                 },
-                () = self.shared.stop_requested() => {
+                () = self.app_state.stop_requested() => {
                     self.stop_requested("POST /admin/shutdown");
                     return Ok(());
                 }
@@ -92,24 +92,24 @@ impl Lifecycle {
 
     /// Like [`reload`](Self::reload), and also notifies the service manager. Errors stay in the
     /// status until a reload succeeds, because operators look for them there.
-    fn reload_serving(&self, node: &Node, ready: &str) {
+    fn reload_serving(&self, node: &Node, ready_line: &str) {
         self.notify.reloading("Reloading");
         let (configuration, node) = (Arc::clone(&self.configuration), node.clone());
-        let (notify, ready) = (self.notify.clone(), ready.to_owned());
+        let (notify, ready_line) = (self.notify.clone(), ready_line.to_owned());
         tokio::spawn(async move {
-            let reloaded = node.clone();
+            let node_to_reload = node.clone();
             let errors = blocking(move || {
-                let errors = configuration.reload(Some(&reloaded));
+                let errors = configuration.reload(Some(&node_to_reload));
                 telemetry::flush_unless_stuck();
                 errors
             });
             let errors = errors.await;
             // Read the status after the reload: the node may have been barred or removed meanwhile.
-            let ready = status_line(&ready, &node);
+            let line = status_line(&ready_line, &node);
             let status = match errors {
-                Ok(errors) if errors.is_empty() => ready,
-                Ok(errors) => format!("{ready}; not reloaded: {}", errors.join(" ")),
-                Err(_) => format!("{ready}; not reloaded: a bug, see the log messages"),
+                Ok(errors) if errors.is_empty() => line,
+                Ok(errors) => format!("{line}; not reloaded: {}", errors.join(" ")),
+                Err(_) => format!("{line}; not reloaded: internal error; see the log messages"),
             };
             notify.reloaded(&status);
         });
@@ -118,34 +118,34 @@ impl Lifecycle {
 
 /// The line that `systemctl status` shows. It says if the node is barred or removed. The other
 /// members report such a node only as unreachable, so the operator looks here for the reason.
-fn status_line(ready: &str, node: &Node) -> String {
+fn status_line(ready_line: &str, node: &Node) -> String {
     let status = node.status();
     match (status.barred, status.membership) {
         (Some(why), _) => format!("Barred from its cluster: {why}"),
         (None, "removed") => "Not a member of its cluster".to_owned(),
-        _ => ready.to_owned(),
+        _ => ready_line.to_owned(),
     }
 }
 
-/// Finds out why consensus has ended. If another program has overwritten the state machine's file,
+/// Finds out why consensus failed. If another program has overwritten the state machine's file,
 /// returns that error instead of `reason`. The exit code of that error keeps the service manager
 /// from restarting the node while the other program may still be writing.
 async fn cause_of_failure(reason: String, state_machine: &Arc<dyn StateMachine>) -> NodeError {
     let state_machine = Arc::clone(state_machine);
     let checked = blocking(move || state_machine.require_own_content());
-    match timeout(LOCK_POLL_INTERVAL, checked).await {
+    match timeout(DATA_CHECK_INTERVAL, checked).await {
         Ok(Ok(Err(overwritten))) => overwritten.into(),
         _ => NodeError::Failed(reason),
     }
 }
 
-/// Resolves when the data directory, or a file in use, has gone or was overwritten. If the disk
-/// hangs, only this future waits.
+/// Resolves when the data directory, or a file in use, has gone or was overwritten. The checks
+/// run in the blocking pool, so a disk that hangs does not block the event loop.
 async fn wait_for_data_loss(
     locked: &Arc<LockedDir>,
     state_machine: &Arc<dyn StateMachine>,
 ) -> NodeError {
-    let mut polls = interval(LOCK_POLL_INTERVAL);
+    let mut polls = interval(DATA_CHECK_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         polls.tick().await;

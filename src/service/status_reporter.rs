@@ -129,7 +129,7 @@ impl ReporterState {
 pub(super) struct Reporter {
     notify: Notify,
     watchdog: StartWatchdog,
-    shared: AppState,
+    app_state: AppState,
     dir: PathBuf,
     redb: PathBuf,
     sqlite: PathBuf,
@@ -142,14 +142,14 @@ impl Reporter {
     pub(super) fn new(
         notify: Notify,
         watchdog: StartWatchdog,
-        shared: AppState,
+        app_state: AppState,
         dir: &DataDir,
     ) -> Self {
         watchdog.step("inspect");
         Self {
             notify,
             watchdog,
-            shared,
+            app_state,
             dir: dir.path().to_owned(),
             redb: dir.redb(),
             sqlite: dir.sqlite(),
@@ -240,10 +240,11 @@ impl Reporter {
     }
 
     fn report_inspecting(&self) {
-        self.shared.set(http::NodePhase::Migrating(http::Progress {
-            files: self.state.lock().files.clone(),
-            ..http::Progress::default()
-        }));
+        self.app_state
+            .set(http::NodePhase::Migrating(http::Progress {
+                files: self.state.lock().files.clone(),
+                ..http::Progress::default()
+            }));
         self.notify.status("Migrating: inspecting the data");
         self.watchdog.progress("inspect");
     }
@@ -265,15 +266,16 @@ impl Reporter {
         // The overall estimate is too low if the earlier phases were fast and this one is slow. So
         // estimate this phase alone too, and report the larger value.
         let for_phase = seconds_left(work.since.elapsed(), 100.0 * fraction(work));
-        self.shared.set(http::NodePhase::Migrating(http::Progress {
-            phase: phase.name(),
-            percent,
-            seconds_left: overall.map(|overall| overall.max(for_phase.unwrap_or_default())),
-            done: work.done,
-            total: work.total,
-            steps: state.steps(),
-            files: state.files.clone(),
-        }));
+        self.app_state
+            .set(http::NodePhase::Migrating(http::Progress {
+                phase: phase.name(),
+                percent,
+                seconds_left: overall.map(|overall| overall.max(for_phase.unwrap_or_default())),
+                done: work.done,
+                total: work.total,
+                steps: state.steps(),
+                files: state.files.clone(),
+            }));
         self.notify
             .status(&format!("Migrating {percent} %: {}", describe(phase, work)));
         self.watchdog.progress(state.phase());

@@ -62,8 +62,8 @@ fn assert_kept_out(
     let launch = environment
         .iter()
         .fold(launch, |launch, (name, value)| launch.env(name, value));
-    let mut stranger = launch.start();
-    let address = stranger.ready();
+    let mut untrusted = launch.start();
+    let address = untrusted.ready();
     for id in [1, 2] {
         until_logged(cluster, id, peers_line);
         until_logged(cluster, 3, &format!("node {id} at"));
@@ -89,7 +89,7 @@ fn assert_kept_out(
         (&before["term"], &before["leader"])
     );
     put(cluster.address(2), "late", "value");
-    stranger.stop().with(0);
+    untrusted.stop().with(0);
 }
 
 /// Starts node 3 with the correct configuration, and asserts that it is admitted.
@@ -274,8 +274,8 @@ fn invented_nodes_with_a_valid_certificate_are_not_recorded() {
     for name in ["met", "last_met"] {
         let record = &records[name.as_bytes()];
         let met: BTreeMap<u64, IgnoredAny> = serde_json::from_slice(record).unwrap();
-        let strangers = met.keys().filter(|id| **id > 3).count();
-        assert_eq!(strangers, 0, "{name}");
+        let unknown_ids = met.keys().filter(|id| **id > 3).count();
+        assert_eq!(unknown_ids, 0, "{name}");
     }
     let again = cluster.start(1);
     put(again, "key", "again");

@@ -39,7 +39,7 @@ pub(crate) struct Scenario {
 }
 
 /// One copy of a scenario.
-pub(crate) struct Copy<'a> {
+pub(crate) struct ScenarioCopy<'a> {
     pub(crate) scenario: &'a Scenario,
     pub(crate) root: PathBuf,
     /// The temporary directory, if this copy owns it.
@@ -119,7 +119,7 @@ impl Scenario {
     }
 
     /// A fresh copy, gone when dropped.
-    pub(crate) fn copy(&self) -> Copy<'_> {
+    pub(crate) fn copy(&self) -> ScenarioCopy<'_> {
         let scratch = scratch();
         let mut copy = self.copy_to(&scratch);
         copy.scratch = Some(scratch);
@@ -127,14 +127,14 @@ impl Scenario {
     }
 
     /// A fresh copy in `root`, in place of what a scenario has there.
-    pub(crate) fn copy_to(&self, root: &Path) -> Copy<'_> {
+    pub(crate) fn copy_to(&self, root: &Path) -> ScenarioCopy<'_> {
         for part in ["data", "etc"] {
             if root.join(part).exists() {
                 std::fs::remove_dir_all(root.join(part)).unwrap();
             }
             copy_all(&self.template.join(part), &root.join(part));
         }
-        Copy {
+        ScenarioCopy {
             scenario: self,
             root: root.to_owned(),
             scratch: None,
@@ -175,7 +175,7 @@ fn copy_all(from: &Path, to: &Path) {
     assert!(status.unwrap().success(), "cp {from:?} {to:?}");
 }
 
-impl Copy<'_> {
+impl ScenarioCopy<'_> {
     pub(crate) fn data(&self) -> PathBuf {
         self.root.join("data")
     }

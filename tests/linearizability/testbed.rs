@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT: Duration = Duration::from_millis(500);
 /// Lines of a node's log that a failure shows.
 const LAST_LINES: usize = 40;
-/// Bytes of the log that stay, the least that a node can be told.
+/// Bytes of the log that stay, the smallest value that a node accepts.
 const LOG_KEEP: usize = 1 << 20;
 /// What the real listener's address has added to its last number.
 const BEHIND_RELAY: u64 = 100;

@@ -28,7 +28,7 @@ use nix::sys::signal::Signal;
 use crate::common::disk::{Disk, is_root};
 use crate::common::node::Node;
 use crate::common::outcome::Outcome;
-use crate::common::scenario::{Copy, Scenario, write_older_state};
+use crate::common::scenario::{Scenario, ScenarioCopy, write_older_state};
 use crate::common::{each, has, listing, read};
 use crate::planted_links::{Outside, plant};
 
@@ -149,7 +149,7 @@ fn file_hashes(dir: &Path) -> BTreeSet<String> {
 
 /// The files of a paused start, on which an actor works.
 struct Testbed<'a> {
-    copy: &'a Copy<'a>,
+    copy: &'a ScenarioCopy<'a>,
     disk: &'a Disk,
     outside: &'a Outside,
     /// The file of the paused operation.
@@ -160,7 +160,12 @@ struct Testbed<'a> {
 }
 
 impl<'a> Testbed<'a> {
-    fn new(copy: &'a Copy<'a>, disk: &'a Disk, outside: &'a Outside, path: PathBuf) -> Self {
+    fn new(
+        copy: &'a ScenarioCopy<'a>,
+        disk: &'a Disk,
+        outside: &'a Outside,
+        path: PathBuf,
+    ) -> Self {
         let is_new = path.to_str().unwrap().contains(TEMPORARY);
         let files = [
             path.clone(),

@@ -11,7 +11,7 @@ use crate::common::client::healthy;
 use crate::common::fixture::{self, scratch};
 use crate::common::load::OnDrop;
 use crate::common::node::{Ended, Node, bare_node, get};
-use crate::common::scenario::{Copy, Scenario};
+use crate::common::scenario::{Scenario, ScenarioCopy};
 use crate::common::{MIGRATE, contents, convert, each, listing, read};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -23,7 +23,7 @@ fn plain() -> Scenario {
 }
 
 /// A start that ends before it is ready, with `code`.
-fn refused(copy: &Copy<'_>, code: i32) -> Ended {
+fn refused(copy: &ScenarioCopy<'_>, code: i32) -> Ended {
     let mut node = copy.launch().start();
     assert!(!node.wait_for_notification("READY=1"));
     node.end().with(code)
@@ -213,7 +213,7 @@ fn if_two_tools_start_at_the_same_time_exactly_one_creates_the_target() {
 }
 
 /// Checks that a start fails and changes nothing while another process has the source open.
-fn assert_source_in_use(copy: &Copy<'_>) {
+fn assert_source_in_use(copy: &ScenarioCopy<'_>) {
     let before = copy.file_hashes();
     let ended = refused(copy, 75);
     let path = copy.data().join("state-machine.redb");

@@ -266,8 +266,8 @@ fn an_entry_is_durable_before_its_answer() {
     let trace = dir.join("trace");
     let mut node = traced(node_on(&dir.join("data")), &trace).start();
     let mut client = Client::new(node.ready());
-    let journal = dir.join("data/raft-log.journal");
-    let is_used = || std::fs::read(&journal).is_ok_and(|bytes| bytes.iter().any(|b| *b != 0));
+    let wal = dir.join("data/raft-log.journal");
+    let is_used = || std::fs::read(&wal).is_ok_and(|bytes| bytes.iter().any(|b| *b != 0));
     let (mut values, mut used) = (Vec::new(), None);
     while used.is_none_or(|since| values.len() < since + 100) {
         let value = format!("the value {:05}", values.len());
@@ -276,7 +276,7 @@ fn an_entry_is_durable_before_its_answer() {
         assert_eq!(answer.status, 200, "{answer:?}");
         values.push(value);
         used = used.or_else(|| is_used().then_some(values.len()));
-        assert!(values.len() < MAX_PUTS, "the log uses no journal");
+        assert!(values.len() < MAX_PUTS, "the log uses no write-ahead log");
     }
     node.stop().with(0);
     let calls = calls(&trace);
@@ -297,15 +297,15 @@ fn an_entry_is_durable_before_its_answer() {
         );
         files.entry(file).or_insert(written.began);
     }
-    // A node that writes much has a journal beside its log.
+    // A node that writes much has a write-ahead log beside its log.
     assert_eq!(files.len(), 2, "{files:?}");
-    // A log does not open whose journal is missing or too short.
+    // A log does not open whose write-ahead log is missing or too short.
     let makes = |call: &&Call| call.is(&["openat"]) && call.arguments.contains("O_CREAT");
     let mut made = calls.iter().filter(makes);
-    let made = made.find(|call| call.names().contains(&journal)).unwrap();
-    for file in [journal.as_path(), journal.parent().unwrap()] {
-        let synced = is_synced(&calls, file, made.ended, files[journal.as_path()]);
-        assert!(synced, "the journal was used before {file:?} was durable");
+    let made = made.find(|call| call.names().contains(&wal)).unwrap();
+    for file in [wal.as_path(), wal.parent().unwrap()] {
+        let synced = is_synced(&calls, file, made.ended, files[wal.as_path()]);
+        assert!(synced, "the WAL was used before {file:?} was durable");
     }
 }
 

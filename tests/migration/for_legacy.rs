@@ -111,7 +111,7 @@ fn a_downgrade_is_refused_while_only_the_raft_log_of_a_killed_node_has_some_writ
     let dir = fixture::one("golden", "alone-redb-2.6-clean").unpack();
     let back = scratch();
     // The Raft log creates its write-ahead log during the first writes, and uses it a little later.
-    let killed_with_journal = (0..20).any(|_| {
+    let killed_with_wal = (0..20).any(|_| {
         let mut node = node_on(&dir).start();
         let address = node.ready();
         let mut more = 100;
@@ -126,7 +126,7 @@ fn a_downgrade_is_refused_while_only_the_raft_log_of_a_killed_node_has_some_writ
         let seen = migrate(&dir.join(S), &back.join(R), &arguments);
         seen.status.code() == Some(65)
     });
-    assert!(killed_with_journal);
+    assert!(killed_with_wal);
 
     let refused = migrate(&dir.join(S), &back.join(R), &["--for-legacy"]);
     assert_eq!(refused.status.code(), Some(65));
@@ -160,9 +160,9 @@ fn a_downgrade_does_not_overwrite_an_existing_raft_log() {
     refuses(&dir.join(LOG));
     assert_eq!(read::sha256(&dir.join(LOG)), log);
     // The write-ahead log of a Raft log is not replaced either.
-    let journal = dir.join("raft-log.journal");
-    std::fs::rename(dir.join(LOG), &journal).unwrap();
-    refuses(&journal);
+    let wal = dir.join("raft-log.journal");
+    std::fs::rename(dir.join(LOG), &wal).unwrap();
+    refuses(&wal);
     let back = scratch();
     let refused = migrate(&dir.join(S), &back.join(R), &["--for-legacy"]);
     assert_eq!(refused.status.code(), Some(65));

@@ -9,7 +9,7 @@ use std::path::Path;
 use crate::common::disk::{Disk, is_root};
 use crate::common::fixture;
 use crate::common::node::Ended;
-use crate::common::scenario::{Copy, Scenario};
+use crate::common::scenario::{Scenario, ScenarioCopy};
 use crate::common::{convert, has, listing, read};
 
 const MIB: u64 = 1 << 20;
@@ -35,7 +35,7 @@ fn needed_and_found(text: &str) -> (u64, u64) {
 }
 
 /// Runs a start that must fail for lack of space. Returns the needed and the free bytes.
-fn refused(copy: &Copy<'_>) -> (u64, u64) {
+fn refused(copy: &ScenarioCopy<'_>) -> (u64, u64) {
     let mut node = copy.launch().start();
     assert!(!node.wait_for_notification("READY=1"));
     needed_and_found(&node.end().with(74).log)

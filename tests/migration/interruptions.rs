@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::fixture::{self, Fixture, scratch};
 use crate::common::machine::Stopwatch;
-use crate::common::scenario::{Copy, Scenario};
+use crate::common::scenario::{Scenario, ScenarioCopy};
 use crate::common::{MIGRATE, convert, each, listing, read};
 use nix::sys::signal::Signal;
 
@@ -207,7 +207,7 @@ impl Random {
 /// Kills each start twice, at random times over its whole duration. Some kills come while SQLite or
 /// redb writes.
 fn random_kills(scenario: &Scenario, times: usize, slow: &str) {
-    let launch = |copy: &Copy<'_>| copy.launch().env("ASPEN_TEST_SLOW_MS_PER_STEP", slow);
+    let launch = |copy: &ScenarioCopy<'_>| copy.launch().env("ASPEN_TEST_SLOW_MS_PER_STEP", slow);
     let copy = scenario.copy();
     let began = Instant::now();
     launch(&copy).start().ready_then_stop();

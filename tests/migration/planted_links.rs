@@ -17,7 +17,7 @@ use crate::common::client::put;
 use crate::common::disk::is_root;
 use crate::common::fixture::{self, Scratch, scratch};
 use crate::common::node::{bare_node, free_address, node_on};
-use crate::common::scenario::{Copy, Scenario};
+use crate::common::scenario::{Scenario, ScenarioCopy};
 use crate::common::{ASPENCTL, Run, TIMEOUT, each, finished, listing, migrate};
 use crate::rollback::STAMP;
 
@@ -167,7 +167,7 @@ fn a_node_that_runs_as_root_follows_no_planted_link() {
     });
 }
 
-fn convert_in(copy: &Copy<'_>, target: &str) -> Run {
+fn convert_in(copy: &ScenarioCopy<'_>, target: &str) -> Run {
     let source = copy.data().join("state-machine.redb");
     let target = copy.data().join(target);
     migrate([
@@ -291,7 +291,7 @@ fn root_writes_to_no_hard_link_to_a_file_of_somebody_else() {
 }
 
 /// Runs a migration, a node, and every `aspenctl` command that writes to a data directory.
-fn work_in(copy: &Copy<'_>, backup: &Path) {
+fn work_in(copy: &ScenarioCopy<'_>, backup: &Path) {
     convert_in(copy, "state-machine.db");
     let (data, address) = (copy.data(), free_address().to_string());
     let file = |name: &str| data.join(name).display().to_string();

@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::common::client::healthy as healthy_node;
 use crate::common::killed::killed_in_transaction;
 use crate::common::node::{get, node_on};
-use crate::common::scenario::{Copy, Scenario, write_older_state};
+use crate::common::scenario::{Scenario, ScenarioCopy, write_older_state};
 use crate::common::{contents, convert, fixture, listing, read};
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
@@ -29,7 +29,7 @@ fn backup_of(age: Duration) -> String {
 }
 
 /// The guide's rollback, steps 2 and 3, by its own commands.
-fn roll_back(copy: &Copy<'_>, backup: &str) {
+fn roll_back(copy: &ScenarioCopy<'_>, backup: &str) {
     let dir = copy.data();
     for name in [
         "state-machine.db",
@@ -43,7 +43,7 @@ fn roll_back(copy: &Copy<'_>, backup: &str) {
 }
 
 /// Changes the backend in the configuration, as the guide's `sed` does.
-fn change_backend(copy: &Copy<'_>, from: &str, to: &str) {
+fn change_backend(copy: &ScenarioCopy<'_>, from: &str, to: &str) {
     let text = std::fs::read_to_string(copy.config()).unwrap();
     let line = |value: &str| format!("storage_backend = {value}");
     assert!(text.contains(&line(from)), "{text}");
@@ -51,7 +51,7 @@ fn change_backend(copy: &Copy<'_>, from: &str, to: &str) {
 }
 
 /// Starts and stops a node with only the configuration file. Returns its health and its log.
-fn start(copy: &Copy<'_>) -> (String, String) {
+fn start(copy: &ScenarioCopy<'_>) -> (String, String) {
     let mut node = node_on(&copy.data()).config(&copy.config()).start();
     let health = healthy_node(node.ready()).body;
     (health, node.stop().with(0).log)

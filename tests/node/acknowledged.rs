@@ -29,7 +29,7 @@ fn check(writers: &mut [Writer], address: SocketAddr, highest_applied: &mut u64)
     let answered = writers.iter().map(|writer| writer.index).max().unwrap();
     assert!(
         now >= *highest_applied && now >= answered,
-        "{now} after {highest_applied} was told and {answered} answered"
+        "{now} after {highest_applied} was reported and {answered} answered"
     );
     *highest_applied = now;
     for writer in writers {

@@ -34,7 +34,7 @@ fn a_shutdown_request_stops_the_node_as_sigterm_does() {
         ended
             .notifications
             .iter()
-            .any(|said| said.contains("STOPPING=1"))
+            .any(|message| message.contains("STOPPING=1"))
     );
 }
 

@@ -8,13 +8,13 @@ use crate::common::fixture::{self, scratch};
 use crate::common::node::{
     Answer, Node, bare_node, exchange, free_address, get, node_on, parse, request,
 };
-use crate::common::scenario::{Copy, Scenario};
+use crate::common::scenario::{Scenario, ScenarioCopy};
 use crate::common::{client, each, read};
 
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
 
 /// A node that serves the legacy data.
-fn serving(copy: &Copy<'_>) -> (Node, SocketAddr) {
+fn serving(copy: &ScenarioCopy<'_>) -> (Node, SocketAddr) {
     let mut node = copy.launch().start();
     let address = node.ready();
     (node, address)

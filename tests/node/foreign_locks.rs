@@ -72,7 +72,7 @@ fn wait_for(what: &str, mut happens: impl FnMut() -> bool) {
 /// Waits until the node reports that entries wait for a lock. Returns the message.
 fn until_locked(address: SocketAddr) -> String {
     let mut message = None;
-    wait_for("a lock is told", || {
+    wait_for("a lock is reported", || {
         let health = get(address, "/health").json();
         let lock = &health["checks"]["lock"]["message"];
         message = lock.as_str().map(str::to_owned);

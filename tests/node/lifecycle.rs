@@ -30,16 +30,16 @@ fn a_start_that_migrates_reports_its_progress_in_order() {
     // The migration takes several progress intervals.
     let mut node = copy.launch().env(SLOW, "80").start();
     node.ready();
-    let said = node.stop().with(0).notifications;
-    assert_eq!(said[0], "STATUS=Starting\n");
-    let ready = said
+    let notifications = node.stop().with(0).notifications;
+    assert_eq!(notifications[0], "STATUS=Starting\n");
+    let ready = notifications
         .iter()
         .position(|message| message.contains("READY=1"))
         .unwrap();
-    let (before, after) = said.split_at(ready);
+    let (before, after) = notifications.split_at(ready);
     assert!(
         after[0].starts_with("READY=1\nSTATUS=Ready: sqlite on http://127.0.0.1:"),
-        "{said:#?}"
+        "{notifications:#?}"
     );
     assert_eq!(after[1..], ["STOPPING=1\nSTATUS=Stopping\n"]);
 
@@ -48,18 +48,24 @@ fn a_start_that_migrates_reports_its_progress_in_order() {
         if is_extension(&message) {
             assert!(
                 before[n - 1].starts_with("STATUS=Migrating"),
-                "no progress: {said:#?}"
+                "no progress: {notifications:#?}"
             );
         } else {
-            assert!(message.starts_with("STATUS=Migrating"), "{said:#?}");
+            assert!(
+                message.starts_with("STATUS=Migrating"),
+                "{notifications:#?}"
+            );
         }
     }
-    assert!(before.iter().filter(is_extension).count() >= 3, "{said:#?}");
+    assert!(
+        before.iter().filter(is_extension).count() >= 3,
+        "{notifications:#?}"
+    );
     let copying = before
         .iter()
         .filter(|message| message.contains(" %: copy, "));
     let rates = copying.filter(|message| message.contains(" of 1234 keys, "));
-    assert!(rates.count() >= 2, "{said:#?}");
+    assert!(rates.count() >= 2, "{notifications:#?}");
     let percents = before.iter().filter_map(|message| {
         let text = message.strip_prefix("STATUS=Migrating ")?;
         text.split_once(" %")?.0.parse::<u8>().ok()
@@ -76,9 +82,12 @@ fn a_start_with_nothing_to_migrate_asks_for_no_more_time() {
     let scenario = plain();
     let copy = scenario.copy();
     copy.complete();
-    let said = copy.launch().start().ready_then_stop().notifications;
-    assert_eq!(said[0], "STATUS=Starting\n");
-    assert!(!said.concat().contains("EXTEND_TIMEOUT"), "{said:?}");
+    let notifications = copy.launch().start().ready_then_stop().notifications;
+    assert_eq!(notifications[0], "STATUS=Starting\n");
+    assert!(
+        !notifications.concat().contains("EXTEND_TIMEOUT"),
+        "{notifications:?}"
+    );
 }
 
 #[test]
@@ -141,16 +150,16 @@ fn a_node_notifies_the_watchdog_only_after_it_is_ready_and_only_if_configured() 
     for _ in 0..3 {
         assert_eq!(node.next_notification().unwrap(), "WATCHDOG=1\n");
     }
-    let said = node.stop().with(0).notifications;
-    let ready = said
+    let notifications = node.stop().with(0).notifications;
+    let ready = notifications
         .iter()
         .position(|message| message.contains("READY=1"))
         .unwrap();
     assert!(
-        !said[..ready]
+        !notifications[..ready]
             .iter()
             .any(|message| message == "WATCHDOG=1\n"),
-        "{said:?}"
+        "{notifications:?}"
     );
 
     let mut node = node_on(&dir).start();

@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::common::disk::{Disk, is_root};
 use crate::common::fixture::{self, scratch};
 use crate::common::node::{Ended, Launch, node_on};
-use crate::common::scenario::{Copy, Scenario};
+use crate::common::scenario::{Scenario, ScenarioCopy};
 use crate::common::{MIGRATE, TIMEOUT, contents, convert, finished, listing};
 
 /// The user `nobody`. The node runs as this user if the test runs as root.
@@ -148,7 +148,7 @@ fn a_source_that_everybody_could_read_becomes_a_backup_that_only_its_owner_can()
 
 /// Starts a node as the user, on a data directory in `launch_mode`, and expects a refusal. Returns
 /// the log, and whether the directory is unchanged.
-fn start_denied(prepare: impl FnOnce(&Copy<'_>), launch_mode: u32) -> (String, bool) {
+fn start_denied(prepare: impl FnOnce(&ScenarioCopy<'_>), launch_mode: u32) -> (String, bool) {
     let scenario = plain();
     let copy = scenario.copy();
     prepare(&copy);
@@ -168,11 +168,12 @@ fn a_directory_that_may_not_be_written_to_is_named_and_left_as_it_is() {
     let text = "/data/aspen.lock; check that this user may write to its directory";
     assert!(log.contains(text), "{log}");
 
-    let locked = |copy: &Copy<'_>| std::fs::write(copy.data().join("aspen.lock"), "").unwrap();
+    let locked =
+        |copy: &ScenarioCopy<'_>| std::fs::write(copy.data().join("aspen.lock"), "").unwrap();
     let (log, untouched) = start_denied(locked, 0o555);
     assert!(untouched && log.contains("may not write to "), "{log}");
 
-    let migrated = |copy: &Copy<'_>| drop(copy.complete());
+    let migrated = |copy: &ScenarioCopy<'_>| drop(copy.complete());
     let (log, untouched) = start_denied(migrated, 0o555);
     assert!(
         untouched && log.contains("Failed to open SQLite database"),
@@ -186,7 +187,7 @@ fn a_directory_that_may_not_be_written_to_is_named_and_left_as_it_is() {
 
 #[test]
 fn a_file_that_may_not_be_read_is_named_and_left_as_it_is() {
-    let unreadable = |copy: &Copy<'_>| set_mode(&copy.data().join("state-machine.redb"), 0);
+    let unreadable = |copy: &ScenarioCopy<'_>| set_mode(&copy.data().join("state-machine.redb"), 0);
     let name = "/data/state-machine.redb";
     // Only the file names are compared, because the mode may keep the test from reading the file.
     let scenario = plain();
@@ -492,6 +493,6 @@ fn a_source_that_cannot_be_retired_does_not_stop_the_node() {
 fn a_process_that_may_open_too_few_files_says_so() {
     let limited = ["bash", "-c", "ulimit -n 24; exec \"$0\" \"$@\""];
     let ended = refused(plain().copy().launch().wrapped_in(&limited), 78);
-    let said = ended.notifications.join("\n") + &ended.log;
-    assert!(said.contains("may open 24 files") && said.contains("LimitNOFILE="));
+    let output = ended.notifications.join("\n") + &ended.log;
+    assert!(output.contains("may open 24 files") && output.contains("LimitNOFILE="));
 }

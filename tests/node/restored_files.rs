@@ -109,20 +109,20 @@ fn an_older_log_beside_a_newer_database_is_refused_and_the_database_stays_whole(
 
 /// `raft-log.journal` holds the latest confirmed writes. The right log file is useless without it.
 #[test]
-fn an_older_raft_log_is_refused_and_the_journal_of_the_newer_one_stays() {
+fn an_older_raft_log_is_refused_and_the_wal_of_the_newer_one_stays() {
     let dir = scratch();
     let (log, newer) = (dir.join("raft-log.redb"), dir.join("newer.redb"));
     write_all_keys(&dir, "old");
     let older = std::fs::read(&log).unwrap();
     let mut node = node_on(&dir).start();
     let address = node.ready();
-    let journal = dir.join("raft-log.journal");
+    let wal = dir.join("raft-log.journal");
     let mut count = 0;
     // The file appears after some writes, and is used a little later.
-    while !journal.exists() || count % 100 != 0 {
+    while !wal.exists() || count % 100 != 0 {
         put(address, "count", &format!("{count}"));
         count += 1;
-        assert!(count < 10_000, "no journal is made");
+        assert!(count < 10_000, "no write-ahead log is made");
     }
     for _ in 0..100 {
         put(address, "count", &format!("{count}"));

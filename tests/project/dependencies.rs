@@ -143,7 +143,7 @@ fn imports() -> BTreeMap<Module, Vec<String>> {
     found
 }
 
-/// The paths that `code` imports or re-exports.
+/// The paths that `code` imports, re-exports, or writes out where it uses them.
 fn imports_of(code: &str) -> Vec<String> {
     let uses = code.match_indices('\n').filter_map(|(at, _)| {
         let line = &code[at + 1..];
@@ -153,7 +153,20 @@ fn imports_of(code: &str) -> Vec<String> {
         };
         line.strip_prefix("use ")?.split_once(';')
     });
-    uses.flat_map(|(import, _)| imported(import)).collect()
+    uses.flat_map(|(import, _)| imported(import))
+        .chain(inline_paths(code).map(str::to_owned))
+        .collect()
+}
+
+/// The paths outside comments that begin with `crate::` or `super::`. They need no `use`.
+fn inline_paths(code: &str) -> impl Iterator<Item = &str> {
+    let ends_path = |c: char| !c.is_alphanumeric() && c != '_' && c != ':';
+    code.lines()
+        .filter_map(|line| line.split("//").next())
+        .flat_map(move |line| line.split(ends_path))
+        .filter(|path| path.starts_with("crate::") || path.starts_with("super::"))
+        // A group in braces follows such a path, and `imported` reads that.
+        .filter(|path| !path.ends_with(':'))
 }
 
 /// The paths in what follows `use`, those in braces one by one.

@@ -376,7 +376,7 @@ fn files_and_functions_stay_within_their_line_limits() {
     assert_none(&wrong, "too long");
 }
 
-/// Functions with their lines, told by the indentation that rustfmt gives.
+/// Functions with their lines, recognized by the indentation that rustfmt gives.
 fn functions(text: &str) -> Vec<(String, usize)> {
     let lines: Vec<_> = text.lines().collect();
     let mut found = Vec::new();

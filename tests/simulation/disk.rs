@@ -39,7 +39,7 @@ struct State {
     /// Counts the starts of its machine. Files that an earlier start opened no longer work.
     generation: u64,
     on: bool,
-    /// The log and its journal.
+    /// The log and its write-ahead log.
     files: Vec<Arc<FileBackend>>,
     /// Whether a writer task is running.
     writing: bool,

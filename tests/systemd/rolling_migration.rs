@@ -212,12 +212,12 @@ fn a_cluster_is_shut_down_and_migrated_by_hand_all_at_once_and_started_again() {
     Network::run(|network| {
         let cluster = Cluster::legacy(network);
         // The data is still as the legacy release left it.
-        let said = cluster.on_all(
+        let outputs = cluster.on_all(
             "cd /var/lib/aspen
              aspen-migrate --source state-machine.redb --target state-machine.db --verify",
         );
-        for said in said {
-            assert!(said.contains("Verification passed!"), "{said}");
+        for output in outputs {
+            assert!(output.contains("Verification passed!"), "{output}");
         }
         for id in IDS {
             cluster.configure_sqlite(id);

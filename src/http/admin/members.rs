@@ -11,10 +11,10 @@ use crate::http::openapi::{CommonErrors, RemoveMemberErrors, SetMemberErrors};
 use crate::http::{AppState, answer, input};
 use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
 
-async fn members_answer(shared: &AppState, node: Node, mut members: Members) -> Response {
+async fn members_answer(app: &AppState, node: Node, mut members: Members) -> Response {
     let mut reports = node.reports(&members).await;
     for member in &mut members.members {
-        member.http = shared.address(member.id).map(str::to_owned);
+        member.http = app.address(member.id).map(str::to_owned);
         match reports.remove(&member.id) {
             Some(MemberReport::Runs(report)) => member.condition = Some(condition(report)),
             Some(MemberReport::Migrates(progress)) => member.migrating = Some(migrating(progress)),
@@ -44,10 +44,10 @@ fn migrating(progress: MigrationProgress) -> answers::Migrating {
 /// Lists the members and their state.
 #[utoipa::path(get, path = "/admin/members", tag = "members", operation_id = "members",
     responses((status = 200, description = "The members", body = answers::Members), CommonErrors))]
-pub(crate) async fn list(State(shared): State<AppState>) -> Result<Response, ApiError> {
-    let node = shared.node()?;
+pub(crate) async fn list(State(app): State<AppState>) -> Result<Response, ApiError> {
+    let node = app.node()?;
     let members = node.members().await?;
-    Ok(members_answer(&shared, node, members).await)
+    Ok(members_answer(&app, node, members).await)
 }
 
 /// Adds a node, makes a learner a voter, or changes an address. A repeated request
@@ -56,14 +56,14 @@ pub(crate) async fn list(State(shared): State<AppState>) -> Result<Response, Api
     request_body = requests::NewMember,
     responses((status = 200, description = "The node is a member as requested", body = answers::Members), SetMemberErrors))]
 pub(crate) async fn set(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let node = shared.node()?;
-    let member = input::member(&json_body(&shared, request).await?.bytes)?;
+    let node = app.node()?;
+    let member = input::member(&json_body(&app, request).await?.bytes)?;
     let is_voter = member.role == requests::Role::Voter;
     let members = node.set_member(member.id, member.peer, is_voter).await?;
-    Ok(members_answer(&shared, node, members).await)
+    Ok(members_answer(&app, node, members).await)
 }
 
 /// Removes a member. A leader first transfers leadership.
@@ -71,11 +71,11 @@ pub(crate) async fn set(
     params(("id" = u64, Path, description = "The member's id")),
     responses((status = 200, description = "The member is removed", body = answers::Members), RemoveMemberErrors))]
 pub(crate) async fn remove(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
-    let node = shared.node()?;
+    let node = app.node()?;
     input::no_parameters(uri.query())?;
     let id = id.parse().map_err(|_| {
         ApiError::new(
@@ -84,5 +84,5 @@ pub(crate) async fn remove(
         )
     })?;
     let members = node.remove_member(id).await?;
-    Ok(members_answer(&shared, node, members).await)
+    Ok(members_answer(&app, node, members).await)
 }

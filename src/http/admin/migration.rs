@@ -14,16 +14,16 @@ use crate::http::{AppState, answer};
 #[utoipa::path(get, path = "/admin/migration", tag = "storage",
     responses((status = 200, description = "The result of the dry run", body = MigrationCheck), StorageErrors))]
 pub(in crate::http) async fn check(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     method: Method,
 ) -> Result<Response, ApiError> {
-    let node = shared.node()?;
+    let node = app.node()?;
     if method == Method::HEAD {
         return Ok(answer::without_body(answer::JSON));
     }
-    let _slot = shared.limits().digest()?;
+    let _slot = app.limits().digest()?;
     let backend = node.status().backend.to_owned();
-    let found = node.rehearse_migration(shared.backup_kind()).await?;
+    let found = node.rehearse_migration(app.backup_kind()).await?;
     let (keys, problems) = found.map_or((0, Vec::new()), |found| (found.rows, found.problems));
     let check = MigrationCheck {
         backend,

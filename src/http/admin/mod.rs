@@ -82,16 +82,16 @@ pub(super) struct Snapshot {
     responses((status = 200, description = "The digests", body = Digest,
         headers(("Aspen-Node-Id" = u64, description = "The node whose data was read"))), DigestErrors))]
 pub(super) async fn digest(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     method: Method,
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let at = input::digest_index(uri.query())?;
-    let node = shared.node()?;
+    let node = app.node()?;
     if method == Method::HEAD {
         return Ok(answer::without_body(answer::JSON));
     }
-    let _slot = shared.limits().digest()?;
+    let _slot = app.limits().digest()?;
     let digests = match at {
         None => node.digest().await?,
         Some(at) => node.digest_at(at).await?.ok_or_else(|| {
@@ -115,9 +115,9 @@ pub(super) async fn digest(
 /// Stops the node as SIGTERM does.
 #[utoipa::path(post, path = "/admin/shutdown", tag = "node",
     responses((status = 202, description = "The node stops", body = Stopping), CommonErrors))]
-pub(super) async fn shutdown(State(shared): State<AppState>) -> Result<Response, ApiError> {
-    shared.node()?;
-    shared.request_stop();
+pub(super) async fn shutdown(State(app): State<AppState>) -> Result<Response, ApiError> {
+    app.node()?;
+    app.request_stop();
     let status = "stopping";
     Ok(answer::json(StatusCode::ACCEPTED, &Stopping { status }))
 }
@@ -125,8 +125,8 @@ pub(super) async fn shutdown(State(shared): State<AppState>) -> Result<Response,
 /// Moves the write-ahead log into the database and truncates it.
 #[utoipa::path(post, path = "/admin/checkpoint", tag = "storage",
     responses((status = 200, description = "Done", body = CheckpointDone), CheckpointErrors))]
-pub(super) async fn checkpoint(State(shared): State<AppState>) -> Result<Response, ApiError> {
-    let done = shared.node()?.checkpoint().await?;
+pub(super) async fn checkpoint(State(app): State<AppState>) -> Result<Response, ApiError> {
+    let done = app.node()?.checkpoint().await?;
     let done = done.map(CheckpointDone::from).unwrap_or_default();
     Ok(answer::json(StatusCode::OK, &done))
 }
@@ -134,15 +134,15 @@ pub(super) async fn checkpoint(State(shared): State<AppState>) -> Result<Respons
 /// The same as `/admin/checkpoint`.
 #[utoipa::path(post, path = "/admin/checkpoint-wal", tag = "storage",
     responses((status = 200, description = "Done", body = CheckpointDone), CheckpointErrors))]
-pub(super) async fn checkpoint_wal(shared: State<AppState>) -> Result<Response, ApiError> {
-    checkpoint(shared).await
+pub(super) async fn checkpoint_wal(app: State<AppState>) -> Result<Response, ApiError> {
+    checkpoint(app).await
 }
 
 /// Makes a Raft snapshot now, so that the log may be shortened.
 #[utoipa::path(post, path = "/admin/snapshot", tag = "storage",
     responses((status = 200, description = "Done", body = Snapshot), StorageErrors))]
-pub(super) async fn snapshot(State(shared): State<AppState>) -> Result<Response, ApiError> {
-    let done = shared.node()?.snapshot().await?;
+pub(super) async fn snapshot(State(app): State<AppState>) -> Result<Response, ApiError> {
+    let done = app.node()?.snapshot().await?;
     let snapshot = Snapshot {
         last_log_index: done.last_log_id.map(|id| id.index),
         term: done.last_log_id.map(|id| id.term),

@@ -16,11 +16,11 @@ use crate::http::{AppState, answer, input};
     request_body = requests::Lead,
     responses((status = 200, description = "The new leader", body = Leader), TransferErrors))]
 pub(crate) async fn transfer(
-    State(shared): State<AppState>,
+    State(app): State<AppState>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let node = shared.node()?;
-    let to = input::next_leader(&json_body(&shared, request).await?.bytes)?;
+    let node = app.node()?;
+    let to = input::next_leader(&json_body(&app, request).await?.bytes)?;
     let elected = node.transfer_leadership(to).await?;
     let (leader, term) = (elected.leader, elected.term);
     Ok(answer::json(StatusCode::OK, &Leader { leader, term }))

@@ -17,7 +17,7 @@ pub(super) fn registry() -> Registry {
     let times: [(&str, &str, &'static DurationHistogram); 8] = [
         (
             "log_write_duration",
-            "Time that writing to the Raft log or its journal took",
+            "Time that writing to the Raft log or its write-ahead log took",
             &counters::LOG_WRITES,
         ),
         (

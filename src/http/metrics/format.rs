@@ -11,16 +11,16 @@ pub(super) const OPEN_METRICS: HeaderValue =
 pub(super) const TEXT: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// Whether the `Accept` header names OpenMetrics, as that of Prometheus does.
+/// Whether the `Accept` header asks for OpenMetrics. The Prometheus server sends such a header.
 pub(super) fn wants_open_metrics(headers: &HeaderMap) -> bool {
     input::accepts(headers, "application/openmetrics-text")
 }
 
 /// Converts OpenMetrics to the text format of Prometheus.
-pub(super) fn to_text(open: &str) -> String {
-    let mut text = String::with_capacity(open.len());
+pub(super) fn to_text(open_metrics: &str) -> String {
+    let mut text = String::with_capacity(open_metrics.len());
     let mut help = "";
-    for line in open.lines() {
+    for line in open_metrics.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             help = rest.split_once(' ').map_or("", |(_, help)| help);
         } else if let Some((name, kind)) = line

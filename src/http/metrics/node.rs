@@ -23,17 +23,17 @@ type Labelled = Family<[(&'static str, String); 1], Gauge>;
 /// Gauges of seconds that differ in one label.
 type SecondsByLabel = Family<[(&'static str, String); 1], Gauge<f64, AtomicU64>>;
 
-pub(super) fn registry(shared: &AppState, status: Option<&RaftStatus>) -> Registry {
+pub(super) fn registry(app: &AppState, status: Option<&RaftStatus>) -> Registry {
     let mut registry = Registry::default();
     let aspen = registry.sub_registry_with_prefix("aspen");
-    let phase = shared.phase();
+    let phase = app.phase();
     let help = "The phase of the node: 1 for the current phase, 0 for the others";
     let phases = one_of("phase", &PHASES, phase.name());
     aspen.register("node_phase", help, phases);
     if let NodePhase::Migrating(progress) = phase {
         migrating(aspen, &progress);
     }
-    if let Some(record) = shared.migration() {
+    if let Some(record) = app.migration() {
         migrated(aspen, record);
     }
     if let Some(status) = status {
@@ -171,7 +171,7 @@ fn storage(aspen: &mut Registry, status: &RaftStatus) {
     for (name, help, bytes) in [
         ("storage_database", "Size of the state machine", database),
         ("storage_wal", "Size of its write-ahead log", wal),
-        ("log", "Size of the Raft log with its journal", log),
+        ("log", "Size of the Raft log with its write-ahead log", log),
         (
             "disk_free",
             "Free space on the data directory's file system",

@@ -12,30 +12,30 @@ pub(super) fn registry() -> Registry {
     let Ok(process) = Process::myself() else {
         return registry;
     };
-    let all = registry.sub_registry_with_prefix("process");
+    let metrics = registry.sub_registry_with_prefix("process");
     if let Ok(stat) = process.stat() {
         #[allow(clippy::cast_precision_loss)] // f64 is precise enough for seconds
         let seconds = (stat.utime + stat.stime) as f64 / procfs::ticks_per_second().max(1) as f64;
         let help = "User and system processor time";
-        all.register_with_unit("cpu", help, Unit::Seconds, ConstCounter::new(seconds));
+        metrics.register_with_unit("cpu", help, Unit::Seconds, ConstCounter::new(seconds));
         let resident = ConstGauge::new(stat.rss_bytes().get());
         let help = "Memory that is in use";
-        all.register_with_unit("resident_memory", help, Unit::Bytes, resident);
+        metrics.register_with_unit("resident_memory", help, Unit::Bytes, resident);
         let virtual_memory = ConstGauge::new(stat.vsize);
         let help = "Address space that is in use";
-        all.register_with_unit("virtual_memory", help, Unit::Bytes, virtual_memory);
+        metrics.register_with_unit("virtual_memory", help, Unit::Bytes, virtual_memory);
         let threads = ConstGauge::new(stat.num_threads);
-        all.register("threads", "Threads", threads);
+        metrics.register("threads", "Threads", threads);
     }
     if let Ok(open) = process.fd_count() {
         let open = ConstGauge::new(u64::try_from(open).unwrap_or(u64::MAX));
-        all.register("open_fds", "Open file descriptors", open);
+        metrics.register("open_fds", "Open file descriptors", open);
     }
     if let Ok(limits) = process.limits()
         && let procfs::process::LimitValue::Value(limit) = limits.max_open_files.soft_limit
     {
         let help = "Maximum number of open file descriptors";
-        all.register("max_fds", help, ConstGauge::new(limit));
+        metrics.register("max_fds", help, ConstGauge::new(limit));
     }
     registry
 }

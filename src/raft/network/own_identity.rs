@@ -1,8 +1,9 @@
 //! This node's own identity, and what it knows about its peers ([`PeerIdentities`]).
 //!
-//! Every node records the incarnation of each member before it exchanges a vote or an entry with it.
-//! `membership_watcher` ensures a handshake with every member. A member that comes back with other data
-//! is refused, and is barred once it learns of the refusal. The remedy is a new member with a new id.
+//! Every node records the incarnation of each member before it exchanges a vote or an entry with
+//! it. `membership_watcher` ensures a handshake with every member. A member that comes back with a
+//! different incarnation is refused, and is barred once it learns of the refusal. The operator must
+//! then replace it with a new member that has a new id.
 //!
 //! A node is also barred if its directory was restored from an older copy: its start count is too
 //! low, or it lacks entries that it has confirmed to the leader. Two processes that run on copies
@@ -127,7 +128,7 @@ impl Local {
         Ok(warnings)
     }
 
-    /// Loads another secret or newer certificates. Connections that these would refuse are closed.
+    /// Loads a new secret or certificates. Connections to peers that are no longer trusted close.
     pub(in crate::raft) fn reload_tls(
         &self,
         protection: &Protection,
@@ -178,7 +179,7 @@ impl Local {
         }
     }
 
-    /// Why a connection failed, if the error shows it.
+    /// Explains a TLS error to the operator; `None` if there is no explanation for `error`.
     pub(in crate::raft) fn explain(&self, error: &io::Error) -> Option<&'static str> {
         self.tls.as_ref()?.explain(error)
     }
@@ -193,7 +194,7 @@ impl Local {
     }
 
     /// Sets the cluster's id in memory.
-    pub(in crate::raft) fn join(&self, cluster: &str, provisional: bool) {
+    pub(in crate::raft) fn set_cluster(&self, cluster: &str, provisional: bool) {
         let mut state = self.state.write();
         state.cluster = Some(cluster.to_owned());
         state.provisional = provisional;
@@ -233,7 +234,8 @@ impl Local {
         *self.leader_heard.lock() = Some(Instant::now());
     }
 
-    /// Whether this process has led, or heard from a leader. That counts as accepted by a majority.
+    /// Whether this process has been the leader or has heard from one. If so, peers assume that a
+    /// majority has accepted this process.
     pub(in crate::raft) fn is_admitted(&self) -> bool {
         self.leader_heard.lock().is_some()
     }
@@ -252,7 +254,7 @@ impl Local {
         self.state.write().feature_level = level;
     }
 
-    /// The highest feature level that each of these nodes reads; `None` before a handshake with it.
+    /// The highest feature level that each member can read; `None` until its first handshake.
     pub(in crate::raft) fn feature_levels(
         &self,
         members: impl Iterator<Item = u64>,
@@ -308,8 +310,8 @@ impl Local {
     /// Notes that another node knows a membership, at index `at`, without this node.
     pub(in crate::raft) fn record_removal(&self, at: u64) {
         let mut state = self.state.write();
-        let known = state.members_at.is_some() && Some(at) > state.members_at;
-        if known && Some(at) > state.removed_at {
+        let is_newer = state.members_at.is_some() && Some(at) > state.members_at;
+        if is_newer && Some(at) > state.removed_at {
             state.removed_at = Some(at);
             drop(state);
             tracing::warn!(
@@ -346,21 +348,21 @@ impl Local {
         };
         self.record(move |log, path| identity_records::record(log, &identity, path))
             .await?;
-        self.join(cluster, !agreed);
+        self.set_cluster(cluster, !agreed);
         Ok(())
     }
 
     /// Whether the incarnation of node `id` is recorded.
-    pub(in crate::raft) fn has_met(&self, id: u64) -> bool {
+    pub(in crate::raft) fn is_recorded(&self, id: u64) -> bool {
         self.state.read().identities.is_recorded(id)
     }
 
     /// Whether the incarnation of member `id` is recorded and its current session is known.
     pub(in crate::raft) fn knows_process(&self, id: u64) -> bool {
-        self.has_met(id) && self.session(id).is_some()
+        self.is_recorded(id) && self.session(id).is_some()
     }
 
-    /// Classifies a process that claims to be node `id`, on data with this history.
+    /// Classifies a process that claims to be node `id`. `history` has that node's latest sessions.
     pub(in crate::raft) fn classify(
         &self,
         id: u64,
@@ -370,14 +372,14 @@ impl Local {
         self.state.read().identities.classify(id, process, history)
     }
 
-    /// The current process of node `id`.
+    /// The session of the current process of node `id`.
     pub(in crate::raft) fn session(&self, id: u64) -> Option<u128> {
         self.state.read().identities.session(id)
     }
 
     /// Makes `process` the current process of node `id`. `before` was the current session when the
-    /// handshake began. Fails if a third process became current since, or the node has lost its
-    /// data.
+    /// handshake began. Fails if a different process of that node has become current since then,
+    /// or if a different incarnation is recorded for the node.
     pub(in crate::raft) async fn accept_process(
         &self,
         id: u64,
@@ -388,7 +390,7 @@ impl Local {
         let current = self.session(id);
         if current != before && current != Some(process.session) {
             return Err(format!(
-                "node {id} restarted during the handshake; this is tried again"
+                "node {id} restarted during the handshake; the handshake will be repeated"
             ));
         }
         let is_new = {
@@ -405,19 +407,19 @@ impl Local {
         }
         if let Some((log, _)) = &self.log_and_path
             && current != Some(process.session)
-            && self.has_met(id)
+            && self.is_recorded(id)
         {
             identity_records::save_last_met(log, &self.state.read().identities.last());
         }
         Ok(())
     }
 
-    /// Records the incarnation of the new member `id`. Returns `false` if it is unknown or not
-    /// saved.
+    /// Records the incarnation of the new member `id`. Returns `false` if the incarnation is
+    /// unknown, or if writing the record fails.
     pub(in crate::raft) async fn record_incarnation_if_known(&self, id: u64) -> bool {
         let _recording = self.recording.lock().await;
-        let was_met = self.state.read().identities.incarnation(id).is_some();
-        was_met && self.record_incarnation(id).await.is_ok()
+        let is_known = self.state.read().identities.incarnation(id).is_some();
+        is_known && self.record_incarnation(id).await.is_ok()
     }
 
     /// Records the incarnation of node `id`, a member.

@@ -305,7 +305,7 @@ impl Peers {
         id: u64,
         address: &str,
     ) -> Result<bool, HandshakeError> {
-        if !self.local().has_met(id) {
+        if !self.local().is_recorded(id) {
             return Ok(false);
         }
         let asked = self.connect_and_handshake(id, address, Purpose::Identify);

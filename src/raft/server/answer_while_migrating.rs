@@ -119,7 +119,7 @@ mod tests {
         };
         let (mut here, there) = tokio::io::duplex(4096);
         let (asks, answers) = (Local::new(1), Local::new(2));
-        asks.join("c", false);
+        asks.set_cluster("c", false);
         let asking = handshake::ask(&mut here, &asks, 2, Purpose::Requests);
         let answering = answer(Box::new(there), &answers, progress);
         let (asked, answered) = tokio::join!(asking, answering);

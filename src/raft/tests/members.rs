@@ -314,7 +314,7 @@ async fn a_node_may_restart_while_the_others_are_a_majority_and_well() {
 impl Cluster {
     /// Returns once every node that runs has met every other.
     pub(super) async fn until_all_have_met(&self) {
-        eventually("a meeting of all", || {
+        eventually("every node has met every other", || {
             let mut pairs = self
                 .running
                 .iter()

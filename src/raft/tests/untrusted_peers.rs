@@ -19,7 +19,7 @@ pub(super) fn impostor(cluster: &Cluster, id: u64, cluster_id: &str, secret: &st
     if let Some(node) = cluster.running.get(&id) {
         local.pose_as(node.process());
     }
-    local.join(cluster_id, false);
+    local.set_cluster(cluster_id, false);
     Peers::new(Arc::new(local), cluster.addresses.clone())
 }
 
@@ -53,7 +53,7 @@ async fn untrusted_peers_are_refused_and_change_nothing() {
     let vote = Call::Vote(candidacy(2, false));
     for (peer, part) in [
         (
-            impostor(&cluster, 2, id, "what-a-stranger-guesses-the-secret-is"),
+            impostor(&cluster, 2, id, "what-an-impostor-guesses-the-secret-is"),
             "does not know",
         ),
         (impostor(&cluster, 2, "another", SECRET), "not another"),
@@ -173,7 +173,7 @@ async fn a_peer_without_a_certificate_for_its_node_id_is_refused() {
             in_a_test(|| local.configure_tls(&files)).unwrap();
         }
         local.speak_as(2);
-        local.join(&id, false);
+        local.set_cluster(&id, false);
         let peer = Peers::new(Arc::new(local), cluster.addresses.clone());
         let asked = send_call(&peer, 1, &Call::Vote(candidacy(2, false))).await;
         assert!(
@@ -227,7 +227,7 @@ async fn a_node_that_shows_the_certificate_of_another_one_is_not_connected_to() 
     let mut local = Local::new(2);
     let files = Protection::Certificates(authority.files(2));
     in_a_test(|| local.configure_tls(&files)).unwrap();
-    local.join(&cluster.id().await, false);
+    local.set_cluster(&cluster.id().await, false);
     let swapped = BTreeMap::from([(1, cluster.addresses[&3].clone())]);
     let other = Peers::new(Arc::new(local), swapped);
     let asked = send_call(&other, 1, &Call::ReadIndex).await.unwrap_err();

@@ -26,7 +26,7 @@ fn control() -> CopyControl<'static> {
 }
 
 /// A copy of some pairs and many idempotent writes, more than one batch.
-struct Copy {
+struct WrittenCopy {
     path: PathBuf,
     file: File,
     read: ReadSummary,
@@ -61,7 +61,7 @@ fn metadata() -> Metadata {
     }
 }
 
-impl Copy {
+impl WrittenCopy {
     fn made(
         build: impl FnOnce(&Path, &File, super::super::copy_rows::Feed) -> Result<(), TargetError>,
     ) -> Self {
@@ -222,7 +222,7 @@ fn whatever_changes_in_a_sqlite_copy_is_found() {
         ("INSERT INTO state_machine_meta VALUES ('more', x'00')", [Metadata; 2]),
     ];
     for (change, expected) in changes {
-        let copy = Copy::sqlite();
+        let copy = WrittenCopy::sqlite();
         assert_eq!(copy.verify_sqlite().map(found), [Nothing; 2]);
         copy.execute(change);
         assert_eq!(copy.verify_sqlite().map(found), expected, "{change}");
@@ -254,7 +254,7 @@ fn an_index_that_disagrees_with_its_table_is_found() {
             "UPDATE state_machine_kv SET rowid = 50 WHERE rowid = 1000",
         ),
     ] {
-        let copy = Copy::sqlite();
+        let copy = WrittenCopy::sqlite();
         copy.execute(both);
         copy.execute_on_the_table_alone("state_machine_kv", table);
         let [all, _] = copy.verify_sqlite();
@@ -264,12 +264,12 @@ fn an_index_that_disagrees_with_its_table_is_found() {
     let change = "DELETE FROM aspen_idempotency WHERE log_index = 20";
     let back = "INSERT INTO aspen_idempotency SELECT 20, 'key-2', record
         FROM aspen_idempotency WHERE log_index = 30";
-    let copy = Copy::sqlite();
+    let copy = WrittenCopy::sqlite();
     copy.execute(change);
     copy.execute_on_the_table_alone("aspen_idempotency", back);
     assert_eq!(copy.verify_sqlite().map(found), [Found::Damage; 2]);
     // It is not the way of changing it that is found.
-    let copy = Copy::sqlite();
+    let copy = WrittenCopy::sqlite();
     for table in ["state_machine_kv", "aspen_idempotency"] {
         copy.execute_on_the_table_alone(table, "SELECT 1");
     }
@@ -280,7 +280,7 @@ fn an_index_that_disagrees_with_its_table_is_found() {
 fn a_page_that_no_tree_has_is_found() {
     // Where the header of a SQLite file has the number of its pages.
     const PAGES: u64 = 28;
-    let copy = Copy::sqlite();
+    let copy = WrittenCopy::sqlite();
     let length = copy.file.metadata().unwrap().len();
     copy.file.set_len(length + 4096).unwrap();
     let pages = u32::try_from(length / 4096 + 1).unwrap();
@@ -340,7 +340,7 @@ fn whatever_changes_in_a_redb_copy_is_found() {
         ),
     ];
     for (n, (change, expected)) in changes.into_iter().enumerate() {
-        let copy = Copy::redb();
+        let copy = WrittenCopy::redb();
         assert_eq!(copy.verify_redb().map(found), [Nothing; 2]);
         let database = redb::open(&copy.file).unwrap();
         let write = database.begin_write().unwrap();
@@ -356,7 +356,7 @@ fn whatever_changes_in_a_redb_copy_is_found() {
 
 #[test]
 fn a_flipped_bit_in_a_redb_copy_is_found_though_nothing_reads_it() {
-    let copy = Copy::redb();
+    let copy = WrittenCopy::redb();
     let bytes = std::fs::read(&copy.path).unwrap();
     // The sample has other rows.
     let at = bytes.windows(9).rposition(|row| row == b"value-051");
@@ -377,7 +377,7 @@ fn a_sqlite_copy_is_verified_with_its_idempotent_writes() {
         "DELETE FROM aspen_idempotency",
         "DROP TABLE aspen_idempotency",
     ] {
-        let copy = Copy::sqlite();
+        let copy = WrittenCopy::sqlite();
         let [(), ()] = copy.verify_sqlite().map(Result::unwrap);
         let connection = Connection::open(&copy.path).unwrap();
         connection.execute_batch(change).unwrap();
@@ -423,7 +423,7 @@ fn a_redb_copy_is_verified_with_its_idempotent_writes() {
         ),
     ];
     for (change, differs) in changes {
-        let copy = Copy::redb();
+        let copy = WrittenCopy::redb();
         let [(), ()] = copy.verify_redb().map(Result::unwrap);
         let database = redb::open(&copy.file).unwrap();
         let write = database.begin_write().unwrap();

@@ -92,7 +92,7 @@ pub struct Bounds {
 pub struct Log(Arc<OpenLog>);
 
 struct OpenLog {
-    shared: Arc<WriteQueue>,
+    queue: Arc<WriteQueue>,
     mode: WriterMode,
 }
 
@@ -123,13 +123,13 @@ impl Log {
     ) -> Result<Self, LogError> {
         let (file, found) = LogFile::open(path, begins_after, disk.as_ref())?;
         let recent = RecentEntries::new(found.bounds, found.begin, found.bytes, recent_bytes);
-        let shared = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
-        let writer = QueueWriter::new(Arc::clone(&shared), disk);
+        let queue = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
+        let writer = QueueWriter::new(Arc::clone(&queue), disk);
         let thread = threads::start("raft-log", move || writer.run())
             .map_err(std::io::Error::from)
             .map_err(|error| LogError::of("start the writer of", path, error.into()))?;
         Ok(Self(Arc::new(OpenLog {
-            shared,
+            queue,
             mode: WriterMode::Thread(Mutex::new(Some(thread))),
         })))
     }
@@ -145,11 +145,11 @@ impl Log {
     ) -> Result<Self, LogError> {
         let (file, found) = LogFile::open(path, begins_after, disk.as_ref())?;
         let recent = RecentEntries::new(found.bounds, found.begin, found.bytes, RECENT_BYTES);
-        let shared = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
-        let writer = QueueWriter::new(Arc::clone(&shared), Arc::clone(&disk));
+        let queue = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
+        let writer = QueueWriter::new(Arc::clone(&queue), Arc::clone(&disk));
         let writer = Box::new(Mutex::new(writer));
         Ok(Self(Arc::new(OpenLog {
-            shared,
+            queue,
             mode: WriterMode::Manual(disk, writer),
         })))
     }
@@ -160,7 +160,7 @@ impl Log {
         done: Done,
         change: impl FnOnce(&mut QueuedLog) -> Result<LogChange, LogError>,
     ) {
-        self.shared().enqueue(done, change);
+        self.queue().enqueue(done, change);
         if let WriterMode::Manual(disk, _) = &self.0.mode {
             disk.on_queued(ManualWriter(Arc::downgrade(&self.0)));
         }
@@ -169,19 +169,19 @@ impl Log {
     /// The bounds of the log, with all queued operations included.
     #[must_use]
     pub fn bounds(&self) -> Bounds {
-        self.shared().state().recent.bounds
+        self.queue().state().recent.bounds
     }
 
     /// The last vote that was queued for saving.
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
-        self.shared().state().vote
+        self.queue().state().vote
     }
 
     /// The last committed position that was queued for saving.
     #[must_use]
     pub fn committed(&self) -> Option<LogId> {
-        self.shared().state().committed
+        self.queue().state().committed
     }
 
     /// Saves the vote, and calls `done` when it is durable.
@@ -198,7 +198,7 @@ impl Log {
     /// Saves the committed position together with one of the next durable operations, at the latest
     /// when the log is closed.
     pub fn save_committed(&self, committed: Option<LogId>) {
-        self.shared().state().committed = committed;
+        self.queue().state().committed = committed;
     }
 
     /// Appends `entries`. They can be read at once; `done` is called when they are durable. They
@@ -214,7 +214,7 @@ impl Log {
             let expected = state.recent.next().unwrap_or(first);
             let mut indexed = entries.iter().zip(expected..);
             if let Some((entry, expected)) = indexed.find(|(e, at)| e.log_id.index != *at) {
-                let path = self.shared().file.path.clone();
+                let path = self.queue().file.path.clone();
                 let found = entry.log_id.index;
                 return Err(LogError::Order {
                     path,
@@ -280,14 +280,14 @@ impl Log {
         range: &Range<u64>,
         max_bytes: u64,
     ) -> Option<Result<Vec<Entry>, LogError>> {
-        let (from, encoded) = self.shared().state().recent.read_all(range, max_bytes)?;
+        let (from, encoded) = self.queue().state().recent.read_all(range, max_bytes)?;
         Some(self.decode(from, &encoded))
     }
 
     fn decode(&self, from: u64, encoded: &[Encoded]) -> Result<Vec<Entry>, LogError> {
         let entries = encoded.iter().zip(from..);
         entries
-            .map(|(bytes, index)| tables::decode(&self.shared().file.path, index, bytes))
+            .map(|(bytes, index)| tables::decode(&self.queue().file.path, index, bytes))
             .collect()
     }
 
@@ -297,10 +297,10 @@ impl Log {
         range: Range<u64>,
         max_bytes: u64,
     ) -> Result<(u64, Vec<Encoded>), LogError> {
-        let file = &self.shared().file;
+        let file = &self.queue().file;
         'again: loop {
             let (mut entries, mut taken) = (Vec::<Encoded>::new(), 0);
-            let mut state = self.shared().state();
+            let mut state = self.queue().state();
             let Range { start, end } = state.recent.within(&range);
             let truncations = state.recent.truncations;
             let mut next = start;
@@ -314,7 +314,7 @@ impl Log {
                 // Release the lock, so that other threads continue during the disk read.
                 drop(state);
                 let read = file.read(next, end.min(first_in_memory), left, at_least_one);
-                state = self.shared().state();
+                state = self.queue().state();
                 if state.recent.truncations != truncations || state.recent.begin > start {
                     continue 'again;
                 }
@@ -338,7 +338,7 @@ impl Log {
     /// # Errors
     /// When the file cannot be read.
     pub fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, LogError> {
-        let file = &self.shared().file;
+        let file = &self.queue().file;
         file.meta(name)
             .map_err(|error| LogError::of("read", &file.path, error))
     }
@@ -379,7 +379,7 @@ impl Log {
                 Err(RecvTimeoutError::Timeout) => {}
             }
         };
-        let path = &self.shared().file.path;
+        let path = &self.queue().file.path;
         match result.map_err(|error| error.downcast::<LogError>()) {
             Ok(()) => Ok(true),
             Err(Ok(error)) => Err(error),
@@ -396,31 +396,31 @@ impl Log {
     /// How many operations were queued, and how many of them are durable.
     #[must_use]
     pub fn work(&self) -> Work {
-        self.shared().work()
+        self.queue().work()
     }
 
     /// Why writes are stalled, if they are: the disk is full, and the log retries.
     #[must_use]
     pub fn stalled(&self) -> Option<String> {
-        self.shared().file.enospc_retry.reason()
+        self.queue().file.enospc_retry.reason()
     }
 
     /// The index at which the last `bytes` bytes of the log begin, approximately.
     #[must_use]
     pub fn index_for_last(&self, bytes: u64) -> u64 {
-        self.shared().state().recent.index_for_last(bytes)
+        self.queue().state().recent.index_for_last(bytes)
     }
 
     /// The disk usage of the log and its WAL, in bytes.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
-        self.shared().file.bytes()
+        self.queue().file.bytes()
     }
 
     /// How many fdatasyncs the log has made since it was opened. Many operations share one.
     #[must_use]
     pub fn syncs(&self) -> u64 {
-        self.shared().file.syncs()
+        self.queue().file.syncs()
     }
 
     /// Finishes the queued operations, saves the committed position and closes the file. Later
@@ -432,13 +432,13 @@ impl Log {
         self.0.close()
     }
 
-    fn shared(&self) -> &Arc<WriteQueue> {
-        &self.0.shared
+    fn queue(&self) -> &Arc<WriteQueue> {
+        &self.0.queue
     }
 
     fn record_error(&self, source: crate::format::raft_metadata::RecordError) -> LogError {
         LogError::Record {
-            path: self.shared().file.path.clone(),
+            path: self.queue().file.path.clone(),
             source: Arc::new(source),
         }
     }
@@ -446,7 +446,7 @@ impl Log {
 
 impl OpenLog {
     fn close(&self) -> Result<(), LogError> {
-        self.shared.begin_closing();
+        self.queue.begin_closing();
         match &self.mode {
             WriterMode::Thread(thread) => {
                 let thread = thread.lock().take();

@@ -316,7 +316,8 @@ pub(super) fn require_flushed(
         true => Err(error::damaged(
             path,
             format!(
-                "it is an older copy, and confirmed entries are in {}: put back the log file that belongs to this journal",
+                "it is an older copy, and confirmed entries are in {}: put back the log file \
+                 that belongs to this write-ahead log",
                 wal.display()
             ),
         )),
@@ -336,12 +337,13 @@ pub(super) fn unflushed(
 ) -> Result<Unflushed, LogError> {
     let wal = names::raft_log_wal(path);
     let damaged = |what: &str| error::damaged(path, format!("{what} ({})", wal.display()));
-    let mark = Mark::decode(mark).ok_or_else(|| damaged("its record of the journal is invalid"))?;
+    let mark = Mark::decode(mark)
+        .ok_or_else(|| damaged("its record of the write-ahead log is invalid"))?;
     let open_error = |error: io::Error| error::cannot_open(path, error.into());
     let opened = match durable::open_to_write(&wal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Err(damaged(
-                "confirmed entries are missing: its journal does not exist",
+                "confirmed entries are missing: its write-ahead log does not exist",
             ));
         }
         opened => opened.map_err(open_error)?,
@@ -351,7 +353,7 @@ pub(super) fn unflushed(
     let length = opened.len().map_err(open_error)?;
     if length > MAX_WAL_BYTES || mark.segment.checked_mul(2) != Some(length) {
         return Err(damaged(
-            "confirmed entries are missing: its journal has the wrong length",
+            "confirmed entries are missing: its write-ahead log has the wrong length",
         ));
     }
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
@@ -362,12 +364,12 @@ pub(super) fn unflushed(
     for record in [even, odd].into_iter().filter_map(WalRecord::parse) {
         if record.id != mark.id {
             return Err(damaged(
-                "confirmed entries are missing: the journal is that of another log",
+                "confirmed entries are missing: the write-ahead log is that of another log",
             ));
         }
         if record.epoch.saturating_sub(mark.epoch) > 1 {
             return Err(damaged(
-                "confirmed entries are missing: it is older than its journal",
+                "confirmed entries are missing: it is older than its write-ahead log",
             ));
         }
     }
@@ -380,7 +382,8 @@ pub(super) fn unflushed(
         while let Some(record) = complete(rest) {
             if next.is_some_and(|next| next != record.first) {
                 let (first, next) = (record.first, next.unwrap_or(0));
-                let what = format!("entry {next} is missing before entry {first} of its journal");
+                let what =
+                    format!("entry {next} is missing before entry {first} of its write-ahead log");
                 return Err(damaged(&what));
             }
             for (index, entry) in (record.first..).zip(record.entries) {
@@ -395,7 +398,9 @@ pub(super) fn unflushed(
         // a broken one proves damage.
         let mut offsets = (0..rest.len()).step_by(PAGE);
         if offsets.any(|at| complete(&rest[at..]).is_some()) {
-            return Err(damaged("confirmed entries are damaged in its journal"));
+            return Err(damaged(
+                "confirmed entries are damaged in its write-ahead log",
+            ));
         }
     }
     Ok(found)

@@ -43,8 +43,8 @@ pub(super) struct FlushBatch {
 impl FlushBatch {
     /// Writes the batch to the file. If this completes the running purge, returns the last purged
     /// entry.
-    pub(super) fn write(&self, shared: &WriteQueue) -> Result<Option<LogId>, LogError> {
-        let written = shared.file.write(|tables| {
+    pub(super) fn write(&self, queue: &WriteQueue) -> Result<Option<LogId>, LogError> {
+        let written = queue.file.write(|tables| {
             for change in &self.changes {
                 apply(tables, change)?;
             }
@@ -60,15 +60,15 @@ impl FlushBatch {
                 None => Ok(None),
             }
         });
-        let purged = written.map_err(|error| LogError::of("write to", &shared.file.path, error))?;
-        shared.state().mark_flushed(self.upto, self.committed);
+        let purged = written.map_err(|error| LogError::of("write to", &queue.file.path, error))?;
+        queue.state().mark_flushed(self.upto, self.committed);
         Ok(purged)
     }
 }
 
 /// Runs jobs, one at a time.
 pub(super) struct WalFlusher {
-    shared: Arc<WriteQueue>,
+    queue: Arc<WriteQueue>,
     pub(super) disk: Arc<dyn Disk>,
     thread: Option<(Sender<FlusherJob>, JoinHandle<()>)>,
     /// The pending job, if the flusher has no thread.
@@ -76,9 +76,9 @@ pub(super) struct WalFlusher {
 }
 
 impl WalFlusher {
-    pub(super) fn new(shared: Arc<WriteQueue>, disk: Arc<dyn Disk>) -> Self {
+    pub(super) fn new(queue: Arc<WriteQueue>, disk: Arc<dyn Disk>) -> Self {
         Self {
-            shared,
+            queue,
             disk,
             thread: None,
             job: None,
@@ -88,13 +88,13 @@ impl WalFlusher {
     /// Starts the thread that runs all later jobs.
     pub(super) fn start_thread(&mut self) -> io::Result<()> {
         let (jobs, receiver) = channel::<FlusherJob>();
-        let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(&self.disk));
+        let (queue, disk) = (Arc::clone(&self.queue), Arc::clone(&self.disk));
         let work = move || {
-            shared.file.enospc_retry.begin();
+            queue.file.enospc_retry.begin();
             for job in receiver {
-                let result = job.run(&shared, disk.as_ref());
-                shared.state().flusher_state = FlusherState::Finished(result);
-                shared.wake();
+                let result = job.run(&queue, disk.as_ref());
+                queue.state().flusher_state = FlusherState::Finished(result);
+                queue.wake();
             }
         };
         self.thread = Some((jobs, threads::start("raft-log-file", work)?));
@@ -103,7 +103,7 @@ impl WalFlusher {
 
     /// Starts a job. The previous job must have ended.
     pub(super) fn submit(&mut self, job: FlusherJob) {
-        self.shared.state().flusher_state = FlusherState::Busy;
+        self.queue.state().flusher_state = FlusherState::Busy;
         self.job = match &self.thread {
             Some((jobs, _)) => jobs.send(job).err().map(|unsent| unsent.0),
             None => Some(job),
@@ -115,8 +115,8 @@ impl WalFlusher {
         let Some(job) = self.job.take() else {
             return false;
         };
-        let result = job.run(&self.shared, self.disk.as_ref());
-        self.shared.state().flusher_state = FlusherState::Finished(result);
+        let result = job.run(&self.queue, self.disk.as_ref());
+        self.queue.state().flusher_state = FlusherState::Finished(result);
         true
     }
 
@@ -131,7 +131,7 @@ impl WalFlusher {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        matches!(self.shared.state().flusher_state, FlusherState::Idle)
+        matches!(self.queue.state().flusher_state, FlusherState::Idle)
     }
 
     /// Takes the result of the last job; `None` if there is none yet. With `wait`, a running job is
@@ -140,9 +140,9 @@ impl WalFlusher {
         if wait {
             self.run_pending_job();
         }
-        let mut state = self.shared.state();
+        let mut state = self.queue.state();
         while wait && matches!(state.flusher_state, FlusherState::Busy) {
-            self.shared.wait(&mut state);
+            self.queue.wait(&mut state);
         }
         match std::mem::replace(&mut state.flusher_state, FlusherState::Idle) {
             FlusherState::Finished(result) => Some(result),
@@ -155,21 +155,21 @@ impl WalFlusher {
 }
 
 impl FlusherJob {
-    fn run(self, shared: &WriteQueue, disk: &dyn Disk) -> JobResult {
-        let path = &shared.file.path;
-        panics::contained(|| self.execute(shared, disk)).unwrap_or_else(|reason| {
+    fn run(self, queue: &WriteQueue, disk: &dyn Disk) -> JobResult {
+        let path = &queue.file.path;
+        panics::contained(|| self.execute(queue, disk)).unwrap_or_else(|reason| {
             let error = redb::Error::Corrupted(format!("a thread panicked: {reason}"));
             JobResult::Flushed(Err(LogError::of("write to", path, error)))
         })
     }
 
-    fn execute(self, shared: &WriteQueue, disk: &dyn Disk) -> JobResult {
+    fn execute(self, queue: &WriteQueue, disk: &dyn Disk) -> JobResult {
         match self {
             Self::CreateWal => {
-                let syncs = Arc::clone(&shared.file.syncs);
-                JobResult::WalCreated(Wal::create(&shared.file.path, disk, syncs))
+                let syncs = Arc::clone(&queue.file.syncs);
+                JobResult::WalCreated(Wal::create(&queue.file.path, disk, syncs))
             }
-            Self::Flush(batch) => JobResult::Flushed(batch.write(shared)),
+            Self::Flush(batch) => JobResult::Flushed(batch.write(queue)),
         }
     }
 }

@@ -44,7 +44,7 @@ enum WalState {
 
 /// Makes the queued operations durable.
 pub(super) struct QueueWriter {
-    shared: Arc<WriteQueue>,
+    queue: Arc<WriteQueue>,
     flusher: WalFlusher,
     wal_state: WalState,
     /// Changes that are in the WAL and whose flush has not started yet.
@@ -67,10 +67,10 @@ pub(super) struct QueueWriter {
 }
 
 impl QueueWriter {
-    pub(super) fn new(shared: Arc<WriteQueue>, disk: Arc<dyn Disk>) -> Self {
+    pub(super) fn new(queue: Arc<WriteQueue>, disk: Arc<dyn Disk>) -> Self {
         Self {
-            flusher: WalFlusher::new(Arc::clone(&shared), disk),
-            shared,
+            flusher: WalFlusher::new(Arc::clone(&queue), disk),
+            queue,
             wal_state: WalState::Absent(None),
             unflushed: Vec::new(),
             upto: 0,
@@ -89,20 +89,20 @@ impl QueueWriter {
     pub(super) fn run(mut self) -> Result<(), LogError> {
         panics::contained(|| self.write_until_closed()).unwrap_or_else(|reason| {
             let error = redb::Error::Corrupted(format!("a thread panicked: {reason}"));
-            let error = LogError::of("write to", &self.shared.file.path, error);
+            let error = LogError::of("write to", &self.queue.file.path, error);
             self.fail(&error);
             Err(error)
         })
     }
 
     fn write_until_closed(&mut self) -> Result<(), LogError> {
-        self.shared.file.enospc_retry.begin();
+        self.queue.file.enospc_retry.begin();
         if let Err(error) = self.flusher.start_thread() {
-            let path = &self.shared.file.path;
+            let path = &self.queue.file.path;
             let error = LogError::of("start a thread for", path, error.into());
             self.fail(&error);
         }
-        while let Some(group) = self.shared.next_group(self.purging.is_some()) {
+        while let Some(group) = self.queue.next_group(self.purging.is_some()) {
             self.commit_group(group);
         }
         self.close()
@@ -110,7 +110,7 @@ impl QueueWriter {
 
     /// Writes one group of queued operations, if there is any.
     pub(super) fn write_group(&mut self) -> bool {
-        match self.shared.try_next_group(self.purging.is_some()) {
+        match self.queue.try_next_group(self.purging.is_some()) {
             Some(group) => self.commit_group(group),
             None => return self.flusher.run_pending_job(),
         }
@@ -125,7 +125,7 @@ impl QueueWriter {
         self.take_flusher_result(true);
         self.flusher.stop_thread();
         let flushed = self.check_not_failed().and_then(|()| self.flush_the_rest());
-        let file = &self.shared.file;
+        let file = &self.queue.file;
         let closed = file.close();
         let closed = closed.map_err(|error| LogError::of("close", &file.path, error));
         if flushed.is_ok() {
@@ -187,7 +187,7 @@ impl QueueWriter {
         match written {
             Ok(()) => {
                 (self.upto, self.committed) = (group.upto, group.committed);
-                self.shared.mark_durable(group.upto);
+                self.queue.mark_durable(group.upto);
                 self.groups += 1;
                 while let Some(done) = self.group_waiters.pop_front() {
                     done(Ok(()));
@@ -230,8 +230,12 @@ impl QueueWriter {
             // The disk is full. Write to the log's file instead: that write waits for space.
             Ok(false) => Ok(Some(changes)),
             Err(error) => {
-                let path = &self.shared.file.path;
-                Err(LogError::of("write the journal of", path, error.into()))
+                let path = &self.queue.file.path;
+                Err(LogError::of(
+                    "write to the write-ahead log of",
+                    path,
+                    error.into(),
+                ))
             }
         }
     }
@@ -261,7 +265,7 @@ impl QueueWriter {
             purge: self.purging,
             mark,
         };
-        let purged = batch.write(&self.shared)?;
+        let purged = batch.write(&self.queue)?;
         self.wal_state = match std::mem::replace(&mut self.wal_state, WalState::Creating) {
             WalState::Created(wal) => WalState::Active(wal),
             WalState::Active(mut wal) => {
@@ -320,8 +324,9 @@ impl QueueWriter {
             Some(JobResult::WalCreated(Ok(wal))) => self.wal_state = WalState::Created(wal),
             Some(JobResult::WalCreated(Err(error))) => {
                 tracing::debug!(
-                    "The Raft log {} cannot create its journal, and writes more slowly without it: {}",
-                    self.shared.file.path.display(),
+                    "The Raft log {} cannot create its write-ahead log, and writes more slowly \
+                     without it: {}",
+                    self.queue.file.path.display(),
                     Chain(&error)
                 );
                 self.wal_state = WalState::Absent(Some(Instant::now() + WAL_RETRY_INTERVAL));
@@ -343,12 +348,12 @@ impl QueueWriter {
 
     /// The committed position, if it has changed since it was last saved in the file.
     fn unflushed_committed(&self) -> Option<Option<LogId>> {
-        let state = self.shared.state();
+        let state = self.queue.state();
         state.is_committed_unflushed().then_some(state.committed)
     }
 
     fn check_not_failed(&self) -> Result<(), LogError> {
-        let failed = self.shared.state().failed.clone();
+        let failed = self.queue.state().failed.clone();
         failed.map_or(Ok(()), Err)
     }
 
@@ -358,7 +363,7 @@ impl QueueWriter {
         let mut waiting = std::mem::take(&mut self.group_waiters);
         waiting.extend(self.purge_waiters.drain(..));
         waiting.extend(self.group_purge_waiters.drain(..));
-        waiting.extend(self.shared.state().fail(error.clone()));
+        waiting.extend(self.queue.state().fail(error.clone()));
         for done in waiting {
             done(Err(error.clone().into()));
         }

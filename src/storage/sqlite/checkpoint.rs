@@ -204,7 +204,7 @@ impl SharedDatabase {
                 if complete {
                     self.wal_monitor.restarted();
                     if let Some(writer) = writer.as_ref() {
-                        writer.log_was_reset();
+                        writer.wal_was_reset();
                     }
                     pass.copied = pass.pages;
                 }

@@ -69,14 +69,15 @@ const WRITER_WAIT: Duration = Duration::from_millis(100);
 
 /// An open database. Dropping it closes the database and ends the thread that checkpoints.
 pub(super) struct SqliteEngine {
-    shared: Arc<SharedDatabase>,
+    database: Arc<SharedDatabase>,
     checkpoint_thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 /// The state that [`SqliteEngine`] shares with the thread that checkpoints.
 struct SharedDatabase {
     path: PathBuf,
-    /// `None` once closed. This mutex is fair, so that a checkpoint gets it on a busy node too.
+    /// `None` once closed. This mutex is eventually fair: about every 0.5 ms, an unlock hands it
+    /// to the thread that has waited longest. So a checkpoint gets it on a busy node too.
     writer: Mutex<Option<SqliteWriter>>,
     checkpointer: Mutex<Option<Checkpointer>>,
     pool: Pool,
@@ -105,7 +106,7 @@ impl SqliteEngine {
         let checkpointer = Checkpointer::open(path, &writer)?;
         let pool = Pool::new(path, pool_size)?;
         let applied = pool.read(read_applied)??;
-        let shared = Arc::new(SharedDatabase {
+        let database = Arc::new(SharedDatabase {
             path: path.to_owned(),
             writer: Mutex::new(Some(writer)),
             checkpointer: Mutex::new(Some(checkpointer)),
@@ -117,11 +118,11 @@ impl SqliteEngine {
             threshold,
             stop: Arc::default(),
         });
-        let database = Arc::clone(&shared);
-        let thread = threads::start("checkpoint", move || database.checkpoint_loop());
+        let for_thread = Arc::clone(&database);
+        let thread = threads::start("checkpoint", move || for_thread.checkpoint_loop());
         let thread = thread.map_err(|error| StorageError::file(path, error.into()))?;
         Ok(Self {
-            shared,
+            database,
             checkpoint_thread: Mutex::new(Some(thread)),
         })
     }
@@ -234,7 +235,7 @@ impl StateMachine for SqliteEngine {
     }
 
     fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError> {
-        self.shared.pool.read(|connection| {
+        self.database.pool.read(|connection| {
             let read = || {
                 let mut get = connection.prepare_cached(GET)?;
                 pagination::values(keys, |key| {
@@ -261,7 +262,7 @@ impl StateMachine for SqliteEngine {
             ),
             Bound::Unbounded => return Ok(PairPage::default()),
         };
-        self.shared.pool.read(|connection| {
+        self.database.pool.read(|connection| {
             let mut select = connection.prepare_cached(sql)?;
             let mut rows = select.query([start])?;
             let mut page = Collector::new(range);
@@ -276,11 +277,11 @@ impl StateMachine for SqliteEngine {
     }
 
     fn applied(&self) -> Applied {
-        self.shared.applied.read().clone()
+        self.database.applied.read().clone()
     }
 
     fn apply(&self, entries: &[Entry]) -> Result<Vec<Outcome>, StorageError> {
-        let database = &self.shared;
+        let database = &self.database;
         let Some(metadata_change) = MetadataChange::of(entries, &database.applied.read()) else {
             return Ok(Vec::new());
         };
@@ -305,7 +306,7 @@ impl StateMachine for SqliteEngine {
 
     fn finish_apply(&self) {
         assert_may_wait();
-        if let Some(writer) = self.shared.writer.lock().as_ref() {
+        if let Some(writer) = self.database.writer.lock().as_ref() {
             writer.prime_read_mark();
         }
     }
@@ -313,18 +314,18 @@ impl StateMachine for SqliteEngine {
     fn require_own_content(&self) -> Result<(), StorageError> {
         assert_may_wait();
         // If another thread holds the writer, that thread makes this check.
-        let writer = self.shared.writer.try_lock_for(WRITER_WAIT);
+        let writer = self.database.writer.try_lock_for(WRITER_WAIT);
         let Some(writer) = writer.as_deref().and_then(Option::as_ref) else {
             return Ok(());
         };
-        let applied = self.shared.applied.read().last_applied;
+        let applied = self.database.applied.read().last_applied;
         writer.expected.check(&writer.connection, applied)
     }
 
     /// Pauses only while this node makes a snapshot or a digest, because these end soon. Another
     /// process may pin the log for days, and must not slow down the node for so long.
     fn pause(&self) -> Duration {
-        let database = &self.shared;
+        let database = &self.database;
         if database.copying.load(Ordering::Relaxed) == 0 {
             return Duration::ZERO;
         }
@@ -335,7 +336,7 @@ impl StateMachine for SqliteEngine {
     }
 
     fn persist(&self) -> Result<Option<LogId>, StorageError> {
-        let database = &self.shared;
+        let database = &self.database;
         let last = database.applied.read().last_applied;
         let [log, ..] = names::sqlite_companions(&database.path);
         match durable::open(&log) {
@@ -348,7 +349,7 @@ impl StateMachine for SqliteEngine {
     }
 
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
-        self.shared.write_snapshot(to)
+        self.database.write_snapshot(to)
     }
 
     fn digest(
@@ -356,33 +357,33 @@ impl StateMachine for SqliteEngine {
         stop: &AtomicBool,
         on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
-        self.shared.digest(stop, on_view_taken)
+        self.database.digest(stop, on_view_taken)
     }
 
     fn install_snapshot(&self, from: &Path) -> Result<Applied, StorageError> {
-        self.shared.install(from)
+        self.database.install(from)
     }
 
     fn checkpoint(&self) -> Result<Option<Checkpoint>, StorageError> {
-        self.shared.checkpoint().map(Some)
+        self.database.checkpoint().map(Some)
     }
 
     fn sizes(&self) -> Sizes {
-        self.shared.sizes()
+        self.database.sizes()
     }
 
     fn close(&self) -> Result<(), StorageError> {
         let thread = self.checkpoint_thread.lock().take();
-        self.shared.close_and_join(thread)
+        self.database.close_and_join(thread)
     }
 }
 
 impl Drop for SqliteEngine {
     fn drop(&mut self) {
-        let shared = Arc::clone(&self.shared);
+        let database = Arc::clone(&self.database);
         let thread = self.checkpoint_thread.get_mut().take();
         // An error is reported only by `close`.
-        in_background(move || drop(shared.close_and_join(thread)));
+        in_background(move || drop(database.close_and_join(thread)));
     }
 }
 

@@ -50,7 +50,7 @@ fn the_table_of_idempotent_writes_comes_with_the_first_of_them() {
     let store = SqliteEngine::open(&path, 3).unwrap();
     let has_table = || {
         store
-            .shared
+            .database
             .pool
             .read(|c| sqlite::has_table(c, sqlite::IDEMPOTENCY))
     };
@@ -222,7 +222,7 @@ fn applying_slows_down_for_a_copy_and_for_no_other_reader() {
     let count = "SELECT count(*) FROM state_machine_kv";
     let rows: i64 = reader.query_row(count, [], |row| row.get(0)).unwrap();
     assert_eq!(rows, 0);
-    let copying = snapshot::Copying::begin(&store.shared.copying);
+    let copying = snapshot::Copying::begin(&store.database.copying);
     load(&store, 1..2);
     assert!(store.pause().is_zero(), "the log is short");
     let mut pauses = Vec::new();
@@ -248,7 +248,7 @@ fn a_digest_holds_the_log_as_a_copy_does() {
     let mut seen = None;
     let mut viewed = || {
         load(&store, 1..200);
-        seen = Some((store.pause(), store.shared.pinned().to_string()));
+        seen = Some((store.pause(), store.database.pinned().to_string()));
     };
     store.digest(&AtomicBool::new(false), &mut viewed).unwrap();
     let (pause, blamed) = seen.unwrap();
@@ -298,7 +298,7 @@ fn a_full_disk_undoes_the_batch_and_the_same_batch_succeeds_later() {
     load(&store, 1..20);
     // SQLite's own limit: the same error, at the same places.
     let limit = |pages: i64| {
-        let writer = store.shared.writer.lock();
+        let writer = store.database.writer.lock();
         let connection = &writer.as_ref().unwrap().connection;
         connection
             .pragma_update_and_check(None, "max_page_count", pages, |row| row.get::<_, i64>(0))
@@ -357,7 +357,7 @@ fn an_installed_snapshot_keeps_the_record_of_the_migration_and_no_old_log() {
     drop(store);
     let reopened = SqliteEngine::open(&path, 2).unwrap();
     assert_eq!(reopened.applied().last_applied.unwrap().index, 109);
-    let about = reopened.shared.pool.read(|connection| {
+    let about = reopened.database.pool.read(|connection| {
         let records =
             "SELECT id || completed_at || source_fingerprint || record FROM aspen_migrations";
         let record: String = connection.query_row(records, [], |row| row.get(0))?;
@@ -427,8 +427,8 @@ fn a_legacy_file_works_and_takes_a_snapshot() {
 fn closing_ends_a_snapshot_that_is_being_made() {
     let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
     load(&store, 1..2000);
-    store.shared.stop.store(true, Ordering::Relaxed);
-    store.shared.wal_monitor.stop();
+    store.database.stop.store(true, Ordering::Relaxed);
+    store.database.wal_monitor.stop();
     let snapshot = dir.path().join("snapshot");
     std::fs::File::create(&snapshot).unwrap();
     let ended = store.write_snapshot(&snapshot);

@@ -31,13 +31,13 @@ use crate::storage::apply::{self, Rows};
 /// 256 MiB.
 const CACHE_KIB: i64 = 48 * 1024;
 /// The size to which the write-ahead log's file is truncated after it had to grow.
-const LOG_KEPT_BYTES: i64 = 64 << 20;
+const WAL_KEPT_BYTES: i64 = 64 << 20;
 
 /// How long a statement waits for the lock of another process before it fails: longer than most
 /// processes hold it. The caller of `apply` then retries, unless the node stops.
 const LOCK_WAIT: Duration = Duration::from_millis(250);
 
-/// The connection, and the database's file beside it, for syncing.
+/// The connection that writes, and a separate descriptor of the database file for syncing it.
 pub(super) struct SqliteWriter {
     pub(super) connection: Connection,
     /// Closed after every connection of this process: closing any descriptor of
@@ -45,9 +45,9 @@ pub(super) struct SqliteWriter {
     pub(super) database: Arc<File>,
     /// Also holds `database`, so it too must be dropped after the connections.
     pub(super) expected: Arc<ExpectedContents>,
-    /// Whether the next commit may be the first of its write-ahead log: see
+    /// Whether the next commit may be the first commit in the write-ahead log: see
     /// [`wal_matches_database`].
-    begins_log: Cell<bool>,
+    begins_wal: Cell<bool>,
 }
 
 impl SqliteWriter {
@@ -66,7 +66,7 @@ impl SqliteWriter {
             connection.busy_timeout(LOCK_WAIT)?;
             connection.pragma_update(None, "synchronous", "NORMAL")?;
             connection.pragma_update(None, "cache_size", -CACHE_KIB)?;
-            connection.pragma_update(None, "journal_size_limit", LOG_KEPT_BYTES)?;
+            connection.pragma_update(None, "journal_size_limit", WAL_KEPT_BYTES)?;
             connection.set_prepared_statement_cache_capacity(STATEMENT_CACHE_CAPACITY);
             connection.query_row("PRAGMA page_size", [], |row| row.get::<_, u32>(0))
         })();
@@ -83,7 +83,7 @@ impl SqliteWriter {
             expected: Arc::new(ExpectedContents::new(path, &database, &connection)),
             connection,
             database,
-            begins_log: Cell::new(true),
+            begins_wal: Cell::new(true),
         };
         let listener = Arc::clone(wal_monitor);
         wal_monitor.opened(page_bytes.into());
@@ -98,8 +98,9 @@ impl SqliteWriter {
         Ok(writer)
     }
 
-    /// Applies entries and sets metadata records, in one transaction. `before` is the last entry that
-    /// was applied so far. After an error nothing of it was done and the connection can be used again.
+    /// Applies entries and sets metadata records, in one transaction. `before` is the last entry
+    /// that was applied so far. After an error, the transaction has changed nothing, and the
+    /// connection can be used again.
     pub(super) fn apply(
         &self,
         before: Option<LogId>,
@@ -112,7 +113,7 @@ impl SqliteWriter {
             if let Err(overwritten) = self.expected.check(&self.connection, before) {
                 return Ok(Err(overwritten));
             }
-            if self.begins_log.get() {
+            if self.begins_wal.get() {
                 self.expected
                     .allow(wal_matches_database::record_count_in_transaction(
                         &self.connection,
@@ -127,7 +128,7 @@ impl SqliteWriter {
                 set.execute((record.0, &record.1))?;
             }
             run("COMMIT")?;
-            self.begins_log.set(false);
+            self.begins_wal.set(false);
             Ok(Ok(outcomes))
         })();
         if !self.connection.is_autocommit() {
@@ -138,9 +139,10 @@ impl SqliteWriter {
         applied
     }
 
-    /// Notes that all of the write-ahead log is in the database, so that it begins anew.
-    pub(super) fn log_was_reset(&self) {
-        self.begins_log.set(true);
+    /// Notes that a checkpoint has copied the whole write-ahead log into the database. The next
+    /// commit begins a new write-ahead log.
+    pub(super) fn wal_was_reset(&self) {
+        self.begins_wal.set(true);
     }
 
     /// Does one read right after a commit. The first reader after a commit must write a read mark
@@ -166,8 +168,8 @@ impl SqliteWriter {
 fn discard_cached_wal(path: &Path) {
     let [log, index, _] = names::sqlite_companions(path);
     match durable::open_to_write(&index) {
-        // The index was not cleared: another program may be writing now, and relies on it. Leave
-        // the log alone, too.
+        // The index could not be cleared. Another program may be writing now and may rely on the
+        // index and the write-ahead log, so do not touch either.
         Ok(index) if !invalidate_index(&index).unwrap_or(false) => {}
         _ => durable::read_again(&log),
     }
@@ -176,8 +178,9 @@ fn discard_cached_wal(path: &Path) {
 /// Clears the header of the write-ahead log's index, so that SQLite rebuilds the index. Returns `false`
 /// if another program holds a lock for writing, for checkpoints or for rebuilding the index.
 fn invalidate_index(index: &File) -> std::io::Result<bool> {
-    /// The offsets of these locks and of the two header copies: <https://sqlite.org/walformat.html>.
+    /// The offset and length of these three locks: <https://sqlite.org/walformat.html>.
     const LOCKS: (i64, i64) = (120, 3);
+    /// Zeros for both copies of the header, which are at the start of the index.
     const NO_HEADER: [u8; 96] = [0; 96];
     if !lock::lock_range(index, F_WRLCK, LOCKS)? {
         return Ok(false);

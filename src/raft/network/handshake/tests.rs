@@ -16,7 +16,7 @@ const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
 
 fn local(id: u64, cluster: &str) -> Local {
     let local = Local::new(id);
-    local.join(cluster, false);
+    local.set_cluster(cluster, false);
     local
 }
 
@@ -145,7 +145,7 @@ async fn another_cluster_another_node_and_oneself_are_refused_by_name() {
 /// A node that made its cluster's id from legacy data, whose membership is at `at`.
 fn legacy(id: u64, cluster: &str, at: u64, hosts: [&str; 2]) -> Local {
     let local = Local::new(id);
-    local.join(cluster, true);
+    local.set_cluster(cluster, true);
     let addresses = hosts.map(|host| format!("{host}:7000"));
     local.set_members(Some(at), (1..).zip(addresses).collect());
     local

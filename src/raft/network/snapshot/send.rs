@@ -1,4 +1,4 @@
-//! Sends a snapshot: the leader's end.
+//! The leader's side of a snapshot transfer.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -43,9 +43,9 @@ pub(in crate::raft) async fn send(
     copy: SnapshotFile,
 ) -> Result<Vote, PeerError> {
     let file = Arc::new(copy.file);
-    let hashed = Arc::clone(&file);
+    let file_to_hash = Arc::clone(&file);
     // If the snapshot cannot be read, return the error: openraft then asks for a new snapshot.
-    let digest = blocking(move || digest(&hashed)).await;
+    let digest = blocking(move || digest(&file_to_hash)).await;
     let digest = digest.map_err(|error| unreadable(id, &error))?;
     let (bytes, digest) = digest.map_err(|error| unreadable(id, &error))?;
     let head = SnapshotHead {
@@ -87,7 +87,7 @@ pub(in crate::raft) async fn send(
                     tracing::warn!(
                         MESSAGE_ID = events::SNAPSHOT_FAILED,
                         ASPEN_MEMBER = id,
-                        "The snapshot for node {id} was not sent, it stopped at {reached} of {bytes} bytes: {}",
+                        "Sending a snapshot to node {id} failed at byte {reached} of {bytes}: {}",
                         Chain(&error)
                     );
                     return Err(error);
@@ -127,7 +127,8 @@ fn stream_ended() -> Status {
 }
 
 fn unreadable(id: u64, error: &dyn std::fmt::Display) -> PeerError {
-    let source = Box::new(Status::internal(format!("cannot read the copy: {error}")));
+    let message = format!("cannot read the snapshot: {error}");
+    let source = Box::new(Status::internal(message));
     PeerError::Lost { id, source }
 }
 
@@ -151,11 +152,12 @@ async fn send_from(
     *reached = next.max(*reached);
     while next < head.bytes {
         let file = Arc::clone(file);
-        let chunk = match blocking(move || read_chunk(&file, next)).await {
-            Ok(Ok(chunk)) if !chunk.is_empty() => chunk,
-            Ok(Err(error)) => return Err(unreadable(link.id(), &error)),
-            _ => return Err(unreadable(link.id(), &"it ends early")),
-        };
+        let chunk = blocking(move || read_chunk(&file, next)).await;
+        let chunk = chunk.map_err(|error| unreadable(link.id(), &error))?;
+        let chunk = chunk.map_err(|error| unreadable(link.id(), &error))?;
+        if chunk.is_empty() {
+            return Err(unreadable(link.id(), &"the file is shorter than expected"));
+        }
         next += chunk.len() as u64;
         let sent = async {
             tokio::select! {

@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicBool;
 
 use redb2::TableDefinition;
 
-use super::{Copy, Found, control, found, metadata};
+use super::{Found, WrittenCopy, control, found, metadata};
 use crate::format::tables;
 use crate::statefile::writer::legacy::{build, verify};
 
@@ -15,7 +15,7 @@ type Change = fn(&mut Pairs<'_>, &mut Records<'_>);
 /// Verifies a copy that `change` has changed.
 fn verified(change: Change) -> Found {
     let stop = AtomicBool::default();
-    let copy = Copy::made(|path, file, feed| build(path, file, feed, &metadata(), &stop));
+    let copy = WrittenCopy::made(|path, file, feed| build(path, file, feed, &metadata(), &stop));
     let database = redb2::Database::open(&copy.path).unwrap();
     let write = database.begin_write().unwrap();
     change(

@@ -13,7 +13,7 @@ use crate::fs::names;
 const MANY: u64 = 10_000;
 
 /// A log that writes to its WAL, with some of its entries in there.
-fn log_with_journal(path: &Path) -> (Arc<Faults>, Log) {
+fn log_with_wal(path: &Path) -> (Arc<Faults>, Log) {
     let faults = Arc::<Faults>::default();
     let log = faults.open(path, 0);
     let mut next = 0;
@@ -39,7 +39,7 @@ fn killed(path: &Path) -> (tempfile::TempDir, PathBuf) {
 #[test]
 fn confirmed_entries_survive_a_kill_whether_flushed_or_not() {
     let (_dir, path) = log_path();
-    let (_faults, log) = log_with_journal(&path);
+    let (_faults, log) = log_with_wal(&path);
     let first = log.bounds().last.unwrap().index + 1;
     // Enough for several segments of the WAL.
     for index in first..first + 100 {
@@ -64,7 +64,7 @@ fn confirmed_entries_survive_a_kill_whether_flushed_or_not() {
 #[test]
 fn removed_entries_do_not_come_back_from_the_wal() {
     let (_dir, path) = log_path();
-    let (_faults, log) = log_with_journal(&path);
+    let (_faults, log) = log_with_wal(&path);
     let last = log.bounds().last.unwrap().index;
     wait(|done| log.truncate_after(Some(id(1, last - 5)), done));
     let (_one, copy) = killed(&path);
@@ -83,7 +83,7 @@ fn removed_entries_do_not_come_back_from_the_wal() {
 #[test]
 fn a_log_that_was_closed_is_all_in_its_file() {
     let (_dir, path) = log_path();
-    let (_faults, log) = log_with_journal(&path);
+    let (_faults, log) = log_with_wal(&path);
     let there = all(&log);
     let foreign = path.with_extension("kept");
     std::fs::copy(names::raft_log_wal(&path), &foreign).unwrap();
@@ -98,7 +98,7 @@ fn a_log_that_was_closed_is_all_in_its_file() {
 #[test]
 fn a_log_whose_wal_is_missing_damaged_or_newer_does_not_open() {
     let (_dir, path) = log_path();
-    let (_faults, log) = log_with_journal(&path);
+    let (_faults, log) = log_with_wal(&path);
     let old = killed(&path);
     let refused = |copy: &Path, word: &str| {
         let error = Log::open(copy, None).err().expect("it opened");
@@ -133,7 +133,7 @@ fn a_log_whose_wal_is_missing_damaged_or_newer_does_not_open() {
 
     // One of another log.
     let (_other, foreign) = log_path();
-    let (_foreign_faults, _foreign_log) = log_with_journal(&foreign);
+    let (_foreign_faults, _foreign_log) = log_with_wal(&foreign);
     let (_four, copy) = killed(&path);
     std::fs::copy(names::raft_log_wal(&foreign), names::raft_log_wal(&copy)).unwrap();
     refused(&copy, "of another log");
@@ -146,13 +146,13 @@ fn a_log_whose_wal_is_missing_damaged_or_newer_does_not_open() {
     }
     let (_three, copy) = old;
     std::fs::copy(names::raft_log_wal(&path), names::raft_log_wal(&copy)).unwrap();
-    refused(&copy, "older than its journal");
+    refused(&copy, "older than its write-ahead log");
 }
 
 #[test]
 fn entries_that_are_too_large_for_the_wal_are_still_stored() {
     let (_dir, path) = log_path();
-    let (_faults, log) = log_with_journal(&path);
+    let (_faults, log) = log_with_wal(&path);
     let first = log.bounds().last.unwrap().index + 1;
     let sizes = [1, 70_000, 1, 60_000, 300_000, 1, 1, 65_400, 1];
     for (index, size) in (first..).zip(sizes) {
@@ -175,7 +175,7 @@ fn vote() -> Vote {
 #[test]
 fn entries_that_fit_in_the_wal_are_confirmed_while_the_file_has_no_room() {
     let (_dir, path) = log_path();
-    let (faults, log) = log_with_journal(&path);
+    let (faults, log) = log_with_wal(&path);
     *faults.only.lock().unwrap() = Some(DiskFile::Log);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
     let mut next = log.bounds().last.unwrap().index + 1;
@@ -209,7 +209,7 @@ fn entries_that_fit_in_the_wal_are_confirmed_while_the_file_has_no_room() {
 #[test]
 fn a_log_that_is_closed_while_its_file_has_no_room_keeps_confirmed_entries_in_its_wal() {
     let (_dir, path) = log_path();
-    let (faults, log) = log_with_journal(&path);
+    let (faults, log) = log_with_wal(&path);
     *faults.only.lock().unwrap() = Some(DiskFile::Log);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
     let mut next = log.bounds().last.unwrap().index + 1;
@@ -232,7 +232,7 @@ fn an_error_of_either_file_is_final_and_what_was_confirmed_is_there_afterwards()
         (DiskFile::Log, nix::libc::EIO),
     ] {
         let (_dir, path) = log_path();
-        let (faults, log) = log_with_journal(&path);
+        let (faults, log) = log_with_wal(&path);
         *faults.only.lock().unwrap() = Some(part);
         faults.sync.store(number, Ordering::SeqCst);
         let mut next = log.bounds().last.unwrap().index + 1;
@@ -268,7 +268,7 @@ fn an_error_of_either_file_is_final_and_what_was_confirmed_is_there_afterwards()
 #[test]
 fn writes_go_to_the_file_when_the_wal_has_no_room() {
     let (_dir, path) = log_path();
-    let (faults, log) = log_with_journal(&path);
+    let (faults, log) = log_with_wal(&path);
     *faults.only.lock().unwrap() = Some(DiskFile::Wal);
     faults.write.store(nix::libc::ENOSPC, Ordering::SeqCst);
     let next = log.bounds().last.unwrap().index + 1;

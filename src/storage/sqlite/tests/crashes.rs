@@ -54,7 +54,7 @@ fn rows(connection: &Connection, like: &str) -> usize {
 
 /// Makes SQLite write pages to the log in the middle of a transaction.
 fn with_a_small_cache(store: &SqliteEngine) {
-    let writer = store.shared.writer.lock();
+    let writer = store.database.writer.lock();
     let connection = &writer.as_ref().unwrap().connection;
     connection.pragma_update(None, "cache_size", 10).unwrap();
 }
@@ -88,7 +88,7 @@ fn rolled_back_changes_do_not_get_into_the_writes_of_another_process() {
     with_a_small_cache(&store);
     store.apply(&[entry(1, "ours", "1")]).unwrap();
     let at_most = |pages: u32| {
-        let writer = store.shared.writer.lock();
+        let writer = store.database.writer.lock();
         let connection = &writer.as_ref().unwrap().connection;
         connection
             .pragma_update_and_check(None, "max_page_count", pages, |row| row.get::<_, i64>(0))
