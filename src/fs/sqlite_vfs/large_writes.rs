@@ -52,7 +52,8 @@ pub fn with_large_writes<T>(work: impl FnOnce() -> rusqlite::Result<T>) -> rusql
     let done = work();
     // This error comes first: SQLite may have seen it as a failed read, and blame the database.
     if let Some(code) = with_tail(FileTail::finish).flatten() {
-        return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None));
+        let what = Some("a write at the end of the file failed".to_owned());
+        return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), what));
     }
     done
 }
