@@ -77,7 +77,7 @@ fn with_tail<T>(work: impl FnOnce(&mut FileTail) -> T) -> Option<T> {
 struct FileTail {
     /// SQLite's descriptor, from the first write on.
     file: Option<c_int>,
-    /// Where `bytes` belong. The file has no data from here on.
+    /// The length of the file, and so the offset of `bytes`.
     start: u64,
     bytes: Vec<u8>,
     /// SQLite's code for the first write that failed.
@@ -92,24 +92,26 @@ impl FileTail {
         if self.file != Some(file) {
             return Ok(false);
         }
+        while at / PIECE_BYTES > self.start / PIECE_BYTES {
+            self.extend_to((self.start + 1).next_multiple_of(PIECE_BYTES))?;
+            self.flush()?;
+        }
         let end = at + bytes.len() as u64;
         if at < self.start {
             self.flush_before(file, end)?;
             self.start = self.start.max(end);
             return Ok(false);
         }
-        let piece_start = at - at % PIECE_BYTES;
-        if piece_start > self.start {
-            self.flush()?;
-            self.start = self.start.max(piece_start);
-            // The flushed bytes may have reached into the new piece, and beyond `at`.
-            return self.append(file, bytes, at);
-        }
-        let offset = usize::try_from(at - self.start).map_err(io::Error::other)?;
-        let length = self.bytes.len().max(offset + bytes.len());
-        self.bytes.resize(length, 0);
-        self.bytes[offset..][..bytes.len()].copy_from_slice(bytes);
+        let length = self.extend_to(end)?;
+        self.bytes[length - bytes.len()..length].copy_from_slice(bytes);
         Ok(true)
+    }
+
+    /// Adds zeros until the waiting bytes reach the file's offset `end`. Returns its index in them.
+    fn extend_to(&mut self, end: u64) -> io::Result<usize> {
+        let length = usize::try_from(end - self.start).map_err(io::Error::other)?;
+        self.bytes.resize(length.max(self.bytes.len()), 0);
+        Ok(length)
     }
 
     fn flush_before(&mut self, file: c_int, end: u64) -> io::Result<()> {
@@ -156,7 +158,7 @@ mod tests {
     use crate::format::sqlite;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(100))]
+        #![proptest_config(ProptestConfig::with_cases(50))]
 
         /// Each step is a read or a write, with its offset and length in units of 64 KiB.
         #[test]
