@@ -201,7 +201,7 @@ fn a_survivor_forms_a_new_cluster_with_all_its_data_after_confirmation() {
         },
         |answer| answer.status == 200,
     );
-    let old = cluster.status(3)["cluster_id"].clone();
+    let old = cluster.cluster_id(3);
     let data = cluster.data(3);
     let alone = ["new-cluster", "--data-dir", data.to_str().unwrap()];
     let peer = format!("--peer={}", cluster.peer_address(3));
@@ -219,10 +219,7 @@ fn a_survivor_forms_a_new_cluster_with_all_its_data_after_confirmation() {
     assert_ne!(status["cluster_id"], old);
     let recovery = &status["recovery"];
     assert_eq!(recovery["command"], "new-cluster");
-    assert_eq!(
-        recovery["from"],
-        format!("cluster {}", old.as_str().unwrap())
-    );
+    assert_eq!(recovery["from"], format!("cluster {old}"));
     let history = std::fs::read_to_string(data.join("recoveries.jsonl")).unwrap();
     assert!(history.contains(status["cluster_id"].as_str().unwrap()));
     // The other nodes of the old cluster cannot affect the new one.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::common::ASPENCTL;
-use crate::common::client::{ask, put, until, value};
+use crate::common::client::{put, value};
 use crate::common::cluster::Cluster;
 
 #[test]
@@ -14,10 +14,7 @@ fn a_state_machine_without_its_raft_log_is_refused_until_the_printed_command_is_
     let mut old = Cluster::all(&["sqlite"; 3]);
     put(old.address(1), "key", "kept");
     let address = old.address(2);
-    until(
-        || ask(address, "GET", "/status", None),
-        |answer| answer.json()["cluster_id"].is_string(),
-    );
+    old.cluster_id(2);
     assert_eq!(value(address, "key").as_deref(), Some("kept"));
     old.stop(2);
 

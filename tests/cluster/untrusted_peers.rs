@@ -15,7 +15,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::common::authority::Authority;
-use crate::common::client::{ask, put, until, value, wait_until_ready};
+use crate::common::client::{ask, put, value, wait_until_ready};
 use crate::common::cluster::{Cluster, ELECTION};
 use crate::common::fixture::scratch;
 use crate::common::node::node_on;
@@ -149,7 +149,7 @@ fn unauthenticated_peers_are_refused_and_cause_one_log_line_a_minute() {
     cluster.environment = vec![secret, (ELECTION, "5000".to_owned())];
     let cluster = cluster.started();
     cluster.leader();
-    cluster_id(&cluster);
+    cluster.cluster_id(1);
     let lines = || {
         let log = std::fs::read_to_string(cluster.log(1)).unwrap();
         log.lines().count()
@@ -193,16 +193,6 @@ fn unauthenticated_peers_are_refused_and_cause_one_log_line_a_minute() {
     assert_eq!(value(cluster.address(2), "late").as_deref(), Some("value"));
 }
 
-/// The id on which the cluster has agreed.
-fn cluster_id(cluster: &Cluster) -> String {
-    let address = cluster.address(1);
-    let named = until(
-        || ask(address, "GET", "/status", None),
-        |answer| answer.json()["cluster_id"].is_string(),
-    );
-    named.json()["cluster_id"].as_str().unwrap().to_owned()
-}
-
 /// Node 1's answer to a peer that claims to be node `from` and presents `certificate`. Retries,
 /// because the handshake can time out on a busy machine.
 fn answer_to(
@@ -227,7 +217,7 @@ fn a_peer_cannot_act_as_a_node_without_the_certificate_of_that_node() {
     let authority = Authority::new();
     let good = authority.environment(authority.sign("good", &[1, 2, 3], 4000));
     let mut cluster = two_of_three(Cluster::slow_to_elect(&["sqlite"; 3]), good);
-    let (id, term) = (cluster_id(&cluster), cluster.status(1)["term"].clone());
+    let (id, term) = (cluster.cluster_id(1), cluster.status(1)["term"].clone());
     let uses = [ClientAuth, ServerAuth];
     for (host, uses) in [
         ("webapp.example", &uses[..1]),
@@ -259,7 +249,7 @@ fn invented_nodes_with_a_valid_certificate_are_not_recorded() {
         cluster.start(id);
     }
     put(cluster.address(1), "key", "value");
-    let id = cluster_id(&cluster);
+    let id = cluster.cluster_id(1);
     let shown = authority.sign("invented", &invented, 4000);
     for from in &invented {
         let answer = answer_to((&cluster, &id), &authority, &shown, *from);

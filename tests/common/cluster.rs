@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use super::client::ask;
+use super::client::{ask, until};
 use super::disk::Disk;
 use super::fixture::{self, Scratch};
 use super::memory::quick_dir;
@@ -250,6 +250,16 @@ impl Cluster {
 
     pub(crate) fn status(&self, id: u64) -> Value {
         ask(self.address(id), "GET", "/status", None).json()
+    }
+
+    /// Waits until node `id` knows the cluster's id, and returns it. The members agree on the id
+    /// shortly after they begin to serve.
+    pub(crate) fn cluster_id(&self, id: u64) -> String {
+        let status = until(
+            || ask(self.address(id), "GET", "/status", None),
+            |answer| answer.json()["cluster_id"].is_string(),
+        );
+        status.json()["cluster_id"].as_str().unwrap().to_owned()
     }
 
     /// Waits until a running node reports that it is the leader, and returns its id.

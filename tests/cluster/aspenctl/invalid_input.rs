@@ -181,14 +181,13 @@ fn documented_restore_command() -> &'static str {
 fn the_documented_restore_command_creates_a_cluster_that_the_others_join() {
     let mut cluster = ready_cluster();
     put(cluster.address(1), "key", "kept");
-    let dir = scratch();
+    let (old, dir) = (cluster.cluster_id(1), scratch());
     let backup = dir.join("backup.db");
     let backup = backup.to_str().unwrap();
     printed(&ctl(&cluster, &[1], &["backup", backup], ""), 0);
     // The backup names its cluster.
-    let old = cluster.status(1)["cluster_id"].clone();
     let verified = printed(&offline(&["verify", backup]), 0);
-    assert!(verified.contains(old.as_str().unwrap()), "{verified}");
+    assert!(verified.contains(&old), "{verified}");
     for id in 1..=3 {
         cluster.kill(id);
         std::fs::remove_dir_all(cluster.data(id)).unwrap();
