@@ -163,11 +163,28 @@ fn run_and_interrupt(mut command: Command, printed: &str, signal: Signal) -> cra
     drop(command);
     wait_until_full(&reader, smallest);
     kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), signal).unwrap();
+    wait_until_idle(child.id());
     let mut out = Vec::new();
     reader.read_to_end(&mut out).unwrap();
     let mut output = child.wait_with_output().unwrap();
     output.stdout = out.split_off(capacity - printed.len());
     finished(&output)
+}
+
+/// Waits until each thread of the process sleeps or has ended. A signal wakes the thread that handles
+/// it, so that thread has handled it by then. On a busy machine, the main thread could otherwise
+/// publish the copy first.
+fn wait_until_idle(pid: u32) {
+    let is_busy = |thread: std::fs::DirEntry| {
+        let status = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+        status.contains("State:\tR") || status.contains("State:\tD")
+    };
+    let threads = || std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while threads().flatten().any(is_busy) {
+        assert!(Instant::now() < deadline, "the tool keeps working");
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }
 
 fn wait_until_full(pipe: &std::io::PipeReader, size: i32) {
