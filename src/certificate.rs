@@ -1,11 +1,13 @@
 //! Reads certificates and keys for TLS from PEM files. Both listeners use this module; each builds
-//! its own TLS configuration from the result.
+//! its own TLS configuration from the result, and from [`crypto_provider`].
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rustls::client::VerifierBuilderError;
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use x509_cert::Certificate;
@@ -22,6 +24,15 @@ pub(crate) const EXPIRY_WARNING_TIME: Duration = Duration::from_secs(14 * 24 * 6
 
 /// The maximum size of a file in bytes. Revocation lists can be long.
 const MAX_BYTES: u64 = 64 << 20;
+
+/// The cryptography of every TLS connection.
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum algorithms; aws-lc-rs has them, but is a much larger C library"
+)]
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
 
 /// Why TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]

@@ -11,9 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{
-    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
-};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
@@ -77,7 +75,7 @@ impl ClientTls {
         let mut chain = chain.map_err(|error| ureq::Error::Other(error.into()))?;
         let verifier = Arc::new(PinnedCertificate {
             certificate: chain.swap_remove(0),
-            algorithms: ring::default_provider().signature_verification_algorithms,
+            algorithms: certificate::crypto_provider().signature_verification_algorithms,
         });
         let builder = builder().map_err(to_ureq_error)?.dangerous();
         let builder = builder.with_custom_certificate_verifier(verifier);
@@ -86,7 +84,7 @@ impl ClientTls {
 }
 
 fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = certificate::crypto_provider();
     ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
 }
 

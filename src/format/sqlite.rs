@@ -142,7 +142,7 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
     if is_full(error) {
         return Exhausted::last_sqlite_shortage().cure();
     }
-    if error.sqlite_error().map(|error| error.extended_code) == Some(ffi::SQLITE_IOERR_SHMMAP) {
+    if error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_SHMMAP) {
         return "its file system cannot map files into the memory of several processes: move the data \
                 directory to a local one, such as ext4 or XFS";
     }
@@ -170,7 +170,7 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
 #[must_use]
 pub fn is_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
-        match error.extended_code {
+        match error.extended_code.get() {
             // The log's index is a file as well, and has its own code for no space.
             ffi::SQLITE_IOERR_SHMSIZE => true,
             ffi::SQLITE_CANTOPEN | ffi::SQLITE_IOERR_SHMOPEN | ffi::SQLITE_IOERR_TRUNCATE => {

@@ -10,7 +10,6 @@ use std::time::SystemTime;
 
 use parking_lot::RwLock;
 use rustls::ServerConfig;
-use rustls::crypto::ring;
 use tokio_rustls::TlsAcceptor;
 
 pub use crate::certificate::TlsError;
@@ -59,7 +58,7 @@ fn read(
         source,
     };
     // The provider is explicit, so a process-wide default set by another crate has no effect.
-    let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut config = ServerConfig::builder_with_provider(certificate::crypto_provider())
         .with_safe_default_protocol_versions()
         .map_err(unusable)?
         .with_no_client_auth()

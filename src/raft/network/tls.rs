@@ -19,7 +19,6 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use rustls::client::{Resumption, VerifierBuilderError, WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
@@ -307,7 +306,7 @@ fn verifiers(
     authorities: RootCertStore,
     revoked: Vec<CertificateRevocationListDer<'static>>,
 ) -> Result<Verifiers, VerifierBuilderError> {
-    let (roots, provider) = (Arc::new(authorities), Arc::new(ring::default_provider()));
+    let (roots, provider) = (Arc::new(authorities), certificate::crypto_provider());
     let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
         .with_crls(revoked.clone())
         .allow_unknown_revocation_status()
@@ -321,7 +320,7 @@ fn verifiers(
 
 fn configure(own: OwnCertificate, verifiers: Verifiers) -> Result<Current, rustls::Error> {
     let (servers, clients) = verifiers;
-    let provider = Arc::new(ring::default_provider());
+    let provider = certificate::crypto_provider();
     let mut server = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(clients.clone())

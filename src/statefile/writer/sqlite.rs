@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
 pub(crate) use self::verify::{verify, verify_sample};
@@ -123,17 +123,8 @@ fn fill(
     if let Some(mut feed) = take_feed() {
         let mut insert = connection.prepare("INSERT INTO aspen_idempotency VALUES (?1, ?2, ?3)")?;
         while let Some((index, key, record)) = feed.next_idempotent() {
-            insert.execute((sqlite::log_index(index), Text(key), record))?;
+            insert.execute((sqlite::log_index(index), ValueRef::Text(key), record))?;
         }
     }
     connection.execute_batch("COMMIT")
-}
-
-/// Bytes that are known to be UTF-8, passed to SQLite as text.
-struct Text<'a>(&'a [u8]);
-
-impl rusqlite::ToSql for Text<'_> {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(ToSqlOutput::Borrowed(ValueRef::Text(self.0)))
-    }
 }

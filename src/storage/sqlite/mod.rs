@@ -158,8 +158,7 @@ impl SharedDatabase {
 
     /// The error for a failed checkpoint. If a sync has failed, ends the process instead.
     fn checkpoint_failed(&self, error: rusqlite::Error) -> StorageError {
-        let code = error.sqlite_error().map(|error| error.extended_code);
-        if code == Some(ffi::SQLITE_IOERR_FSYNC) {
+        if error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_FSYNC) {
             self.end_after_failed_sync(&error);
         }
         self.failed("checkpoint", error)

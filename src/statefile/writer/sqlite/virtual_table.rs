@@ -4,15 +4,17 @@
 use std::borrow::Cow;
 use std::ffi::{CStr, c_int};
 use std::fs::File;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use rusqlite::types::ValueRef;
 use rusqlite::vtab::{
     Context, Filters, IndexInfo, Module, VTab, VTabConfig, VTabConnection, VTabCursor,
 };
 use rusqlite::{Connection, ffi};
 
-use super::{DIRTY_TAIL_BYTES, Text};
+use super::DIRTY_TAIL_BYTES;
 use crate::fs::durable::{self, WriteBehind};
 use crate::resources::memory;
 use crate::statefile::copy_rows::Feed;
@@ -25,7 +27,7 @@ pub(super) fn create(
     feed: Feed,
     written: Option<File>,
 ) -> rusqlite::Result<impl FnOnce() -> Option<Feed>> {
-    const TABLE: Module<'_, FeedTable> = Module::eponymous_only_module();
+    const TABLE: Module<FeedTable> = Module::eponymous_only_module();
     let shared = Arc::new(Mutex::new(Some(RowsToInsert {
         feed,
         written: written.and_then(|file| {
@@ -35,7 +37,9 @@ pub(super) fn create(
         since_writeback: 0,
         at: 0,
     })));
-    connection.create_module(c"aspen_feed", &TABLE, Some(Arc::clone(&shared)))?;
+    // A panic fails the copy, so nobody uses the rows after it.
+    let rows = AssertUnwindSafe(Arc::clone(&shared));
+    connection.create_module(c"aspen_feed", &TABLE, Some(rows))?;
     Ok(move || shared.lock().take().map(|rows| rows.feed))
 }
 
@@ -71,6 +75,9 @@ struct FeedTable {
     rows: Arc<Mutex<Option<RowsToInsert>>>,
 }
 
+// SAFETY: only SQLite uses the pointers in `base`, and `rows` is `Send`.
+unsafe impl Send for FeedTable {}
+
 #[repr(C)]
 struct FeedCursor {
     base: ffi::sqlite3_vtab_cursor,
@@ -88,20 +95,20 @@ impl Drop for FeedCursor {
 }
 
 // SAFETY: the struct is `repr(C)` and begins with `sqlite3_vtab`, as the trait demands.
-unsafe impl VTab<'_> for FeedTable {
-    type Aux = Arc<Mutex<Option<RowsToInsert>>>;
-    type Cursor = FeedCursor;
+unsafe impl VTab for FeedTable {
+    type Aux = AssertUnwindSafe<Arc<Mutex<Option<RowsToInsert>>>>;
+    type Cursor<'a> = FeedCursor;
 
     fn connect(
         db: &mut VTabConnection,
         aux: Option<&Self::Aux>,
-        _module: &[u8],
-        _database: &[u8],
-        _table: &[u8],
-        _arguments: &[&[u8]],
+        _module: &str,
+        _database: &str,
+        _table: &str,
+        _arguments: &[&str],
     ) -> rusqlite::Result<(Cow<'static, CStr>, Self)> {
         db.config(VTabConfig::DirectOnly)?;
-        let rows = aux.map(Arc::clone).unwrap_or_default();
+        let rows = aux.map(|rows| Arc::clone(rows)).unwrap_or_default();
         let base = ffi::sqlite3_vtab::default();
         Ok((
             Cow::Borrowed(c"CREATE TABLE x(key TEXT, value TEXT)"),
@@ -114,7 +121,7 @@ unsafe impl VTab<'_> for FeedTable {
         Ok(true)
     }
 
-    fn open(&mut self) -> rusqlite::Result<FeedCursor> {
+    fn open(&self) -> rusqlite::Result<FeedCursor> {
         let rows = self.rows.lock().take();
         Ok(FeedCursor {
             base: ffi::sqlite3_vtab_cursor::default(),
@@ -127,7 +134,7 @@ unsafe impl VTab<'_> for FeedTable {
 
 // SAFETY: the struct is `repr(C)` and begins with `sqlite3_vtab_cursor`, as the trait demands.
 unsafe impl VTabCursor for FeedCursor {
-    fn filter(&mut self, _: c_int, _: Option<&str>, _: &Filters<'_>) -> rusqlite::Result<()> {
+    fn filter(&mut self, _: c_int, _: Option<&CStr>, _: &Filters<'_>) -> rusqlite::Result<()> {
         VTabCursor::next(self)
     }
 
@@ -142,8 +149,8 @@ unsafe impl VTabCursor for FeedCursor {
 
     fn column(&self, context: &mut Context, column: c_int) -> rusqlite::Result<()> {
         match self.rows.as_ref().and_then(|rows| rows.feed.row()) {
-            Some((key, _)) if column == 0 => context.set_result(Text(key)),
-            Some((_, value)) => context.set_result(Text(value)),
+            Some((key, _)) if column == 0 => context.set_result(ValueRef::Text(key)),
+            Some((_, value)) => context.set_result(ValueRef::Text(value)),
             None => Ok(()),
         }
     }
