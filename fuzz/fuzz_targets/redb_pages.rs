@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
 
-#[path = "../../tests/common/redb_pages.rs"]
+#[path = "../../tests/migration/damage/redb_pages.rs"]
 #[allow(dead_code)]
 mod redb_pages;
 

@@ -3,9 +3,9 @@
 
 use libfuzzer_sys::fuzz_target;
 
-#[path = "../../tests/common/schemas.rs"]
-mod schemas;
+#[path = "../../tests/migration/damage/schema_changes.rs"]
+mod schema_changes;
 
 fuzz_target!(|changes: &[u8]| {
-    let _ = schemas::check(changes);
+    let _ = schema_changes::check(changes);
 });

@@ -245,6 +245,14 @@ pub trait Observer: Sync {
     fn work(&self, phase: Phase, done: u64, total: u64);
 }
 
+/// Ignores all events and progress.
+pub struct NoObserver;
+
+impl Observer for NoObserver {
+    fn event(&self, _: &MigrationEvent<'_>) {}
+    fn work(&self, _: Phase, _: u64, _: u64) {}
+}
+
 /// Translates phases with [`Phase::to_log_phase`]. The code for the check and the backup reports
 /// phases of the state machine, even when it works on the Raft log.
 pub(super) struct LogPhaseObserver<'a>(pub(super) &'a dyn Observer);

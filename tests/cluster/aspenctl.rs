@@ -12,18 +12,18 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use self::retry::{assert_handed_over, run_rolling, until_printed};
-use crate::common::ASPENCTL;
-use crate::common::client::{ask, put, until, value, wait_until_ready};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
-use crate::common::load::{under_load, writers};
-use crate::common::node::node_on;
+use common::client::{ask, put, until, value, wait_until_ready};
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::load::{under_load, writers};
+use common::node::node_on;
+use common::paths::ctl_program;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Runs `aspenctl` against the nodes `ids`, with `input` on its standard input.
 fn ctl(cluster: &Cluster, ids: &[u64], arguments: &[&str], input: &str) -> Output {
-    let mut command = Command::new(ASPENCTL);
+    let mut command = Command::new(ctl_program());
     for id in ids {
         command.arg(format!("--endpoint=http://{}", cluster.address(*id)));
     }
@@ -46,7 +46,7 @@ fn run_with_input(command: &mut Command, input: &str) -> Output {
 }
 
 fn offline(arguments: &[&str]) -> Output {
-    run_with_input(Command::new(ASPENCTL).args(arguments), "")
+    run_with_input(Command::new(ctl_program()).args(arguments), "")
 }
 
 #[track_caller]
@@ -108,7 +108,7 @@ fn an_import_completes_although_the_leader_is_killed_and_an_export_returns_the_s
     // The leader is the first endpoint, because it is the node that is killed.
     let mut ids = cluster.others(leader);
     ids.insert(0, leader);
-    let mut command = Command::new(ASPENCTL);
+    let mut command = Command::new(ctl_program());
     for id in &ids {
         command.arg(format!("--endpoint=http://{}", cluster.address(*id)));
     }
@@ -275,7 +275,7 @@ fn rolling_command(
     request_file: &Path,
     more: &[&str],
 ) -> Command {
-    let mut command = Command::new(ASPENCTL);
+    let mut command = Command::new(ctl_program());
     let restart = format!(
         "echo {{url}} > {request_file}.new && mv {request_file}.new {request_file} && while test -e {request_file}; do sleep 0.05; done",
         request_file = request_file.display()

@@ -8,18 +8,19 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::client::{Client, ask, eventually, put, until};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::{self, Fixture};
-use crate::common::node::node_on;
-use crate::common::{ASPENCTL, each};
+use common::client::{Client, ask, eventually, put, until};
+use common::cluster::Cluster;
+use common::each;
+use common::fixture::{self, Fixture};
+use common::node::node_on;
+use common::paths::ctl_program;
 use serde_json::Value;
 
 const RELEASE: &str = "release-0.1.0";
 
 /// Runs `aspenctl`, which must succeed. Returns its standard output.
 fn ctl(arguments: &[&str]) -> String {
-    let mut command = Command::new(ASPENCTL);
+    let mut command = Command::new(ctl_program());
     let output = command.args(arguments).output().unwrap();
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()

@@ -9,12 +9,12 @@ use std::time::Duration;
 use rusqlite::Connection;
 use serde_json::json;
 
-use crate::common::client::{Client, put, until};
-use crate::common::cluster::Cluster;
-use crate::common::disk::{is_root, slow};
-use crate::common::has;
-use crate::common::machine::Stopwatch;
-use crate::common::node::get;
+use common::client::{Client, put, until};
+use common::cluster::Cluster;
+use common::disk::{is_root, slow};
+use common::has;
+use common::machine::Stopwatch;
+use common::node::get;
 
 /// The default.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,8 +1,8 @@
 //! Legacy nodes have no cluster id. Each derives a provisional id from its stored membership, and
 //! they find each other by that id. Then they agree on a permanent one.
 
-use crate::common::client::{put, value};
-use crate::common::cluster::Cluster;
+use common::client::{put, value};
+use common::cluster::Cluster;
 
 #[test]
 fn legacy_nodes_form_a_cluster_and_keep_one_cluster_id_across_restarts() {

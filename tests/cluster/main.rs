@@ -2,9 +2,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod aspenctl;
-#[path = "../common/mod.rs"]
-mod common;
 mod earlier_releases;
+mod fake_peer;
 mod interruptions;
 mod legacy_clusters;
 mod man_in_the_middle;

@@ -7,8 +7,8 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::common::client::{Client, put, until, value, wait_until_ready};
-use crate::common::cluster::Cluster;
+use common::client::{Client, put, until, value, wait_until_ready};
+use common::cluster::Cluster;
 use rand::RngExt as _;
 use serde_json::json;
 

@@ -3,9 +3,10 @@
 
 use std::process::Command;
 
-use crate::common::client::{ask, eventually, put, until};
-use crate::common::cluster::Cluster;
-use crate::common::{ASPENCTL, has};
+use common::client::{ask, eventually, put, until};
+use common::cluster::Cluster;
+use common::has;
+use common::paths::ctl_program;
 
 /// Waits until `/health` on each of `ids` has `status`, and its data check contains `expected`.
 fn wait_for_health(cluster: &Cluster, ids: &[u64], status: u16, expected: &str) {
@@ -70,7 +71,7 @@ fn a_changed_value_on_one_node_is_detected_and_removing_that_node_restores_healt
         );
     }
 
-    let mut digest = Command::new(ASPENCTL);
+    let mut digest = Command::new(ctl_program());
     let nodes = (1..=3).map(|id| format!("--endpoint=http://{}", cluster.address(id)));
     digest.args(nodes).arg("digest");
     // The command exits with 69 while a node is not ready.
@@ -94,7 +95,7 @@ fn a_changed_value_on_one_node_is_detected_and_removing_that_node_restores_healt
 fn a_node_that_answers_for_two_members_is_not_compared_with_itself() {
     use std::io::{Read as _, Write as _};
     let cluster = Cluster::all(&["sqlite"; 2]);
-    crate::common::client::put(cluster.address(cluster.leader()), "key", "value");
+    common::client::put(cluster.address(cluster.leader()), "key", "value");
     let [first, second] = [1, 2].map(|id| cluster.address(id));
     let balancer = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", balancer.local_addr().unwrap());
@@ -113,7 +114,7 @@ fn a_node_that_answers_for_two_members_is_not_compared_with_itself() {
             let _ = std::io::copy(&mut node, &mut client);
         }
     });
-    let mut digest = std::process::Command::new(ASPENCTL);
+    let mut digest = std::process::Command::new(ctl_program());
     digest.args([
         "--endpoint",
         &endpoint,
@@ -121,7 +122,7 @@ fn a_node_that_answers_for_two_members_is_not_compared_with_itself() {
         &format!("http://{second}"),
         "digest",
     ]);
-    let run = crate::common::finished(&digest.output().unwrap());
+    let run = common::finished(&digest.output().unwrap());
     assert_ne!(run.code, 0, "{}", run.out);
     assert!(run.err.contains("not a load balancer"), "{}", run.err);
 }

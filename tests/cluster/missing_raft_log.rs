@@ -5,9 +5,9 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::ASPENCTL;
-use crate::common::client::{put, value};
-use crate::common::cluster::Cluster;
+use common::client::{put, value};
+use common::cluster::Cluster;
+use common::paths::ctl_program;
 
 #[test]
 fn a_state_machine_without_its_raft_log_is_refused_until_the_printed_command_is_run() {
@@ -27,7 +27,7 @@ fn a_state_machine_without_its_raft_log_is_refused_until_the_printed_command_is_
     assert!(last.contains("Raft log"), "{last}");
     let (_, command) = ended.log.split_once("with this data: ").unwrap();
 
-    let programs = Path::new(ASPENCTL).parent().unwrap();
+    let programs = Path::new(ctl_program()).parent().unwrap();
     let path = format!("{}:/usr/bin:/bin", programs.display());
     let mut shell = Command::new("sh");
     let ran = shell.args(["-ec", command]).env("PATH", path).output();

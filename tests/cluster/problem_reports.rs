@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 
 use serde_json::json;
 
-use crate::common::browser::Browser;
-use crate::common::client::{ask, put, until};
-use crate::common::cluster::Cluster;
-use crate::common::disk::is_root;
-use crate::common::has;
-use crate::common::node::get;
+use common::browser::Browser;
+use common::client::{ask, put, until};
+use common::cluster::Cluster;
+use common::disk::is_root;
+use common::has;
+use common::node::get;
 
 fn wait_for_metric(address: SocketAddr, line: &str) {
     until(

@@ -3,10 +3,10 @@
 
 use std::path::PathBuf;
 
-use crate::common::authority::Authority;
-use crate::common::client::{ask, eventually, put, value, wait_until_ready};
-use crate::common::cluster::Cluster;
-use crate::common::node::bare_node;
+use common::authority::Authority;
+use common::client::{ask, eventually, put, value, wait_until_ready};
+use common::cluster::Cluster;
+use common::node::bare_node;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 

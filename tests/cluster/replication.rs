@@ -5,9 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::client::{ask, put, until, value, wait_until_ready};
-use crate::common::cluster::{Cluster, ELECTION};
-use crate::common::load::{sleep_up_to, times, under_load, writers};
+use common::client::{ask, put, until, value, wait_until_ready};
+use common::cluster::{Cluster, ELECTION};
+use common::load::{sleep_up_to, times, under_load, writers};
+use common::paths::node_program;
 use serde_json::json;
 
 /// How long to wait before the test fails.
@@ -344,7 +345,7 @@ fn the_cluster_in_the_readme_works_as_printed() {
         store.join("cluster.secret"),
     )
     .unwrap();
-    let (second, third) = crate::common::node::own_network();
+    let (second, third) = common::node::own_network();
     let net = format!("127.{second}.{third}.");
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -354,7 +355,7 @@ fn the_cluster_in_the_readme_works_as_printed() {
         let config = dir.path().join(format!("{id}.toml"));
         let text = format!("{own}[cluster.initial_members]{members}");
         std::fs::write(&config, &text).unwrap();
-        let checked = std::process::Command::new(crate::common::node::NODE)
+        let checked = std::process::Command::new(node_program())
             .args(["--check-config", "--config"])
             .arg(&config)
             .env_clear()
@@ -363,7 +364,7 @@ fn the_cluster_in_the_readme_works_as_printed() {
         assert!(checked.as_ref().unwrap().status.success(), "{checked:?}");
         std::fs::write(&config, text.replace("10.0.0.", &net)).unwrap();
         let data = dir.path().join(id.to_string());
-        let node = crate::common::node::bare_node().config(&config);
+        let node = common::node::bare_node().config(&config);
         let node = node.env("CREDENTIALS_DIRECTORY", &store);
         nodes.push(
             node.arguments(["--data-dir".as_ref(), data.as_os_str()])

@@ -6,19 +6,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use crate::common::client::{Client, ask, put, until, value};
-use crate::common::cluster::Cluster;
-use crate::common::disk::is_root;
-use crate::common::fixture::{self, Scratch, scratch};
-use crate::common::node::{Answer, node_on};
-use crate::common::{ASPENCTL, each, has, listing};
+use common::client::{Client, ask, put, until, value};
+use common::cluster::Cluster;
+use common::disk::is_root;
+use common::fixture::{self, Scratch, scratch};
+use common::node::{Answer, node_on};
+use common::paths::ctl_program;
+use common::{each, has, listing};
 use serde_json::json;
 
 /// How long to wait before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn ctl(arguments: &[&str]) -> Command {
-    let mut command = Command::new(ASPENCTL);
+    let mut command = Command::new(ctl_program());
     command.args(arguments);
     command
 }
@@ -375,7 +376,7 @@ fn an_interrupted_new_cluster_command_succeeds_when_it_is_run_again() {
         let mut killed = Command::new("strace");
         let kill = format!("inject=fsync,fdatasync:signal=KILL:when={}", kills + 1);
         killed.args(["-D", "-f", "-qq", "-o", "/dev/null", "-e", &kill]);
-        let killed = killed.arg(ASPENCTL).args(new);
+        let killed = killed.arg(ctl_program()).args(new);
         if killed.output().unwrap().status.success() {
             break;
         }

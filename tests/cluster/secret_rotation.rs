@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::client::{ask, eventually, put, until, value, wait_until_ready};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::{Scratch, scratch};
-use crate::common::node::request;
-use crate::common::retrying::{Retrying, clients, while_counting};
-use crate::common::{has, listing};
+use common::client::{ask, eventually, put, until, value, wait_until_ready};
+use common::cluster::Cluster;
+use common::fixture::{Scratch, scratch};
+use common::node::request;
+use common::retrying::{Retrying, clients, while_counting};
+use common::{has, listing};
 
 const OLD: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
 const NEW: &str = "f0e7d24938a1b2c3d4e5f60718b6c5a1";

@@ -10,11 +10,11 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use crate::common::client::{Client, ask, put, until, value};
-use crate::common::cluster::Cluster;
-use crate::common::disk::{Disk, is_root, slow};
-use crate::common::has;
-use crate::common::node::{Answer, get, node_on};
+use common::client::{Client, ask, put, until, value};
+use common::cluster::Cluster;
+use common::disk::{Disk, is_root, slow};
+use common::has;
+use common::node::{Answer, get, node_on};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 

@@ -4,9 +4,9 @@
 use aspen::format::versions::protocols;
 use serde_json::json;
 
-use crate::common::client::{ask, eventually, put, until, value};
-use crate::common::cluster::Cluster;
-use crate::common::has_next_release;
+use common::client::{ask, eventually, put, until, value};
+use common::cluster::Cluster;
+use common::has_next_release;
 
 /// Sets whether nodes that start from now on act as the next release.
 fn set_next_release(cluster: &mut Cluster, is_next: bool) {

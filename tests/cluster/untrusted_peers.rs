@@ -14,13 +14,13 @@ use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use crate::common::authority::Authority;
-use crate::common::client::{ask, put, value, wait_until_ready};
-use crate::common::cluster::{Cluster, ELECTION};
-use crate::common::fixture::scratch;
-use crate::common::node::node_on;
-use crate::common::peer::{greet, hello};
-use crate::common::read::log_tables;
+use crate::fake_peer::{greet, hello};
+use common::authority::Authority;
+use common::client::{ask, put, value, wait_until_ready};
+use common::cluster::{Cluster, ELECTION};
+use common::fixture::scratch;
+use common::node::node_on;
+use common::read::log_tables;
 
 const SECRET: &str = "ASPEN_CLUSTER__SECRET";
 /// How long to wait before the test fails.

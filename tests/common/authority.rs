@@ -10,7 +10,7 @@ use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{ClientConnection, RootCertStore, StreamOwned};
 
 use super::fixture::{Scratch, scratch};
 
@@ -18,13 +18,13 @@ use super::fixture::{Scratch, scratch};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Certificates of one authority, by name, in a directory of their own.
-pub(crate) struct Authority {
+pub struct Authority {
     dir: Scratch,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let (dir, key) = (scratch(), KeyPair::generate().unwrap());
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -36,13 +36,13 @@ impl Authority {
 
     /// Signs a certificate for these nodes that expires when the year `until` begins. Returns the
     /// paths of the certificate and its key.
-    pub(crate) fn sign(&self, name: &str, nodes: &[u64], until: i32) -> [PathBuf; 2] {
+    pub fn sign(&self, name: &str, nodes: &[u64], until: i32) -> [PathBuf; 2] {
         let names = nodes.iter().map(|id| format!("node-{id}.aspen"));
         self.sign_for(name, names.collect(), &[ServerAuth, ClientAuth], until)
     }
 
     /// Like [`Self::sign`], for these hosts and key usages.
-    pub(crate) fn sign_for(
+    pub fn sign_for(
         &self,
         name: &str,
         hosts: Vec<String>,
@@ -62,7 +62,7 @@ impl Authority {
     }
 
     /// An empty list of revoked certificates, as PEM.
-    pub(crate) fn empty_crl(&self) -> String {
+    pub fn empty_crl(&self) -> String {
         let list = rcgen::CertificateRevocationListParams {
             this_update: date_time_ymd(2020, 1, 1),
             next_update: date_time_ymd(2100, 1, 1),
@@ -75,15 +75,12 @@ impl Authority {
     }
 
     /// The path of the authority's own certificate.
-    pub(crate) fn ca_file(&self) -> PathBuf {
+    pub fn ca_file(&self) -> PathBuf {
         self.dir.join("ca")
     }
 
     /// The environment variables that make a node use this certificate, key and authority.
-    pub(crate) fn environment(
-        &self,
-        [certificate, key]: [PathBuf; 2],
-    ) -> Vec<(&'static str, String)> {
+    pub fn environment(&self, [certificate, key]: [PathBuf; 2]) -> Vec<(&'static str, String)> {
         let text = |path: &Path| path.to_str().unwrap().to_owned();
         vec![
             ("ASPEN_CLUSTER__TLS_CERTIFICATE", text(&certificate)),
@@ -93,7 +90,7 @@ impl Authority {
     }
 
     /// Connects to the peer listener of node `id`, with `identity` as client certificate and key.
-    pub(crate) fn connect(
+    pub fn connect(
         &self,
         address: &str,
         id: u64,
@@ -102,8 +99,7 @@ impl Authority {
         let mut roots = RootCertStore::empty();
         let root = CertificateDer::from_pem_file(self.ca_file()).unwrap();
         roots.add(root).unwrap();
-        let config = ClientConfig::builder()
-            .with_root_certificates(roots)
+        let config = crate::tls::trusting(roots)
             .with_client_auth_cert(
                 vec![CertificateDer::from_pem_file(&identity[0]).unwrap()],
                 PrivateKeyDer::from_pem_file(&identity[1]).unwrap(),

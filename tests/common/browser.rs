@@ -2,11 +2,12 @@
 //! (<https://chromedevtools.github.io/devtools-protocol/>): no port, no library.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use crate::paths::target_tmp_dir;
 use serde_json::{Value, json};
 
 /// A browser that does not answer for this long counts as hung.
@@ -26,7 +27,7 @@ fn program() -> Option<PathBuf> {
 }
 
 /// A browser with one page.
-pub(crate) struct Browser {
+pub struct Browser {
     child: Child,
     to: ChildStdin,
     from: Receiver<Value>,
@@ -42,7 +43,7 @@ pub(crate) struct Browser {
 
 impl Browser {
     /// Opens an empty page.
-    pub(crate) fn open() -> Option<Self> {
+    pub fn open() -> Option<Self> {
         let program = program()?;
         let profile = tempfile::tempdir().unwrap();
         // The browser reads from descriptor 3 and writes to 4.
@@ -154,7 +155,7 @@ impl Browser {
     }
 
     /// Sets the colour scheme, `light` or `dark`, and the width of the window.
-    pub(crate) fn set_viewport(&mut self, scheme: &str, width: u32) {
+    pub fn set_viewport(&mut self, scheme: &str, width: u32) {
         let features = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
         self.call(
             "Emulation.setEmulatedMedia",
@@ -166,7 +167,7 @@ impl Browser {
     }
 
     /// Returns once the page is loaded: the browser answers as soon as its first bytes have come.
-    pub(crate) fn navigate(&mut self, address: &str) {
+    pub fn navigate(&mut self, address: &str) {
         let navigation = self.call("Page.navigate", json!({ "url": address }));
         assert!(navigation["errorText"].is_null(), "{address}: {navigation}");
         while self.loaded.as_ref() != Some(&navigation["loaderId"]) {
@@ -176,7 +177,7 @@ impl Browser {
     }
 
     /// Evaluates a JavaScript expression in the page.
-    pub(crate) fn value(&mut self, expression: &str) -> Value {
+    pub fn value(&mut self, expression: &str) -> Value {
         let value = self.evaluate(expression);
         value.unwrap_or_else(|| panic!("{expression}: another page came"))
     }
@@ -198,13 +199,13 @@ impl Browser {
     }
 
     /// The visible text of the page.
-    pub(crate) fn text(&mut self) -> String {
+    pub fn text(&mut self) -> String {
         let text = self.value("document.body ? document.body.innerText : ''");
         text.as_str().unwrap().to_owned()
     }
 
     /// Waits until an expression is true.
-    pub(crate) fn until(&mut self, expression: &str) {
+    pub fn until(&mut self, expression: &str) {
         let (since, is_true) = (Instant::now(), format!("!!({expression})"));
         while self.evaluate(&is_true).is_none_or(|value| value != true) {
             if since.elapsed() > TIMEOUT {
@@ -217,7 +218,7 @@ impl Browser {
     }
 
     /// Waits until the visible text contains all of `words`.
-    pub(crate) fn wait_for_text(&mut self, words: &[&str]) {
+    pub fn wait_for_text(&mut self, words: &[&str]) {
         for word in words {
             let word = serde_json::to_string(word).unwrap();
             self.until(&format!(
@@ -227,7 +228,7 @@ impl Browser {
     }
 
     /// Types into the focused element, and presses Enter.
-    pub(crate) fn enter(&mut self, text: &str) {
+    pub fn enter(&mut self, text: &str) {
         self.call("Input.insertText", json!({ "text": text }));
         for kind in ["rawKeyDown", "char", "keyUp"] {
             let key = json!({ "type": kind, "key": "Enter", "code": "Enter", "text": "\r", "windowsVirtualKeyCode": 13 });
@@ -236,7 +237,7 @@ impl Browser {
     }
 
     /// Saves a screenshot of the whole page in cargo's temporary directory, for people to look at.
-    pub(crate) fn screenshot(&mut self, name: &str) {
+    pub fn screenshot(&mut self, name: &str) {
         use base64::Engine as _;
         let shot = json!({ "format": "png", "captureBeyondViewport": true });
         let shot = self.call("Page.captureScreenshot", shot);
@@ -244,20 +245,20 @@ impl Browser {
         let shot = base64::engine::general_purpose::STANDARD
             .decode(shot)
             .unwrap();
-        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("status-page");
+        let dir = target_tmp_dir().join("status-page");
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join(format!("{name}.png")), shot).unwrap();
     }
 
     /// Fails if anything went wrong in the page so far.
-    pub(crate) fn assert_no_errors(&mut self) {
+    pub fn assert_no_errors(&mut self) {
         // One round trip, so that all earlier events have been received.
         self.value("0");
         assert!(self.errors.is_empty(), "{:#?}", self.errors);
     }
 
     /// Returns the errors so far, and clears them.
-    pub(crate) fn take_errors(&mut self) -> Vec<String> {
+    pub fn take_errors(&mut self) -> Vec<String> {
         self.value("0");
         std::mem::take(&mut self.errors)
     }

@@ -12,19 +12,19 @@ use super::node::Answer;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One connection at a time, made when it is needed.
-pub(crate) struct Client {
+pub struct Client {
     address: SocketAddr,
     timeout: Duration,
     connection: Option<BufReader<TcpStream>>,
 }
 
 impl Client {
-    pub(crate) fn new(address: SocketAddr) -> Self {
+    pub fn new(address: SocketAddr) -> Self {
         Self::with_timeout(address, TIMEOUT)
     }
 
     /// One that gives up after `timeout`.
-    pub(crate) fn with_timeout(address: SocketAddr, timeout: Duration) -> Self {
+    pub fn with_timeout(address: SocketAddr, timeout: Duration) -> Self {
         Self {
             address,
             timeout,
@@ -33,7 +33,7 @@ impl Client {
     }
 
     /// Connects, unless it is connected. After an error, no request has been sent.
-    pub(crate) fn connect(&mut self) -> io::Result<()> {
+    pub fn connect(&mut self) -> io::Result<()> {
         // The node may have been restarted since.
         let open = self.connection.take();
         self.connection = open.filter(|connection| !is_closed(connection.get_ref()));
@@ -49,17 +49,12 @@ impl Client {
     }
 
     /// Sends one request. After an error it is unknown whether the node carried it out.
-    pub(crate) fn ask(
-        &mut self,
-        method: &str,
-        target: &str,
-        body: Option<&Value>,
-    ) -> io::Result<Answer> {
+    pub fn ask(&mut self, method: &str, target: &str, body: Option<&Value>) -> io::Result<Answer> {
         self.ask_with(method, target, "", body)
     }
 
     /// Like [`Self::ask`], with more header lines. Each must end in CRLF.
-    pub(crate) fn ask_with(
+    pub fn ask_with(
         &mut self,
         method: &str,
         target: &str,
@@ -133,13 +128,13 @@ fn receive(from: &mut impl io::BufRead) -> io::Result<(Answer, bool)> {
 }
 
 /// Asks on a connection of its own; the node must answer.
-pub(crate) fn ask(address: SocketAddr, method: &str, target: &str, body: Option<&Value>) -> Answer {
+pub fn ask(address: SocketAddr, method: &str, target: &str, body: Option<&Value>) -> Answer {
     Client::new(address).ask(method, target, body).unwrap()
 }
 
 /// Repeats a request while the answer is 503 or 504, as real clients do: on a busy machine leaders
 /// change and a sync can take seconds. Only for requests that may be carried out twice.
-pub(crate) fn ask_with_retry(
+pub fn ask_with_retry(
     address: SocketAddr,
     method: &str,
     target: &str,
@@ -153,7 +148,7 @@ pub(crate) fn ask_with_retry(
 
 /// Polls `/health` until it answers 200. After a sync that took a second, the node reports a slow
 /// disk for some more seconds.
-pub(crate) fn healthy(address: SocketAddr) -> Answer {
+pub fn healthy(address: SocketAddr) -> Answer {
     until(
         || ask(address, "GET", "/health", None),
         |answer| answer.status == 200,
@@ -161,7 +156,7 @@ pub(crate) fn healthy(address: SocketAddr) -> Answer {
 }
 
 /// Polls `/readyz` until it answers 200.
-pub(crate) fn wait_until_ready(address: SocketAddr) {
+pub fn wait_until_ready(address: SocketAddr) {
     until(
         || ask(address, "GET", "/readyz", None),
         |answer| answer.status == 200,
@@ -169,7 +164,7 @@ pub(crate) fn wait_until_ready(address: SocketAddr) {
 }
 
 /// Sets `key`, which must succeed, and returns the entry's index.
-pub(crate) fn put(address: SocketAddr, key: &str, value: &str) -> u64 {
+pub fn put(address: SocketAddr, key: &str, value: &str) -> u64 {
     let body = serde_json::json!({ "value": value });
     let answer = ask_with_retry(address, "PUT", &format!("/api/kv/{key}"), Some(&body));
     assert_eq!(answer.status, 200, "{answer:?}");
@@ -177,7 +172,7 @@ pub(crate) fn put(address: SocketAddr, key: &str, value: &str) -> u64 {
 }
 
 /// The value of `key`, if it is there.
-pub(crate) fn value(address: SocketAddr, key: &str) -> Option<String> {
+pub fn value(address: SocketAddr, key: &str) -> Option<String> {
     let answer = ask_with_retry(address, "GET", &format!("/api/kv/{key}"), None);
     if answer.status == 404 {
         return None;
@@ -187,7 +182,7 @@ pub(crate) fn value(address: SocketAddr, key: &str) -> Option<String> {
 }
 
 /// The last applied entry that `/health` reports once the node is healthy; 0 if there is none.
-pub(crate) fn last_applied(address: SocketAddr) -> u64 {
+pub fn last_applied(address: SocketAddr) -> u64 {
     healthy(address).json()["last_applied"]
         .as_u64()
         .unwrap_or(0)
@@ -195,7 +190,7 @@ pub(crate) fn last_applied(address: SocketAddr) -> u64 {
 
 /// Asks until `wanted` is true of the answer. Nothing is measured: the bound
 /// only turns a hang into a failure.
-pub(crate) fn until(mut ask: impl FnMut() -> Answer, wanted: impl Fn(&Answer) -> bool) -> Answer {
+pub fn until(mut ask: impl FnMut() -> Answer, wanted: impl Fn(&Answer) -> bool) -> Answer {
     let since = Instant::now();
     loop {
         let answer = ask();
@@ -208,7 +203,7 @@ pub(crate) fn until(mut ask: impl FnMut() -> Answer, wanted: impl Fn(&Answer) ->
 }
 
 /// Waits until `poll` is true, in the same way.
-pub(crate) fn eventually(what: &str, mut poll: impl FnMut() -> bool) {
+pub fn eventually(what: &str, mut poll: impl FnMut() -> bool) {
     let since = Instant::now();
     while !poll() {
         assert!(since.elapsed() < TIMEOUT, "never: {what}");

@@ -19,7 +19,7 @@ use super::node::{Ended, Launch, Node, bare_node, own_network};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a leader may be silent, in milliseconds.
-pub(crate) const ELECTION: &str = "ASPEN_RAFT__ELECTION_TIMEOUT_MS";
+pub const ELECTION: &str = "ASPEN_RAFT__ELECTION_TIMEOUT_MS";
 
 /// What the nodes of a legacy cluster left.
 const LEGACY: [&str; 3] = [
@@ -29,18 +29,18 @@ const LEGACY: [&str; 3] = [
 ];
 
 /// Nodes by id, from 1.
-pub(crate) struct Cluster {
+pub struct Cluster {
     dir: Scratch,
     count: u64,
     /// The second and third byte of all its addresses.
     net: (u8, u8),
     backends: Vec<&'static str>,
     /// Environment variables for every node.
-    pub(crate) environment: Vec<(&'static str, String)>,
+    pub environment: Vec<(&'static str, String)>,
     /// Lines of each node's `[cluster]` and of its `[http]`.
-    pub(crate) settings: [String; 2],
+    pub settings: [String; 2],
     /// The port at which nodes reach each other. A test that puts a proxy between them changes it.
-    pub(crate) advertised_port: u16,
+    pub advertised_port: u16,
     running: BTreeMap<u64, (Node, SocketAddr)>,
     /// Declared after the nodes, so dropped after them: a disk in use cannot be unmounted.
     disks: BTreeMap<u64, Disk>,
@@ -48,7 +48,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Nodes with these backends, none of them running.
-    pub(crate) fn new(backends: &[&'static str]) -> Self {
+    pub fn new(backends: &[&'static str]) -> Self {
         Self {
             dir: Scratch::new(quick_dir()),
             count: backends.len() as u64,
@@ -63,14 +63,14 @@ impl Cluster {
     }
 
     /// The same, with an election timeout so long that a busy machine causes no election.
-    pub(crate) fn slow_to_elect(backends: &[&'static str]) -> Self {
+    pub fn slow_to_elect(backends: &[&'static str]) -> Self {
         let mut cluster = Self::new(backends);
         cluster.environment = vec![(ELECTION, "2500".to_owned())];
         cluster
     }
 
     /// Nodes with these backends, each with an ext4 disk of so many bytes of its own.
-    pub(crate) fn on_disks(backends: &[&'static str], bytes: u64) -> Self {
+    pub fn on_disks(backends: &[&'static str], bytes: u64) -> Self {
         let mut cluster = Self::new(backends);
         for id in 1..=cluster.count {
             cluster.disks.insert(id, Disk::ext4(bytes));
@@ -79,16 +79,16 @@ impl Cluster {
         cluster
     }
 
-    pub(crate) fn disk(&self, id: u64) -> &Disk {
+    pub fn disk(&self, id: u64) -> &Disk {
         &self.disks[&id]
     }
 
-    pub(crate) fn all(backends: &[&'static str]) -> Self {
+    pub fn all(backends: &[&'static str]) -> Self {
         Self::new(backends).started()
     }
 
     /// Starts all of them.
-    pub(crate) fn started(mut self) -> Self {
+    pub fn started(mut self) -> Self {
         for id in 1..=self.count {
             self.start(id);
         }
@@ -96,7 +96,7 @@ impl Cluster {
     }
 
     /// Checks from now on that the running nodes always answer: see [`Probe`](super::probe::Probe).
-    pub(crate) fn probed(mut self) -> Self {
+    pub fn probed(mut self) -> Self {
         for (node, address) in self.running.values_mut() {
             node.probe(*address);
         }
@@ -105,12 +105,12 @@ impl Cluster {
 
     /// Three nodes of one legacy cluster with their logs, the last of them behind and killed; none
     /// is running.
-    pub(crate) fn legacy(backend: &'static str) -> Self {
+    pub fn legacy(backend: &'static str) -> Self {
         Self::from_fixtures(&[backend; 3], "golden", &LEGACY)
     }
 
     /// Nodes on the fixtures `names` of `set`; none is running.
-    pub(crate) fn from_fixtures(backends: &[&'static str], set: &str, names: &[&str]) -> Self {
+    pub fn from_fixtures(backends: &[&'static str], set: &str, names: &[&str]) -> Self {
         let cluster = Self::new(backends);
         for (id, name) in (1..).zip(names) {
             let unpacked = fixture::one(set, name).unpack();
@@ -125,21 +125,21 @@ impl Cluster {
     }
 
     /// Has node `id` use this backend from its next start on.
-    pub(crate) fn set_backend(&mut self, id: u64, backend: &'static str) {
+    pub fn set_backend(&mut self, id: u64, backend: &'static str) {
         self.backends[usize::try_from(id).unwrap() - 1] = backend;
     }
 
-    pub(crate) fn peer_address(&self, id: u64) -> String {
+    pub fn peer_address(&self, id: u64) -> String {
         let (second, third) = self.net;
         format!("127.{second}.{third}.{id}:7000")
     }
 
-    pub(crate) fn log(&self, id: u64) -> PathBuf {
+    pub fn log(&self, id: u64) -> PathBuf {
         self.dir.join(format!("{id}.log"))
     }
 
     /// Where a node's data is, or will be.
-    pub(crate) fn data(&self, id: u64) -> PathBuf {
+    pub fn data(&self, id: u64) -> PathBuf {
         match self.disks.get(&id) {
             Some(disk) => disk.path().join("data"),
             None => self.dir.join(format!("data-{id}")),
@@ -147,13 +147,13 @@ impl Cluster {
     }
 
     /// How often a node's log has `what` in it.
-    pub(crate) fn logged(&self, id: u64, what: &str) -> usize {
+    pub fn logged(&self, id: u64, what: &str) -> usize {
         let log = std::fs::read_to_string(self.log(id)).unwrap_or_default();
         log.matches(what).count()
     }
 
     /// Writes the configuration of node `id`, with `members` as its initial members.
-    pub(crate) fn configure(&self, id: u64, members: &[String]) -> PathBuf {
+    pub fn configure(&self, id: u64, members: &[String]) -> PathBuf {
         let config = self.dir.join(format!("{id}.toml"));
         let lines = members.iter().zip(1..).map(|(peer, id)| {
             let (host, _) = peer.split_once(':').unwrap();
@@ -174,7 +174,7 @@ impl Cluster {
     }
 
     /// Prepares the start of node `id`, with `members` as its initial members.
-    pub(crate) fn launch(&self, id: u64, members: &[String]) -> Launch {
+    pub fn launch(&self, id: u64, members: &[String]) -> Launch {
         let config = self.configure(id, members);
         let data = self.data(id);
         // A fixed address, which stays the same after a restart.
@@ -187,7 +187,7 @@ impl Cluster {
         environment.fold(launch, |launch, (name, value)| launch.env(name, value))
     }
 
-    pub(crate) fn members(&self) -> Vec<String> {
+    pub fn members(&self) -> Vec<String> {
         let advertised_port = format!(":{}", self.advertised_port);
         let members = (1..=self.count).map(|id| self.peer_address(id));
         members
@@ -195,40 +195,40 @@ impl Cluster {
             .collect()
     }
 
-    pub(crate) fn start(&mut self, id: u64) -> SocketAddr {
+    pub fn start(&mut self, id: u64) -> SocketAddr {
         let mut node = self.launch(id, &self.members()).start();
         let address = node.ready();
         self.running.insert(id, (node, address));
         address
     }
 
-    pub(crate) fn kill(&mut self, id: u64) -> Ended {
+    pub fn kill(&mut self, id: u64) -> Ended {
         let (node, _) = self.running.remove(&id).unwrap();
         node.signal(Signal::SIGKILL);
         node.end().killed()
     }
 
     /// Sends SIGHUP, which makes node `id` reload.
-    pub(crate) fn reload(&self, id: u64) {
+    pub fn reload(&self, id: u64) {
         self.running[&id].0.signal(Signal::SIGHUP);
     }
 
     /// Pauses node `id` with SIGSTOP.
-    pub(crate) fn pause(&self, id: u64) {
+    pub fn pause(&self, id: u64) {
         self.running[&id].0.signal(Signal::SIGSTOP);
     }
 
-    pub(crate) fn resume(&self, id: u64) {
+    pub fn resume(&self, id: u64) {
         self.running[&id].0.signal(Signal::SIGCONT);
     }
 
-    pub(crate) fn stop(&mut self, id: u64) -> Ended {
+    pub fn stop(&mut self, id: u64) -> Ended {
         let (node, _) = self.running.remove(&id).unwrap();
         node.stop().with(0)
     }
 
     /// Waits for a notification of node `id` that contains `word`; false if the node exits first.
-    pub(crate) fn wait_for_notification(&mut self, id: u64, word: &str) -> bool {
+    pub fn wait_for_notification(&mut self, id: u64, word: &str) -> bool {
         self.running
             .get_mut(&id)
             .unwrap()
@@ -236,25 +236,25 @@ impl Cluster {
             .wait_for_notification(word)
     }
 
-    pub(crate) fn pid(&self, id: u64) -> Pid {
+    pub fn pid(&self, id: u64) -> Pid {
         self.running[&id].0.pid()
     }
 
-    pub(crate) fn address(&self, id: u64) -> SocketAddr {
+    pub fn address(&self, id: u64) -> SocketAddr {
         self.running[&id].1
     }
 
-    pub(crate) fn ids(&self) -> Vec<u64> {
+    pub fn ids(&self) -> Vec<u64> {
         self.running.keys().copied().collect()
     }
 
-    pub(crate) fn status(&self, id: u64) -> Value {
+    pub fn status(&self, id: u64) -> Value {
         ask(self.address(id), "GET", "/status", None).json()
     }
 
     /// Waits until node `id` knows the cluster's id, and returns it. The members agree on the id
     /// shortly after they begin to serve.
-    pub(crate) fn cluster_id(&self, id: u64) -> String {
+    pub fn cluster_id(&self, id: u64) -> String {
         let status = until(
             || ask(self.address(id), "GET", "/status", None),
             |answer| answer.json()["cluster_id"].is_string(),
@@ -263,7 +263,7 @@ impl Cluster {
     }
 
     /// Waits until a running node reports that it is the leader, and returns its id.
-    pub(crate) fn leader(&self) -> u64 {
+    pub fn leader(&self) -> u64 {
         let since = Instant::now();
         loop {
             let leads = |id: &u64| self.status(*id)["role"] == "leader";
@@ -276,12 +276,12 @@ impl Cluster {
     }
 
     /// The running nodes except the leader.
-    pub(crate) fn followers(&self) -> Vec<u64> {
+    pub fn followers(&self) -> Vec<u64> {
         self.others(self.leader())
     }
 
     /// The running nodes except node `id`.
-    pub(crate) fn others(&self, id: u64) -> Vec<u64> {
+    pub fn others(&self, id: u64) -> Vec<u64> {
         let mut ids = self.ids();
         ids.retain(|other| *other != id);
         ids

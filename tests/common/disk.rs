@@ -20,7 +20,7 @@ const BLOCK: u64 = 4096;
 const MARGIN: u64 = 256 << 10;
 
 /// A mounted file system of its own, gone when dropped.
-pub(crate) struct Disk {
+pub struct Disk {
     mounted: Scratch,
     /// The part of it that is used.
     path: PathBuf,
@@ -28,7 +28,7 @@ pub(crate) struct Disk {
 
 /// Whether this user may mount file systems and create networks; reports `test` as skipped if not.
 /// In a container, even root usually may not.
-pub(crate) fn is_root(test: &str) -> bool {
+pub fn is_root(test: &str) -> bool {
     /// The bit of `CAP_SYS_ADMIN`.
     const CAP_SYS_ADMIN: u64 = 1 << 21;
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -44,13 +44,13 @@ pub(crate) fn is_root(test: &str) -> bool {
 
 impl Disk {
     /// One in memory.
-    pub(crate) fn tmpfs(bytes: u64) -> Self {
+    pub fn tmpfs(bytes: u64) -> Self {
         let size = format!("size={bytes},mode=0755");
         Self::mount(&["-t", "tmpfs", "-o", &size, "tmpfs"], scratch())
     }
 
     /// One with blocks, extents and a journal.
-    pub(crate) fn ext4(bytes: u64) -> Self {
+    pub fn ext4(bytes: u64) -> Self {
         let images = Scratch::new(quick_dir());
         let image = images.join("image");
         File::create(&image).unwrap().set_len(bytes).unwrap();
@@ -62,7 +62,7 @@ impl Disk {
 
     /// One with a [`Quota`], where each page is written to a new place. It has to be btrfs: the quotas of
     /// ext4 and XFS are left out of small kernels, and ext4's do not bind root.
-    pub(crate) fn btrfs(bytes: u64) -> Self {
+    pub fn btrfs(bytes: u64) -> Self {
         let images = Scratch::new(quick_dir());
         let image = images.join("image");
         File::create(&image).unwrap().set_len(bytes).unwrap();
@@ -80,17 +80,17 @@ impl Disk {
     }
 
     /// A FUSE file system. Like NFS, it supports `rename`, but not `RENAME_NOREPLACE`.
-    pub(crate) fn fuse() -> Self {
+    pub fn fuse() -> Self {
         Self::bindfs(&[])
     }
 
     /// One on which the mount options fix the modes and `chmod` fails, as on CIFS or FAT.
-    pub(crate) fn without_modes() -> Self {
+    pub fn without_modes() -> Self {
         Self::bindfs(&["--chmod-deny", "--create-with-perms=a+r"])
     }
 
     /// A FUSE file system that does not support shared `mmap`.
-    pub(crate) fn without_shared_memory() -> Self {
+    pub fn without_shared_memory() -> Self {
         Self::bindfs(&["-o", "direct_io"])
     }
 
@@ -101,7 +101,7 @@ impl Disk {
     }
 
     /// The quota of a disk that [`Self::btrfs`] made.
-    pub(crate) fn quota(&self) -> Quota {
+    pub fn quota(&self) -> Quota {
         Quota(self.mounted.to_path_buf())
     }
 
@@ -115,12 +115,12 @@ impl Disk {
         Self { mounted: dir, path }
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Bind-mounts this disk's file `name` at `at`, until the result is dropped.
-    pub(crate) fn bind(&self, name: &str, at: &Path) -> BindMount {
+    pub fn bind(&self, name: &str, at: &Path) -> BindMount {
         run(Command::new("mount")
             .arg("--bind")
             .arg(self.path().join(name))
@@ -129,13 +129,13 @@ impl Disk {
     }
 
     /// Remounts it read-only.
-    pub(crate) fn make_read_only(&self) {
+    pub fn make_read_only(&self) {
         let mut mount = Command::new("mount");
         run(mount.args(["-o", "remount,ro"]).arg(self.path()));
     }
 
     /// Blocks all writes until the result is dropped. Does not work on tmpfs.
-    pub(crate) fn freeze(&self) -> Frozen {
+    pub fn freeze(&self) -> Frozen {
         // It thaws the file system also when this process is killed: its input ends then.
         let script = "fsfreeze -f \"$0\" && echo && cat >/dev/null; fsfreeze -u \"$0\"";
         let mut shell = Command::new("setsid");
@@ -148,13 +148,13 @@ impl Disk {
     }
 
     /// Bytes free for anybody.
-    pub(crate) fn free(&self) -> u64 {
+    pub fn free(&self) -> u64 {
         let stat = statvfs(self.path()).unwrap();
         stat.blocks_available() * stat.fragment_size()
     }
 
     /// Fills the disk until `bytes` are free, or a few blocks fewer. Removes earlier fillers first.
-    pub(crate) fn leave_free(&self, bytes: u64) {
+    pub fn leave_free(&self, bytes: u64) {
         self.free_up();
         let free = self.free();
         assert!(bytes <= free, "only {free} bytes are free");
@@ -165,7 +165,7 @@ impl Disk {
 
     /// Uses up inodes until only `files` more can be created. Removes earlier fillers first. Not
     /// for tmpfs, which has millions.
-    pub(crate) fn leave_inodes(&self, files: u64) {
+    pub fn leave_inodes(&self, files: u64) {
         self.free_up();
         let dir = self.path().join("fillers");
         std::fs::create_dir(&dir).unwrap();
@@ -177,7 +177,7 @@ impl Disk {
     }
 
     /// Fills the disk completely, as another program might while a test runs.
-    pub(crate) fn fill(&self) {
+    pub fn fill(&self) {
         self.take_all_but(0);
     }
 
@@ -201,18 +201,18 @@ impl Disk {
     }
 
     /// Removes the fillers.
-    pub(crate) fn free_up(&self) {
+    pub fn free_up(&self) {
         let _ = std::fs::remove_file(self.path().join("filler"));
         let _ = std::fs::remove_dir_all(self.path().join("fillers"));
     }
 }
 
 /// A limit on the total size of a disk's files, for all users.
-pub(crate) struct Quota(PathBuf);
+pub struct Quota(PathBuf);
 
 impl Quota {
     /// Sets the limit: a size such as `64M`, or `none`.
-    pub(crate) fn set(&self, most: &str) {
+    pub fn set(&self, most: &str) {
         // The quota group of the first subvolume.
         const LIMITED: &str = "0/256";
         let mut limit = Command::new("btrfs");
@@ -232,7 +232,7 @@ fn allocate(file: &File, offset: u64, length: u64) -> bool {
 }
 
 /// A file system that takes no writes.
-pub(crate) struct Frozen(Child);
+pub struct Frozen(Child);
 
 impl Drop for Frozen {
     fn drop(&mut self) {
@@ -242,17 +242,17 @@ impl Drop for Frozen {
 }
 
 /// An `strace` that injects faults into system calls until it is dropped.
-pub(crate) struct FaultyDisk(Child);
+pub struct FaultyDisk(Child);
 
 /// Delays each of the system `calls` by `time`, until the result is dropped. Affects the threads
 /// `names` of the process, or all threads if `names` is empty.
-pub(crate) fn slow(pid: Pid, names: &[&str], calls: &str, time: Duration) -> FaultyDisk {
+pub fn slow(pid: Pid, names: &[&str], calls: &str, time: Duration) -> FaultyDisk {
     let delay = format!("delay_enter={}", time.as_micros());
     inject_fault(pid, names, calls, &delay, None)
 }
 
 /// Like [`slow`], with any fault that `strace` can inject, on one `file` or on all.
-pub(crate) fn inject_fault(
+pub fn inject_fault(
     pid: Pid,
     names: &[&str],
     calls: &str,
@@ -306,7 +306,7 @@ impl Drop for FaultyDisk {
 }
 
 /// A file that lies on another disk.
-pub(crate) struct BindMount(PathBuf);
+pub struct BindMount(PathBuf);
 
 impl Drop for BindMount {
     fn drop(&mut self) {

@@ -11,81 +11,82 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::read;
+use crate::paths::repository;
 
 /// An archive and what must be found in it.
-pub(crate) struct Fixture {
-    pub(crate) name: String,
-    pub(crate) manifest: Manifest,
+pub struct Fixture {
+    pub name: String,
+    pub manifest: Manifest,
     archive: PathBuf,
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct Manifest {
-    pub(crate) expect: String,
-    pub(crate) closed: String,
-    pub(crate) producer: Producer,
-    pub(crate) files: BTreeMap<String, FileFacts>,
+pub struct Manifest {
+    pub expect: String,
+    pub closed: String,
+    pub producer: Producer,
+    pub files: BTreeMap<String, FileFacts>,
     /// Writes under an `Idempotency-Key` that a node had answered.
     #[serde(default)]
-    pub(crate) answered: Vec<Answered>,
+    pub answered: Vec<Answered>,
     /// Parsed apart: flattened, its numeric keys would not parse, and an
     /// `Option` would hide that.
     #[serde(skip)]
-    pub(crate) state: Option<State>,
+    pub state: Option<State>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct Producer {
-    pub(crate) name: String,
-    pub(crate) format: Option<u8>,
+pub struct Producer {
+    pub name: String,
+    pub format: Option<u8>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct FileFacts {
-    pub(crate) bytes: u64,
-    pub(crate) sha256: String,
+pub struct FileFacts {
+    pub bytes: u64,
+    pub sha256: String,
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct Answered {
+pub struct Answered {
     /// Its `Idempotency-Key`.
-    pub(crate) name: String,
-    pub(crate) method: String,
-    pub(crate) target: String,
-    pub(crate) body: Option<Value>,
-    pub(crate) status: u16,
-    pub(crate) answer: Value,
+    pub name: String,
+    pub method: String,
+    pub target: String,
+    pub body: Option<Value>,
+    pub status: u16,
+    pub answer: Value,
 }
 
 /// What a state machine holds.
 #[derive(Debug, Deserialize)]
-pub(crate) struct State {
-    pub(crate) rows: u64,
-    pub(crate) rows_sha256: String,
+pub struct State {
+    pub rows: u64,
+    pub rows_sha256: String,
     /// The digest of the rows, if a node reported it.
-    pub(crate) checksum: Option<String>,
-    pub(crate) last_applied: Option<Position>,
-    pub(crate) membership: Option<Membership>,
-    pub(crate) listed_rows: Option<BTreeMap<String, String>>,
+    pub checksum: Option<String>,
+    pub last_applied: Option<Position>,
+    pub membership: Option<Membership>,
+    pub listed_rows: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct Position {
-    pub(crate) term: u64,
-    pub(crate) node: u64,
-    pub(crate) index: u64,
+pub struct Position {
+    pub term: u64,
+    pub node: u64,
+    pub index: u64,
 }
 
 #[derive(Debug, PartialEq, Eq, Deserialize)]
-pub(crate) struct Membership {
-    pub(crate) log_id: Option<Position>,
-    pub(crate) configs: Vec<BTreeSet<u64>>,
-    pub(crate) nodes: BTreeMap<u64, String>,
+pub struct Membership {
+    pub log_id: Option<Position>,
+    pub configs: Vec<BTreeSet<u64>>,
+    pub nodes: BTreeMap<u64, String>,
 }
 
 /// All fixtures of `set`, `golden` or `legacy`, by name.
-pub(crate) fn all(set: &str) -> Vec<Fixture> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
+pub fn all(set: &str) -> Vec<Fixture> {
+    let dir = repository().join("tests/fixtures");
     let mut names: Vec<_> = std::fs::read_dir(dir.join(set))
         .unwrap()
         .filter_map(|entry| {
@@ -98,8 +99,8 @@ pub(crate) fn all(set: &str) -> Vec<Fixture> {
 }
 
 /// The fixture `name` of `set`.
-pub(crate) fn one(set: &str, name: &str) -> Fixture {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
+pub fn one(set: &str, name: &str) -> Fixture {
+    let dir = repository().join("tests/fixtures");
     let text = std::fs::read(dir.join(set).join(format!("{name}.json"))).unwrap();
     let mut manifest: Manifest = serde_json::from_slice(&text).unwrap();
     if !manifest.expect.starts_with("refused") {
@@ -113,7 +114,7 @@ pub(crate) fn one(set: &str, name: &str) -> Fixture {
 }
 
 /// A directory that is gone when this is dropped.
-pub(crate) struct Scratch {
+pub struct Scratch {
     _temporary: tempfile::TempDir,
     dir: PathBuf,
 }
@@ -127,7 +128,7 @@ impl Deref for Scratch {
 }
 
 impl Scratch {
-    pub(crate) fn new(temporary: tempfile::TempDir) -> Self {
+    pub fn new(temporary: tempfile::TempDir) -> Self {
         let dir = temporary.path().to_owned();
         Self {
             _temporary: temporary,
@@ -137,18 +138,18 @@ impl Scratch {
 }
 
 /// An empty directory.
-pub(crate) fn scratch() -> Scratch {
+pub fn scratch() -> Scratch {
     Scratch::new(tempfile::tempdir().unwrap())
 }
 
 /// An empty directory in memory, if there is space: its syncs never delay a test.
-pub(crate) fn quick_scratch() -> Scratch {
+pub fn quick_scratch() -> Scratch {
     Scratch::new(super::memory::quick_dir())
 }
 
 impl Fixture {
     /// The directory in the archive, unpacked.
-    pub(crate) fn unpack(&self) -> Scratch {
+    pub fn unpack(&self) -> Scratch {
         let mut scratch = scratch();
         // Decompress here: a bare Debian has tar, but no zstd.
         let archive = File::open(&self.archive).unwrap();
@@ -166,7 +167,7 @@ impl Fixture {
     }
 
     /// The name of the state machine's file.
-    pub(crate) fn file(&self) -> &'static str {
+    pub fn file(&self) -> &'static str {
         if self.manifest.files.contains_key("state-machine.db") {
             "state-machine.db"
         } else {
@@ -175,14 +176,14 @@ impl Fixture {
     }
 
     /// The content that the manifest promises.
-    pub(crate) fn state(&self) -> &State {
+    pub fn state(&self) -> &State {
         self.manifest.state.as_ref().unwrap()
     }
 }
 
 impl State {
     /// Fails unless `rows` are what the manifest promises.
-    pub(crate) fn assert_rows(&self, rows: &read::Table) {
+    pub fn assert_rows(&self, rows: &read::Table) {
         for (key, value) in self.listed_rows.iter().flatten() {
             let found = rows.get(key.as_bytes()).map(Vec::as_slice);
             assert_eq!(found, Some(value.as_bytes()), "{key:?}");
@@ -192,7 +193,7 @@ impl State {
     }
 
     /// The metadata as a legacy node encodes it: bincode 1.3, by hand.
-    pub(crate) fn metadata(&self) -> BTreeMap<String, Vec<u8>> {
+    pub fn metadata(&self) -> BTreeMap<String, Vec<u8>> {
         let Some(membership) = &self.membership else {
             return BTreeMap::new();
         };

@@ -10,14 +10,14 @@ use super::linearizable::{Action, Operation, Outcome, Value, check};
 
 /// The result of a batch whose keys are never overwritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BatchResult {
+pub enum BatchResult {
     Acknowledged,
     Refused,
     Unknown,
 }
 
 /// All that was recorded, by all clients of a run.
-pub(crate) struct History {
+pub struct History {
     began: Instant,
     values: AtomicU32,
     recorded: Mutex<Recorded>,
@@ -41,7 +41,7 @@ struct AcknowledgedWrite {
 }
 
 impl History {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self {
             began: Instant::now(),
             values: AtomicU32::new(1),
@@ -50,12 +50,12 @@ impl History {
     }
 
     /// Nanoseconds of the one clock that all clients share: it never goes back.
-    pub(crate) fn now(&self) -> u64 {
+    pub fn now(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap()
     }
 
     /// A value that was never returned before.
-    pub(crate) fn next_value(&self) -> Value {
+    pub fn next_value(&self) -> Value {
         self.values.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -65,18 +65,18 @@ impl History {
     }
 
     /// Records an operation that was not refused. A read without an answer says nothing.
-    pub(crate) fn record_operation(&self, key: u32, operation: Operation) {
+    pub fn record_operation(&self, key: u32, operation: Operation) {
         if operation.action != Action::Get || operation.outcome != Outcome::Unknown {
             let mut recorded = self.recorded();
             recorded.operations.entry(key).or_default().push(operation);
         }
     }
 
-    pub(crate) fn record_batch(&self, number: u32, result: BatchResult) {
+    pub fn record_batch(&self, number: u32, result: BatchResult) {
         self.recorded().batches.insert(number, result);
     }
 
-    pub(crate) fn record_index(&self, invoked: u64, completed: u64, index: u64) {
+    pub fn record_index(&self, invoked: u64, completed: u64, index: u64) {
         let write = AcknowledgedWrite {
             invoked,
             completed,
@@ -85,21 +85,21 @@ impl History {
         self.recorded().writes.push(write);
     }
 
-    pub(crate) fn record_refusal(&self, code: &str) {
+    pub fn record_refusal(&self, code: &str) {
         let mut recorded = self.recorded();
         *recorded.refusals.entry(code.to_owned()).or_default() += 1;
     }
 
-    pub(crate) fn keys(&self) -> Vec<u32> {
+    pub fn keys(&self) -> Vec<u32> {
         self.recorded().operations.keys().copied().collect()
     }
 
-    pub(crate) fn acknowledged(&self) -> usize {
+    pub fn acknowledged(&self) -> usize {
         self.recorded().writes.len()
     }
 
     /// How much there was, for people.
-    pub(crate) fn summary(&self) -> String {
+    pub fn summary(&self) -> String {
         let recorded = self.recorded();
         let operations = recorded.operations.values().flatten();
         let unknown = operations.filter(|operation| operation.outcome == Outcome::Unknown);
@@ -114,7 +114,7 @@ impl History {
     }
 
     /// The whole history as text, with all times.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         let recorded = self.recorded();
         format!(
             "{:?} {:?} {:?}",
@@ -123,7 +123,7 @@ impl History {
     }
 
     /// Fails unless every key's history is linearizable.
-    pub(crate) fn is_linearizable(&self) -> Result<(), String> {
+    pub fn is_linearizable(&self) -> Result<(), String> {
         for (key, operations) in &self.recorded().operations {
             check(operations).map_err(|contradiction| {
                 let last = contradiction.order.len().saturating_sub(20);
@@ -143,7 +143,7 @@ impl History {
     }
 
     /// Fails unless the log indexes of writes are unique and agree with the order in real time.
-    pub(crate) fn check_log_order(&self) {
+    pub fn check_log_order(&self) {
         let mut recorded = self.recorded();
         let writes = &mut recorded.writes;
         writes.sort_unstable_by_key(|write| write.index);
@@ -163,7 +163,7 @@ impl History {
 
     /// Fails unless the stored batches agree with the answers that clients got. `found` maps a
     /// batch's number to how many of its two keys are stored.
-    pub(crate) fn check_batches(&self, found: &BTreeMap<u32, usize>) {
+    pub fn check_batches(&self, found: &BTreeMap<u32, usize>) {
         let recorded = self.recorded();
         for (number, count) in found {
             assert_eq!(*count, 2, "half of batch {number} is there");

@@ -8,11 +8,11 @@
 use std::collections::HashSet;
 
 /// A value; none is written twice to the same key.
-pub(crate) type Value = u32;
+pub type Value = u32;
 
 /// What was asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+pub enum Action {
     Get,
     Put(Value),
     /// Sets the second if the key holds the first.
@@ -22,7 +22,7 @@ pub(crate) enum Action {
 
 /// What was answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     /// To a get: what the key holds.
     Read(Option<Value>),
     /// To anything else: it was done.
@@ -37,24 +37,24 @@ pub(crate) enum Outcome {
 
 /// One request, with the moments of a clock that all clients share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Operation {
-    pub(crate) action: Action,
-    pub(crate) outcome: Outcome,
+pub struct Operation {
+    pub action: Action,
+    pub outcome: Outcome,
     /// Before it was sent.
-    pub(crate) invoked: u64,
+    pub invoked: u64,
     /// After it was answered; without meaning where the outcome is unknown.
-    pub(crate) completed: u64,
+    pub completed: u64,
 }
 
 /// The longest valid order that the search found, and why it cannot go on.
 #[derive(Debug)]
-pub(crate) struct Contradiction {
+pub struct Contradiction {
     /// Operations in that order.
-    pub(crate) order: Vec<Operation>,
+    pub order: Vec<Operation>,
     /// What the key then holds.
-    pub(crate) holds: Option<Value>,
+    pub holds: Option<Value>,
     /// The candidates for the next operation. None of them is possible.
-    pub(crate) next: Vec<Operation>,
+    pub next: Vec<Operation>,
 }
 
 impl Operation {
@@ -64,7 +64,7 @@ impl Operation {
 
     /// The key's value after this operation, if the key held `held` before. `None` if the outcome
     /// is impossible with that value.
-    pub(crate) fn after(&self, held: Option<Value>) -> Option<Option<Value>> {
+    pub fn after(&self, held: Option<Value>) -> Option<Option<Value>> {
         use Action::{Compare, Delete, Get, Put};
         use Outcome::{Conflict, Done, Missing, Read, Unknown};
         let (possible, new_value) = match (self.action, self.outcome) {
@@ -94,7 +94,7 @@ impl Operation {
 }
 
 /// Looks for an order of `operations`, all on one key that does not exist at first.
-pub(crate) fn check(operations: &[Operation]) -> Result<(), Box<Contradiction>> {
+pub fn check(operations: &[Operation]) -> Result<(), Box<Contradiction>> {
     let mut operations = operations.to_vec();
     // Try answered operations first, and unanswered ones only if nothing else fits.
     operations.sort_by_key(|operation| (!operation.is_known(), operation.invoked));

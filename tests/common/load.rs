@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 type Pairs = BTreeMap<String, String>;
 
 /// A client that writes keys of its own, one request at a time.
-pub(crate) struct Writer {
+pub struct Writer {
     prefix: String,
     /// Every content that the answers so far allow; one, unless some answer is missing.
     possible: BTreeSet<Pairs>,
@@ -29,12 +29,12 @@ pub(crate) struct Writer {
     /// Bytes of a value, at least.
     bytes: usize,
     /// The last index that was answered.
-    pub(crate) index: u64,
-    pub(crate) acknowledged: u64,
-    pub(crate) refused: u64,
-    pub(crate) unknown: u64,
+    pub index: u64,
+    pub acknowledged: u64,
+    pub refused: u64,
+    pub unknown: u64,
     /// Codes of refusals.
-    pub(crate) codes: BTreeSet<String>,
+    pub codes: BTreeSet<String>,
 }
 
 /// One write.
@@ -98,7 +98,7 @@ impl Write {
 }
 
 /// So many writers, with values of `bytes`.
-pub(crate) fn writers(count: usize, bytes: usize) -> Vec<Writer> {
+pub fn writers(count: usize, bytes: usize) -> Vec<Writer> {
     let writer = |n| Writer {
         prefix: format!("w{n}/"),
         possible: BTreeSet::from([Pairs::new()]),
@@ -114,7 +114,7 @@ pub(crate) fn writers(count: usize, bytes: usize) -> Vec<Writer> {
 }
 
 /// Runs the writers while `disturb` runs.
-pub(crate) fn under_load<T>(
+pub fn under_load<T>(
     writers: &mut [Writer],
     address: SocketAddr,
     disturb: impl FnOnce() -> T,
@@ -131,7 +131,7 @@ pub(crate) fn under_load<T>(
 }
 
 /// Does something at the end of its scope, after a panic, too.
-pub(crate) struct OnDrop<F: Fn()>(pub(crate) F);
+pub struct OnDrop<F: Fn()>(pub F);
 
 impl<F: Fn()> Drop for OnDrop<F> {
     fn drop(&mut self) {
@@ -232,7 +232,7 @@ impl Writer {
 
     /// Writes once more, which must be acknowledged. Every unanswered write in the log is then
     /// applied.
-    pub(crate) fn write_once_more(&mut self, address: SocketAddr) {
+    pub fn write_once_more(&mut self, address: SocketAddr) {
         self.requests += 1;
         let write = Write::Set(format!("{}0", self.prefix), format!("{}", self.requests));
         let (method, target, body) = write.request();
@@ -246,7 +246,7 @@ impl Writer {
     }
 
     /// Reads all keys of this writer; they must be one of the possible contents.
-    pub(crate) fn check(&mut self, address: SocketAddr) {
+    pub fn check(&mut self, address: SocketAddr) {
         let target = format!("/api/kv?prefix={}&limit=1000", self.prefix);
         let answer = ask_with_retry(address, "GET", &target, None);
         assert_eq!(answer.status, 200, "{answer:?}");
@@ -276,14 +276,14 @@ fn conflict_matches(write: &Write, pairs: &Pairs, answer: &Answer) -> bool {
 }
 
 /// `few` by default, `many` with `ASPEN_TEST_EXHAUSTIVE=1`.
-pub(crate) fn times(few: u32, many: u32) -> u32 {
+pub fn times(few: u32, many: u32) -> u32 {
     match std::env::var("ASPEN_TEST_EXHAUSTIVE").is_ok_and(|value| value == "1") {
         true => many,
         false => few,
     }
 }
 
-pub(crate) fn sleep_up_to(milliseconds: u64) {
+pub fn sleep_up_to(milliseconds: u64) {
     let time = rand::random::<u64>() % (milliseconds * 1000);
     std::thread::sleep(Duration::from_micros(time));
 }

@@ -32,13 +32,13 @@ static BEATS: LazyLock<Mutex<Beats>> = LazyLock::new(|| {
 
 /// Measures a time, and how much of it the machine stood still.
 #[derive(Clone, Copy)]
-pub(crate) struct Stopwatch {
+pub struct Stopwatch {
     began: Instant,
     stolen: Duration,
 }
 
 impl Stopwatch {
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         LazyLock::force(&BEATS);
         Self {
             began: Instant::now(),
@@ -47,12 +47,12 @@ impl Stopwatch {
     }
 
     /// All of the time.
-    pub(crate) fn elapsed(&self) -> Duration {
+    pub fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
 
     /// The part of the time in which the machine stalled.
-    pub(crate) fn stalls(&self) -> Duration {
+    pub fn stalls(&self) -> Duration {
         let beats = BEATS.lock().unwrap();
         let now = Instant::now();
         let under_way = now.saturating_duration_since(beats.began);

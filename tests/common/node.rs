@@ -17,8 +17,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::probe::Probe;
-
-pub(crate) const NODE: &str = env!("CARGO_BIN_EXE_aspen-node");
+use crate::paths::node_program;
 
 /// A node that is silent for this long counts as hung: no test makes it wait a tenth of that.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const EXITED: &[u8] = b"gone";
 
 /// How a node is to be started.
-pub(crate) struct Launch {
+pub struct Launch {
     command: Command,
     notify: bool,
     reads_stderr: bool,
@@ -34,19 +33,19 @@ pub(crate) struct Launch {
 }
 
 /// A node on `dir`, on a port of the kernel's choice, in an environment of its own.
-pub(crate) fn node_on(dir: &Path) -> Launch {
+pub fn node_on(dir: &Path) -> Launch {
     bare_node()
         .arguments(["--data-dir".as_ref(), dir.as_os_str()])
         .arguments(["--http-addr", "127.0.0.1:0"])
 }
 
 /// A node without arguments, and with only `PATH` in its environment.
-pub(crate) fn bare_node() -> Launch {
-    bare_node_of(Path::new(NODE))
+pub fn bare_node() -> Launch {
+    bare_node_of(Path::new(node_program()))
 }
 
 /// The same with the program of another release.
-pub(crate) fn bare_node_of(program: &Path) -> Launch {
+pub fn bare_node_of(program: &Path) -> Launch {
     let mut command = Command::new(program);
     command.env_clear();
     command.env("PATH", std::env::var_os("PATH").unwrap());
@@ -59,31 +58,28 @@ pub(crate) fn bare_node_of(program: &Path) -> Launch {
 }
 
 impl Launch {
-    pub(crate) fn arguments<A: AsRef<OsStr>>(
-        mut self,
-        arguments: impl IntoIterator<Item = A>,
-    ) -> Self {
+    pub fn arguments<A: AsRef<OsStr>>(mut self, arguments: impl IntoIterator<Item = A>) -> Self {
         self.command.args(arguments);
         self
     }
 
-    pub(crate) fn config(self, file: &Path) -> Self {
+    pub fn config(self, file: &Path) -> Self {
         self.arguments(["--config".as_ref(), file.as_os_str()])
     }
 
-    pub(crate) fn env(mut self, name: &str, value: impl AsRef<OsStr>) -> Self {
+    pub fn env(mut self, name: &str, value: impl AsRef<OsStr>) -> Self {
         self.command.env(name, value);
         self
     }
 
-    pub(crate) fn cwd(mut self, dir: &Path) -> Self {
+    pub fn cwd(mut self, dir: &Path) -> Self {
         self.command.current_dir(dir);
         self
     }
 
     /// Starts the node through a wrapper: `words` come before its command line. The node is not
     /// probed, because the wrapper may slow it down.
-    pub(crate) fn wrapped_in(mut self, words: &[&str]) -> Self {
+    pub fn wrapped_in(mut self, words: &[&str]) -> Self {
         self.probed = None;
         let mut command = Command::new(words[0]);
         command.args(&words[1..]).arg(self.command.get_program());
@@ -95,24 +91,24 @@ impl Launch {
     }
 
     /// Without `NOTIFY_SOCKET`: the node sends no notifications.
-    pub(crate) fn without_notify(mut self) -> Self {
+    pub fn without_notify(mut self) -> Self {
         self.notify = false;
         self
     }
 
     /// Standard error is a pipe for a few lines only, and is not read until [`Node::end`].
-    pub(crate) fn with_unread_stderr(mut self) -> Self {
+    pub fn with_unread_stderr(mut self) -> Self {
         self.reads_stderr = false;
         self
     }
 
     /// Checks from the start that the API at `address` always answers: see [`Probe`].
-    pub(crate) fn probed(mut self, address: SocketAddr) -> Self {
+    pub fn probed(mut self, address: SocketAddr) -> Self {
         self.probed = Some(address);
         self
     }
 
-    pub(crate) fn start(mut self) -> Node {
+    pub fn start(mut self) -> Node {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
@@ -161,7 +157,7 @@ impl Launch {
 }
 
 /// A running node; killed when dropped.
-pub(crate) struct Node {
+pub struct Node {
     child: Child,
     socket: UnixDatagram,
     log: Option<JoinHandle<String>>,
@@ -175,28 +171,28 @@ pub(crate) struct Node {
 
 /// The exit status and output of a node.
 #[derive(Debug)]
-pub(crate) struct Ended {
-    pub(crate) status: ExitStatus,
+pub struct Ended {
+    pub status: ExitStatus,
     /// Standard error.
-    pub(crate) log: String,
+    pub log: String,
     /// The messages to the service manager.
-    pub(crate) notifications: Vec<String>,
+    pub notifications: Vec<String>,
 }
 
 impl Ended {
     /// The exit code; `None` after a signal.
-    pub(crate) fn code(&self) -> Option<i32> {
+    pub fn code(&self) -> Option<i32> {
         self.status.code()
     }
 
     /// Fails unless it exited with `code` and did not panic.
-    pub(crate) fn with(self, code: i32) -> Self {
+    pub fn with(self, code: i32) -> Self {
         assert_eq!(self.status.code(), Some(code), "{self:?}");
         self.assert_no_panic()
     }
 
     /// Fails unless it died of SIGKILL and did not panic before.
-    pub(crate) fn killed(self) -> Self {
+    pub fn killed(self) -> Self {
         use std::os::unix::process::ExitStatusExt as _;
         let signal = Signal::SIGKILL as i32;
         assert_eq!(self.status.signal(), Some(signal), "{self:?}");
@@ -210,21 +206,21 @@ impl Ended {
 }
 
 impl Node {
-    pub(crate) fn pid(&self) -> Pid {
+    pub fn pid(&self) -> Pid {
         Pid::from_raw(self.child.id().try_into().unwrap())
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         kill(self.pid(), signal).unwrap();
     }
 
     /// Checks from now on that the API at `address` always answers: see [`Probe`].
-    pub(crate) fn probe(&mut self, address: SocketAddr) {
+    pub fn probe(&mut self, address: SocketAddr) {
         self.probe = Some(Probe::of(self.pid(), address));
     }
 
     /// The next message to the service manager; `None` once the process is gone.
-    pub(crate) fn next_notification(&mut self) -> Option<String> {
+    pub fn next_notification(&mut self) -> Option<String> {
         if self.exited {
             return None;
         }
@@ -248,7 +244,7 @@ impl Node {
     }
 
     /// The next message, if there is one within `time`.
-    pub(crate) fn next_notification_within(&mut self, time: Duration) -> Option<String> {
+    pub fn next_notification_within(&mut self, time: Duration) -> Option<String> {
         self.socket.set_read_timeout(Some(time)).unwrap();
         let mut buffer = [0; 8192];
         let received = self.socket.recv(&mut buffer);
@@ -259,7 +255,7 @@ impl Node {
     }
 
     /// Waits for a notification that contains `word`; false if the process exits first.
-    pub(crate) fn wait_for_notification(&mut self, word: &str) -> bool {
+    pub fn wait_for_notification(&mut self, word: &str) -> bool {
         while let Some(message) = self.next_notification() {
             if message.contains(word) {
                 return true;
@@ -269,7 +265,7 @@ impl Node {
     }
 
     /// Waits for `READY=1`, and returns the address of the API.
-    pub(crate) fn ready(&mut self) -> SocketAddr {
+    pub fn ready(&mut self) -> SocketAddr {
         if !self.wait_for_notification("READY=1") {
             self.stderr_blocker = None;
             let log = self.log.take().unwrap().join().unwrap();
@@ -281,12 +277,12 @@ impl Node {
     }
 
     /// Starts to read standard error.
-    pub(crate) fn read_stderr(&mut self) {
+    pub fn read_stderr(&mut self) {
         self.stderr_blocker = None;
     }
 
     /// Waits for the end.
-    pub(crate) fn end(mut self) -> Ended {
+    pub fn end(mut self) -> Ended {
         self.stderr_blocker = None;
         while self.next_notification().is_some() {}
         let status = self.child.wait().unwrap();
@@ -300,19 +296,19 @@ impl Node {
     }
 
     /// Waits for the end, and reads nothing of the log before.
-    pub(crate) fn end_unread(mut self) -> Ended {
+    pub fn end_unread(mut self) -> Ended {
         self.child.wait().unwrap();
         self.end()
     }
 
     /// Stops it as a service manager does, and waits for the end.
-    pub(crate) fn stop(self) -> Ended {
+    pub fn stop(self) -> Ended {
         self.signal(Signal::SIGTERM);
         self.end()
     }
 
     /// Waits until it is ready, then stops it; it must end well.
-    pub(crate) fn ready_then_stop(mut self) -> Ended {
+    pub fn ready_then_stop(mut self) -> Ended {
         self.ready();
         self.stop().with(0)
     }
@@ -328,7 +324,7 @@ impl Drop for Node {
 
 /// An unused address, for a test that must know it before the node starts, or across a restart. No
 /// other socket gets it by chance: the kernel's ephemeral ports are above this range.
-pub(crate) fn free_address() -> SocketAddr {
+pub fn free_address() -> SocketAddr {
     // Browsers refuse 10080.
     const FIRST: u32 = 10_100;
     const PORTS: u32 = 20_000;
@@ -346,7 +342,7 @@ pub(crate) fn free_address() -> SocketAddr {
 
 /// The second and third byte of a loopback network that only the caller uses. They come from a
 /// counter: with random ones, two of a program's thousands of starts would collide.
-pub(crate) fn own_network() -> (u8, u8) {
+pub fn own_network() -> (u8, u8) {
     // Other processes begin elsewhere.
     static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| rand::random::<u16>().into());
     loop {
@@ -358,7 +354,7 @@ pub(crate) fn own_network() -> (u8, u8) {
 }
 
 /// Waits until somebody listens there.
-pub(crate) fn until_listening(address: SocketAddr) {
+pub fn until_listening(address: SocketAddr) {
     let since = Instant::now();
     while TcpStream::connect(address).is_err() {
         assert!(since.elapsed() < TIMEOUT, "nobody listens at {address}");
@@ -368,27 +364,27 @@ pub(crate) fn until_listening(address: SocketAddr) {
 
 /// An answer of the API.
 #[derive(Debug)]
-pub(crate) struct Answer {
-    pub(crate) status: u16,
+pub struct Answer {
+    pub status: u16,
     /// Names in lower case.
-    pub(crate) headers: Vec<(String, String)>,
-    pub(crate) body: String,
+    pub headers: Vec<(String, String)>,
+    pub body: String,
 }
 
 impl Answer {
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+    pub fn header(&self, name: &str) -> Option<&str> {
         let mut headers = self.headers.iter();
         headers
             .find(|(key, _)| key == name)
             .map(|(_, value)| value.as_str())
     }
 
-    pub(crate) fn json(&self) -> serde_json::Value {
+    pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap()
     }
 
     /// The code in an answer that is an error.
-    pub(crate) fn error_code(&self) -> String {
+    pub fn error_code(&self) -> String {
         let body = self.json();
         assert!(body["error"]["message"].is_string(), "{self:?}");
         body["error"]["code"].as_str().unwrap().to_owned()
@@ -396,12 +392,12 @@ impl Answer {
 }
 
 /// Asks for `target` (a path as it stands in the request line).
-pub(crate) fn get(address: SocketAddr, target: &str) -> Answer {
+pub fn get(address: SocketAddr, target: &str) -> Answer {
     request(address, "GET", target, &[("Host", "localhost")])
 }
 
 /// Asks with a method and headers; one answer, then the connection is closed.
-pub(crate) fn request(
+pub fn request(
     address: SocketAddr,
     method: &str,
     target: &str,
@@ -424,7 +420,7 @@ pub(crate) fn request(
 }
 
 /// Sends JSON; one answer, then the connection is closed.
-pub(crate) fn send(address: SocketAddr, method: &str, target: &str, body: &str) -> Answer {
+pub fn send(address: SocketAddr, method: &str, target: &str, body: &str) -> Answer {
     let json = "application/json";
     let (head, bytes) = exchange(address, method, target, &[("Content-Type", json)], body);
     let answer = format!("{head}\r\n\r\n{}", String::from_utf8(bytes).unwrap());
@@ -432,7 +428,7 @@ pub(crate) fn send(address: SocketAddr, method: &str, target: &str, body: &str) 
 }
 
 /// Sends a body with headers of choice; the answer's head, and its body whatever it is.
-pub(crate) fn exchange(
+pub fn exchange(
     address: SocketAddr,
     method: &str,
     target: &str,
@@ -462,7 +458,7 @@ pub(crate) fn exchange(
 }
 
 /// Parses an answer that is complete.
-pub(crate) fn parse(answer: &str) -> Answer {
+pub fn parse(answer: &str) -> Answer {
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     let mut lines = head.lines();
     let status = lines.next().unwrap().split(' ').nth(1).unwrap();

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use nix::unistd::Pid;
 
 use super::fixture::{self, Scratch, State, scratch};
-use super::node::{Launch, NODE, bare_node, free_address};
-use super::{MIGRATE, Run, client, finished};
+use super::node::{Launch, bare_node, free_address};
+use super::{Run, client, finished};
+use crate::paths::{migrate_program, node_program};
 
 /// A node that takes this long counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,15 +23,15 @@ const BACKUPS: &str = "/backup/aspen/";
 
 /// `config.toml` and `data/node-1`, with the data of a legacy node that is
 /// alone in its cluster.
-pub(crate) struct Operator {
+pub struct Operator {
     root: Scratch,
     address: SocketAddr,
     /// What the legacy state machine holds.
-    pub(crate) state: State,
+    pub state: State,
 }
 
 impl Operator {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let fixture = fixture::one("golden", "alone-redb-2.6-clean");
         let root = scratch();
         for dir in ["data", "bin", "log", "backup"] {
@@ -40,7 +41,7 @@ impl Operator {
         let mut copy = Command::new("cp");
         copy.arg("-aT").arg(&*found).arg(root.join("data/node-1"));
         assert!(copy.status().unwrap().success());
-        for program in [NODE, MIGRATE] {
+        for program in [node_program(), migrate_program()] {
             let name = Path::new(program).file_name().unwrap();
             std::os::unix::fs::symlink(program, root.join("bin").join(name)).unwrap();
         }
@@ -59,27 +60,27 @@ impl Operator {
     }
 
     /// Where the API is once a node runs.
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
-    pub(crate) fn data(&self) -> PathBuf {
+    pub fn data(&self) -> PathBuf {
         self.path("data/node-1")
     }
 
     /// `aspen-node --config config.toml`, as the guide starts it.
-    pub(crate) fn launch(&self) -> Launch {
+    pub fn launch(&self) -> Launch {
         bare_node()
             .arguments(["--config", "config.toml"])
             .cwd(&self.root)
     }
 
     /// Has a shell run a command of the guide in the directory above `data`.
-    pub(crate) fn run(&self, command: &str) -> Run {
+    pub fn run(&self, command: &str) -> Run {
         let port = format!("localhost:{}", self.address.port());
         let log = self.path("log/node.log").display().to_string();
         let here = command.replace(PORT, &port).replace(LOG, &log);
@@ -97,14 +98,14 @@ impl Operator {
     }
 
     /// Runs a command that must succeed, and returns its standard output.
-    pub(crate) fn run_ok(&self, command: &str) -> String {
+    pub fn run_ok(&self, command: &str) -> String {
         let run = self.run(command);
         assert_eq!(run.code, 0, "{command}: {run:?}");
         run.out
     }
 
     /// Runs a `curl` of the guide. If curl is not installed, sends the same request directly.
-    pub(crate) fn curl(&self, command: &str, method: &str, target: &str, body: &str) -> String {
+    pub fn curl(&self, command: &str, method: &str, target: &str, body: &str) -> String {
         if super::find("curl").is_some() {
             return self.run_ok(command);
         }
@@ -114,13 +115,13 @@ impl Operator {
     }
 
     /// `curl http://localhost:8080/health`, once the node is well.
-    pub(crate) fn health(&self) -> String {
+    pub fn health(&self) -> String {
         client::healthy(self.address);
         self.curl("curl -s http://localhost:8080/health", "GET", "/health", "")
     }
 
     /// Whether `ps -p` finds no such process, or the kernel where there is no `ps`.
-    pub(crate) fn process_is_gone(&self, pid: Pid) -> bool {
+    pub fn process_is_gone(&self, pid: Pid) -> bool {
         if super::find("ps").is_some() {
             return self.run(&format!("ps -p {pid}")).code == 1;
         }
@@ -129,7 +130,7 @@ impl Operator {
     }
 
     /// What `tail -f` shows in the end: waits until the log has `line`.
-    pub(crate) fn wait_for_log_line(&self, line: &str) {
+    pub fn wait_for_log_line(&self, line: &str) {
         let since = Instant::now();
         loop {
             let log = std::fs::read_to_string(self.path("log/node.log")).unwrap_or_default();
@@ -142,7 +143,7 @@ impl Operator {
     }
 
     /// Runs the guide's `sed` that changes the backend.
-    pub(crate) fn set_backend(&self, from: &str, to: &str) {
+    pub fn set_backend(&self, from: &str, to: &str) {
         self.run_ok(&format!(
             r#"sed -i 's/storage_backend = "{from}"/storage_backend = "{to}"/' config.toml"#
         ));

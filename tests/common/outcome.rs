@@ -11,19 +11,19 @@ use super::read;
 
 /// A data directory, its configuration beside it, and what they say.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Outcome {
+pub struct Outcome {
     /// Name, mode and, where the content has to be the same to the bit, its
     /// SHA-256; in order. Two backups are two entries.
-    pub(crate) files: Vec<(String, u32, Option<String>)>,
+    pub files: Vec<(String, u32, Option<String>)>,
     /// Of all rows: see `fixtures/golden/README.md`.
-    pub(crate) rows_sha256: Option<String>,
-    pub(crate) metadata: read::Table,
+    pub rows_sha256: Option<String>,
+    pub metadata: read::Table,
     /// Of all entries of the Raft log, their keys the big-endian indexes.
-    pub(crate) log_sha256: Option<String>,
+    pub log_sha256: Option<String>,
     /// The record of the migration, as the database and the history both have it.
-    pub(crate) record: Option<Value>,
+    pub record: Option<Value>,
     /// The configuration's directory and text.
-    pub(crate) config: Option<(Vec<String>, String)>,
+    pub config: Option<(Vec<String>, String)>,
 }
 
 /// The fields of a record that differ between runs.
@@ -41,7 +41,7 @@ const TIME: &str = "TIME";
 
 /// Reads `root/data`, and `root/etc/config.toml` if it exists. Names in `known` stay as they are.
 /// In the names of other backups, a placeholder replaces the timestamp.
-pub(crate) fn outcome(root: &Path, known: &BTreeSet<String>) -> Outcome {
+pub fn outcome(root: &Path, known: &BTreeSet<String>) -> Outcome {
     let dir = root.join("data");
     let database = dir.join("state-machine.db");
     let mut outcome = Outcome {
@@ -130,7 +130,7 @@ fn record(dir: &Path, root: &Path, known: &BTreeSet<String>) -> Option<Value> {
 }
 
 /// `text` without the place of `root` and the times in names of backups.
-pub(crate) fn without_timestamps(text: &str, root: &Path, known: &BTreeSet<String>) -> String {
+pub fn without_timestamps(text: &str, root: &Path, known: &BTreeSet<String>) -> String {
     const BEFORE: &str = ".redb.backup-";
     const DIGITS: usize = "20261231-235959".len();
     const OF: [&str; 2] = ["state-machine", "raft-log"];

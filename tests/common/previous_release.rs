@@ -3,10 +3,11 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use super::skip;
+use crate::paths::{repository, target_dir, target_tmp_dir};
 
 const COMMIT_FILE: &str = include_str!("../fixtures/previous-release");
 /// How many lines of the build's output a failure shows.
@@ -35,6 +36,8 @@ const BUILD: &str = r#"
     cd "$DIR"
     sed -i "${profiles}d" Cargo.toml
     cat profiles.toml >>Cargo.toml
+    # Without this section, cargo looks for a workspace in the directories above.
+    grep -qx '\[workspace\]' Cargo.toml || echo '[workspace]' >>Cargo.toml
     sed -i '0,/^version = "\(.*\)"/s//version = "\1-before"/' Cargo.toml
     cp src/bin/aspen-node.rs "examples/$NAME.rs"
     cargo build --profile "$PROFILE" --example "$NAME"
@@ -43,7 +46,7 @@ const BUILD: &str = r#"
 
 /// Where `aspen-node` of the release before is; [`skip`]s if it cannot be built. That is done once for
 /// each commit, and takes minutes.
-pub(crate) fn previous_release() -> Option<PathBuf> {
+pub fn previous_release() -> Option<PathBuf> {
     let commit = COMMIT_FILE
         .lines()
         .find(|line| !line.starts_with('#'))
@@ -53,8 +56,8 @@ pub(crate) fn previous_release() -> Option<PathBuf> {
         true => ("dev", "debug"),
         false => ("release", "release"),
     };
-    let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let target = scratch.parent().unwrap();
+    let scratch = target_tmp_dir();
+    let target = target_dir();
     let program = target.join(built).join("examples").join(&name);
     let lock = File::create(scratch.join("previous-release.lock")).unwrap();
     lock.lock().unwrap();
@@ -64,7 +67,7 @@ pub(crate) fn previous_release() -> Option<PathBuf> {
     let _ = writeln!(std::io::stderr(), "building the release before, {commit}");
     let mut shell = Command::new("sh");
     shell.args(["-euc", BUILD]);
-    shell.current_dir(env!("CARGO_MANIFEST_DIR"));
+    shell.current_dir(repository());
     shell.env("DIR", scratch.join("previous-release"));
     shell
         .env("CARGO_TARGET_DIR", target)

@@ -22,6 +22,7 @@ use nix::sched::{CloneFlags, setns};
 use nix::unistd::Pid;
 
 use super::machine::Stopwatch;
+use crate::paths::test_program_name;
 
 /// How often it asks.
 const INTERVAL: Duration = Duration::from_millis(50);
@@ -33,7 +34,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The probe of one process. It runs until it is dropped.
-pub(crate) struct Probe {
+pub struct Probe {
     /// Dropped to end the thread.
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<Latencies>>,
@@ -53,7 +54,7 @@ struct Latencies {
 static ALL: Mutex<Option<Latencies>> = Mutex::new(None);
 
 impl Probe {
-    pub(crate) fn of(pid: Pid, address: SocketAddr) -> Self {
+    pub fn of(pid: Pid, address: SocketAddr) -> Self {
         let (stop, stopped) = channel();
         let thread = std::thread::spawn(move || {
             let (mut latencies, mut event_loop) = (Latencies::default(), Vec::new());
@@ -129,7 +130,7 @@ extern "C" fn report() {
             io::stderr(),
             "/livez in the tests \"{}\": {} answers, the longest after {} ms, {} ms without the \
              machine's own stalls; {} ms are promised",
-            env!("CARGO_CRATE_NAME"),
+            test_program_name(),
             latencies.answers,
             latencies.longest.as_millis(),
             latencies.by_the_node.as_millis(),

@@ -9,17 +9,17 @@ use std::process::{Child, Command, Stdio};
 use redb::{ReadableDatabase as _, ReadableTable as _, TableDefinition};
 
 /// Rows or metadata by key.
-pub(crate) type Table = BTreeMap<Vec<u8>, Vec<u8>>;
+pub type Table = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// SHA-256 of a file, in hexadecimal.
-pub(crate) fn sha256(path: &Path) -> String {
+pub fn sha256(path: &Path) -> String {
     let mut sum = Command::new("sha256sum");
     let file = std::fs::File::open(path).unwrap();
     digest_of(sum.stdin(file).stdout(Stdio::piped()).spawn().unwrap())
 }
 
 /// The manifests' digest of rows: see `fixtures/golden/README.md`.
-pub(crate) fn rows_sha256(rows: &Table) -> String {
+pub fn rows_sha256(rows: &Table) -> String {
     let mut sum = Command::new("sha256sum");
     let piped = sum.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = piped.spawn().unwrap();
@@ -41,7 +41,7 @@ fn digest_of(child: Child) -> String {
 
 /// What the `sqlite3` shell answers, by row and column. Where there is no
 /// shell the library answers, unless all tests are required.
-pub(crate) fn query(database: &Path, sql: &str) -> Vec<Vec<String>> {
+pub fn query(database: &Path, sql: &str) -> Vec<Vec<String>> {
     let mut shell = Command::new("sqlite3");
     shell.args(["-batch", "-list", "-noheader", "-separator", "|"]);
     // Ignore the user's ~/.sqliterc.
@@ -84,7 +84,7 @@ fn query_by_library(database: &Path, sql: &str) -> Vec<Vec<String>> {
 }
 
 /// A table of two columns, byte for byte whatever is in it.
-pub(crate) fn sqlite_table(database: &Path, table: &str) -> Table {
+pub fn sqlite_table(database: &Path, table: &str) -> Table {
     let sql = format!("SELECT hex(key), hex(value) FROM {table}");
     let rows = query(database, &sql);
     let count = rows.len();
@@ -109,7 +109,7 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 /// Rows and metadata of a redb file of the current format. Opening it marks it in use.
-pub(crate) fn redb_tables(path: &Path) -> (Table, Table) {
+pub fn redb_tables(path: &Path) -> (Table, Table) {
     let database = redb::Database::open(path).unwrap();
     let read = database.begin_read().unwrap();
     let rows = TableDefinition::<&str, &str>::new("sm_kv");
@@ -129,7 +129,7 @@ pub(crate) fn redb_tables(path: &Path) -> (Table, Table) {
 
 /// Entries, by their big-endian index, and metadata of a Raft log of the
 /// current format. Opening it marks it in use.
-pub(crate) fn log_tables(path: &Path) -> (Table, Table) {
+pub fn log_tables(path: &Path) -> (Table, Table) {
     let database = redb::Database::open(path).unwrap();
     let read = database.begin_read().unwrap();
     let entries = TableDefinition::<u64, &[u8]>::new("raft_log");
@@ -148,7 +148,7 @@ pub(crate) fn log_tables(path: &Path) -> (Table, Table) {
 }
 
 /// The same of the format that a legacy node left, by its own redb.
-pub(crate) fn legacy_log_tables(path: &Path) -> (Table, Table) {
+pub fn legacy_log_tables(path: &Path) -> (Table, Table) {
     let database = redb2::Database::open(path).unwrap();
     let read = database.begin_read().unwrap();
     let entries = redb2::TableDefinition::<u64, &[u8]>::new("raft_log");
@@ -167,7 +167,7 @@ pub(crate) fn legacy_log_tables(path: &Path) -> (Table, Table) {
 }
 
 /// Rows and metadata of a state machine, as a legacy node's own redb reads them.
-pub(crate) fn legacy_tables(path: &Path) -> (Table, Table) {
+pub fn legacy_tables(path: &Path) -> (Table, Table) {
     let database = redb2::Database::open(path).unwrap();
     let read = database.begin_read().unwrap();
     let rows = redb2::TableDefinition::<&str, &str>::new("sm_kv");

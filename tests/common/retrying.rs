@@ -11,7 +11,7 @@ use super::client::Client;
 use super::node::Answer;
 
 /// A client that does one thing at a time.
-pub(crate) struct Retrying {
+pub struct Retrying {
     prefix: String,
     /// Its nodes, the first of them the one that it asks first.
     nodes: Vec<(SocketAddr, Client)>,
@@ -20,15 +20,15 @@ pub(crate) struct Retrying {
     /// The last index that was answered.
     index: u64,
     /// On how many nodes a request may be tried.
-    pub(crate) tries: usize,
+    pub tries: usize,
     /// Requests that took a second node.
-    pub(crate) retried: u64,
+    pub retried: u64,
     /// Its bearer token, if any.
-    pub(crate) token: Option<&'static str>,
+    pub token: Option<&'static str>,
 }
 
 /// So many clients, which begin with one node after the other.
-pub(crate) fn clients(count: usize, nodes: &[SocketAddr]) -> Vec<Retrying> {
+pub fn clients(count: usize, nodes: &[SocketAddr]) -> Vec<Retrying> {
     let client = |n: usize| {
         let mut nodes: Vec<_> = nodes.iter().map(|at| (*at, Client::new(*at))).collect();
         let first = n % nodes.len();
@@ -50,7 +50,7 @@ pub(crate) fn clients(count: usize, nodes: &[SocketAddr]) -> Vec<Retrying> {
 ///
 /// # Panics
 /// When a request fails on all nodes that it may try, or gets an impossible answer.
-pub(crate) fn while_counting<T>(clients: &mut [Retrying], disturb: impl FnOnce() -> T) -> T {
+pub fn while_counting<T>(clients: &mut [Retrying], disturb: impl FnOnce() -> T) -> T {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for client in clients {
@@ -68,7 +68,7 @@ pub(crate) fn while_counting<T>(clients: &mut [Retrying], disturb: impl FnOnce()
 
 impl Retrying {
     /// Increments the counter by compare-and-set, writes a new key, and reads the counter back.
-    pub(crate) fn increment(&mut self) {
+    pub fn increment(&mut self) {
         let before = match self.count {
             0 => Value::Null,
             count => json!(count.to_string()),
@@ -119,7 +119,7 @@ impl Retrying {
 
     /// Fails unless `node` holds exactly what this client wrote. The read is stale on purpose: it
     /// shows the data of this node.
-    pub(crate) fn check(&self, node: SocketAddr) {
+    pub fn check(&self, node: SocketAddr) {
         let mut expected = vec![(format!("{}/count", self.prefix), self.count.to_string())];
         let each =
             (1..=self.count).map(|n| (format!("{}/each/{n:06}", self.prefix), n.to_string()));
@@ -129,13 +129,13 @@ impl Retrying {
     }
 
     /// How far it has counted.
-    pub(crate) fn count(&self) -> u64 {
+    pub fn count(&self) -> u64 {
         self.count
     }
 }
 
 /// All pairs that begin with `prefix`, as this node holds them.
-pub(crate) fn pairs(node: SocketAddr, prefix: &str) -> Vec<(String, String)> {
+pub fn pairs(node: SocketAddr, prefix: &str) -> Vec<(String, String)> {
     pairs_for(None, node, prefix)
 }
 

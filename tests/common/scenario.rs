@@ -10,6 +10,7 @@ use super::fixture::{self, Scratch, State, scratch};
 use super::node::{Launch, Node, bare_node, own_network};
 use super::outcome::{Outcome, outcome};
 use super::read;
+use crate::paths::test_program_name;
 use nix::sys::signal::Signal;
 
 /// The operator's configuration file.
@@ -25,37 +26,37 @@ backup = \"copy\"  # or \"link\"
 
 /// A directory `data` and a configuration `etc/config.toml`, for a start with
 /// `ASPEN_STORAGE_BACKEND` set.
-pub(crate) struct Scenario {
+pub struct Scenario {
     template: Scratch,
     backend: &'static str,
     /// What is in the source.
-    pub(crate) state: State,
+    pub state: State,
     /// The source's SHA-256.
-    pub(crate) source: String,
+    pub source: String,
     /// The SHA-256 of the legacy Raft log, where there is one, and of its entries.
-    pub(crate) log: Option<[String; 2]>,
+    pub log: Option<[String; 2]>,
     /// Backups that were there before.
-    pub(crate) known: BTreeSet<String>,
+    pub known: BTreeSet<String>,
 }
 
 /// One copy of a scenario.
-pub(crate) struct ScenarioCopy<'a> {
-    pub(crate) scenario: &'a Scenario,
-    pub(crate) root: PathBuf,
+pub struct ScenarioCopy<'a> {
+    pub scenario: &'a Scenario,
+    pub root: PathBuf,
     /// The temporary directory, if this copy owns it.
     scratch: Option<Scratch>,
 }
 
 impl Scenario {
     /// The state machine of `fixture` of `set`, for a node with `backend`.
-    pub(crate) fn new(set: &str, name: &str, backend: &'static str) -> Self {
+    pub fn new(set: &str, name: &str, backend: &'static str) -> Self {
         let fixture = fixture::one(set, name);
         Self::of(&fixture.unpack(), fixture.manifest.state.unwrap(), backend)
     }
 
     /// The data of a legacy node that is alone in its cluster and therefore
     /// serves everything: 1234 rows, of which entry 1234 was the last.
-    pub(crate) fn alone(backend: &'static str) -> Self {
+    pub fn alone(backend: &'static str) -> Self {
         Self::new("golden", "alone-redb-2.6-clean", backend)
     }
 
@@ -80,7 +81,7 @@ impl Scenario {
     }
 
     /// A state machine in redb format 3 with these rows.
-    pub(crate) fn of_rows(rows: &[(String, String)]) -> Self {
+    pub fn of_rows(rows: &[(String, String)]) -> Self {
         let scratch = scratch();
         write_redb(&scratch.join("state-machine.redb"), rows);
         let bytes = |(key, value): &(String, String)| (key.clone().into(), value.clone().into());
@@ -97,21 +98,21 @@ impl Scenario {
     }
 
     /// Configures hard links for backups.
-    pub(crate) fn with_links(self) -> Self {
+    pub fn with_links(self) -> Self {
         let text = CONFIG.replace("\"copy\"", "\"link\"");
         std::fs::write(self.template.join("etc/config.toml"), text).unwrap();
         self
     }
 
     /// Leaves it to the node how backups are made.
-    pub(crate) fn with_any_backup(self) -> Self {
+    pub fn with_any_backup(self) -> Self {
         let text = CONFIG.replace("backup = \"copy\"  # or \"link\"", "");
         std::fs::write(self.template.join("etc/config.toml"), text).unwrap();
         self
     }
 
     /// Runs `what` on the data directory before any start, as an operator might.
-    pub(crate) fn after(mut self, what: impl FnOnce(&Path)) -> Self {
+    pub fn after(mut self, what: impl FnOnce(&Path)) -> Self {
         let dir = self.template.join("data");
         what(&dir);
         self.known = super::listing(&dir).into_iter().collect();
@@ -119,7 +120,7 @@ impl Scenario {
     }
 
     /// A fresh copy, gone when dropped.
-    pub(crate) fn copy(&self) -> ScenarioCopy<'_> {
+    pub fn copy(&self) -> ScenarioCopy<'_> {
         let scratch = scratch();
         let mut copy = self.copy_to(&scratch);
         copy.scratch = Some(scratch);
@@ -127,7 +128,7 @@ impl Scenario {
     }
 
     /// A fresh copy in `root`, in place of what a scenario has there.
-    pub(crate) fn copy_to(&self, root: &Path) -> ScenarioCopy<'_> {
+    pub fn copy_to(&self, root: &Path) -> ScenarioCopy<'_> {
         for part in ["data", "etc"] {
             if root.join(part).exists() {
                 std::fs::remove_dir_all(root.join(part)).unwrap();
@@ -151,7 +152,7 @@ fn entries_sha256(log: &Path) -> String {
 }
 
 /// A small state machine, as an old backup is one.
-pub(crate) fn write_older_state(path: &Path) {
+pub fn write_older_state(path: &Path) {
     write_redb(path, &[("an older".to_owned(), "state".to_owned())]);
 }
 
@@ -176,22 +177,22 @@ fn copy_all(from: &Path, to: &Path) {
 }
 
 impl ScenarioCopy<'_> {
-    pub(crate) fn data(&self) -> PathBuf {
+    pub fn data(&self) -> PathBuf {
         self.root.join("data")
     }
 
-    pub(crate) fn config(&self) -> PathBuf {
+    pub fn config(&self) -> PathBuf {
         self.root.join("etc/config.toml")
     }
 
     /// A start on it.
-    pub(crate) fn launch(&self) -> Launch {
+    pub fn launch(&self) -> Launch {
         self.launch_with(self.scenario.backend)
     }
 
     /// A start on it with another backend.
-    pub(crate) fn launch_with(&self, backend: &str) -> Launch {
-        match env!("CARGO_CRATE_NAME") {
+    pub fn launch_with(&self, backend: &str) -> Launch {
+        match test_program_name().as_str() {
             // A node must answer during any migration, however that ends.
             "migration" => self.launch_probed(backend),
             // Others count requests, or have TLS.
@@ -216,7 +217,7 @@ impl ScenarioCopy<'_> {
 
     /// A start that takes so many milliseconds for each step of its migration and
     /// listens at `address` meanwhile.
-    pub(crate) fn launch_slowly(&self, address: SocketAddr, step: u32) -> Launch {
+    pub fn launch_slowly(&self, address: SocketAddr, step: u32) -> Launch {
         bare_node()
             .config(&self.config())
             .env("ASPEN_DATA_DIR", self.data())
@@ -227,7 +228,7 @@ impl ScenarioCopy<'_> {
 
     /// Starts a node that crashes at its `n`-th durable operation. Returns false if it became ready
     /// after fewer, and was stopped: the work left after a crash depends on thread scheduling.
-    pub(crate) fn dies_at(&self, n: usize) -> bool {
+    pub fn dies_at(&self, n: usize) -> bool {
         let launch = self.launch().env("ASPEN_TEST_CRASH_AT", n.to_string());
         let mut node = launch.start();
         if node.wait_for_notification("READY=1") {
@@ -239,14 +240,14 @@ impl ScenarioCopy<'_> {
     }
 
     /// An undisturbed start and a clean stop. Checks that the node always answers.
-    pub(crate) fn complete(&self) -> Outcome {
+    pub fn complete(&self) -> Outcome {
         let launch = self.launch_probed(self.scenario.backend);
         launch.start().ready_then_stop();
         self.outcome()
     }
 
     /// The same, and the durable operations that it took.
-    pub(crate) fn complete_traced(&self) -> (Outcome, Vec<String>) {
+    pub fn complete_traced(&self) -> (Outcome, Vec<String>) {
         let trace = self.root.join("trace");
         let launch = self.launch().env("ASPEN_TEST_CRASH_TRACE", &trace);
         launch.start().ready_then_stop();
@@ -264,7 +265,7 @@ impl ScenarioCopy<'_> {
     }
 
     /// Waits until a start has made the file that it copies to.
-    pub(crate) fn wait_until_rows_are_copied(&self) {
+    pub fn wait_until_rows_are_copied(&self) {
         let made = || {
             let names = super::listing(&self.data());
             let copies = ["state-machine.db.aspen-tmp", "state-machine.redb.aspen-tmp"];
@@ -282,20 +283,20 @@ impl ScenarioCopy<'_> {
 
     /// Runs `act` while a start copies rows. The node is paused meanwhile, so that it cannot finish
     /// first.
-    pub(crate) fn while_rows_are_copied(&self, node: &Node, act: impl FnOnce()) {
+    pub fn while_rows_are_copied(&self, node: &Node, act: impl FnOnce()) {
         self.wait_until_rows_are_copied();
         node.signal(Signal::SIGSTOP);
         act();
         node.signal(Signal::SIGCONT);
     }
 
-    pub(crate) fn outcome(&self) -> Outcome {
+    pub fn outcome(&self) -> Outcome {
         outcome(&self.root, &self.scenario.known)
     }
 
     /// Name and SHA-256 of every file in the data and configuration directories, except the lock
     /// file: a start may create it, and never removes it.
-    pub(crate) fn file_hashes(&self) -> [BTreeMap<String, String>; 2] {
+    pub fn file_hashes(&self) -> [BTreeMap<String, String>; 2] {
         let mut data = super::contents(&self.data());
         data.remove("aspen.lock");
         [data, super::contents(&self.root.join("etc"))]

@@ -4,9 +4,9 @@
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 
-use crate::common::linearizable::{Action, Operation, Outcome, Value, check};
 use Action::{Compare, Delete, Get, Put};
 use Outcome::{Conflict, Done, Missing, Read, Unknown};
+use common::linearizable::{Action, Operation, Outcome, Value, check};
 
 fn operation(action: Action, outcome: Outcome, invoked: u64, completed: u64) -> Operation {
     Operation {

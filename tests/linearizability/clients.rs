@@ -10,11 +10,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value as Json, json};
 
-use crate::common::client::Client;
-use crate::common::history::{BatchResult, History};
-use crate::common::linearizable::{Action, Operation, Outcome, Value};
-use crate::common::node::Answer;
 use crate::testbed::eventually;
+use common::client::Client;
+use common::history::{BatchResult, History};
+use common::linearizable::{Action, Operation, Outcome, Value};
+use common::node::Answer;
 
 /// The prefix of keys that all clients use.
 pub(crate) const CONTENDED: &str = "contended/";

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
 
-use crate::common::client::{Client, ask_with_retry};
 use crate::testbed::{Testbed, eventually};
+use common::client::{Client, ask_with_retry};
 
 impl Testbed {
     /// Waits until nodes have applied the same entries; what they then hold must

@@ -16,8 +16,6 @@
 
 mod checker;
 mod clients;
-#[path = "../common/mod.rs"]
-mod common;
 mod data;
 mod faults;
 mod links;
@@ -29,7 +27,6 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use common::ASPENCTL;
 use common::disk::is_root;
 use common::fixture;
 use common::history::History;
@@ -50,6 +47,7 @@ use crate::faults::{
 use crate::namespaces::in_a_network_of_its_own;
 use crate::run::run;
 use crate::testbed::{Testbed, eventually};
+use common::paths::ctl_program;
 
 /// Room for a node and for what is written to it while a test runs.
 const DISK: u64 = 192 << 20;
@@ -219,7 +217,7 @@ fn legacy_nodes_that_migrate_under_load_stay_linearizable_and_keep_what_they_had
 fn three_nodes_from_one_backup_stay_linearizable_and_keep_what_it_held() {
     let legacy = fixture::one("legacy", "plain");
     let testbed = Testbed::new(&["sqlite"]);
-    let mut restore = Command::new(ASPENCTL);
+    let mut restore = Command::new(ctl_program());
     restore.args(["restore", "--node-id=1", "--from"]);
     let unpacked = legacy.unpack();
     restore.arg(unpacked.join("state-machine.redb"));

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
 
-use crate::common::disk::is_root;
-use crate::common::has;
 use crate::testbed::eventually;
+use common::disk::is_root;
+use common::has;
 
 /// A bandwidth limit below what the load needs.
 const BANDWIDTH_LIMIT: [&str; 6] = ["rate", "300kbit", "burst", "8kb", "latency", "400ms"];

@@ -9,9 +9,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::clients::{CONTENDED, Clients, Reads, WRITE_ONCE, number};
-use crate::common::load::OnDrop;
 use crate::faults::Fault;
 use crate::testbed::{Testbed, eventually};
+use common::load::OnDrop;
 
 /// Clients at a time.
 const CLIENTS: u64 = 6;

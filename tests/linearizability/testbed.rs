@@ -11,13 +11,14 @@ use nix::unistd::Pid;
 use serde_json::Value as Json;
 
 use crate::clients::Addresses;
-use crate::common::client::Client;
-use crate::common::convert;
-use crate::common::disk::Disk;
-use crate::common::fixture::{Fixture, Scratch, scratch};
-use crate::common::node::{Launch, NODE, Node, bare_node_of, own_network};
 use crate::links::Links;
 use crate::namespaces::{self, Namespaces};
+use common::client::Client;
+use common::convert;
+use common::disk::Disk;
+use common::fixture::{Fixture, Scratch, scratch};
+use common::node::{Launch, Node, bare_node_of, own_network};
+use common::paths::node_program;
 
 /// A cluster that is able to serve must do so within this time.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,7 +98,7 @@ impl Testbed {
             backend,
             disk: None,
             environment: Vec::new(),
-            program: NODE.into(),
+            program: node_program().into(),
             founder,
             running: None,
         };
@@ -290,7 +291,7 @@ impl Testbed {
 
     /// Starts a new node and adds it as a voter.
     pub(crate) fn add_voter(&mut self) -> u64 {
-        self.add_voter_with(NODE.into())
+        self.add_voter_with(node_program().into())
     }
 
     /// The same with this program.

@@ -25,12 +25,12 @@ use std::time::Duration;
 use aspen::fs::names::{TEMPORARY, with_suffix};
 use nix::sys::signal::Signal;
 
-use crate::common::disk::{Disk, is_root};
-use crate::common::node::Node;
-use crate::common::outcome::Outcome;
-use crate::common::scenario::{Scenario, ScenarioCopy, write_older_state};
-use crate::common::{each, has, listing, read};
 use crate::planted_links::{Outside, plant};
+use common::disk::{Disk, is_root};
+use common::node::Node;
+use common::outcome::Outcome;
+use common::scenario::{Scenario, ScenarioCopy, write_older_state};
+use common::{each, has, listing, read};
 
 const SOURCE: &str = "state-machine.redb";
 const COPY: &str = "state-machine.db";

@@ -7,12 +7,13 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 
-use crate::common::client::healthy;
-use crate::common::fixture::{self, scratch};
-use crate::common::load::OnDrop;
-use crate::common::node::{Ended, Node, bare_node, get};
-use crate::common::scenario::{Scenario, ScenarioCopy};
-use crate::common::{MIGRATE, contents, convert, each, listing, read};
+use common::client::healthy;
+use common::fixture::{self, scratch};
+use common::load::OnDrop;
+use common::node::{Ended, Node, bare_node, get};
+use common::paths::migrate_program;
+use common::scenario::{Scenario, ScenarioCopy};
+use common::{contents, convert, each, listing, read};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -104,7 +105,7 @@ fn while_paused<T>(tool: &Child, act: impl FnOnce() -> T) -> T {
 
 /// Starts the tool with a slow copy.
 fn slow_tool(source: &Path, target: &Path) -> Child {
-    let mut tool = Command::new(MIGRATE);
+    let mut tool = Command::new(migrate_program());
     tool.arg("--source").arg(source).arg("--target").arg(target);
     let tool = tool.env(SLOW, "50").stdout(Stdio::null());
     tool.stderr(Stdio::piped()).spawn().unwrap()

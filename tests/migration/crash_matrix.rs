@@ -16,9 +16,9 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::common::outcome::Outcome;
-use crate::common::scenario::{Scenario, write_older_state};
-use crate::common::{convert, each, listing, read};
+use common::outcome::Outcome;
+use common::scenario::{Scenario, write_older_state};
+use common::{convert, each, listing, read};
 
 /// A backup whose name the operator chose, by a clock that is behind.
 const OPERATORS_BACKUP: &str = "state-machine.redb.backup-20250102-030405";
@@ -471,17 +471,14 @@ fn a_second_start_changes_nothing() {
     copy.complete();
     // The Raft log changes at every start and stop, because it records whether it is open.
     let data = || {
-        let mut contents = crate::common::contents(&copy.data());
+        let mut contents = common::contents(&copy.data());
         contents.remove("raft-log.redb");
         contents
     };
-    let found = (data(), crate::common::contents(&copy.root.join("etc")));
+    let found = (data(), common::contents(&copy.root.join("etc")));
     let (_, operations) = copy.complete_traced();
     assert!(operations.iter().all(is_startup_sync), "{operations:#?}");
-    assert_eq!(
-        (data(), crate::common::contents(&copy.root.join("etc"))),
-        found
-    );
+    assert_eq!((data(), common::contents(&copy.root.join("etc"))), found);
     assert_eq!(
         read::query(
             &copy.data().join("state-machine.db"),

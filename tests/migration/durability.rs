@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::common::client::{Client, put};
-use crate::common::fixture::scratch;
-use crate::common::has;
-use crate::common::node::{Launch, get, node_on, send};
-use crate::common::scenario::Scenario;
+use common::client::{Client, put};
+use common::fixture::scratch;
+use common::has;
+use common::node::{Launch, get, node_on, send};
+use common::scenario::Scenario;
 use serde_json::json;
 
 const CALLS: &str = "trace=openat,write,writev,pwrite64,pwritev,pwritev2,sendto,sendmsg,\

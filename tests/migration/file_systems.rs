@@ -10,11 +10,12 @@ use aspen::fs::names::DataDir;
 
 use aspen::fs::durable::{self, Copied};
 
-use crate::common::disk::{Disk, is_root};
-use crate::common::fixture;
-use crate::common::node::node_on;
-use crate::common::scenario::Scenario;
-use crate::common::{MIGRATE, Run, finished, has, listing};
+use common::disk::{Disk, is_root};
+use common::fixture;
+use common::node::node_on;
+use common::paths::migrate_program;
+use common::scenario::Scenario;
+use common::{Run, finished, has, listing};
 
 /// Regression test: every start failed, because the file system reported 0 free bytes.
 #[test]
@@ -50,7 +51,7 @@ fn a_file_system_without_shared_mappings_is_refused_before_anything_is_written()
     let [source, target] =
         ["state-machine.redb", "state-machine.db"].map(|name| copy.data().join(name));
     for options in [&["--dry-run"][..], &[]] {
-        let run = crate::common::convert(&source, &target, options);
+        let run = common::convert(&source, &target, options);
         assert_eq!(run.code, 78, "{run:?}");
         assert_explained(&run.err);
     }
@@ -147,7 +148,7 @@ fn trace_with_faults(options: &[&str], source: &Path, target: &Path) -> (Run, St
     let mut strace = Command::new("strace");
     strace.args(["-f", "-qq", "-o"]).arg(&trace).args(options);
     strace
-        .args([MIGRATE, "--full-verify", "--source"])
+        .args([migrate_program(), "--full-verify", "--source"])
         .arg(source);
     let run = finished(&strace.arg("--target").arg(target).output().unwrap());
     let calls = std::fs::read_to_string(trace).unwrap();
@@ -215,7 +216,7 @@ fn data_can_be_copied_off_a_read_only_file_system() {
     node_on(disk.path()).start().ready_then_stop().with(0);
     disk.make_read_only();
     let source = disk.path().join("state-machine.db");
-    let run = crate::common::convert(&source, &elsewhere.join("copy.redb"), &["--full-verify"]);
+    let run = common::convert(&source, &elsewhere.join("copy.redb"), &["--full-verify"]);
     assert_eq!(run.code, 0, "{run:?}");
 }
 

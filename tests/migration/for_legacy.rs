@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::common::fixture::{self, scratch};
-use crate::common::node::{exchange, get, node_on, send};
-use crate::common::{listing, read};
+use common::fixture::{self, scratch};
+use common::node::{exchange, get, node_on, send};
+use common::{listing, read};
 
 const R: &str = "state-machine.redb";
 const S: &str = "state-machine.db";

@@ -6,11 +6,11 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::common::disk::{Disk, is_root};
-use crate::common::fixture;
-use crate::common::node::Ended;
-use crate::common::scenario::{Scenario, ScenarioCopy};
-use crate::common::{convert, has, listing, read};
+use common::disk::{Disk, is_root};
+use common::fixture;
+use common::node::Ended;
+use common::scenario::{Scenario, ScenarioCopy};
+use common::{convert, has, listing, read};
 
 const MIB: u64 = 1 << 20;
 /// More than enough space for the data and a migration.
@@ -399,7 +399,7 @@ fn a_first_start_on_a_full_disk_leaves_nothing_half_made() {
         let data = disk.path().join("data");
         std::fs::create_dir(&data).unwrap();
         disk.leave_free(8192);
-        let launch = || crate::common::node::node_on(&data).env("ASPEN_STORAGE_BACKEND", backend);
+        let launch = || common::node::node_on(&data).env("ASPEN_STORAGE_BACKEND", backend);
         let mut node = launch().start();
         assert!(!node.wait_for_notification("READY=1"));
         let (needed, found) = needed_and_found(&node.end().with(74).log);

@@ -6,8 +6,8 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use crate::common::fixture::{self, Fixture, State};
-use crate::common::{contents, convert, convert_in_little_memory, each, listing, read};
+use common::fixture::{self, Fixture, State};
+use common::{contents, convert, convert_in_little_memory, each, listing, read};
 
 /// The golden and legacy fixtures whose manifest's `expect` field matches the predicate.
 fn expecting(expect: impl Fn(&str) -> bool) -> Vec<Fixture> {

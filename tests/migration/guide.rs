@@ -6,11 +6,11 @@
 
 use std::net::SocketAddr;
 
-use crate::common::client::{Client, last_applied, put, until, value};
-use crate::common::node::get;
-use crate::common::operator::Operator;
-use crate::common::{find, listing, read};
 use crate::offline_tool::GUIDE;
+use common::client::{Client, last_applied, put, until, value};
+use common::node::get;
+use common::operator::Operator;
+use common::{find, listing, read};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -293,7 +293,7 @@ fn a_rollback_that_needs_purged_entries_is_refused_and_the_advised_conversion_lo
     for n in 0..20 {
         put(address, &format!("large-{n}"), &large);
     }
-    let purged = |answer: &crate::common::node::Answer| answer.json()["last_purged"].as_u64();
+    let purged = |answer: &common::node::Answer| answer.json()["last_purged"].as_u64();
     let status = until(
         || get(address, "/status"),
         |answer| purged(answer) > Some(1234),

@@ -10,10 +10,11 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::fixture::{self, Fixture, scratch};
-use crate::common::machine::Stopwatch;
-use crate::common::scenario::{Scenario, ScenarioCopy};
-use crate::common::{MIGRATE, convert, each, listing, read};
+use common::fixture::{self, Fixture, scratch};
+use common::machine::Stopwatch;
+use common::paths::migrate_program;
+use common::scenario::{Scenario, ScenarioCopy};
+use common::{convert, each, listing, read};
 use nix::sys::signal::Signal;
 
 /// Stops a start before each of its durable operations.
@@ -132,7 +133,7 @@ fn a_stop_ends_the_node_and_the_tool_even_if_they_hang() {
 
     let dir = fixture::one("legacy", "plain").unpack();
     let (source, target) = (dir.join("state-machine.redb"), dir.join("target.db"));
-    let mut tool = Command::new(MIGRATE);
+    let mut tool = Command::new(migrate_program());
     tool.arg("--source")
         .arg(&source)
         .arg("--target")
@@ -257,7 +258,7 @@ fn a_start_finishes_a_manual_migration_once_even_if_it_is_killed_at_any_time() {
 
 /// The command that converts `source` to `target`.
 fn tool(source: &Path, target: &Path) -> Command {
-    let mut command = Command::new(MIGRATE);
+    let mut command = Command::new(migrate_program());
     command
         .arg("--source")
         .arg(source)

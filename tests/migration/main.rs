@@ -2,8 +2,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod actors;
-#[path = "../common/mod.rs"]
-mod common;
 mod concurrency;
 mod crash_matrix;
 mod damage;

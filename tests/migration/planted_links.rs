@@ -13,13 +13,14 @@ use aspen::fs::durable;
 use aspen::fs::names::{DataDir, retired, sqlite_companions, temporary, with_companions};
 use time::OffsetDateTime;
 
-use crate::common::client::put;
-use crate::common::disk::is_root;
-use crate::common::fixture::{self, Scratch, scratch};
-use crate::common::node::{bare_node, free_address, node_on};
-use crate::common::scenario::{Scenario, ScenarioCopy};
-use crate::common::{ASPENCTL, Run, TIMEOUT, each, finished, listing, migrate};
 use crate::rollback::STAMP;
+use common::client::put;
+use common::disk::is_root;
+use common::fixture::{self, Scratch, scratch};
+use common::node::{bare_node, free_address, node_on};
+use common::paths::ctl_program;
+use common::scenario::{Scenario, ScenarioCopy};
+use common::{Run, TIMEOUT, each, finished, listing, migrate};
 
 /// The owner of the data directory, who plants the links.
 const USER: u32 = 65_534;
@@ -196,7 +197,7 @@ fn the_tool_follows_no_planted_link() {
 
 fn ctl(arguments: &[&str]) -> Run {
     let mut command = Command::new("timeout");
-    command.args([TIMEOUT, ASPENCTL]);
+    command.args([TIMEOUT, ctl_program()]);
     finished(&command.args(arguments).output().unwrap())
 }
 

@@ -6,15 +6,15 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::common::Silent;
-use crate::common::fixture::{self, Scratch, scratch};
-use crate::common::{contents, each, listing, read};
 use aspen::config::settings::{Backend, BackupKind, Verify};
 use aspen::exit::Exit;
 use aspen::fs::lock::{LockError, LockedDir};
 use aspen::fs::names::DataDir;
 use aspen::migration::progress::Control;
+use aspen::migration::progress::NoObserver;
 use aspen::migration::{MigrationError, MigrationOptions, Prepared, prepare};
+use common::fixture::{self, Scratch, scratch};
+use common::{contents, each, listing, read};
 
 const LOG: &str = "raft-log.redb";
 
@@ -32,7 +32,7 @@ fn start_with(
         program: "aspen-node 0.1.0".to_owned(),
     };
     let control = Control {
-        observer: &Silent,
+        observer: &NoObserver,
         stop: Default::default(),
     };
     prepare(&locked(dir), &options, &control)

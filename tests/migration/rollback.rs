@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::client::healthy as healthy_node;
-use crate::common::killed::killed_in_transaction;
-use crate::common::node::{get, node_on};
-use crate::common::scenario::{Scenario, ScenarioCopy, write_older_state};
-use crate::common::{contents, convert, fixture, listing, read};
+use common::client::healthy as healthy_node;
+use common::killed::killed_in_transaction;
+use common::node::{get, node_on};
+use common::scenario::{Scenario, ScenarioCopy, write_older_state};
+use common::{contents, convert, fixture, listing, read};
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 use time::{Duration, OffsetDateTime};

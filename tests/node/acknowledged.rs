@@ -6,10 +6,10 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use crate::common::client::last_applied;
-use crate::common::fixture::scratch;
-use crate::common::load::{Writer, sleep_up_to, times, under_load, writers};
-use crate::common::node::{Node, node_on};
+use common::client::last_applied;
+use common::fixture::scratch;
+use common::load::{Writer, sleep_up_to, times, under_load, writers};
+use common::node::{Node, node_on};
 use nix::sys::signal::Signal;
 
 /// Clients at once: enough that several writes share a transaction.

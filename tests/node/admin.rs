@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use crate::common::client::until;
-use crate::common::fixture::scratch;
-use crate::common::node::{exchange, get, node_on, request, send};
-use crate::common::read;
+use common::client::until;
+use common::fixture::scratch;
+use common::node::{exchange, get, node_on, request, send};
+use common::read;
 
 fn fill(address: SocketAddr, keys: usize) {
     for n in 0..keys {

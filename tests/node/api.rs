@@ -4,12 +4,10 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::common::fixture::{self, scratch};
-use crate::common::node::{
-    Answer, Node, bare_node, exchange, free_address, get, node_on, parse, request,
-};
-use crate::common::scenario::{Scenario, ScenarioCopy};
-use crate::common::{client, each, read};
+use common::fixture::{self, scratch};
+use common::node::{Answer, Node, bare_node, exchange, free_address, get, node_on, parse, request};
+use common::scenario::{Scenario, ScenarioCopy};
+use common::{client, each, read};
 
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
 

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use crate::common::client::{Client, put};
-use crate::common::disk::inject_fault;
-use crate::common::fixture::scratch;
-use crate::common::has;
-use crate::common::node::{Node, get, node_on};
+use common::client::{Client, put};
+use common::disk::inject_fault;
+use common::fixture::scratch;
+use common::has;
+use common::node::{Node, get, node_on};
 
 fn start(dir: &Path, backend: &str) -> Node {
     node_on(dir).env("ASPEN_STORAGE_BACKEND", backend).start()

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::thread::{JoinHandle, sleep, spawn};
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
-use crate::common::node::{Answer, bare_node, free_address, get, node_on, send, until_listening};
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::node::{Answer, bare_node, free_address, get, node_on, send, until_listening};
 use nix::sys::signal::Signal;
 use rusqlite::Connection;
 

@@ -8,11 +8,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::common::client::{ask, put, until, value};
-use crate::common::disk::{Disk, is_root};
-use crate::common::has;
-use crate::common::load::{Writer, under_load, writers};
-use crate::common::node::{Answer, Node, get, node_on};
+use common::client::{ask, put, until, value};
+use common::disk::{Disk, is_root};
+use common::has;
+use common::load::{Writer, under_load, writers};
+use common::node::{Answer, Node, get, node_on};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -302,7 +302,7 @@ fn an_exhausted_quota_is_treated_as_a_full_disk_and_the_node_recovers_without_a_
 /// Regression: SIGXFSZ killed the node.
 #[test]
 fn a_file_size_limit_is_treated_as_a_full_disk_and_the_error_names_the_limit() {
-    let dir = crate::common::fixture::scratch();
+    let dir = common::fixture::scratch();
     let limited = ["bash", "-c", "ulimit -f 4096; exec \"$0\" \"$@\""];
     let mut node = node_on(&dir.join("data")).wrapped_in(&limited).start();
     let address = node.ready();

@@ -5,8 +5,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::fixture::{quick_scratch, scratch};
-use crate::common::node::{get, node_on};
+use common::fixture::{quick_scratch, scratch};
+use common::node::{get, node_on};
 
 /// The configuration of openapi-python-client from docs/api.md, with its code formatters turned
 /// off. Without it, the generator skips content types that it does not know.
@@ -30,7 +30,7 @@ fn assert_client_works(files: &[(&str, &str)], commands: &[&str]) {
     for command in commands {
         let program = command.split(' ').next().unwrap();
         if !path.iter().any(|dir| dir.join(program).exists()) {
-            return crate::common::skip(program);
+            return common::skip(program);
         }
     }
     let (data, work) = (quick_scratch(), scratch());

@@ -8,11 +8,11 @@ use std::net::SocketAddr;
 use std::thread::spawn;
 use std::time::{Duration, Instant};
 
-use crate::common::client::{Client, eventually, put};
-use crate::common::disk::{Disk, is_root, slow};
-use crate::common::fixture::scratch;
-use crate::common::has;
-use crate::common::node::{Node, get, node_on};
+use common::client::{Client, eventually, put};
+use common::disk::{Disk, is_root, slow};
+use common::fixture::scratch;
+use common::has;
+use common::node::{Node, get, node_on};
 use nix::sys::signal::Signal;
 use serde_json::json;
 

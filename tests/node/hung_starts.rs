@@ -8,11 +8,11 @@
 use std::fs::File;
 use std::process::Command;
 
-use crate::common::client::eventually;
-use crate::common::disk::{Disk, is_root};
-use crate::common::fixture::scratch;
-use crate::common::node::{Ended, Launch, free_address, node_on};
-use crate::common::scenario::Scenario;
+use common::client::eventually;
+use common::disk::{Disk, is_root};
+use common::fixture::scratch;
+use common::node::{Ended, Launch, free_address, node_on};
+use common::scenario::Scenario;
 use nix::sys::ptrace;
 use nix::sys::signal::Signal;
 use nix::sys::wait::waitpid;

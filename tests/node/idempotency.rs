@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use crate::common::client::{put, until, value};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
-use crate::common::load::{sleep_up_to, times};
-use crate::common::node::{Answer, Launch, exchange, get, node_on, parse};
-use crate::common::{convert, listing, read};
+use common::client::{put, until, value};
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::load::{sleep_up_to, times};
+use common::node::{Answer, Launch, exchange, get, node_on, parse};
+use common::{convert, listing, read};
 use nix::sys::signal::Signal;
 use serde_json::json;
 

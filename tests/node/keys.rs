@@ -3,8 +3,8 @@
 
 use std::net::SocketAddr;
 
-use crate::common::fixture::{Scratch, scratch};
-use crate::common::node::{Answer, Node, exchange, get, node_on, send};
+use common::fixture::{Scratch, scratch};
+use common::node::{Answer, Node, exchange, get, node_on, send};
 use serde_json::{Value, json};
 
 const BACKENDS: [&str; 3] = ["sqlite", "redb", "memory"];

@@ -9,11 +9,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::client::healthy;
-use crate::common::fixture::scratch;
-use crate::common::node::{NODE, bare_node, get, node_on, until_listening};
-use crate::common::scenario::Scenario;
-use crate::common::{finished, listing};
+use common::client::healthy;
+use common::fixture::scratch;
+use common::node::{bare_node, get, node_on, until_listening};
+use common::paths::node_program;
+use common::scenario::Scenario;
+use common::{finished, listing};
 use nix::sys::signal::Signal;
 
 const SLOW: &str = "ASPEN_TEST_SLOW_MS_PER_STEP";
@@ -252,7 +253,7 @@ fn a_node_whose_data_file_is_moved_away_or_replaced_says_so_and_stops() {
 #[test]
 fn a_node_runs_and_stops_without_a_service_manager() {
     let dir = scratch();
-    let address = crate::common::node::free_address();
+    let address = common::node::free_address();
     let launch = bare_node().arguments(["--data-dir".as_ref(), dir.as_os_str()]);
     let launch = launch.env("ASPEN_HTTP_ADDR", address.to_string());
     let node = launch.without_notify().start();
@@ -406,7 +407,7 @@ fn rust_log_and_the_configuration_say_how_much_is_logged() {
 #[test]
 fn a_node_without_configuration_keeps_its_data_in_the_working_directory() {
     let dir = scratch();
-    let check = Command::new(NODE)
+    let check = Command::new(node_program())
         .arg("--check-config")
         .env_clear()
         .current_dir(&*dir)
@@ -484,7 +485,7 @@ fn a_bad_configuration_is_reported_on_standard_error_and_to_the_service_manager(
     );
     assert!(!dir.join("data").exists());
 
-    let mut check = Command::new(NODE);
+    let mut check = Command::new(node_program());
     check
         .arg("--check-config")
         .arg("--config")
@@ -493,6 +494,9 @@ fn a_bad_configuration_is_reported_on_standard_error_and_to_the_service_manager(
     let check = finished(&check.output().unwrap());
     assert_eq!(check.code, 78, "{check:?}");
     assert!(check.err.contains(&expected), "{check:?}");
-    let usage = Command::new(NODE).arg("--no-such-flag").output().unwrap();
+    let usage = Command::new(node_program())
+        .arg("--no-such-flag")
+        .output()
+        .unwrap();
     assert_eq!(finished(&usage).code, 64);
 }

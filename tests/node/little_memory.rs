@@ -5,9 +5,10 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::common::fixture::scratch;
-use crate::common::node::{get, node_on};
-use crate::common::{ASPENCTL, finished};
+use common::finished;
+use common::fixture::scratch;
+use common::node::{get, node_on};
+use common::paths::ctl_program;
 
 const ROWS: u64 = 5_000;
 const VALUE_BYTES: u64 = 200;
@@ -55,7 +56,7 @@ fn scattered_rows_are_sorted_for_a_digest_and_it_stays_the_same() {
     assert!(written > ROWS * VALUE_BYTES, "nothing was sorted");
     assert!(!log.contains("in key order"), "{log}");
 
-    let mut verify = Command::new(ASPENCTL);
+    let mut verify = Command::new(ctl_program());
     verify
         .args(["--json", "verify"])
         .arg(dir.join("state-machine.db"));

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::client::{ask, put, until};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
-use crate::common::node::{Ended, Node, exchange, node_on, request, send};
 use aspen::telemetry::events;
+use common::client::{ask, put, until};
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::node::{Ended, Node, exchange, node_on, request, send};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 

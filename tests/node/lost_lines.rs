@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 
 use serde_json::json;
 
-use crate::common::client::{Client, until};
-use crate::common::fixture::scratch;
-use crate::common::node::{get, node_on};
+use common::client::{Client, until};
+use common::fixture::scratch;
+use common::node::{get, node_on};
 
 /// How many lines the metrics say were lost.
 fn lost(address: SocketAddr) -> u64 {

@@ -5,8 +5,6 @@
 mod acknowledged;
 mod admin;
 mod api;
-#[path = "../common/mod.rs"]
-mod common;
 mod configuration;
 mod failed_syncs;
 mod foreign_locks;

@@ -9,19 +9,19 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::common::client::{ask, ask_with_retry, put, until};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
-use crate::common::node::{get, node_on, parse, request, send};
-use crate::common::scenario::Scenario;
-use crate::common::tls::secured;
+use common::client::{ask, ask_with_retry, put, until};
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::node::{get, node_on, parse, request, send};
+use common::scenario::Scenario;
+use common::tls::secured;
 use serde_json::Value;
 
 const TOKEN: &str = "the-token-of-the-test-0123456789";
 
 /// The tool, if it is there.
 fn promtool() -> Option<PathBuf> {
-    crate::common::has(&["promtool"]).then(|| "promtool".into())
+    common::has(&["promtool"]).then(|| "promtool".into())
 }
 
 /// Runs the tool, which must succeed.
@@ -128,7 +128,7 @@ fn the_metrics_count_writes_syncs_requests_and_checkpoints() {
         request(address, "HEAD", "/admin/backup", &headers).status,
         200
     );
-    let (head, copy) = crate::common::node::exchange(address, "GET", "/admin/backup", &[], "");
+    let (head, copy) = common::node::exchange(address, "GET", "/admin/backup", &[], "");
     assert!(head.contains(" 200 ") && !copy.is_empty());
     let taken = || get(address, "/metrics");
     until(taken, |answer| {
@@ -240,7 +240,7 @@ fn metrics_after_migration() -> String {
 fn metrics_during_migration() -> String {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
-    let address = crate::common::node::free_address();
+    let address = common::node::free_address();
     let mut node = copy.launch_slowly(address, 1000).start();
     assert!(node.wait_for_notification(" %: copy, "));
     let text = metrics(address);

@@ -5,11 +5,12 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::disk::{Disk, is_root};
-use crate::common::fixture::{self, scratch};
-use crate::common::node::{Ended, Launch, node_on};
-use crate::common::scenario::{Scenario, ScenarioCopy};
-use crate::common::{MIGRATE, TIMEOUT, contents, convert, finished, listing};
+use common::disk::{Disk, is_root};
+use common::fixture::{self, scratch};
+use common::node::{Ended, Launch, node_on};
+use common::paths::migrate_program;
+use common::scenario::{Scenario, ScenarioCopy};
+use common::{TIMEOUT, contents, convert, finished, listing};
 
 /// The user `nobody`. The node runs as this user if the test runs as root.
 const USER: u32 = 65_534;
@@ -88,7 +89,9 @@ fn a_node_and_the_tool_report_a_thread_limit_that_is_too_low_and_exit() {
         let dir = fixture::one("legacy", "plain").unpack();
         give(dir.parent().unwrap(), user);
         let mut tool = std::process::Command::new("timeout");
-        tool.args([TIMEOUT, few[0]]).args(&few[1..]).arg(MIGRATE);
+        tool.args([TIMEOUT, few[0]])
+            .args(&few[1..])
+            .arg(migrate_program());
         tool.arg("--source").arg(dir.join("state-machine.redb"));
         tool.arg("--target").arg(dir.join("target.db"));
         let run = finished(&tool.arg("--full-verify").output().unwrap());

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::common::client::{Client, ask_with_retry, until};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
-use crate::common::load::OnDrop;
-use crate::common::node::{free_address, request};
-use crate::common::retrying::{clients, while_counting};
-use crate::common::{find, has};
+use common::client::{Client, ask_with_retry, until};
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::load::OnDrop;
+use common::node::{free_address, request};
+use common::retrying::{clients, while_counting};
+use common::{find, has};
 
 /// How often a client tries a request. Most proxies retry on another node by themselves. Caddy
 /// cannot if the request has a body, and on a slow machine the request may hit each node as it

@@ -5,9 +5,9 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use crate::common::client::{ask, ask_with_retry, put, until, value};
-use crate::common::cluster::Cluster;
-use crate::common::node::{Answer, parse};
+use common::client::{ask, ask_with_retry, put, until, value};
+use common::cluster::Cluster;
+use common::node::{Answer, parse};
 
 fn read(address: SocketAddr, query: &str) -> Answer {
     ask(address, "GET", &format!("/api/kv/key?{query}"), None)

@@ -8,10 +8,10 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 
-use crate::common::ASPENCTL;
-use crate::common::client::{ask, put, value};
-use crate::common::fixture::scratch;
-use crate::common::node::{Ended, node_on};
+use common::client::{ask, put, value};
+use common::fixture::scratch;
+use common::node::{Ended, node_on};
+use common::paths::ctl_program;
 
 const DATABASE: &str = "state-machine.db";
 
@@ -233,7 +233,7 @@ fn a_node_exits_if_cp_overwrites_its_database_with_a_recent_backup() {
     let address = node.ready();
     put(address, "key", "old");
     let backup = dir.join("backup.db");
-    let made = Command::new(ASPENCTL)
+    let made = Command::new(ctl_program())
         .args(["--endpoint", &format!("http://{address}"), "backup"])
         .arg(&backup)
         .output();

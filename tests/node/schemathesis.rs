@@ -7,8 +7,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common::fixture::{quick_scratch, scratch};
-use crate::common::node::node_on;
+use common::fixture::{quick_scratch, scratch};
+use common::node::node_on;
 
 /// Requests for each operation and phase, beside those that follow from the
 /// description itself.
@@ -19,14 +19,14 @@ fn tool() -> Option<PathBuf> {
     // `python` is a link to the system's Python, which may have been removed.
     match ours.join("python").exists() {
         true => Some(ours.join("schemathesis")),
-        false => crate::common::find("schemathesis"),
+        false => common::find("schemathesis"),
     }
 }
 
 #[test]
 fn every_answer_matches_the_openapi_description() {
     let Some(tool) = tool() else {
-        crate::common::skip("schemathesis");
+        common::skip("schemathesis");
         return;
     };
     for backend in ["sqlite", "redb"] {

@@ -5,9 +5,9 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 
-use crate::common::client::put;
-use crate::common::fixture::scratch;
-use crate::common::node::node_on;
+use common::client::put;
+use common::fixture::scratch;
+use common::node::node_on;
 
 /// By default each of these signals ends a process. Log rotation sends SIGHUP at any time, and
 /// scripts for nginx or for Go programs send the others.

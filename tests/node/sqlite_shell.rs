@@ -7,10 +7,10 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use serde_json::json;
 
-use crate::common::client::{ask, put, until, value};
-use crate::common::fixture::scratch;
-use crate::common::has;
-use crate::common::node::{get, node_on};
+use common::client::{ask, put, until, value};
+use common::fixture::scratch;
+use common::has;
+use common::node::{get, node_on};
 
 /// An interactive `sqlite3` shell.
 struct Shell {

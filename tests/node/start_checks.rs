@@ -5,12 +5,12 @@ use std::fs::{copy, remove_file, rename};
 use std::os::unix::fs::{FileExt as _, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use crate::common::client::{Client, last_applied, put, until, value};
-use crate::common::disk::is_root;
-use crate::common::fixture::{self, Scratch, scratch};
-use crate::common::killed::killed_in_transaction;
-use crate::common::node::{Ended, Launch, get, node_on};
-use crate::common::{contents, listing, read};
+use common::client::{Client, last_applied, put, until, value};
+use common::disk::is_root;
+use common::fixture::{self, Scratch, scratch};
+use common::killed::killed_in_transaction;
+use common::node::{Ended, Launch, get, node_on};
+use common::{contents, listing, read};
 use serde_json::Value;
 
 const LOG: &str = "raft-log.redb";

@@ -6,14 +6,14 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use crate::common::browser::Browser;
-use crate::common::client::{ask, put};
-use crate::common::cluster::Cluster;
-use crate::common::disk::{Disk, is_root};
-use crate::common::fixture::scratch;
-use crate::common::node::{free_address, get, node_on, request};
-use crate::common::scenario::Scenario;
-use crate::common::skip;
+use common::browser::Browser;
+use common::client::{ask, put};
+use common::cluster::Cluster;
+use common::disk::{Disk, is_root};
+use common::fixture::scratch;
+use common::node::{free_address, get, node_on, request};
+use common::scenario::Scenario;
+use common::skip;
 
 const TOKEN: &str = "the-token-of-the-test-0123456789";
 
@@ -348,7 +348,7 @@ fn injected_html_cannot_run_scripts_or_connect_to_other_hosts() {
     node.stop().with(0);
 }
 
-fn accept(address: SocketAddr, accept: &str) -> crate::common::node::Answer {
+fn accept(address: SocketAddr, accept: &str) -> common::node::Answer {
     request(
         address,
         "GET",

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 
 use serde_json::json;
 
-use crate::common::browser::Browser;
-use crate::common::client::{ask, put, until, value};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
-use crate::common::node::{free_address, get, node_on};
 use crate::status_page::take_screenshots;
+use common::browser::Browser;
+use common::client::{ask, put, until, value};
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::node::{free_address, get, node_on};
 
 /// Three nodes that all take part.
 fn start_ready(cluster: Cluster) -> Cluster {

@@ -6,9 +6,9 @@
 use std::thread::spawn;
 use std::time::{Duration, Instant};
 
-use crate::common::client::{ask, eventually, healthy, put, value};
-use crate::common::fixture::scratch;
-use crate::common::node::{Node, get, node_on};
+use common::client::{ask, eventually, healthy, put, value};
+use common::fixture::scratch;
+use common::node::{Node, get, node_on};
 use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;

@@ -9,10 +9,10 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
-use crate::common::client::{healthy, put};
-use crate::common::disk::{Disk, is_root};
-use crate::common::fixture::scratch;
-use crate::common::node::{Node, bare_node, free_address, get, node_on, until_listening};
+use common::client::{healthy, put};
+use common::disk::{Disk, is_root};
+use common::fixture::scratch;
+use common::node::{Node, bare_node, free_address, get, node_on, until_listening};
 use nix::sys::signal::Signal;
 
 /// Enough reloads to fill the buffer of any log output here.

@@ -5,12 +5,12 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use crate::common::ASPENCTL;
-use crate::common::client::until;
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
-use crate::common::node::{Answer, Launch, Node, get, node_on, parse, request};
-use crate::common::tls::secured;
+use common::client::until;
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::node::{Answer, Launch, Node, get, node_on, parse, request};
+use common::paths::ctl_program;
+use common::tls::secured;
 use nix::sys::signal::Signal;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::pki_types::CertificateDer;
@@ -34,7 +34,7 @@ fn write_certificate_for(dir: &Path, names: Vec<String>) -> CertificateDer<'stat
 
 /// A node with the certificate in `dir`, and with tokens.
 fn protected(dir: &Path, listen: &str) -> Launch {
-    crate::common::node::bare_node()
+    common::node::bare_node()
         .env("ASPEN_DATA_DIR", dir.join("data"))
         .env("ASPEN_HTTP_ADDR", listen)
         .env("ASPEN_HTTP__TLS_CERTIFICATE", dir.join("tls.crt"))
@@ -157,7 +157,7 @@ fn listening_beyond_loopback_is_refused_without_tls_and_a_token() {
     let dir = scratch();
     write_certificate(&dir);
     let bare = || {
-        let launch = crate::common::node::bare_node().env("ASPEN_HTTP_ADDR", "0.0.0.0:0");
+        let launch = common::node::bare_node().env("ASPEN_HTTP_ADDR", "0.0.0.0:0");
         launch.env("ASPEN_DATA_DIR", dir.join("data"))
     };
     let ended = bare().start().end().with(78);
@@ -318,7 +318,7 @@ fn aspenctl_works_with_tls_and_tokens_while_one_node_is_down() {
     cluster.kill(3);
     let ctl = |token: &str, arguments: &[&str]| {
         std::fs::write(dir.join("token"), format!("{token}\n")).unwrap();
-        let mut command = std::process::Command::new(ASPENCTL);
+        let mut command = std::process::Command::new(ctl_program());
         // The first one is down.
         let endpoints = hosts
             .iter()

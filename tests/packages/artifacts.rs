@@ -1,7 +1,7 @@
 //! The packages under test, and the release that comes after them.
 
-use crate::common::{has, skip};
-use crate::rig::text;
+use common::rig::text;
+use common::{has, skip};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;

@@ -1,10 +1,10 @@
 //! A cluster whose package is upgraded, one machine after the other.
 
 use crate::artifacts::{self, Kind};
-use crate::common::client::ask;
-use crate::common::retrying::{clients, while_counting};
-use crate::rig::Network;
-use crate::rig::cluster::{Cluster, IDS, api};
+use common::client::ask;
+use common::retrying::{clients, while_counting};
+use common::rig::Network;
+use common::rig::cluster::{Cluster, IDS, api};
 
 /// The upgrade includes the migration, and no client has to ask more than two nodes.
 #[test]

@@ -1,8 +1,8 @@
 //! What is in the packages, and what the distributions' own checkers say of them.
 
 use crate::artifacts::{Kind, package};
-use crate::common::has;
-use crate::rig::text;
+use common::has;
+use common::rig::text;
 use std::collections::BTreeSet;
 use std::process::Command;
 

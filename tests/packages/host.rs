@@ -1,10 +1,10 @@
 //! A test machine on which packages are installed, and helpers to query it.
 
 use crate::artifacts::{self, Kind};
-use crate::common::fixture;
-pub(crate) use crate::rig::node::{HEALTH, SERVES};
-use crate::rig::{Machine, text};
 use aspen::telemetry::events;
+use common::fixture;
+pub(crate) use common::rig::node::{HEALTH, SERVES};
+use common::rig::{Machine, text};
 use std::ops::Deref;
 
 /// The fixture of a single-node cluster, which can serve without peers.

@@ -1,13 +1,11 @@
 //! The packages, as operators meet them: real dpkg, real rpm and a real systemd.
 //!
 //! They are taken from `target/packages/dev`, where `packaging/build --profile dev` puts them; tests
-//! of machines boot one each (`tests/rig`). Nothing ever answers a prompt: standard input is empty.
+//! of machines boot one each (`tests/common/rig`). Nothing ever answers a prompt: standard input is empty.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod artifacts;
 mod cluster;
-#[path = "../common/mod.rs"]
-mod common;
 mod contents;
 mod environment;
 mod host;
@@ -17,8 +15,6 @@ mod planted_links;
 mod quick_starts;
 mod repository;
 mod reproducible;
-#[path = "../rig/mod.rs"]
-mod rig;
 mod rpm;
 mod units;
 mod upgrade;

@@ -1,11 +1,11 @@
 //! Runs README's quick starts verbatim, as root, in a clone in which the packages were built.
 
 use crate::artifacts::{self, Kind};
-use crate::common::client::{ask, until};
 use crate::host::{HEALTH, Host, MIGRATED};
-use crate::rig::cluster::{IDS, api};
-use crate::rig::{Machine, Network};
 use crate::upgrade;
+use common::client::{ask, until};
+use common::rig::cluster::{IDS, api};
+use common::rig::{Machine, Network};
 use std::net::Ipv4Addr;
 
 const README: &str = include_str!("../../README.md");

@@ -1,9 +1,9 @@
 //! Repositories of the packages (`packaging/repository`), as machines use them: by real apt and dnf.
 
 use crate::artifacts::{Kind, NEXT_VERSION, next, package};
-use crate::common::has;
 use crate::host::Host;
-use crate::rig::text;
+use common::has;
+use common::rig::text;
 use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::artifacts::{self, Kind};
-use crate::common::has;
-use crate::rig::text;
+use common::has;
+use common::rig::text;
 
 /// Builds the packages in a copy of the tree. cargo and rustc hang under faketime, so wrappers give
 /// them the real clock.

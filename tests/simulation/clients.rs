@@ -13,8 +13,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::sleep;
 
-use crate::common::history::{BatchResult, History};
-use crate::common::linearizable::{Action, Operation, Outcome, Value};
+use common::history::{BatchResult, History};
+use common::linearizable::{Action, Operation, Outcome, Value};
 
 /// Clients in all.
 const CLIENTS: u64 = 8;

@@ -18,9 +18,9 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use crate::clients::Clients;
-use crate::common::Silent;
 use crate::disk::SimulatedDisk;
 use crate::network::Simulated;
+use aspen::migration::progress::NoObserver;
 
 const PORT: u16 = 7000;
 /// How long a leader may be silent.
@@ -186,7 +186,7 @@ impl Machine {
             program: "simulation".into(),
         };
         let control = Control {
-            observer: &Silent,
+            observer: &NoObserver,
             stop: Arc::default(),
         };
         let prepared = migration::prepare(&locked, &options, &control).unwrap();

@@ -18,8 +18,6 @@
 
 mod clients;
 mod clock;
-#[path = "../common/mod.rs"]
-mod common;
 mod disk;
 mod faults;
 mod log;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::rig::node::{HEALTH, Node, SOURCE};
 use aspen::telemetry::events;
+use common::rig::node::{HEALTH, Node, SOURCE};
 
 /// What the output of every query under a heading must contain.
 const EXPECTED: &[(&str, &[&str])] = &[

@@ -1,10 +1,10 @@
 //! Two of three disks are gone: by the commands in docs/operations.md, the third
 //! node begins a new cluster with all that it holds, and the others join it.
 
-use crate::common::client::{ask, until, wait_until_ready};
-use crate::common::retrying::clients;
-use crate::rig::Network;
-use crate::rig::cluster::{Cluster, IDS, api};
+use common::client::{ask, until, wait_until_ready};
+use common::retrying::clients;
+use common::rig::Network;
+use common::rig::cluster::{Cluster, IDS, api};
 
 /// The shell block of docs/operations.md that contains `what`.
 fn commands(what: &str) -> String {

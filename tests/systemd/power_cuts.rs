@@ -1,10 +1,10 @@
 //! The power of a cluster's machines fails under load, one machine's or all at
 //! once: what was acknowledged on any node is there on every node afterwards.
 
-use crate::common::client::put;
-use crate::common::load::{Writer, sleep_up_to, times, under_load, writers};
-use crate::rig::Network;
-use crate::rig::cluster::{Cluster, IDS, api};
+use common::client::put;
+use common::load::{Writer, sleep_up_to, times, under_load, writers};
+use common::rig::Network;
+use common::rig::cluster::{Cluster, IDS, api};
 
 /// A cluster of both engines, which has run for a moment.
 fn cluster(network: &Network) -> Cluster {

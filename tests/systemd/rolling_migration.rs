@@ -3,12 +3,13 @@
 
 use std::process::Command;
 
-use crate::common::client::{ask, until};
-use crate::common::read::{Table, rows_sha256};
-use crate::common::retrying::{Retrying, clients, pairs, while_counting};
-use crate::common::{ASPENCTL, finished, fixture};
-use crate::rig::cluster::{Cluster, IDS, LEADER, api};
-use crate::rig::{Network, exec_prefix};
+use common::client::{ask, until};
+use common::paths::ctl_program;
+use common::read::{Table, rows_sha256};
+use common::retrying::{Retrying, clients, pairs, while_counting};
+use common::rig::cluster::{Cluster, IDS, LEADER, api};
+use common::rig::{Network, exec_prefix};
+use common::{finished, fixture};
 use serde_json::json;
 
 /// Retries, because a disk that stalls for a second makes a node unhealthy for a moment.
@@ -148,7 +149,7 @@ fn a_cluster_is_migrated_by_the_script_that_restarts_it_and_no_client_notices() 
         let leader = cluster.leader(1);
         let script = |restart: &str| {
             let nodes = IDS.map(|id| format!("--endpoint=http://{}", api(id)));
-            let mut command = Command::new(ASPENCTL);
+            let mut command = Command::new(ctl_program());
             command.args(nodes).arg("rolling-restart");
             let command = command.args(["--timeout", "60", "--restart", restart]);
             finished(&command.output().unwrap())

@@ -4,9 +4,9 @@
 //! Tests wait for states and never for times: the bound on waiting only turns a
 //! hang into a failure.
 
-use crate::rig::node::{COPYING, HEALTH, Node, SERVES, SOURCE};
-use crate::rig::{Machine, text};
 use aspen::telemetry::events;
+use common::rig::node::{COPYING, HEALTH, Node, SERVES, SOURCE};
+use common::rig::{Machine, text};
 use serde_json::Value;
 
 #[test]

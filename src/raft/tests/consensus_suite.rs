@@ -10,7 +10,7 @@ use crate::blocking_pool::{Worker, in_a_test};
 use crate::config::settings::{Backend, BackupKind, Verify};
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::migration::progress::{Control, MigrationEvent, Observer, Phase};
+use crate::migration::progress::{Control, NoObserver};
 use crate::migration::{self, MigrationOptions};
 use crate::raft::full_disk_and_locks::{ApplyCondition, LockReport};
 use crate::raft::log_storage::LogStore;
@@ -42,13 +42,6 @@ impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for Builder {
     }
 }
 
-struct Silent;
-
-impl Observer for Silent {
-    fn event(&self, _event: &MigrationEvent<'_>) {}
-    fn work(&self, _phase: Phase, _done: u64, _total: u64) {}
-}
-
 pub(super) fn fresh(dir: &DataDir, backend: Backend) -> Arc<dyn StateMachine> {
     in_a_test(|| opened(dir, backend))
 }
@@ -64,7 +57,7 @@ fn opened(dir: &DataDir, backend: Backend) -> Arc<dyn StateMachine> {
         program: "suite".into(),
     };
     let control = Control {
-        observer: &Silent,
+        observer: &NoObserver,
         stop: Arc::default(),
     };
     let prepared = migration::prepare(&locked, &options, &control).unwrap();

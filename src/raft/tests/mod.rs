@@ -9,8 +9,6 @@ mod damaged_snapshot;
 mod identity;
 mod leadership;
 mod members;
-#[path = "../../../tests/common/memory.rs"]
-mod memory;
 mod replication;
 mod slow_network;
 mod stale_data;
@@ -24,11 +22,11 @@ use std::time::Duration;
 
 use self::authority::Authority;
 use self::consensus_suite::fresh;
-use self::memory::quick_dir;
 use super::{AppliedWrite, Consistency, Node, NodeOptions, RaftStatus, RequestError, Tcp};
 use crate::config::settings::{Backend, Protection, Secret};
 use crate::format::entry::Request;
 use crate::fs::names::DataDir;
+use common::memory::quick_dir;
 
 /// The timeout for conditions that must become true eventually.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,12 +7,13 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::common::client::{ask, put};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
-use crate::common::{ASPENCTL, listing};
+use common::client::{ask, put};
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::listing;
 
 use super::{ctl, offline, printed, run_with_input, start_ready, text};
+use common::paths::ctl_program;
 
 /// A single node, with a probe that checks that it keeps answering during a backup.
 fn single_node() -> Cluster {
@@ -43,7 +44,7 @@ fn paths_that_are_not_utf_8_are_reported_in_json() {
     std::fs::create_dir(&backups).unwrap();
     // The second report also names the first backup, as removed.
     for paths in [1, 2] {
-        let mut command = Command::new(ASPENCTL);
+        let mut command = Command::new(ctl_program());
         command.arg(format!("--endpoint=http://{}", cluster.address(1)));
         command.args(["--json", "backup", "--keep=1"]).arg(&backups);
         let report = printed(&run_with_input(&mut command, ""), 0);
@@ -123,7 +124,7 @@ fn a_backup_is_fetched_from_the_next_node_if_the_first_download_is_interrupted()
             write!(client, "{head}: {length}\r\n\r\n{body}").unwrap();
         }
     });
-    let mut command = Command::new(ASPENCTL);
+    let mut command = Command::new(ctl_program());
     for address in [address, cluster.address(1)] {
         command.arg(format!("--endpoint=http://{address}"));
     }
@@ -180,7 +181,7 @@ fn two_concurrent_backups_both_succeed_into_a_directory_but_not_into_one_file() 
     let file = dir.join("backup.db");
     for (path, code) in [(&*dir, 0), (file.as_path(), 75)] {
         let backup = ["backup", path.to_str().unwrap()];
-        let mut first = Command::new(ASPENCTL);
+        let mut first = Command::new(ctl_program());
         first.arg(format!("--endpoint=http://{}", cluster.address(1)));
         // At this crash point the file is complete, but does not have its final name.
         let first = first.args(backup).env("ASPEN_TEST_PAUSE_AT", "3");
@@ -215,7 +216,8 @@ fn a_backup_that_exceeds_the_file_size_limit_is_an_error() {
     let cluster = single_node();
     let dir = scratch();
     let limited = format!(
-        "ulimit -f 16; exec {ASPENCTL} --endpoint=http://{} backup {}",
+        "ulimit -f 16; exec {} --endpoint=http://{} backup {}",
+        ctl_program(),
         cluster.address(1),
         dir.join("backup.db").display()
     );

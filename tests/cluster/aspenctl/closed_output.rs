@@ -5,8 +5,8 @@ use std::process::Command;
 
 use super::retry::run_rolling;
 use super::{ctl, printed, ready_cluster, rolling_command, text};
-use crate::common::ASPENCTL;
-use crate::common::fixture::scratch;
+use common::fixture::scratch;
+use common::paths::ctl_program;
 
 /// A pipe whose read end is closed.
 fn closed_pipe() -> std::io::PipeWriter {
@@ -28,7 +28,7 @@ fn closed_output_does_not_stop_a_rolling_restart_and_does_not_confirm_new_cluste
     assert!(output.status.success(), "{}", text(&output));
 
     cluster.stop(3);
-    let mut new = Command::new(ASPENCTL);
+    let mut new = Command::new(ctl_program());
     let new = new.args(["new-cluster", "--data-dir"]).arg(cluster.data(3));
     let status = new.stderr(closed_pipe()).status().unwrap();
     assert_eq!(status.code(), Some(75));
@@ -41,7 +41,7 @@ fn the_exit_code_reports_the_result_even_if_standard_output_is_closed() {
     printed(&ctl(&cluster, &[1], &["put", "key", "value"], ""), 0);
     let endpoint = format!("--endpoint=http://{}", cluster.address(1));
     let code = |arguments: &[&str]| {
-        let mut program = Command::new(ASPENCTL);
+        let mut program = Command::new(ctl_program());
         let program = program.arg(&endpoint).args(arguments).stdout(closed_pipe());
         program.status().unwrap().code()
     };

@@ -4,14 +4,15 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::common::client::{ask, put, value, wait_until_ready};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
-use crate::common::node::node_on;
-use crate::common::{ASPENCTL, listing};
+use common::client::{ask, put, value, wait_until_ready};
+use common::cluster::Cluster;
+use common::fixture::scratch;
+use common::listing;
+use common::node::node_on;
 
 use super::retry::until_printed;
 use super::{ctl, offline, printed, ready_cluster, run_with_input, text};
+use common::paths::ctl_program;
 
 #[test]
 fn invalid_arguments_are_refused_before_any_request_or_write() {
@@ -77,7 +78,7 @@ fn an_invisible_character_is_refused_by_name_before_anything_is_written() {
     }
     assert_eq!(listing(&dir), [""; 0]);
 
-    let mut named = Command::new(ASPENCTL);
+    let mut named = Command::new(ctl_program());
     named.env("ASPENCTL_ENDPOINTS", "http://127.0.0.1:1\r");
     printed(&run_with_input(named.arg("members"), ""), 64);
     let token = dir.join("token");
@@ -149,7 +150,7 @@ fn a_token_cannot_inject_options_or_commands() {
     let address = node.ready();
     let with = |text: &str, arguments: &[&str]| {
         std::fs::write(&token, text).unwrap();
-        let mut command = Command::new(ASPENCTL);
+        let mut command = Command::new(ctl_program());
         command.arg(format!("--endpoint=http://{address}"));
         command.arg("--token-file").arg(&token).args(arguments);
         run_with_input(&mut command, "")
@@ -194,7 +195,7 @@ fn the_documented_restore_command_creates_a_cluster_that_the_others_join() {
     }
 
     let typed = documented_restore_command()
-        .replace("aspenctl", ASPENCTL)
+        .replace("aspenctl", ctl_program())
         .replace("BACKUP", "backup.db")
         .replace("/var/lib/aspen", cluster.data(3).to_str().unwrap())
         .replace("10.0.0.3:7000", &cluster.peer_address(3));

@@ -1,8 +1,8 @@
 //! What `aspenctl` reports about the members, for any endpoint and any token.
 
-use crate::common::client::{ask, put, until};
-use crate::common::cluster::Cluster;
-use crate::common::fixture::scratch;
+use common::client::{ask, put, until};
+use common::cluster::Cluster;
+use common::fixture::scratch;
 
 use super::retry::until_printed;
 use super::{ctl, printed, ready_cluster, start_ready, text};

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Child, Output};
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::Cluster;
+use common::cluster::Cluster;
 
 use super::{printed, serve_restarts, text, wait_until_each_may_restart};
 

@@ -6,12 +6,12 @@ use std::process::{Command, Output};
 use nix::sys::signal::Signal;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
-use crate::common::ASPENCTL;
-use crate::common::fixture::scratch;
-use crate::common::node::{bare_node, free_address, node_on};
+use common::fixture::scratch;
+use common::node::{bare_node, free_address, node_on};
 
 use super::retry::until_printed;
 use super::{offline, printed, run_with_input, text};
+use common::paths::ctl_program;
 
 /// Writes a new certificate, which names no IP address, and its key.
 fn write_certificate(dir: &Path, is_ca: IsCa) {
@@ -46,7 +46,7 @@ fn the_node_on_this_machine_is_trusted_by_the_certificate_that_its_configuration
     let mut node = bare_node().config(&config).start();
     node.ready();
     let local = |arguments: &[&str]| {
-        let mut command = Command::new(ASPENCTL);
+        let mut command = Command::new(ctl_program());
         // The test's environment variables must not count as settings of the node.
         command.env_clear().env("ASPEN_CONFIG", &config);
         run_with_input(command.args(arguments), "")

@@ -9,12 +9,12 @@ use nix::sys::signal::Signal;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use crate::common::ASPENCTL;
-use crate::common::client::Client;
-use crate::common::fixture::{Scratch, scratch};
-use crate::common::node::{Node, bare_node, exchange};
 use crate::faults::{Fault, random_duration, victim};
 use crate::testbed::{Testbed, eventually};
+use common::client::Client;
+use common::fixture::{Scratch, scratch};
+use common::node::{Node, bare_node, exchange};
+use common::paths::ctl_program;
 
 /// A member is restored from an older copy of its directory: it takes no part, and a new node takes
 /// its place.
@@ -113,7 +113,7 @@ pub(crate) const RESTORED: Fault = Fault {
         std::thread::sleep(random_duration(rng));
         testbed.kill(victim);
         std::fs::remove_dir_all(&data).unwrap();
-        let mut restore = Command::new(ASPENCTL);
+        let mut restore = Command::new(ctl_program());
         restore.args(["restore".as_ref(), "--from".as_ref(), backup.as_os_str()]);
         restore.args(["--data-dir".as_ref(), data.as_os_str()]);
         restore.arg(format!("--node-id={victim}"));

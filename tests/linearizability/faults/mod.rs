@@ -12,9 +12,9 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rusqlite::Connection;
 
-use crate::common::client::Client;
-use crate::common::disk::slow;
 use crate::testbed::{Testbed, eventually};
+use common::client::Client;
+use common::disk::slow;
 
 /// How long a fault lasts, in milliseconds: from less than a heartbeat to more
 /// than two elections.

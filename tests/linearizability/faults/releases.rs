@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use crate::common::node::NODE;
-use crate::common::previous_release::previous_release;
 use crate::faults::Fault;
 use crate::testbed::{Testbed, eventually};
+use common::paths::node_program;
+use common::previous_release::previous_release;
 
 /// A node comes back as the release after this one, or as this one.
 pub(crate) const RELEASE_AFTER: Fault = Fault {
@@ -29,7 +29,7 @@ pub(crate) const RELEASE_BEFORE: Fault = Fault {
         let victim = stop_or_kill_one(testbed, rng);
         testbed.slots.get_mut(&victim).unwrap().program = match rng.random() {
             true => previous_program(),
-            false => NODE.into(),
+            false => node_program().into(),
         };
         testbed.start(victim);
     },
@@ -38,13 +38,13 @@ pub(crate) const RELEASE_BEFORE: Fault = Fault {
 /// A new node of this release gets all data from one of the release before.
 pub(crate) const SNAPSHOT_TO_NEWER: Fault = Fault {
     name: "snapshot to the later release",
-    inject: |testbed, rng| replace(testbed, rng, &previous_program(), NODE.into()),
+    inject: |testbed, rng| replace(testbed, rng, &previous_program(), node_program().into()),
 };
 
 /// A new node of the release before gets all data from one of this release.
 pub(crate) const SNAPSHOT_TO_OLDER: Fault = Fault {
     name: "snapshot to the earlier release",
-    inject: |testbed, rng| replace(testbed, rng, Path::new(NODE), previous_program()),
+    inject: |testbed, rng| replace(testbed, rng, Path::new(node_program()), previous_program()),
 };
 
 /// It was built before the first of these faults struck.

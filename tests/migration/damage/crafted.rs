@@ -1,9 +1,9 @@
 //! Crafted files with valid checksums and invalid pages. Without Aspen's checks, redb 2.6.4
 //! overflows its stack on some of them and loops forever on others.
 
+use super::redb_pages::{Child, Pages, branch, leaf, migrate};
 use super::{Found, Seeded, attempt, attempt_by, convert_in_little_memory};
-use crate::common::fixture::{self, scratch};
-use crate::common::redb_pages::{Child, Pages, branch, leaf, migrate};
+use common::fixture::{self, scratch};
 
 const KV: &str = "sm_kv";
 /// The type of an ordinary table, and of one that has several values for a key.

@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use crate::common::fixture::{self, Scratch};
-use crate::common::node::{Ended, node_on};
-use crate::common::redb_pages::{Child, Pages, branch, leaf};
+use super::redb_pages::{Child, Pages, branch, leaf};
+use common::fixture::{self, Scratch};
+use common::node::{Ended, node_on};
 
 const TABLE: u8 = 3;
 const MULTIMAP: u8 = 4;

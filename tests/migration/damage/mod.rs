@@ -11,6 +11,8 @@
 
 mod crafted;
 mod in_place;
+mod redb_pages;
+mod schema_changes;
 mod schemas;
 
 use std::collections::BTreeMap;
@@ -18,8 +20,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, Mutex};
 
-use crate::common::fixture::{self, Scratch, scratch};
-use crate::common::{Run, contents, convert, convert_in_little_memory, each, listing, read};
+use common::fixture::{self, Scratch, scratch};
+use common::paths::migrate_program;
+use common::{Run, contents, convert, convert_in_little_memory, each, listing, read};
 use serde_json::Value;
 
 /// redb's page; the first holds the header.
@@ -381,7 +384,7 @@ fn a_file_that_is_not_a_database_is_refused() {
     after_magic[..magic.len()].copy_from_slice(magic);
     let mut zeros_after_magic = vec![0; 3 * PAGE];
     zeros_after_magic[..magic.len()].copy_from_slice(magic);
-    let mut program = std::fs::read(crate::common::MIGRATE).unwrap();
+    let mut program = std::fs::read(migrate_program()).unwrap();
     program.truncate(1 << 20);
     let archive = concat!(
         env!("CARGO_MANIFEST_DIR"),

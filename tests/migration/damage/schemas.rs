@@ -1,7 +1,7 @@
 //! SQLite files whose schema somebody made by hand.
 
 use super::Seeded;
-use crate::common::schemas::check;
+use super::schema_changes::check;
 
 /// A short, seeded run of `fuzz/fuzz_targets/sqlite_schema.rs`.
 #[test]

@@ -8,7 +8,7 @@ use aspen::config::settings::{Backend, BackupKind};
 use aspen::migration::progress::{MigrationEvent, Phase};
 
 use super::concurrent_changes::start_while;
-use crate::common::{contents, fixture, read};
+use common::{contents, fixture, read};
 
 fn copied(event: &MigrationEvent<'_>) -> bool {
     matches!(event, MigrationEvent::Verifying(true))

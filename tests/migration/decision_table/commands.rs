@@ -8,9 +8,10 @@ use aspen::config::settings::{Backend, BackupKind};
 
 use super::on_disk::start_watched;
 use super::{R, S};
-use crate::common::Silent;
-use crate::common::fixture::{self, Scratch, scratch};
-use crate::common::{MIGRATE, finished, listing, read};
+use aspen::migration::progress::NoObserver;
+use common::fixture::{self, Scratch, scratch};
+use common::paths::migrate_program;
+use common::{finished, listing, read};
 
 /// A data directory with spaces, quotes and other shell syntax in its name.
 fn oddly_named_dir() -> (Scratch, PathBuf) {
@@ -25,7 +26,7 @@ fn oddly_named_dir() -> (Scratch, PathBuf) {
 }
 
 fn start(dir: &Path, backend: Backend) -> Result<(), String> {
-    let started = start_watched(dir, backend, BackupKind::Copy, 3, &Silent);
+    let started = start_watched(dir, backend, BackupKind::Copy, 3, &NoObserver);
     started.map(|_| ()).map_err(|error| error.to_string())
 }
 
@@ -33,7 +34,7 @@ fn start(dir: &Path, backend: Backend) -> Result<(), String> {
 fn paste(text: &str, label: &str, end: &str) {
     let (_, command) = text.split_once(label).expect(text);
     let command = command.split(end).next().unwrap();
-    let programs = Path::new(MIGRATE).parent().unwrap();
+    let programs = Path::new(migrate_program()).parent().unwrap();
     let mut path = programs.as_os_str().to_owned();
     path.push(":");
     path.push(std::env::var_os("PATH").unwrap());

@@ -13,11 +13,11 @@ use aspen::migration::{MigrationError, Prepared};
 
 use super::on_disk::start_watched;
 use super::{R, S};
-use crate::common::Silent;
-use crate::common::disk::{Disk, is_root};
-use crate::common::fixture::{self, Scratch, scratch};
-use crate::common::killed::killed_in_transaction;
-use crate::common::{contents, listing, read};
+use aspen::migration::progress::NoObserver;
+use common::disk::{Disk, is_root};
+use common::fixture::{self, Scratch, scratch};
+use common::killed::killed_in_transaction;
+use common::{contents, listing, read};
 
 const LOG: &str = "raft-log.redb";
 const KINDS: [BackupKind; 3] = [BackupKind::Auto, BackupKind::Copy, BackupKind::Link];
@@ -51,7 +51,7 @@ pub(super) fn start_while(
 }
 
 fn start(dir: &Path, backend: Backend) -> Result<Prepared, MigrationError> {
-    start_watched(dir, backend, BackupKind::Auto, 3, &Silent)
+    start_watched(dir, backend, BackupKind::Auto, 3, &NoObserver)
 }
 
 /// A legacy node's data, and a newer state of the same files beside it.
@@ -231,7 +231,7 @@ fn a_link_with_a_backups_name_is_no_backup() {
         let old = read::sha256(&dir.join(R));
         let link = dir.join("state-machine.redb.backup-20261101-000000");
         symlink(R, &link).unwrap();
-        let prepared = start_watched(&dir, Backend::Sqlite, kind, 3, &Silent).unwrap();
+        let prepared = start_watched(&dir, Backend::Sqlite, kind, 3, &NoObserver).unwrap();
         let kept = prepared.record.unwrap().backup.unwrap();
         assert_ne!(kept, link);
         assert!(kept.symlink_metadata().unwrap().is_file());
@@ -274,7 +274,7 @@ fn a_backup_is_private_and_takes_no_space_unless_a_copy_is_configured() {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
             path.metadata().unwrap().ino()
         });
-        start_watched(&dir, Backend::Sqlite, kind, 3, &Silent).unwrap();
+        start_watched(&dir, Backend::Sqlite, kind, 3, &NoObserver).unwrap();
         for (name, inode) in [R, LOG].into_iter().zip(inodes) {
             let backups = backups(&dir, name);
             assert_eq!(backups.len(), 1, "{backups:?}");
@@ -311,7 +311,8 @@ fn the_backup_of_the_source_is_kept_despite_a_wrong_clock_or_a_linked_directory(
     let linked = elsewhere.join("data");
     symlink(&*dir, &linked).unwrap();
     for path in [&linked, &dir.to_path_buf()] {
-        let prepared = start_watched(path, Backend::Sqlite, BackupKind::Auto, 1, &Silent).unwrap();
+        let prepared =
+            start_watched(path, Backend::Sqlite, BackupKind::Auto, 1, &NoObserver).unwrap();
         assert_eq!(
             prepared.record.unwrap().backup,
             Some(linked.join(current.file_name().unwrap()))
@@ -455,7 +456,7 @@ fn the_operators_hard_link_to_the_source_becomes_its_backup() {
         dir.join("state-machine.redb.backup-20261101-000000"),
     );
     std::fs::hard_link(dir.join(R), &kept).unwrap();
-    let prepared = start_watched(&dir, Backend::Sqlite, BackupKind::Copy, 3, &Silent).unwrap();
+    let prepared = start_watched(&dir, Backend::Sqlite, BackupKind::Copy, 3, &NoObserver).unwrap();
     assert_eq!(prepared.record.unwrap().backup.as_ref(), Some(&kept));
     assert_eq!(backups(&dir, R).len(), 1);
     assert_eq!(

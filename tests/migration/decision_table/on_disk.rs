@@ -12,12 +12,13 @@ use aspen::migration::progress::{Control, Observer};
 use aspen::migration::{MigrationError, MigrationOptions, Prepared, StorageLocation, prepare};
 
 use super::{R, S};
-use crate::common::Silent;
-use crate::common::fixture::{self, Fixture, Scratch, scratch};
-use crate::common::{contents, convert, listing, read};
+use aspen::migration::progress::NoObserver;
+use common::fixture::{self, Fixture, Scratch, scratch};
+use common::paths::migrate_program;
+use common::{contents, convert, listing, read};
 
 fn start(dir: &Path, backend: Backend) -> Result<Prepared, MigrationError> {
-    start_watched(dir, backend, BackupKind::Copy, 3, &Silent)
+    start_watched(dir, backend, BackupKind::Copy, 3, &NoObserver)
 }
 
 /// Like `start`, with other settings and an observer.
@@ -363,10 +364,7 @@ fn the_redb_backend_refuses_a_sqlite_file_with_the_migration_date_and_working_ad
     let (dir, text) = migrated();
     let (_, command) = text.split_once("keep what was written since: ").unwrap();
     let (convert, set_aside) = command.split_once(", then ").unwrap();
-    let tool = Path::new(crate::common::MIGRATE)
-        .parent()
-        .unwrap()
-        .display();
+    let tool = Path::new(migrate_program()).parent().unwrap().display();
     for command in [convert, set_aside] {
         let command = format!("PATH={tool}:$PATH; {command}");
         let output = Command::new("sh").args(["-c", &command]).output().unwrap();

@@ -9,8 +9,9 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::fixture::{self, Scratch, scratch};
-use crate::common::{MIGRATE, finished, read};
+use common::fixture::{self, Scratch, scratch};
+use common::paths::migrate_program;
+use common::{finished, read};
 
 /// The guide's "Expected Output", except that the fixture has applied one more entry.
 pub(crate) const GUIDE: &str = "\
@@ -79,13 +80,13 @@ fn legacy_node() -> Scratch {
 
 /// The command that converts `source` to `target`, with `work` as its working directory.
 fn tool(work: &Path, source: impl AsRef<OsStr>, target: impl AsRef<OsStr>) -> Command {
-    let mut command = Command::new(MIGRATE);
+    let mut command = Command::new(migrate_program());
     command.current_dir(work).arg("--source").arg(source);
     command.arg("--target").arg(target);
     command
 }
 
-fn run(command: &mut Command) -> crate::common::Run {
+fn run(command: &mut Command) -> common::Run {
     finished(&command.output().unwrap())
 }
 

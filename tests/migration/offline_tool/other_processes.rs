@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 
 use super::{CHECKSUM, FULL, GUIDE, REDB, SAMPLED, SQLITE};
 use super::{legacy_node, plain_rows, rows_of, run, tool};
-use crate::common::{contents, convert, finished, fixture::scratch, listing};
+use common::{contents, convert, finished, fixture::scratch, listing};
 
 /// Another process that has `path` locked as a whole, until dropped.
 struct LockHolder(Child);
@@ -151,7 +151,7 @@ fn two_tools_that_want_the_same_target_make_it_once() {
 
 /// Runs the tool until it has printed `printed` and blocks on its full pipe. Then sends `signal`
 /// and reads the remaining output.
-fn run_and_interrupt(mut command: Command, printed: &str, signal: Signal) -> crate::common::Run {
+fn run_and_interrupt(mut command: Command, printed: &str, signal: Signal) -> common::Run {
     let (mut reader, mut writer) = std::io::pipe().unwrap();
     let smallest = fcntl(&writer, FcntlArg::F_SETPIPE_SZ(1)).unwrap();
     let capacity = usize::try_from(smallest).unwrap();

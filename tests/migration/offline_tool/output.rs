@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use super::{CHECKSUM, FULL, GUIDE, REDB, SAMPLED, SKIPPED, SQLITE};
 use super::{legacy_node, plain_rows, rows_of, run, tool};
-use crate::common::{MIGRATE, contents, migrate, read};
+use common::paths::migrate_program;
+use common::{contents, migrate, read};
 
 #[test]
 fn the_output_is_the_guides_line_for_line() {
@@ -312,7 +313,8 @@ fn a_closed_output_pipe_does_not_stop_the_conversion() {
     assert_eq!(status.code(), Some(0));
     assert_eq!(rows_of(&work.join(SQLITE)), plain_rows());
 
-    let pipeline = format!("{MIGRATE} --source {REDB} --target other.db | head -1");
+    let tool = migrate_program();
+    let pipeline = format!("{tool} --source {REDB} --target other.db | head -1");
     let mut bash = Command::new("bash");
     bash.current_dir(&*work)
         .args(["-o", "pipefail", "-c", &pipeline]);
@@ -327,7 +329,8 @@ fn a_closed_output_pipe_does_not_stop_the_conversion() {
 #[test]
 fn the_tool_works_with_closed_standard_streams() {
     let work = legacy_node();
-    let closed = format!("exec {MIGRATE} --source {REDB} --target {SQLITE} <&- >&- 2>&-");
+    let tool = migrate_program();
+    let closed = format!("exec {tool} --source {REDB} --target {SQLITE} <&- >&- 2>&-");
     let status = Command::new("bash")
         .current_dir(&*work)
         .args(["-c", &closed])
@@ -340,7 +343,8 @@ fn the_tool_works_with_closed_standard_streams() {
 #[test]
 fn a_progress_bar_goes_to_a_terminal_and_not_into_the_output() {
     let work = legacy_node();
-    let command = format!("{MIGRATE} --source {REDB} --target {SQLITE} --verify >out.txt");
+    let tool = migrate_program();
+    let command = format!("{tool} --source {REDB} --target {SQLITE} --verify >out.txt");
     let mut script = Command::new("script");
     script
         .current_dir(&*work)

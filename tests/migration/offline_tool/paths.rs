@@ -10,9 +10,10 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::{REDB, SQLITE, legacy_node, plain_rows, rows_of, run, tool};
-use crate::common::disk::is_root;
-use crate::common::fixture::{self, scratch};
-use crate::common::{MIGRATE, contents, convert, has, listing, read};
+use common::disk::is_root;
+use common::fixture::{self, scratch};
+use common::paths::migrate_program;
+use common::{contents, convert, has, listing, read};
 
 #[test]
 fn odd_file_names_are_file_names_like_any_other() {
@@ -39,7 +40,7 @@ fn odd_file_names_are_file_names_like_any_other() {
                     joined.push(path);
                     joined
                 };
-                let mut command = Command::new(MIGRATE);
+                let mut command = Command::new(migrate_program());
                 command.current_dir(&*work).args(options);
                 command
                     .arg(attached("--source=", from))
@@ -185,7 +186,8 @@ fn a_write_that_fails_leaves_nothing_behind() {
     let work = legacy_node();
     let before = contents(&work.join("data/node-1"));
     // No file may grow past 16 KiB. SIGXFSZ would kill a process that does not handle it.
-    let limited = format!("ulimit -f 16; exec {MIGRATE} --source {REDB} --target {SQLITE}");
+    let tool = migrate_program();
+    let limited = format!("ulimit -f 16; exec {tool} --source {REDB} --target {SQLITE}");
     let run = run(Command::new("bash")
         .current_dir(&*work)
         .args(["-c", &limited]));
@@ -210,7 +212,7 @@ fn a_target_whose_name_cannot_be_made_durable_is_taken_away_again() {
         .current_dir(&*work)
         .args(["-f", "-qq", "-o", "/dev/null"]);
     failing.args(["-e", "trace=fsync", "-e", "inject=fsync:error=EIO", "-P"]);
-    failing.arg(&node).arg(MIGRATE);
+    failing.arg(&node).arg(migrate_program());
     failing.args(["--source", REDB, "--target", SQLITE]);
     let run = run(&mut failing);
     assert_eq!(run.code, 74, "{}", run.err);
@@ -229,7 +231,9 @@ fn a_log_for_the_legacy_release_whose_name_cannot_be_made_durable_is_taken_away_
     let mut failing = Command::new("strace");
     failing.args(["-f", "-qq", "-o", "/dev/null"]);
     failing.args(["-e", "trace=fsync", "-e", "inject=fsync:error=EIO", "-P"]);
-    failing.arg(&*back).args([MIGRATE, "--for-legacy"]);
+    failing
+        .arg(&*back)
+        .args([migrate_program(), "--for-legacy"]);
     failing.arg("--source").arg(work.join(REDB));
     failing.arg("--target").arg(back.join("state-machine.redb"));
     let run = run(&mut failing);
@@ -268,7 +272,10 @@ fn as_another_user(work: &Path, source: &Path, target: &Path) -> Command {
     // if this process had the copy open for writing while another test forks, exec would fail.
     let copy = work.join("aspen-migrate");
     if !copy.exists() {
-        let copied = Command::new("cp").arg(MIGRATE).arg(&copy).status();
+        let copied = Command::new("cp")
+            .arg(migrate_program())
+            .arg(&copy)
+            .status();
         assert!(copied.unwrap().success());
     }
     let mut command = Command::new(copy);

@@ -12,11 +12,11 @@ use nix::unistd::Pid;
 use rusqlite::{Connection, ErrorCode};
 
 use super::{REDB, SQLITE, legacy_node, plain_rows, run, tool};
-use crate::common::disk::is_root;
-use crate::common::fixture::Scratch;
-use crate::common::killed::killed_in_transaction;
-use crate::common::node::node_on;
-use crate::common::{Run, contents, finished, listing, read};
+use common::disk::is_root;
+use common::fixture::Scratch;
+use common::killed::killed_in_transaction;
+use common::node::node_on;
+use common::{Run, contents, finished, listing, read};
 
 /// A node whose state machine is in SQLite.
 fn sqlite_node() -> Scratch {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use aspen::format::Kind;
 use aspen::migration::convert::{Conversion, convert};
 use aspen::migration::history::{RunInfo, Verified};
-use aspen::migration::progress::{Control, MigrationEvent, Observer, Phase};
+use aspen::migration::progress::{Control, NoObserver};
 use xxhash_rust::xxh3::xxh3_128;
 
 pub(crate) const PAGE: usize = 4096;
@@ -295,13 +295,6 @@ fn head(kind: u8, count: usize) -> Vec<u8> {
     vec![kind, 0, count[0], count[1]]
 }
 
-struct Silent;
-
-impl Observer for Silent {
-    fn event(&self, _: &MigrationEvent<'_>) {}
-    fn work(&self, _: Phase, _: u64, _: u64) {}
-}
-
 /// Migrates `bytes` in this process, in the empty directory `dir`: how many keys
 /// the copy has, or why there is none.
 pub(crate) fn migrate(dir: &Path, bytes: &[u8]) -> Result<u64, String> {
@@ -319,7 +312,7 @@ pub(crate) fn migrate(dir: &Path, bytes: &[u8]) -> Result<u64, String> {
         run_info: &RunInfo::now("a test"),
     };
     let control = Control {
-        observer: &Silent,
+        observer: &NoObserver,
         stop: Arc::default(),
     };
     let converted = convert(&request, &control);

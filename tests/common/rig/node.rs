@@ -2,6 +2,7 @@
 //! legacy node, and what tests ask of it.
 
 use super::Machine;
+use crate::paths::{all_programs, repository};
 use std::io::Read as _;
 use std::ops::Deref;
 
@@ -12,36 +13,30 @@ storage_backend = "redb"  # the old one
 [log]
 file = "/var/log/aspen/node.log"
 "#;
-pub(super) const PROGRAMS: [&str; 3] = [
-    env!("CARGO_BIN_EXE_aspen-node"),
-    env!("CARGO_BIN_EXE_aspen-migrate"),
-    env!("CARGO_BIN_EXE_aspenctl"),
-];
 /// Of a node that is alone in its cluster, so that it can serve.
 const LEGACY: &str = "alone-redb-2.6-clean";
 
 /// The legacy state machine.
-pub(crate) const SOURCE: &str = "/var/lib/aspen/state-machine.redb";
+pub const SOURCE: &str = "/var/lib/aspen/state-machine.redb";
 /// Polls `/health` until the node is healthy, because it reports even a briefly slow disk. Fails if
 /// the node does not answer.
-pub(crate) const HEALTH: &str = "curl -sf --retry 60 --retry-delay 1 http://localhost:8080/health";
+pub const HEALTH: &str = "curl -sf --retry 60 --retry-delay 1 http://localhost:8080/health";
 /// Succeeds where the node has opened its storage and serves.
-pub(crate) const SERVES: &str =
+pub const SERVES: &str =
     r#"curl -sf 'http://localhost:8080/livez?verbose' | grep -q '"phase":"serving"'"#;
 /// Succeeds while rows are copied.
-pub(crate) const COPYING: &str =
-    "systemctl show -P StatusText aspen-node | grep -q '^Migrating .*: copy'";
+pub const COPYING: &str = "systemctl show -P StatusText aspen-node | grep -q '^Migrating .*: copy'";
 
 /// Installs the node as a package does, enabled, with the data of a legacy node:
 /// the golden files called `data`.
 pub(super) fn install(machine: &Machine, config: &str, data: &str) {
     machine.write(
         "/usr/lib/systemd/system/aspen-node.service",
-        include_str!("../../systemd/aspen-node.service"),
+        include_str!("../../../systemd/aspen-node.service"),
     );
     machine.write(
         "/usr/lib/systemd/catalog/aspen.catalog",
-        include_str!("../../systemd/aspen.catalog"),
+        include_str!("../../../systemd/aspen.catalog"),
     );
     machine.ok("useradd --system --home-dir /var/lib/aspen --shell /usr/sbin/nologin aspen");
     provision(machine, config, data);
@@ -52,8 +47,8 @@ pub(super) fn install(machine: &Machine, config: &str, data: &str) {
 /// Gives an installed node its configuration and the golden files called `data`.
 pub(super) fn provision(machine: &Machine, config: &str, data: &str) {
     machine.write("/etc/aspen/config.toml", config);
-    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden");
-    let archive = std::fs::File::open(format!("{golden}/{data}.tar.zst")).unwrap();
+    let golden = repository().join("tests/fixtures/golden");
+    let archive = std::fs::File::open(golden.join(format!("{data}.tar.zst"))).unwrap();
     let mut tar = Vec::new();
     ruzstd::decoding::StreamingDecoder::new(archive)
         .unwrap()
@@ -68,7 +63,7 @@ pub(super) fn provision(machine: &Machine, config: &str, data: &str) {
 }
 
 /// An installed node; the machine is that of its one test.
-pub(crate) struct Node {
+pub struct Node {
     machine: Machine,
     /// The SHA-256 of the legacy state machine.
     source: String,
@@ -85,8 +80,8 @@ impl Deref for Node {
 impl Node {
     /// A node that is enabled, configured for redb, and not started yet. `None`
     /// where no machine can be had.
-    pub(crate) fn legacy() -> Option<Self> {
-        let machine = Machine::boot(&PROGRAMS)?;
+    pub fn legacy() -> Option<Self> {
+        let machine = Machine::boot(&all_programs())?;
         install(&machine, CONFIG, LEGACY);
         let source = String::new();
         let mut node = Self { machine, source };
@@ -95,12 +90,12 @@ impl Node {
     }
 
     /// Edits the configuration as the guide says, durably.
-    pub(crate) fn configure_sqlite(&self) {
+    pub fn configure_sqlite(&self) {
         self.ok(r#"sed -i 's/storage_backend = "redb"/storage_backend = "sqlite"/' /etc/aspen/config.toml; sync"#);
     }
 
     /// Settings of the unit until the next boot, or the next call.
-    pub(crate) fn drop_in(&self, settings: &str) {
+    pub fn drop_in(&self, settings: &str) {
         self.write(
             "/run/systemd/system/aspen-node.service.d/test.conf",
             format!("[Service]\n{settings}"),
@@ -110,7 +105,7 @@ impl Node {
 
     /// Starts a migration that lasts until somebody intervenes, and waits until
     /// rows are copied. The start after that is a fast one.
-    pub(crate) fn start_slowly(&self) {
+    pub fn start_slowly(&self) {
         self.drop_in("Environment=ASPEN_TEST_SLOW_MS_PER_STEP=1000\n");
         self.ok("systemctl restart --no-block aspen-node");
         self.wait_until(COPYING);
@@ -118,29 +113,29 @@ impl Node {
     }
 
     /// Waits until the node is ready, by itself.
-    pub(crate) fn wait_until_active(&self) {
+    pub fn wait_until_active(&self) {
         self.wait_until("systemctl is-active -q aspen-node");
     }
 
     /// A property of the unit.
-    pub(crate) fn property(&self, name: &str) -> String {
+    pub fn property(&self, name: &str) -> String {
         self.ok(&format!("systemctl show -P {name} aspen-node"))
     }
 
     /// Properties of the unit must have these values.
-    pub(crate) fn assert_properties<const N: usize>(&self, wanted: [(&str, &str); N]) {
+    pub fn assert_properties<const N: usize>(&self, wanted: [(&str, &str); N]) {
         for (name, value) in wanted {
             assert_eq!(self.property(name), value, "{name} of {wanted:?}");
         }
     }
 
     /// The log entries of one event since the machine booted.
-    pub(crate) fn events(&self, message_id: &str) -> Vec<serde_json::Value> {
+    pub fn events(&self, message_id: &str) -> Vec<serde_json::Value> {
         self.journal(&format!("MESSAGE_ID={message_id}"))
     }
 
     /// The names in the data directory, time stamps of backups left out.
-    pub(crate) fn listing(&self) -> Vec<String> {
+    pub fn listing(&self) -> Vec<String> {
         let names = self.ok("ls -A /var/lib/aspen | sed -E 's/[0-9]{8}-[0-9]{6}$/TIME/'");
         names.lines().map(str::to_owned).collect()
     }
@@ -150,7 +145,7 @@ impl Node {
     }
 
     /// Everything is as it was before the first start.
-    pub(crate) fn assert_as_found(&self) {
+    pub fn assert_as_found(&self) {
         assert_eq!(self.source_hash(), self.source);
         let files = ["aspen.lock", "raft-log.redb", "state-machine.redb"];
         assert_eq!(self.listing(), files);
@@ -159,7 +154,7 @@ impl Node {
     }
 
     /// Everything is as a migration leaves it, whatever happened on the way.
-    pub(crate) fn assert_migrated(&self) {
+    pub fn assert_migrated(&self) {
         let health = r#"{"status":"healthy","storage":"sqlite","last_applied":1234}"#;
         assert_eq!(self.ok(HEALTH), health);
         let rows = "sqlite3 -readonly /var/lib/aspen/state-machine.db \

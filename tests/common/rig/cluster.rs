@@ -1,9 +1,10 @@
 //! The three nodes of a legacy cluster, each on a machine of its own, and what
 //! an operator does with them.
 
-use super::node::{PROGRAMS, install, provision};
+use super::node::{install, provision};
 use super::{Machine, Network};
-use crate::common::client::{ask, until, wait_until_ready};
+use crate::client::{ask, until, wait_until_ready};
+use crate::paths::all_programs;
 use serde_json::Value;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Index;
@@ -13,17 +14,17 @@ use std::ops::Index;
 const DATA: [&str; 3] = ["three-1-redb-2.6-clean", LEADER, "three-3-redb-2.6-unclean"];
 
 /// The leader's fixture, which has every acknowledged write.
-pub(crate) const LEADER: &str = "three-2-redb-2.6-clean";
+pub const LEADER: &str = "three-2-redb-2.6-clean";
 
 /// The guide's edit.
 const CONFIGURE_SQLITE: &str =
     r#"sed -i 's/storage_backend = "redb"/storage_backend = "sqlite"/' /etc/aspen/config.toml"#;
 
 /// The nodes' ids.
-pub(crate) const IDS: [u64; 3] = [1, 2, 3];
+pub const IDS: [u64; 3] = [1, 2, 3];
 
 /// The machines, by the id of their node.
-pub(crate) struct Cluster(Vec<Machine>);
+pub struct Cluster(Vec<Machine>);
 
 impl Index<u64> for Cluster {
     type Output = Machine;
@@ -39,7 +40,7 @@ fn address(id: u64) -> Ipv4Addr {
 }
 
 /// Where the API of a node is.
-pub(crate) fn api(id: u64) -> SocketAddr {
+pub fn api(id: u64) -> SocketAddr {
     (address(id), 8080).into()
 }
 
@@ -79,12 +80,12 @@ fn each<T: Send>(ids: &[u64], work: impl Fn(u64) -> T + Sync) -> Vec<T> {
 
 impl Cluster {
     /// Nodes that are installed, configured for redb, and not started yet.
-    pub(crate) fn legacy(network: &Network) -> Self {
-        Self::boot(network, &PROGRAMS, install)
+    pub fn legacy(network: &Network) -> Self {
+        Self::boot(network, &all_programs(), install)
     }
 
     /// The same, where `install` installs a package.
-    pub(crate) fn packaged(network: &Network, install: impl Fn(&Machine) + Sync) -> Self {
+    pub fn packaged(network: &Network, install: impl Fn(&Machine) + Sync) -> Self {
         Self::boot(network, &[], |machine, config, data| {
             install(machine);
             provision(machine, config, data);
@@ -105,29 +106,29 @@ impl Cluster {
     }
 
     /// Runs a shell script on all machines at the same time; it must succeed on all.
-    pub(crate) fn on_all(&self, script: &str) -> Vec<String> {
+    pub fn on_all(&self, script: &str) -> Vec<String> {
         each(&IDS, |id| self[id].ok(script))
     }
 
     /// Starts, stops or restarts a node, which must succeed.
-    pub(crate) fn systemctl(&self, verb: &str, id: u64) {
+    pub fn systemctl(&self, verb: &str, id: u64) {
         self[id].ok(&format!(
             "systemctl {verb} aspen-node || {{ systemctl status -l aspen-node >&2; exit 1; }}"
         ));
     }
 
     /// The same with all nodes at the same time.
-    pub(crate) fn systemctl_all(&self, verb: &str) {
+    pub fn systemctl_all(&self, verb: &str) {
         each(&IDS, |id| self.systemctl(verb, id));
     }
 
     /// Edits the configuration as the guide says.
-    pub(crate) fn configure_sqlite(&self, id: u64) {
+    pub fn configure_sqlite(&self, id: u64) {
         self[id].ok(CONFIGURE_SQLITE);
     }
 
     /// Makes `migrate` a command of each machine: the edit and a restart.
-    pub(crate) fn install_migrate_command(&self) {
+    pub fn install_migrate_command(&self) {
         let script = format!("#!/bin/sh -e\n{CONFIGURE_SQLITE}\nsystemctl restart aspen-node\n");
         for id in IDS {
             self[id].write("/usr/bin/migrate", &script);
@@ -136,29 +137,29 @@ impl Cluster {
     }
 
     /// Edits it back.
-    pub(crate) fn configure_redb(&self, id: u64) {
+    pub fn configure_redb(&self, id: u64) {
         self[id].ok(r#"sed -i 's/= "sqlite"/= "redb"/' /etc/aspen/config.toml"#);
     }
 
     /// Cuts the power of these machines at the same time, and boots them again.
-    pub(crate) fn cut_power(&self, ids: &[u64]) {
+    pub fn cut_power(&self, ids: &[u64]) {
         each(ids, |id| self[id].cut_power());
     }
 
     /// What the node says of itself.
-    pub(crate) fn status(&self, id: u64) -> Value {
+    pub fn status(&self, id: u64) -> Value {
         ask(api(id), "GET", "/status", None).json()
     }
 
     /// Waits until node `id` knows the leader, and returns the leader's id.
-    pub(crate) fn leader(&self, id: u64) -> u64 {
-        let knows = |answer: &crate::common::node::Answer| answer.json()["leader"].is_u64();
+    pub fn leader(&self, id: u64) -> u64 {
+        let knows = |answer: &crate::node::Answer| answer.json()["leader"].is_u64();
         let answer = until(|| ask(api(id), "GET", "/status", None), knows);
         answer.json()["leader"].as_u64().unwrap()
     }
 
     /// Waits until the node serves and has all that was committed when this was asked.
-    pub(crate) fn wait_until_caught_up(&self, id: u64) {
+    pub fn wait_until_caught_up(&self, id: u64) {
         wait_until_ready(api(id));
         let committed = self.status(self.leader(id))["committed"].as_u64();
         until(

@@ -1,6 +1,6 @@
 #!/bin/bash
 # A real systemd to test against: boots one in a systemd-nspawn container, on a
-# host that needs no systemd of its own. `tests/rig/mod.rs` drives it; by hand:
+# host that needs no systemd of its own. `tests/common/rig/mod.rs` drives it; by hand:
 #
 #   rig.sh boot m --bind-ro=/bin/true:/usr/bin/aspen-node
 #   rig.sh exec m bash
@@ -29,7 +29,7 @@
 # other target directories differ.
 set -euo pipefail
 
-top=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+top=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
 target=${CARGO_TARGET_DIR:-$top/target}
 base=$target/systemd-root${ASPEN_TEST_SUITE:+-$ASPEN_TEST_SUITE}
 rig=$target/systemd-rig

@@ -2,20 +2,21 @@
 //! here they become values that are gone when dropped.
 #![allow(dead_code)] // each file in tests/ is a program of its own and uses its part
 
-pub(crate) mod cluster;
-pub(crate) mod node;
+pub mod cluster;
+pub mod node;
 
-use crate::common::skip;
+use crate::paths::{target_dir, target_tmp_dir};
+use crate::skip;
 use nix::sched::{CloneFlags, unshare};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/rig/rig.sh");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rig/rig.sh");
 /// The name of a machine that is the only one.
 const NAME: &str = "node";
 
@@ -36,7 +37,7 @@ impl MachineLock {
         }
         // Build the root now: a test's own network namespace cannot reach a mirror.
         ok(&mut rig(&["root"]));
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("rig.lock");
+        let path = target_tmp_dir().join("rig.lock");
         let lock = File::create(&path).unwrap();
         lock.lock().unwrap();
         // Remove machines of an earlier test whose cleaner was killed too.
@@ -46,7 +47,7 @@ impl MachineLock {
         let cleaner = Command::new("flock")
             .args(["--shared".as_ref(), path.as_os_str(), clean.get_program()])
             .args(clean.get_args())
-            .env("CARGO_TARGET_DIR", target())
+            .env("CARGO_TARGET_DIR", target_dir())
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -72,11 +73,11 @@ impl Drop for MachineLock {
 ///
 /// It is a namespace of the thread that made it, and of the threads and processes
 /// that this one starts; nothing has to be removed afterwards.
-pub(crate) struct Network(Arc<MachineLock>);
+pub struct Network(Arc<MachineLock>);
 
 impl Network {
     /// Runs a test in a network of its own; not at all where there can be no machines.
-    pub(crate) fn run(test: impl FnOnce(&Self) + Send) {
+    pub fn run(test: impl FnOnce(&Self) + Send) {
         let Some(lock) = MachineLock::take() else {
             return;
         };
@@ -93,13 +94,13 @@ impl Network {
     }
 
     /// Boots a machine that is reached at `address`, in 10.0.0.0/24.
-    pub(crate) fn boot(&self, name: &str, address: Ipv4Addr, programs: &[&str]) -> Machine {
+    pub fn boot(&self, name: &str, address: Ipv4Addr, programs: &[&str]) -> Machine {
         Machine::new(name, Some(address), programs, Arc::clone(&self.0))
     }
 }
 
 /// A machine that has booted.
-pub(crate) struct Machine {
+pub struct Machine {
     name: String,
     arguments: Vec<String>,
     _lock: Arc<MachineLock>,
@@ -108,7 +109,7 @@ pub(crate) struct Machine {
 impl Machine {
     /// Boots a machine in which each of `programs` is `/usr/bin/` and its name;
     /// `None` where there can be none.
-    pub(crate) fn boot(programs: &[&str]) -> Option<Self> {
+    pub fn boot(programs: &[&str]) -> Option<Self> {
         Some(Self::new(NAME, None, programs, MachineLock::take()?))
     }
 
@@ -140,20 +141,20 @@ impl Machine {
     }
 
     /// Shuts down in order and boots again.
-    pub(crate) fn reboot(&self) {
+    pub fn reboot(&self) {
         ok(&mut rig(&["off", &self.name]));
         self.start();
     }
 
     /// Cuts the power, losing what was not synced, and boots again.
-    pub(crate) fn cut_power(&self) {
+    pub fn cut_power(&self) {
         ok(&mut rig(&["cut", &self.name]));
         self.start();
     }
 
     /// Runs a shell script that goes on for ever, and cuts the power when it has
     /// printed so many lines; boots again, and returns all lines that it printed.
-    pub(crate) fn cut_power_during(&self, script: &str, lines: usize) -> Vec<String> {
+    pub fn cut_power_during(&self, script: &str, lines: usize) -> Vec<String> {
         let mut command = self.command(script);
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let printed = BufReader::new(child.stdout.take().unwrap());
@@ -168,12 +169,12 @@ impl Machine {
     }
 
     /// Runs a shell script in the machine, as root.
-    pub(crate) fn run(&self, script: &str) -> Output {
+    pub fn run(&self, script: &str) -> Output {
         self.command(script).output().unwrap()
     }
 
     /// Runs a shell script that must succeed, and returns what it printed, trimmed.
-    pub(crate) fn ok(&self, script: &str) -> String {
+    pub fn ok(&self, script: &str) -> String {
         ok(&mut self.command(script))
     }
 
@@ -182,7 +183,7 @@ impl Machine {
     }
 
     /// Writes a file in the machine, as root; the mode is 0644.
-    pub(crate) fn write(&self, path: &str, content: impl AsRef<[u8]>) {
+    pub fn write(&self, path: &str, content: impl AsRef<[u8]>) {
         let script = format!("mkdir -p \"$(dirname {path})\"; cat >{path}");
         let mut command = self.command(&script);
         let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
@@ -197,7 +198,7 @@ impl Machine {
 
     /// Waits until a shell script succeeds. Nothing is measured: the bound only
     /// turns a hang into a failure, and says what the service was doing.
-    pub(crate) fn wait_until(&self, script: &str) {
+    pub fn wait_until(&self, script: &str) {
         for _ in 0..1800 {
             if self.run(script).status.success() {
                 return;
@@ -209,7 +210,7 @@ impl Machine {
     }
 
     /// The journal's entries that match, oldest first, each one JSON object.
-    pub(crate) fn journal(&self, matches: &str) -> Vec<serde_json::Value> {
+    pub fn journal(&self, matches: &str) -> Vec<serde_json::Value> {
         // `--sync` waits until all earlier messages are in the journal.
         let lines = self.ok(&format!(
             "journalctl --sync; journalctl -q -b -o json {matches}"
@@ -230,23 +231,18 @@ impl Drop for Machine {
 }
 
 /// The shell command that runs a command in a machine. The machine's name must follow it.
-pub(crate) fn exec_prefix() -> String {
-    format!("CARGO_TARGET_DIR='{}' '{SCRIPT}' exec", target().display())
+pub fn exec_prefix() -> String {
+    format!(
+        "CARGO_TARGET_DIR='{}' '{SCRIPT}' exec",
+        target_dir().display()
+    )
 }
 
 fn rig(arguments: &[&str]) -> Command {
     let mut command = Command::new(SCRIPT);
     command.args(arguments).stdin(Stdio::null());
-    command.env("CARGO_TARGET_DIR", target());
+    command.env("CARGO_TARGET_DIR", target_dir());
     command
-}
-
-/// The directory that cargo builds in: the parent of the one for tests' files.
-fn target() -> PathBuf {
-    Path::new(env!("CARGO_TARGET_TMPDIR"))
-        .parent()
-        .unwrap()
-        .to_owned()
 }
 
 /// Runs a command that must succeed, and returns what it printed, trimmed.
@@ -262,6 +258,6 @@ fn ok(command: &mut Command) -> String {
 }
 
 /// Output as text.
-pub(crate) fn text(bytes: &[u8]) -> String {
+pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

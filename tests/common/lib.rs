@@ -1,31 +1,31 @@
 //! Helpers that the test programs share: fixtures, nodes, clusters, clients, and independent
 //! readers of the files that Aspen writes.
-#![allow(dead_code)] // each file in tests/ is a program of its own and uses its part
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::new_without_default)]
+#![allow(missing_docs)] // only tests use this library; a name that says enough needs no comment
 
-pub(crate) mod authority;
-pub(crate) mod browser;
-pub(crate) mod client;
-pub(crate) mod cluster;
-pub(crate) mod disk;
-pub(crate) mod fixture;
-pub(crate) mod history;
-pub(crate) mod killed;
-pub(crate) mod linearizable;
-pub(crate) mod load;
-pub(crate) mod machine;
-pub(crate) mod memory;
-pub(crate) mod node;
-pub(crate) mod operator;
-pub(crate) mod outcome;
-pub(crate) mod peer;
-pub(crate) mod previous_release;
-pub(crate) mod probe;
-pub(crate) mod read;
-pub(crate) mod redb_pages;
-pub(crate) mod retrying;
-pub(crate) mod scenario;
-pub(crate) mod schemas;
-pub(crate) mod tls;
+pub mod authority;
+pub mod browser;
+pub mod client;
+pub mod cluster;
+pub mod disk;
+pub mod fixture;
+pub mod history;
+pub mod killed;
+pub mod linearizable;
+pub mod load;
+pub mod machine;
+pub mod memory;
+pub mod node;
+pub mod operator;
+pub mod outcome;
+pub mod paths;
+pub mod previous_release;
+pub mod probe;
+pub mod read;
+pub mod retrying;
+pub mod rig;
+pub mod scenario;
+pub mod tls;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -36,47 +36,44 @@ use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use aspen::migration::progress::{MigrationEvent, Observer, Phase};
-
-pub(crate) const MIGRATE: &str = env!("CARGO_BIN_EXE_aspen-migrate");
-pub(crate) const ASPENCTL: &str = env!("CARGO_BIN_EXE_aspenctl");
+use paths::migrate_program;
 
 /// The exit code of `timeout` when the program ran too long.
 const HUNG: i32 = 124;
 /// Seconds after which a program counts as hung, even on the slowest disk.
-pub(crate) const TIMEOUT: &str = "300";
+pub const TIMEOUT: &str = "300";
 /// Checks that run at once: the machines that tests run on have at least so many cores.
 const AT_ONCE: usize = 2;
 
 /// The exit code and output of a program.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub struct Run {
     /// The exit code.
-    pub(crate) code: i32,
+    pub code: i32,
     /// Standard output.
-    pub(crate) out: String,
+    pub out: String,
     /// Standard error.
-    pub(crate) err: String,
+    pub err: String,
 }
 
 /// Runs `aspen-migrate`, which must neither hang nor die of a signal nor panic.
-pub(crate) fn migrate<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -> Run {
+pub fn migrate<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -> Run {
     finished(&migration(arguments).output().unwrap())
 }
 
 fn migration<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>) -> Command {
     let mut command = Command::new("timeout");
-    command.args([TIMEOUT, MIGRATE]).args(arguments);
+    command.args([TIMEOUT, migrate_program()]).args(arguments);
     command
 }
 
 /// The same, converting `source` to `target` and then `options`.
-pub(crate) fn convert(source: &Path, target: &Path, options: &[&str]) -> Run {
+pub fn convert(source: &Path, target: &Path, options: &[&str]) -> Run {
     migrate(conversion(source, target, options))
 }
 
 /// The same on a machine whose memory is smaller than any source.
-pub(crate) fn convert_in_little_memory(source: &Path, target: &Path, options: &[&str]) -> Run {
+pub fn convert_in_little_memory(source: &Path, target: &Path, options: &[&str]) -> Run {
     let mut command = migration(conversion(source, target, options));
     command.env("ASPEN_TEST_MEMORY_BYTES", "1");
     finished(&command.output().unwrap())
@@ -90,7 +87,7 @@ fn conversion<'a>(source: &'a Path, target: &'a Path, options: &'a [&'a str]) ->
 }
 
 /// The result of a program, which must not have hung, panicked or died of a signal.
-pub(crate) fn finished(output: &Output) -> Run {
+pub fn finished(output: &Output) -> Run {
     let run = Run {
         code: output.status.code().unwrap_or(-1),
         out: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -108,7 +105,7 @@ pub(crate) fn finished(output: &Output) -> Run {
 /// Every entry of a directory with the SHA-256 of what is in it; directories
 /// end in a slash. Two of these are equal only if nothing came, went or changed,
 /// except for the name of its last owner in the lock file.
-pub(crate) fn contents(dir: &Path) -> BTreeMap<String, String> {
+pub fn contents(dir: &Path) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
@@ -125,7 +122,7 @@ pub(crate) fn contents(dir: &Path) -> BTreeMap<String, String> {
 }
 
 /// The names in a directory, in order.
-pub(crate) fn listing(dir: &Path) -> Vec<String> {
+pub fn listing(dir: &Path) -> Vec<String> {
     let mut names: Vec<_> = std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
@@ -135,20 +132,20 @@ pub(crate) fn listing(dir: &Path) -> Vec<String> {
 }
 
 /// Whether a test that cannot run here must fail instead of being left out.
-pub(crate) fn all_tests_required() -> bool {
+pub fn all_tests_required() -> bool {
     std::env::var("ASPEN_REQUIRE_ALL_TESTS").is_ok_and(|value| value == "1")
 }
 
 /// Says that a test, or a part of it, is left out because this machine lacks `what`;
 /// fails where all tests are required.
-pub(crate) fn skip(what: &str) {
+pub fn skip(what: &str) {
     assert!(!all_tests_required(), "this needs {what}");
     // Not eprintln: the test harness would capture it.
     let _ = writeln!(std::io::stderr(), "skipped, needs {what}");
 }
 
 /// Whether the programs under test can pretend to be of the next release; [`skip`]s if not.
-pub(crate) fn has_next_release() -> bool {
+pub fn has_next_release() -> bool {
     if !cfg!(debug_assertions) {
         skip("a debug build, which can pretend to be the next release");
     }
@@ -156,7 +153,7 @@ pub(crate) fn has_next_release() -> bool {
 }
 
 /// Whether all these programs can be run; [`skip`]s for those that are missing.
-pub(crate) fn has(programs: &[&str]) -> bool {
+pub fn has(programs: &[&str]) -> bool {
     let missing = |program: &&str| find(program).is_none();
     let missing: Vec<_> = programs.iter().copied().filter(missing).collect();
     if !missing.is_empty() {
@@ -166,18 +163,14 @@ pub(crate) fn has(programs: &[&str]) -> bool {
 }
 
 /// Where a program is, by the search path.
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
+pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut files = std::env::split_paths(&path).map(|dir| dir.join(program));
     files.find(|file| file.is_file())
 }
 
 /// Runs `check` on every item, and fails at the end with all that failed.
-pub(crate) fn each<T: Sync>(
-    items: &[T],
-    name: impl Fn(&T) -> String + Sync,
-    check: impl Fn(&T) + Sync,
-) {
+pub fn each<T: Sync>(items: &[T], name: impl Fn(&T) -> String + Sync, check: impl Fn(&T) + Sync) {
     assert!(!items.is_empty(), "nothing to check");
     let (next, failed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
@@ -198,12 +191,4 @@ pub(crate) fn each<T: Sync>(
         failed.len(),
         items.len()
     );
-}
-
-/// Ignores the progress of a migration.
-pub(crate) struct Silent;
-
-impl Observer for Silent {
-    fn event(&self, _: &MigrationEvent<'_>) {}
-    fn work(&self, _: Phase, _: u64, _: u64) {}
 }

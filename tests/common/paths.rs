@@ -1,0 +1,67 @@
+//! Where the repository, the programs under test and cargo's other output are.
+//!
+//! Cargo tells these paths at compile time only to the test programs, not to a library. So they are
+//! found at run time.
+
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+/// The path of `aspen-node`.
+pub fn node_program() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| program("aspen-node"));
+    &PATH
+}
+
+/// The path of `aspen-migrate`.
+pub fn migrate_program() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| program("aspen-migrate"));
+    &PATH
+}
+
+/// The path of `aspenctl`.
+pub fn ctl_program() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| program("aspenctl"));
+    &PATH
+}
+
+/// The paths of all three programs.
+pub fn all_programs() -> [&'static str; 3] {
+    [node_program(), migrate_program(), ctl_program()]
+}
+
+/// Cargo 1.94 and later name the program in the environment. Earlier ones put the test program into
+/// `deps`, beside the programs under test.
+fn program(name: &str) -> String {
+    std::env::var(format!("CARGO_BIN_EXE_{name}")).unwrap_or_else(|_| {
+        let test_program = std::env::current_exe().unwrap();
+        let path = test_program.parent().unwrap().with_file_name(name);
+        path.into_os_string().into_string().unwrap()
+    })
+}
+
+/// The top directory of the repository.
+pub fn repository() -> &'static Path {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    tests.parent().unwrap()
+}
+
+/// The directory that cargo builds in.
+pub fn target_dir() -> &'static Path {
+    let profile_dir = Path::new(node_program()).parent().unwrap();
+    profile_dir.parent().unwrap()
+}
+
+/// A directory for files that outlive a test: the same as `CARGO_TARGET_TMPDIR`.
+pub fn target_tmp_dir() -> PathBuf {
+    let dir = target_dir().join("tmp");
+    std::fs::create_dir_all(&dir).unwrap();
+    dir
+}
+
+/// The name of the test program that runs, such as `migration`.
+pub fn test_program_name() -> String {
+    // Cargo names the file NAME-HASH.
+    let path = std::env::current_exe().unwrap_or_default();
+    let file = path.file_name().unwrap_or_default().to_string_lossy();
+    file.split('-').next().unwrap_or_default().to_owned()
+}
