@@ -11,6 +11,7 @@
 //! Safe to fail at any point: until [`Converted::publish`] renames, every file
 //! of this run is temporary or a redundant backup, and is removed on failure.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -133,6 +134,13 @@ impl Converted {
     ) -> Result<(Source, Record, Option<Backup>), MigrationError> {
         let backup = self.unpublished.publish(target, replace, control)?;
         Ok((self.source, self.record, backup))
+    }
+
+    /// A handle that identifies the copy, whatever name it has later.
+    pub(super) fn handle_of_copy(&self) -> Result<File, SourceError> {
+        let temporary = &self.unpublished.temporary;
+        let handle = temporary.file().try_clone();
+        handle.map_err(SourceError::read(temporary.path()))
     }
 
     /// The source's file.

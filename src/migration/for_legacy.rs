@@ -130,7 +130,8 @@ pub fn require_no_log(target: &Path) -> Result<(), ForLegacyError> {
 /// Makes the Raft log beside `target`, and gives both files their names.
 ///
 /// # Errors
-/// When anything fails or `control` says to stop; neither file is there then.
+/// When anything fails or `control` says to stop. Neither file is there then, unless the state
+/// machine stays at `target` (see [`Converted::publish`]). In that case its log stays too.
 pub fn publish(
     converted: Converted,
     target: &Path,
@@ -145,11 +146,15 @@ pub fn publish(
     let records = log
         .records(converted.record.last_applied)
         .map_err(damaged)?;
+    let copy = converted.handle_of_copy()?;
     write_log(&path, &records, &converted.source).map_err(|error| error.normalize(&path, 0))?;
     let published = converted.publish(target, false, control);
     let (_, record, _) = published.inspect_err(|_| {
-        // A node cannot start on a log without a state machine.
-        let _ = durable::remove(&path);
+        // A node needs both files, so the log stays if the copy may still be at `target`. The name
+        // alone proves nothing: another program's file may have it.
+        if matches!(durable::is_name_of(target, &copy), Ok(false)) {
+            let _ = durable::remove(&path);
+        }
     })?;
     Ok(record)
 }

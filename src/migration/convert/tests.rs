@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use super::*;
+use crate::migration::for_legacy::{self, CheckedLog};
 use crate::migration::progress::Observer;
 use crate::statefile::reader::Unsortable;
 use crate::statefile::reader::tests::{scan, some_leaves, sorted};
@@ -145,4 +146,26 @@ fn a_record_says_how_long_the_whole_migration_took() {
     };
     let done = convert(&to_sqlite(&path, &target, &run_info), &control).unwrap();
     assert_ne!(done.record.seconds.total, 0.0);
+}
+
+#[test]
+fn no_log_for_the_legacy_release_stays_beside_a_foreign_file_that_took_the_targets_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, target] = ["source.redb", "state-machine.redb"].map(|name| dir.path().join(name));
+    some_leaves(&path);
+    let run_info = RunInfo::now("a test");
+    let request = Conversion {
+        target_kind: Kind::Redb,
+        for_legacy: true,
+        ..to_sqlite(&path, &target, &run_info)
+    };
+    let control = Control {
+        observer: &Listener::default(),
+        stop: Arc::default(),
+    };
+    let converted = convert(&request, &control).unwrap();
+    std::fs::write(&target, "foreign").unwrap();
+    assert!(for_legacy::publish(converted, &target, &CheckedLog::default(), &control).is_err());
+    assert_eq!(std::fs::read(&target).unwrap(), b"foreign");
+    assert!(!for_legacy::log_of(&target).exists());
 }

@@ -243,6 +243,43 @@ fn a_log_for_the_legacy_release_whose_name_cannot_be_made_durable_is_taken_away_
     assert!(left.is_empty(), "{left:?}");
 }
 
+/// Regression test: the sync of the directory failed, and the state machine could not be removed.
+/// Its Raft log was removed all the same.
+#[test]
+fn a_state_machine_for_the_legacy_release_that_cannot_be_taken_away_keeps_its_log() {
+    if !has(&["strace"]) {
+        return;
+    }
+    let work = legacy_node();
+    let trace = work.join("trace");
+    let files_left_by = |faults: &[&str]| {
+        let back = scratch();
+        let mut failing = Command::new("strace");
+        failing.args(["-f", "-qq", "-o"]).arg(&trace).args(faults);
+        // The first sync of the directory is for the log, the second for the state machine.
+        failing.args(["--trace=fsync,unlinkat", "--inject=fsync:error=EIO:when=2"]);
+        failing.arg("-P").arg(&*back);
+        failing.args([migrate_program(), "--for-legacy"]);
+        failing.arg("--source").arg(work.join(REDB));
+        failing.arg("--target").arg(back.join("state-machine.redb"));
+        let run = run(&mut failing);
+        assert_eq!(run.code, 74, "{}", run.err);
+        let mut left = listing(&back);
+        left.retain(|name| name != "aspen.lock");
+        left
+    };
+    let left = files_left_by(&[]);
+    assert!(left.is_empty(), "{left:?}");
+
+    // The trace of that run shows which call removes the state machine.
+    let calls = std::fs::read_to_string(&trace).unwrap();
+    let mut removals = calls.lines().filter(|call| call.contains("unlinkat("));
+    let earlier = removals.position(|call| call.contains("\"state-machine.redb\""));
+    let fault = format!("--inject=unlinkat:error=EIO:when={}", earlier.unwrap() + 1);
+    let left = files_left_by(&[&fault]);
+    assert_eq!(left, ["raft-log.redb", "state-machine.redb"]);
+}
+
 /// The owner of a node's files may differ from the owner of its directory. The new state machine
 /// must have the owner of the files.
 #[test]
