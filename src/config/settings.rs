@@ -322,6 +322,16 @@ impl ClusterSettings {
         })
     }
 
+    /// The file descriptors that the pool of read connections needs. Only SQLite has a pool. Each
+    /// connection opens the database and its WAL.
+    #[must_use]
+    pub fn pool_descriptors(&self) -> usize {
+        match self.storage_backend {
+            Backend::Sqlite => 2 * self.sqlite.pool_size as usize,
+            Backend::Redb | Backend::Memory => 0,
+        }
+    }
+
     /// Whether a running node cannot apply `newer`. It can load a new secret or new certificates;
     /// it cannot change from a secret to certificates, or back.
     pub(super) fn needs_a_restart_for(&self, newer: &Self) -> bool {

@@ -58,8 +58,8 @@ const MAX_BACKUPS: usize = 2;
 const MAX_DIGESTS: usize = 1;
 
 /// Descriptors that client connections must leave free. They are for connections to and from peers,
-/// API connections over the limit, a SQLite pool of the usual size (two files for each reader),
-/// backups, and files that are open for a moment.
+/// API connections over the limit, the node's data files, backups, and files that are open for a
+/// moment. The pool of read connections is counted separately, because its size is a setting.
 const RESERVED_DESCRIPTORS: usize = 256;
 
 /// How long a body may take to arrive. It is enough for the largest body (16 MiB) at 5 Mbit/s.
@@ -226,10 +226,14 @@ impl Limits {
     }
 }
 
-/// How many client connections the limit of open files allows.
-pub(super) fn connections_that_fit() -> usize {
+/// How many client connections the limit of open files allows, if the pool of read
+/// connections needs `pool_descriptors` of them.
+pub(super) fn connections_that_fit(pool_descriptors: usize) -> usize {
     match getrlimit(Resource::RLIMIT_NOFILE) {
-        Ok((limit, _)) => connections_for_file_limit(usize::try_from(limit).unwrap_or(usize::MAX)),
+        Ok((limit, _)) => {
+            let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+            connections_for_file_limit(limit.saturating_sub(pool_descriptors))
+        }
         // If the limit cannot be read, assume that there is no limit.
         Err(_) => usize::MAX,
     }

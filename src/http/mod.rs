@@ -58,7 +58,8 @@ pub use self::tls::TlsError;
 /// The value of the metrics' label `route` for requests that match no route.
 const NO_ROUTE: &str = "none";
 
-/// Serves until `stop` resolves, then finishes the requests under way.
+/// Serves until `stop` resolves, then finishes the requests under way. Clients cannot take the
+/// `pool_descriptors` file descriptors that the storage needs for its read connections.
 ///
 /// # Errors
 /// When the listener fails.
@@ -66,9 +67,11 @@ pub async fn serve(
     listener: TcpListener,
     app: AppState,
     access: ListenerAccess,
+    pool_descriptors: usize,
     stop: impl Future<Output = ()>,
 ) -> std::io::Result<()> {
-    server::serve(listener, router(app), access, Timeouts::default(), stop).await
+    let (router, timeouts) = (router(app), Timeouts::default());
+    server::serve(listener, router, access, timeouts, pool_descriptors, stop).await
 }
 
 /// All routes, including `/openapi.json`, which describes them. Their protection is in [`server`]

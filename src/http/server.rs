@@ -47,7 +47,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Serves `router` on `listener`, behind `access`, until `stop` resolves; then
 /// finishes the requests under way and returns once the last connection is
-/// closed. The caller must limit how long requests may take.
+/// closed. The caller must limit how long requests may take. Clients leave `pool_descriptors` free,
+/// in addition to the usual reserve.
 ///
 /// # Errors
 /// When the listener fails permanently.
@@ -56,6 +57,7 @@ pub(super) async fn serve(
     router: Router,
     access: ListenerAccess,
     timeouts: Timeouts,
+    pool_descriptors: usize,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let address = listener.local_addr()?;
@@ -70,7 +72,7 @@ pub(super) async fn serve(
     let (connections, _) = watch::channel(false);
     let mut over_limit = OverLimit::new(address, handler.clone());
     let mut accept_log_limit = RateLimit::new(LOG_INTERVAL);
-    let descriptor_limit = limits::connections_that_fit();
+    let descriptor_limit = limits::connections_that_fit(pool_descriptors);
     let mut stop = pin!(stop);
     loop {
         let stream = tokio::select! {

@@ -236,6 +236,7 @@ impl Lifecycle {
             listener,
             self.app_state.clone(),
             self.configuration.access.clone(),
+            self.settings().cluster.pool_descriptors(),
             async {
                 // A drain request and a dropped sender both mean stop.
                 let _ = draining.await;

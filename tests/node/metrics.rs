@@ -145,6 +145,24 @@ fn the_metrics_count_writes_syncs_requests_and_checkpoints() {
     node.stop().with(0);
 }
 
+/// Regression: the reserve of descriptors had a fixed size. A large pool used it up, so clients
+/// could take the descriptors that SQLite, backups and peers need.
+#[test]
+fn the_connection_limit_leaves_descriptors_for_the_read_connections_of_sqlite() {
+    let limited = ["bash", "-c", "ulimit -n 1024; exec \"$0\" \"$@\""];
+    // Of 1024 descriptors, 256 are always reserved. The pool needs 400, and only SQLite has one.
+    for (backend, limit) in [("sqlite", 368.0), ("redb", 768.0)] {
+        let dir = scratch();
+        let launch = node_on(&dir)
+            .env("ASPEN_STORAGE_BACKEND", backend)
+            .env("ASPEN_CLUSTER__SQLITE__POOL_SIZE", "200");
+        let mut node = launch.wrapped_in(&limited).start();
+        let found = sample(node.ready(), "aspen_http_connections_limit");
+        assert_eq!(found, limit, "{backend}");
+        node.stop().with(0);
+    }
+}
+
 /// Regression: requests that are not admitted reach no route, and were not counted.
 #[test]
 fn requests_that_are_not_admitted_are_counted_by_reason() {

@@ -121,7 +121,7 @@ async fn start(times: Timeouts, settings: &HttpSettings) -> Server {
     let address = listener.local_addr().unwrap();
     let (access, _) = ListenerAccess::new(settings).unwrap();
     let (stop, stopped) = oneshot::channel();
-    let serving = serve(listener, router, access.clone(), times, async {
+    let serving = serve(listener, router, access.clone(), times, 0, async {
         let _ = stopped.await;
     });
     Server {
