@@ -47,6 +47,24 @@ impl NodePhase {
             Self::Draining(_) | Self::Stopping => "stopping",
         }
     }
+
+    /// The node, if it serves and is not stopping. Otherwise the error names this phase.
+    pub(super) fn serving_node(&self) -> Result<&Node, ApiError> {
+        match self {
+            Self::Serving(node) => Ok(node),
+            Self::Starting => Err(ApiError::unavailable("the node is starting")),
+            Self::Locked(lock) => Err(ApiError::unavailable(format!(
+                "the node is starting, and waits: {lock}"
+            ))),
+            Self::Migrating(progress) => Err(ApiError::unavailable(format!(
+                "the node is migrating its data ({} %)",
+                progress.percent
+            ))),
+            Self::Draining(_) | Self::Stopping => {
+                Err(ApiError::unavailable("the node is stopping"))
+            }
+        }
+    }
 }
 
 /// The progress of a migration.
@@ -170,19 +188,11 @@ impl AppState {
         self.0.stop.notify_one();
     }
 
-    /// The node, once it serves.
+    /// The node, once it serves, and also while it drains.
     pub(super) fn node(&self) -> Result<Node, ApiError> {
         match &*self.0.phase.read() {
-            NodePhase::Serving(node) | NodePhase::Draining(node) => Ok(node.clone()),
-            NodePhase::Starting => Err(ApiError::unavailable("the node is starting")),
-            NodePhase::Locked(lock) => Err(ApiError::unavailable(format!(
-                "the node is starting, and waits: {lock}"
-            ))),
-            NodePhase::Migrating(progress) => Err(ApiError::unavailable(format!(
-                "the node is migrating its data ({} %)",
-                progress.percent
-            ))),
-            NodePhase::Stopping => Err(ApiError::unavailable("the node is stopping")),
+            NodePhase::Draining(node) => Ok(node.clone()),
+            phase => phase.serving_node().cloned(),
         }
     }
 

@@ -104,11 +104,12 @@ pub(super) async fn page(
     State(app): State<AppState>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let serves = matches!(app.phase(), NodePhase::Serving(_));
+    let phase = app.phase();
+    let serves = matches!(phase, NodePhase::Serving(_));
     let mut response = match input::accepts(&headers, "text/html") {
         true => html(),
         false => {
-            app.node()?;
+            phase.serving_node()?;
             answer::json(StatusCode::OK, &INDEX)
         }
     };

@@ -1,8 +1,10 @@
-//! The router before the node serves, and its OpenAPI description. `tests/node` tests the answers
-//! of a serving node.
+//! The router before the node serves and while it stops, and its OpenAPI description. `tests/node`
+//! tests the answers of a serving node.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request, StatusCode, header};
@@ -10,9 +12,15 @@ use serde_json::Value;
 use tower::ServiceExt as _;
 
 use super::*;
+use crate::blocking_pool::in_a_test;
+use crate::config::settings::{Backend, BackupKind, Verify};
 use crate::format::limits;
 use crate::format::raft_metadata::LogId;
-use crate::raft::{Member, RaftStatus};
+use crate::fs::lock::LockedDir;
+use crate::fs::names::DataDir;
+use crate::migration::progress::{Control, MigrationEvent, Observer, Phase};
+use crate::migration::{self, MigrationOptions};
+use crate::raft::{LockReport, Member, Node, NodeOptions, RaftStatus, Tcp};
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::Free;
 
@@ -159,6 +167,66 @@ async fn before_the_node_serves_all_routes_but_health_ask_for_a_retry() {
         let (status, _) = ask(&router, &Method::GET, "/no/such/route").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     }
+}
+
+/// Starts a node that is alone and has no data.
+async fn single_node(dir: &DataDir) -> Node {
+    struct Silent;
+    impl Observer for Silent {
+        fn event(&self, _: &MigrationEvent<'_>) {}
+        fn work(&self, _: Phase, _: u64, _: u64) {}
+    }
+    let state_machine = in_a_test(|| {
+        let locked = LockedDir::take(dir.clone(), "a test").unwrap();
+        let options = MigrationOptions {
+            backend: Backend::Memory,
+            backup: BackupKind::Copy,
+            keep_backups: 3,
+            verify: Verify::Full,
+            config_file: None,
+            program: "a test".into(),
+        };
+        let control = Control {
+            observer: &Silent,
+            stop: Arc::default(),
+        };
+        let prepared = migration::prepare(&locked, &options, &control).unwrap();
+        crate::storage::open(&prepared, 1).unwrap()
+    });
+    let options = NodeOptions {
+        id: 1,
+        members: BTreeMap::new(),
+        join: false,
+        peer_listen: "127.0.0.1:7000".parse().unwrap(),
+        protection: None,
+        election_timeout: Duration::from_millis(600),
+        heartbeat: Duration::from_millis(50),
+        compare: Duration::ZERO,
+        log_keep: 64 << 20,
+        readers: 1,
+        transport: Arc::new(Tcp),
+        lock_report: LockReport::default(),
+        disk: None,
+    };
+    Node::start(dir, state_machine, options).await.unwrap()
+}
+
+/// Regression: the 503 held the list of paths, although the description promises an error.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_draining_node_answers_the_root_path_with_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = single_node(&DataDir::new(dir.path())).await;
+    let app = AppState::default();
+    let router = router(app.clone());
+    app.set(NodePhase::Draining(node.clone()));
+    let (status, response) = ask(&router, &Method::GET, "/").await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(response.headers()[header::RETRY_AFTER], "1");
+    assert_eq!(json(response).await["error"]["code"], "unavailable");
+    // Routes that need a node still answer.
+    let (status, _) = ask(&router, &Method::GET, "/openapi.json").await;
+    assert_eq!(status, StatusCode::OK);
+    node.stop().await.unwrap();
 }
 
 #[tokio::test]
