@@ -96,7 +96,7 @@ pub struct StoredMembership {
     pub membership: Membership,
 }
 
-/// Why a record cannot be read.
+/// Why a record cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     /// Its bytes do not decode, or something follows them.
@@ -107,6 +107,14 @@ pub enum RecordError {
         /// Its length.
         bytes: usize,
         /// The decoder's reason.
+        source: bincode::Error,
+    },
+    /// The encoder refuses the value. No stored data is involved.
+    #[error("the record {name:?} cannot be encoded; this is a bug")]
+    Encode {
+        /// Its key, or its kind.
+        name: &'static str,
+        /// The encoder's reason.
         source: bincode::Error,
     },
     /// The cluster's feature level is higher than this release reads.
@@ -212,11 +220,7 @@ pub(crate) fn encode_as_consensus_does<T: Serialize>(value: &T) -> Result<Vec<u8
 
 pub(super) fn encode<T: Serialize>(name: &'static str, value: &T) -> Result<Vec<u8>, RecordError> {
     // bincode's defaults: little-endian, fixed-width integers.
-    bincode::serialize(value).map_err(|source| RecordError::Damaged {
-        name,
-        bytes: 0,
-        source,
-    })
+    bincode::serialize(value).map_err(|source| RecordError::Encode { name, source })
 }
 
 pub(super) fn decode<'a, T: Deserialize<'a>>(
@@ -278,6 +282,22 @@ mod tests {
         };
         let bytes = bincode::serialize(&stored).unwrap();
         assert_eq!(membership(&bytes).unwrap(), stored);
+    }
+
+    /// Regression: the message said that the record cannot be decoded, and that data is damaged.
+    #[test]
+    fn a_failure_to_encode_is_not_reported_as_damage() {
+        struct Refused;
+        impl Serialize for Refused {
+            fn serialize<S: serde::Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
+                Err(serde::ser::Error::custom("refused"))
+            }
+        }
+        let message = encode("vote", &Refused).unwrap_err().to_string();
+        assert_eq!(
+            message,
+            "the record \"vote\" cannot be encoded; this is a bug"
+        );
     }
 
     #[test]

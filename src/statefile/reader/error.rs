@@ -130,6 +130,7 @@ pub enum SourceError {
     /// A metadata record is damaged, or of a later release.
     #[error("{} {}", path.display(), match source {
         RecordError::Damaged { .. } => "is damaged",
+        RecordError::Encode { .. } => "cannot be used",
         RecordError::LaterRelease { .. } => "was written by a later release",
     })]
     Record {
