@@ -33,6 +33,55 @@ const INSTALL_TIME: Duration = Duration::from_secs(600);
 /// How long to wait before the next attempt.
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// How far a transfer has come, over all its attempts.
+struct TransferProgress {
+    /// The highest offset that was sent. Only bytes beyond this offset count as progress.
+    reached: u64,
+    /// Whether `reached` was already set back to 0 once.
+    has_restarted: bool,
+    /// Whether the current attempt has raised `reached`.
+    has_advanced: bool,
+    /// When the last attempt with progress ended, or else when the transfer began.
+    last_progress: Instant,
+}
+
+impl TransferProgress {
+    fn new() -> Self {
+        Self {
+            reached: 0,
+            has_restarted: false,
+            has_advanced: false,
+            last_progress: Instant::now(),
+        }
+    }
+
+    /// Records the offset that the receiver asks for. A receiver that has lost its partial file
+    /// asks for byte 0, and then all bytes count as progress again. They do so only once: a
+    /// receiver also discards a copy that it cannot store or install, and that transfer must end.
+    fn resume_at(&mut self, offset: u64) {
+        if offset == 0 && self.reached > 0 && !self.has_restarted {
+            self.has_restarted = true;
+            self.reached = 0;
+        }
+        self.advance_to(offset);
+    }
+
+    fn advance_to(&mut self, offset: u64) {
+        if offset > self.reached {
+            self.reached = offset;
+            self.has_advanced = true;
+        }
+    }
+
+    /// Records that an attempt has failed. Returns whether to try again.
+    fn retry_after_failure(&mut self) -> bool {
+        if std::mem::take(&mut self.has_advanced) {
+            self.last_progress = Instant::now();
+        }
+        self.last_progress.elapsed() <= STALL_TIME
+    }
+}
+
 /// Sends the snapshot `copy` to node `id`, and resumes after failures. Gives up after
 /// [`STALL_TIME`] without progress. Returns the receiver's current vote.
 pub(in crate::raft) async fn send(
@@ -59,31 +108,28 @@ pub(in crate::raft) async fn send(
     };
     tracing::info!("Sending a snapshot of {bytes} bytes to node {id}");
     let began = Instant::now();
-    let (mut reached, mut last_progress) = (0, began);
+    let mut progress = TransferProgress::new();
     loop {
-        let before = reached;
         let attempt = async {
             let link = peers.dedicated_link(id, address).await?;
-            send_from(&link, &head, &file, &mut reached).await
+            send_from(&link, &head, &file, &mut progress).await
         };
         match attempt.await {
             Ok(vote) => {
                 // `reached` is still 0 if the node did not need the snapshot. Then there is no
                 // transfer to report.
-                if reached > 0 {
+                if progress.reached > 0 {
                     report_sent(id, bytes, began.elapsed());
                 }
                 return Ok(vote);
             }
             Err(error) => {
-                if reached > before {
-                    last_progress = Instant::now();
-                }
+                let reached = progress.reached;
                 tracing::debug!(
                     "The snapshot for node {id} stopped at {reached}: {}",
                     Chain(&error)
                 );
-                if last_progress.elapsed() > STALL_TIME {
+                if !progress.retry_after_failure() {
                     tracing::warn!(
                         MESSAGE_ID = events::SNAPSHOT_FAILED,
                         ASPEN_MEMBER = id,
@@ -107,7 +153,8 @@ pub(in crate::raft) async fn send_as(
     copy: File,
 ) -> Result<Vote, PeerError> {
     let link = peers.dedicated_link(id, "").await?;
-    send_from(&link, head, &Arc::new(DropInBackground::new(copy)), &mut 0).await
+    let file = Arc::new(DropInBackground::new(copy));
+    send_from(&link, head, &file, &mut TransferProgress::new()).await
 }
 
 fn report_sent(id: u64, bytes: u64, took: Duration) {
@@ -132,12 +179,12 @@ fn unreadable(id: u64, error: &dyn std::fmt::Display) -> PeerError {
     PeerError::Lost { id, source }
 }
 
-/// One attempt. Raises `reached` to the highest offset that was sent.
+/// One attempt. Records in `progress` what was sent.
 async fn send_from(
     link: &Link,
     head: &SnapshotHead,
     file: &Arc<DropInBackground<File>>,
-    reached: &mut u64,
+    progress: &mut TransferProgress,
 ) -> Result<Vote, PeerError> {
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let messages = stream::poll_fn(move |cx| receiver.poll_recv(cx));
@@ -149,7 +196,7 @@ async fn send_from(
         SnapshotAnswer::From(next) => next,
         SnapshotAnswer::Done(vote) => return Ok(vote),
     };
-    *reached = next.max(*reached);
+    progress.resume_at(next);
     while next < head.bytes {
         let file = Arc::clone(file);
         let chunk = blocking(move || read_chunk(&file, next)).await;
@@ -171,7 +218,7 @@ async fn send_from(
         timeout(STALL_TIME, sent)
             .await
             .map_err(|_| link.timeout())??;
-        *reached = next.max(*reached);
+        progress.advance_to(next);
     }
     drop(sender);
     match answer(link, &mut answers, INSTALL_TIME).await? {
@@ -211,4 +258,37 @@ fn read_chunk(file: &File, at: u64) -> std::io::Result<Bytes> {
     let length = file.read_at(&mut chunk, at)?;
     chunk.truncate(length);
     Ok(chunk.freeze())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An attempt that sends the bytes `from..to`, takes longer than [`STALL_TIME`], and fails.
+    /// Returns whether the sender tries again.
+    async fn is_retried(progress: &mut TransferProgress, from: u64, to: u64) -> bool {
+        progress.resume_at(from);
+        progress.advance_to(to);
+        tokio::time::advance(STALL_TIME + PAUSE).await;
+        progress.retry_after_failure()
+    }
+
+    /// Regression: after the receiver had restarted, only bytes beyond the old offset counted as
+    /// progress. So the next broken connection ended the transfer, and the leader made a new copy.
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_that_restarts_from_the_first_byte_is_retried_while_it_advances() {
+        let mut progress = TransferProgress::new();
+        assert!(is_retried(&mut progress, 0, 900).await);
+        assert!(is_retried(&mut progress, 0, 300).await);
+        assert!(is_retried(&mut progress, 300, 600).await);
+        assert!(!is_retried(&mut progress, 600, 600).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_ends_if_the_receiver_discards_the_copy_every_time() {
+        let mut progress = TransferProgress::new();
+        assert!(is_retried(&mut progress, 0, 1000).await);
+        assert!(is_retried(&mut progress, 0, 1000).await);
+        assert!(!is_retried(&mut progress, 0, 1000).await);
+    }
 }
