@@ -15,7 +15,6 @@ use xattr::FileExt as _;
 
 use super::fragments::MAX_FILE;
 use super::settings::Backend;
-use crate::exit::Exit;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::same_file::ExaminedFile;
 
@@ -63,7 +62,7 @@ pub enum RewriteOutcome {
     Unchanged,
 }
 
-/// The file could not be rewritten, and is unchanged.
+/// The file could not be rewritten, and is unchanged. The node logs this error, and keeps running.
 #[derive(Debug, thiserror::Error)]
 #[error("{} does not record the migration", path.display())]
 pub struct RewriteError {
@@ -140,24 +139,6 @@ pub enum RewriteFailure {
         /// The operation that failed.
         source: DurableError,
     },
-}
-
-impl RewriteError {
-    /// The exit code that matches this error. The node only logs the error, and keeps running.
-    #[must_use]
-    pub fn exit(&self) -> Exit {
-        match &self.failure {
-            RewriteFailure::Read { source, .. } | RewriteFailure::Write { source, .. } => {
-                Exit::of_io(source)
-            }
-            RewriteFailure::Replace { source, .. } => source.exit(),
-            RewriteFailure::ReadOnly { .. } => Exit::Permission,
-            RewriteFailure::Find { .. }
-            | RewriteFailure::Parse { .. }
-            | RewriteFailure::Form { .. }
-            | RewriteFailure::Changed { .. } => Exit::Config,
-        }
-    }
 }
 
 /// Sets `cluster.storage_backend` and the table `cluster.migrated` in the

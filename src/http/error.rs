@@ -162,8 +162,8 @@ impl ApiError {
     }
 
     /// The error code.
-    #[must_use]
-    pub fn code(&self) -> Code {
+    #[cfg(test)]
+    pub(super) fn code(&self) -> Code {
         self.code
     }
 }

@@ -4,7 +4,6 @@
 //! group, like the process's own memory. That limit is `MemoryMax=` of a service, or the limit of a
 //! container.
 
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 /// The mount point of control groups, under systemd and in containers.
@@ -60,12 +59,7 @@ fn limit(mounted: &Path, groups: &str) -> Option<u64> {
 /// Reads a file that the kernel provides.
 #[allow(clippy::disallowed_methods)] // only the kernel creates files in /proc and /sys
 fn read(path: &Path) -> Option<String> {
-    let mut text = String::new();
-    std::fs::File::open(path)
-        .ok()?
-        .read_to_string(&mut text)
-        .ok()?;
-    Some(text)
+    std::fs::read_to_string(path).ok()
 }
 
 #[cfg(test)]

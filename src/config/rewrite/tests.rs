@@ -120,6 +120,16 @@ fn set_mode_and_owner(path: &Path, mode: u32, user: u32) {
     let _ = nix::unistd::chown(path, Some(Uid::from_raw(user)), None);
 }
 
+/// Whether the system denied the permission to write or replace the file.
+fn is_denied(error: &RewriteError) -> bool {
+    let reason = match &error.failure {
+        RewriteFailure::Write { source, .. } => source,
+        RewriteFailure::Replace { source, .. } => source.io(),
+        _ => return false,
+    };
+    reason.kind() == io::ErrorKind::PermissionDenied
+}
+
 #[test]
 fn a_file_whose_owner_could_not_be_kept_stays_as_it_was() {
     let (dir, path) = file(CONFIG);
@@ -135,7 +145,7 @@ fn a_file_whose_owner_could_not_be_kept_stays_as_it_was() {
             .starts_with("cannot set owner and mode of "),
         "{source}"
     );
-    assert_eq!(error.exit(), Exit::Permission);
+    assert!(is_denied(&error), "{error:?}");
     assert_eq!(std::fs::read_to_string(&path).unwrap(), CONFIG);
     assert_eq!(path.metadata().unwrap().uid(), 0);
     assert_eq!(names(dir.path()), ["config.toml"]);
@@ -156,7 +166,7 @@ fn a_file_or_directory_that_may_not_be_written_to_stays_as_it_was() {
             RewriteFailure::Replace { .. } => assert_eq!(dir_user, 0),
             _ => panic!("{error:?}"),
         }
-        assert_eq!(error.exit(), Exit::Permission);
+        assert!(is_denied(&error), "{error:?}");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), CONFIG);
         assert_eq!(names(dir.path()), ["config.toml"]);
     }
@@ -258,7 +268,6 @@ fn a_link_planted_at_the_temporary_name_is_not_written_through() {
 fn a_failure_says_what_to_write_by_hand() {
     let error = failure(Path::new("/nowhere/config.toml"));
     assert!(matches!(error.failure, RewriteFailure::Find { .. }));
-    assert_eq!(error.exit(), Exit::Config);
     let table = TABLE.lines().skip(1).collect::<Vec<_>>().join("\n");
     assert_eq!(
         error.to_string(),
@@ -290,7 +299,6 @@ fn a_read_only_file_is_respected_unless_nothing_has_to_change() {
         error.failure,
         RewriteFailure::ReadOnly { mode: 0o444, .. }
     ));
-    assert_eq!(error.exit(), Exit::Permission);
     assert_eq!(std::fs::read_to_string(&path).unwrap(), CONFIG);
     assert_eq!(names(dir.path()), ["config.toml"]);
 
@@ -312,7 +320,7 @@ fn a_file_that_cannot_be_replaced_stays_as_it_was() {
         "{:?}",
         error.failure
     );
-    assert_eq!(error.exit(), Exit::Io);
+    assert!(!is_denied(&error), "{error:?}");
     assert_eq!(std::fs::read_to_string(&path).unwrap(), CONFIG);
 }
 
@@ -324,7 +332,6 @@ fn an_invalid_configuration_is_not_changed() {
         error.failure,
         RewriteFailure::Parse { line: 1, .. }
     ));
-    assert_eq!(error.exit(), Exit::Config);
 
     let (_dir, path) = file("");
     std::fs::write(&path, b"# \xff\n").unwrap();

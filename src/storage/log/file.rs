@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use parking_lot::RwLock;
 use redb::backends::FileBackend;
@@ -189,11 +189,6 @@ impl LogFile {
     pub(super) fn close(&self) -> Result<(), redb::Error> {
         let database = self.database.write().take();
         database.map_or(Ok(()), Opened::close)
-    }
-
-    /// How often file and WAL were made durable since they were opened.
-    pub(super) fn syncs(&self) -> u64 {
-        self.syncs.load(Ordering::Relaxed)
     }
 
     /// The disk usage of the file and its WAL, in bytes.

@@ -417,12 +417,6 @@ impl Log {
         self.queue().file.bytes()
     }
 
-    /// How many fdatasyncs the log has made since it was opened. Many operations share one.
-    #[must_use]
-    pub fn syncs(&self) -> u64 {
-        self.queue().file.syncs()
-    }
-
     /// Finishes the queued operations, saves the committed position and closes the file. Later
     /// operations fail. Writes no longer wait for space on a full disk. A second call does nothing.
     ///

@@ -14,7 +14,8 @@ fn entries_can_be_read_at_once_and_one_sync_serves_all_that_wait() {
     let log = faults.open(&path, u64::MAX);
     wait(|done| log.append(entries(1, 0..1), done));
     let held = faults.hold();
-    let before = log.syncs();
+    let syncs_so_far = || log.queue().file.syncs.load(Ordering::Relaxed);
+    let before = syncs_so_far();
     let results: Vec<_> = (1..500)
         .map(|index| {
             let (done, result) = completion();
@@ -32,7 +33,7 @@ fn entries_can_be_read_at_once_and_one_sync_serves_all_that_wait() {
         wait_for_result(&result).unwrap();
     }
     // One sync is in progress while the other appends queue up. Growing the file takes more syncs.
-    let syncs = log.syncs() - before;
+    let syncs = syncs_so_far() - before;
     assert!(syncs <= 6, "{syncs} for 499 appends");
 }
 
