@@ -409,7 +409,7 @@ fn read_token(path: &Path) -> Result<String, CtlError> {
     Ok(token.to_owned())
 }
 
-struct LocalNode {
+struct ConfiguredNode {
     endpoint: String,
     /// The node's certificate, if its API uses TLS.
     tls_pin: Option<LocalCertificate>,
@@ -418,7 +418,7 @@ struct LocalNode {
 }
 
 /// The node that the configuration on this machine describes.
-fn local_node() -> Result<LocalNode, CtlError> {
+fn local_node() -> Result<ConfiguredNode, CtlError> {
     let file = Path::new(config::DEFAULT_FILE);
     let settings = config::of_local_node(std::env::vars_os(), file)?;
     let http = settings.http;
@@ -441,7 +441,7 @@ fn local_node() -> Result<LocalNode, CtlError> {
     let token = token.map(|token| token.reveal().to_owned());
     let members = settings.cluster.initial_members.into_iter();
     let others = members.filter(|(id, _)| *id != settings.node.id);
-    Ok(LocalNode {
+    Ok(ConfiguredNode {
         endpoint: format!("{scheme}://{address}"),
         tls_pin,
         others: others

@@ -14,7 +14,7 @@ use super::WriteGate;
 use super::cluster_formation::{Formation, form, warn_of_missing_members, warn_of_other_cluster};
 use super::election_timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
 use super::log_storage::LogStore;
-use super::network::{self, Local, Peers};
+use super::network::{self, LocalNode, Peers};
 use super::network_factory::Network;
 use super::new_cluster::{self, RecoveryRecord};
 use super::options::NodeOptions;
@@ -214,7 +214,7 @@ pub(super) async fn peers(
     let recorded = opened.recorded.clone();
     // This reads certificates from files.
     let peers = blocking(move || {
-        let mut local = Local::new(options.id);
+        let mut local = LocalNode::new(options.id);
         local.set_transport(options.transport);
         if let Some(protection) = &options.protection {
             network::log_certificate_warnings(protection, &local.configure_tls(protection)?);

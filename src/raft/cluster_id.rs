@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::Raft;
 use super::client::LeaderClient;
 use super::leadership_transfer::is_established_leader;
-use super::network::Local;
+use super::network::LocalNode;
 use super::start::{StartError, new_cluster_id};
 use crate::format::entry::Request;
 use crate::storage::StateMachine;
@@ -28,7 +28,7 @@ use crate::storage::StateMachine;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Writes the id of a new cluster into its log. This node is the only member, and leads.
-pub(super) async fn write(raft: &Raft, local: &Local) -> Result<(), StartError> {
+pub(super) async fn write(raft: &Raft, local: &LocalNode) -> Result<(), StartError> {
     let name = Request::Name {
         cluster: local.cluster().unwrap_or_else(new_cluster_id),
         anew: false,

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Leadership;
 use super::Raft;
 use super::context::Context;
-use super::network::Local;
+use super::network::LocalNode;
 use super::types::{Id, Types, addresses, to_log_id};
 use crate::format::peer::{Answer, Call, Refusal};
 
@@ -100,13 +100,13 @@ pub(super) fn time_without_majority(
 /// `LEADER_EXPIRY_TIMEOUTS`, or if this node leads and has not heard from a majority for as long.
 pub(super) fn known_leader(
     metrics: &RaftMetrics<Types>,
-    local: &Local,
+    local: &LocalNode,
     election: Duration,
 ) -> Option<u64> {
     let leads = match metrics.state {
         ServerState::Leader => time_without_majority(metrics, election).is_none(),
         _ => {
-            let silence = local.leader_silence();
+            let silence = local.leader_contact.silence();
             silence.is_some_and(|silence| silence <= LEADER_EXPIRY_TIMEOUTS * election)
         }
     };

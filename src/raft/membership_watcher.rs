@@ -71,8 +71,9 @@ async fn watch_membership(leader: &LeaderClient) {
             peers.local().set_members(at, members);
         }
         if metrics.state == ServerState::Leader {
-            // This node's own election counts as contact with a leader: a majority has accepted it.
-            peers.local().record_leader_contact();
+            // A node with peers never resumes its leadership after a restart (`begin_consensus`).
+            // So a majority has elected this very process.
+            peers.local().leader_contact.record_own_leadership();
             let is_joint = stored.get_joint_config().len() > 1;
             if is_joint && metrics.committed_membership_config == metrics.membership_config {
                 leader.complete_change().await;

@@ -211,9 +211,9 @@ fn groups(held: Vec<(u64, HeldData)>) -> Vec<Vec<u64>> {
 
 /// This node's digests and the result of the last comparison. Clones share the state.
 #[derive(Clone)]
-pub(super) struct ComparisonState(Arc<Inner>);
+pub(super) struct ComparisonState(Arc<SharedComparisonState>);
 
-struct Inner {
+struct SharedComparisonState {
     digests: Digests,
     digest_task: Mutex<Option<DigestTask>>,
     /// How long it took to compute the digests that were last reported.
@@ -239,7 +239,7 @@ impl Drop for DigestTask {
 
 impl ComparisonState {
     pub(super) fn new(machine: &Arc<dyn StateMachine>) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(SharedComparisonState {
             digests: Digests::new(machine),
             digest_task: Mutex::default(),
             digest_duration: Mutex::default(),

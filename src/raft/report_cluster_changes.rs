@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::Raft;
 use super::context::Context;
 use super::leadership_transfer;
-use super::network::Local;
+use super::network::LocalNode;
 use super::types::RaftStoredMembers;
 use crate::telemetry::{counters, events};
 
@@ -62,7 +62,7 @@ async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
 
 /// Logs when this node's leader becomes silent and no other node replaces it. Also logs when this
 /// node hears from that leader again.
-async fn watch_leader(raft: &Raft, local: &Local, election: Duration) {
+async fn watch_leader(raft: &Raft, local: &LocalNode, election: Duration) {
     let metrics = raft.metrics();
     let mut silent = None;
     loop {

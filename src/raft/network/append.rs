@@ -22,9 +22,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
 
-use super::message_checks::{adoptable_vote, implausible, reverted_entry, rewritten_entry};
+use super::message_checks::{
+    adoptable_vote, implausible, is_outdated, reverted_entry, rewritten_entry,
+};
 use super::peer_error::encode_for;
-use super::{APPEND_TIME, Link, Local, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
+use super::{APPEND_TIME, Link, LocalNode, PeerError, Peers, WINDOW_BYTES, grpc, rpc_error};
 use crate::format::entry::Vote;
 use crate::format::peer::{Append, Appended, decode, encode};
 use crate::format::raft_metadata::LogId;
@@ -228,7 +230,7 @@ async fn next_append<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin>(
 /// The follower's end: handles the stream of appends from node `from`, and returns the answers.
 pub(in crate::raft) fn receive(
     raft: &Raft,
-    local: &Arc<Local>,
+    local: &Arc<LocalNode>,
     from: u64,
     messages: Streaming<Bytes>,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
@@ -243,7 +245,11 @@ pub(in crate::raft) fn receive(
             let message = messages.message().await.ok()??;
             match decode_and_check(&raft, &local, &message, from) {
                 Ok(append) => {
-                    local.record_leader_contact();
+                    let vote = to_vote(&append.vote);
+                    if !is_outdated(&raft, &vote) {
+                        let committed = append.leader_commit.as_ref().map(to_log_id);
+                        local.leader_contact.record_append(vote, committed);
+                    }
                     Some((append, messages))
                 }
                 Err(why) => {
@@ -276,7 +282,7 @@ fn answer(result: Result<StreamAppendResult<Types>, Fatal<Types>>) -> Result<Byt
 
 fn decode_and_check(
     raft: &Raft,
-    local: &Local,
+    local: &LocalNode,
     message: &[u8],
     from: u64,
 ) -> Result<AppendEntriesRequest<Types>, String> {

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use super::Local;
+use super::LocalNode;
 use super::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
@@ -71,7 +71,7 @@ pub(in crate::raft) enum HandshakeError {
 
 impl HandshakeError {
     /// Adds the reason why TLS failed, if it is known.
-    pub(in crate::raft) fn explained(self, local: &Local) -> Self {
+    pub(in crate::raft) fn explained(self, local: &LocalNode) -> Self {
         match self {
             Self::Io(source) => match local.explain(&source) {
                 Some(why) => Self::Channel { why, source },
@@ -93,7 +93,7 @@ pub(in crate::raft) struct Agreed {
 /// Connects to `address`. This step has its own timeout, so that the error can name the slow step.
 /// The caller's timeout expires a little later, and covers TLS and the handshake, too.
 pub(in crate::raft) async fn connect(
-    local: &Local,
+    local: &LocalNode,
     address: &str,
 ) -> Result<Box<dyn Connection>, HandshakeError> {
     let connected = timeout(TCP_CONNECT_TIME, local.connect(address)).await;
@@ -107,7 +107,7 @@ pub(in crate::raft) async fn connect(
 /// The connecting side of the handshake. Returns the listening process and the protocol version.
 pub(in crate::raft) async fn ask<S>(
     stream: &mut S,
-    local: &Local,
+    local: &LocalNode,
     to: u64,
     purpose: Purpose,
 ) -> Result<Agreed, HandshakeError>
@@ -133,7 +133,7 @@ where
         members_at: local.members_at(),
         addresses: [local.address_of(local.id()), local.address_of(to)],
         feature_level: local.feature_level(),
-        admitted: local.is_admitted(),
+        admitted: local.leader_contact.is_admitted(),
         history: local.history.clone(),
     };
     write(stream, &hello).await?;

@@ -52,18 +52,22 @@ pub(in crate::raft) fn adoptable_vote(answered: Vote, sent: Vote) -> Vote {
     }
 }
 
+/// Whether a leader's `vote` is lower than this node's, so that openraft refuses its appends. The
+/// node id is compared, too, because openraft allows several leaders in one term, ordered by id.
+pub(super) fn is_outdated(raft: &Raft, vote: &Vote) -> bool {
+    let known = to_vote(&raft.metrics().borrow_watched().vote);
+    (vote.term, vote.node_id) < (known.term, known.node_id)
+}
+
 /// The last entry that this node has applied, if the append would roll it back.
 ///
 /// An elected leader has every committed entry, unless a member was restored from an older copy and
 /// has forgotten entries. openraft assumes that this never happens.
 pub(in crate::raft) fn reverted_entry(raft: &Raft, append: &Append) -> Option<LogId> {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let applied = metrics.last_applied.as_ref().map(to_log_id)?;
-    let known = to_vote(&metrics.vote);
-    if (append.vote.term, append.vote.node_id) < (known.term, known.node_id) {
-        // The append is from an earlier leader, so openraft refuses it anyway. The node id is
-        // compared, too, because openraft allows several leaders in one term, ordered by node id.
+    // Read this before the vote, so that the vote is at least as recent as the applied entry.
+    let applied = raft.metrics().borrow_watched().last_applied;
+    let applied = applied.as_ref().map(to_log_id)?;
+    if is_outdated(raft, &append.vote) {
         return None;
     }
     let entries = append.entries.iter().map(|entry| entry.log_id);

@@ -2,6 +2,7 @@
 //! [`format::peer`](crate::format::peer) describes.
 //!
 //! - `own_identity`: this node's own identity, and what it knows about its peers.
+//! - `leader_contact`: when this node last heard a leader, and whether it is admitted.
 //! - `tls`: encryption and certificates. `handshake`: identifies the peer, and decides whether it
 //!   may send requests. `peer_identities`: the known peers. All this comes before the first byte of
 //!   HTTP/2.
@@ -43,6 +44,7 @@ mod certificate_from_secret;
 pub(super) mod grpc;
 pub(super) mod handshake;
 mod initial_members;
+mod leader_contact;
 pub(super) mod message_checks;
 mod own_identity;
 mod peer_connections;
@@ -55,7 +57,7 @@ pub(super) mod tls;
 
 use std::time::Duration;
 
-pub(super) use self::own_identity::Local;
+pub(super) use self::own_identity::LocalNode;
 pub(super) use self::peer_connections::{Link, Peers};
 pub(super) use self::peer_error::{PeerError, rpc_error};
 pub(super) use self::snapshot::Receiver;

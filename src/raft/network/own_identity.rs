@@ -7,7 +7,8 @@
 //!
 //! A node is also barred if its directory was restored from an older copy: its start count is too
 //! low, or it lacks entries that it has confirmed to the leader. Two processes that run on copies
-//! of one directory are both barred.
+//! of one directory are both barred. `leader_contact` says when it is too late to bar an older
+//! copy.
 
 #[cfg(test)]
 mod tests;
@@ -17,12 +18,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, watch};
-use tokio::time::Instant;
 
+use super::leader_contact::LeaderContact;
 use super::peer_identities::{PeerIdentities, ProcessClass, other_data_message};
 use super::refusals::Refusals;
 use super::tls::{PeerCertificates, PeerTls, Secured};
@@ -38,7 +38,7 @@ use crate::storage::log::Log;
 use crate::telemetry::{Chain, events};
 
 /// This node, as its peers know it.
-pub(in crate::raft) struct Local {
+pub(in crate::raft) struct LocalNode {
     id: u64,
     tls: Option<PeerTls>,
     transport: Arc<dyn Transport>,
@@ -49,9 +49,7 @@ pub(in crate::raft) struct Local {
     pub(in crate::raft) log_and_path: Option<(Log, PathBuf)>,
     /// Held while a record is written to the log.
     recording: Mutex<()>,
-    /// When the last append from a leader arrived, heartbeats included. It counts even if a hung
-    /// disk keeps this node from confirming it.
-    leader_heard: parking_lot::Mutex<Option<Instant>>,
+    pub(in crate::raft) leader_contact: LeaderContact,
     /// Signals that the connections to a peer may have to close.
     changes: watch::Sender<()>,
     pub(in crate::raft) refusals: Refusals,
@@ -74,7 +72,7 @@ struct LocalState {
     removed_at: Option<u64>,
 }
 
-impl Local {
+impl LocalNode {
     /// A node without TLS, with a random incarnation.
     pub(in crate::raft) fn new(id: u64) -> Self {
         Self {
@@ -90,7 +88,7 @@ impl Local {
             history: Vec::new(),
             log_and_path: None,
             recording: Mutex::new(()),
-            leader_heard: parking_lot::Mutex::default(),
+            leader_contact: LeaderContact::default(),
             changes: watch::Sender::default(),
             refusals: Refusals::default(),
             state: RwLock::default(),
@@ -227,22 +225,6 @@ impl Local {
     pub(in crate::raft) fn set_members(&self, at: Option<u64>, members: BTreeMap<u64, String>) {
         let mut state = self.state.write();
         (state.members_at, state.members) = (at, members);
-    }
-
-    /// Notes that there is a leader, which may be this node.
-    pub(in crate::raft) fn record_leader_contact(&self) {
-        *self.leader_heard.lock() = Some(Instant::now());
-    }
-
-    /// Whether this process has been the leader or has heard from one. If so, peers assume that a
-    /// majority has accepted this process.
-    pub(in crate::raft) fn is_admitted(&self) -> bool {
-        self.leader_heard.lock().is_some()
-    }
-
-    /// How long the leader that this node follows has been silent; none if it was never heard.
-    pub(in crate::raft) fn leader_silence(&self) -> Option<Duration> {
-        self.leader_heard.lock().map(|at| at.elapsed())
     }
 
     /// The feature level that the cluster uses, as far as this node knows.

@@ -24,7 +24,7 @@ use super::peer_error::{PeerError, encode_for};
 use super::peer_identities::ProcessClass;
 use super::reachability::Reachability;
 use super::tls::PeerCertificates;
-use super::{CONNECT_TIME, Local};
+use super::{CONNECT_TIME, LocalNode};
 use crate::format::entry::Vote;
 use crate::format::peer::{Answer, Call, Process, Purpose, decode};
 use crate::format::raft_metadata::LogId;
@@ -116,7 +116,7 @@ impl Link {
 pub(in crate::raft) struct Peers(Arc<PeerConnections>);
 
 struct PeerConnections {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     addresses: BTreeMap<u64, String>,
     slots: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Slot>>>>,
     reachability: Reachability,
@@ -145,7 +145,7 @@ struct SharedConnection {
 
 impl Peers {
     /// `addresses` override the addresses that are stored in the membership.
-    pub(in crate::raft) fn new(local: Arc<Local>, addresses: BTreeMap<u64, String>) -> Self {
+    pub(in crate::raft) fn new(local: Arc<LocalNode>, addresses: BTreeMap<u64, String>) -> Self {
         Self(Arc::new(PeerConnections {
             local,
             addresses,
@@ -156,7 +156,7 @@ impl Peers {
         }))
     }
 
-    pub(in crate::raft) fn local(&self) -> &Arc<Local> {
+    pub(in crate::raft) fn local(&self) -> &Arc<LocalNode> {
         &self.0.local
     }
 

@@ -38,7 +38,7 @@ use xxhash_rust::xxh3::Xxh3;
 pub(in crate::raft) use self::send::send;
 #[cfg(test)]
 pub(in crate::raft) use self::send::send_as;
-use super::Local;
+use super::LocalNode;
 use super::message_checks::implausible;
 use crate::blocking_pool::blocking;
 use crate::format::entry::Vote;
@@ -59,7 +59,7 @@ const WRITEBACK_BYTES: u64 = 8 << 20;
 /// Receives snapshots.
 pub(in crate::raft) struct Receiver {
     raft: Raft,
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     path: PathBuf,
     partial: Arc<Mutex<Option<Partial>>>,
 }
@@ -77,7 +77,7 @@ type PartialGuard = OwnedMutexGuard<Option<Partial>>;
 
 impl Receiver {
     /// `path` is where the file is kept until it is installed.
-    pub(in crate::raft) fn new(raft: Raft, local: Arc<Local>, path: PathBuf) -> Self {
+    pub(in crate::raft) fn new(raft: Raft, local: Arc<LocalNode>, path: PathBuf) -> Self {
         Self {
             raft,
             local,

@@ -12,7 +12,7 @@ use crate::raft::network::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
 use crate::raft::network::tls::{PeerCertificates, name_of};
-use crate::raft::network::{Local, Peers};
+use crate::raft::network::{LocalNode, Peers};
 
 /// The timeout for asking which process runs at a node's address. That happens during a handshake,
 /// so it must be well below `CONNECT_TIME`, for which the connecting peer waits.
@@ -63,7 +63,7 @@ struct Common {
     agreed: bool,
 }
 
-fn accepted(local: &Local, common: Common) -> Verdict {
+fn accepted(local: &LocalNode, common: Common) -> Verdict {
     Verdict::Accepted {
         protocol: common.protocol,
         process: local.process(),
@@ -131,9 +131,9 @@ where
         notify_barred(peers, from, other);
         return Ok(Verdict::Barred(duplicate_message(from)));
     }
-    // An older copy that has already led, or followed a leader (`admitted`), is not barred: a
-    // majority has accepted it, so it is too late. If it tries to roll back applied entries,
-    // `message_checks` detects that.
+    // An older copy that is `admitted` is not barred: the cluster already works with it, so it is
+    // too late (see `leader_contact`). If it tries to roll back applied entries, `message_checks`
+    // detects that.
     if found == ProcessClass::OlderCopy && !hello.admitted {
         return Ok(Verdict::Barred(older_copy_message(from)));
     }
@@ -172,7 +172,7 @@ fn id_in_use_message(id: u64) -> String {
 /// The protocol that both speak, and the cluster that both belong to.
 fn check_hello(
     hello: &Hello,
-    local: &Local,
+    local: &LocalNode,
     certificates: Option<&PeerCertificates>,
 ) -> Result<Common, Verdict> {
     let refused = |why| Err(Verdict::Refused(why));
@@ -238,7 +238,7 @@ fn check_hello(
 }
 
 /// Why one of the two nodes cannot read what the other's cluster writes, if so.
-fn feature_level_mismatch(hello: &Hello, local: &Local) -> Option<String> {
+fn feature_level_mismatch(hello: &Hello, local: &LocalNode) -> Option<String> {
     let (ours, theirs) = (local.process(), hello.process);
     let (used, old, known) = match hello.feature_level > ours.feature_level {
         true => (hello.feature_level, local.id(), ours.feature_level),
@@ -262,7 +262,7 @@ fn feature_level_mismatch(hello: &Hello, local: &Local) -> Option<String> {
 /// belong to different clusters.
 fn choose_cluster_id(
     hello: &Hello,
-    local: &Local,
+    local: &LocalNode,
     ours: String,
 ) -> Result<(String, bool), Verdict> {
     let known_addresses = [local.address_of(hello.from), local.address_of(local.id())];

@@ -16,7 +16,7 @@ use crate::blocking_pool::blocking;
 use crate::format::peer::{Hello, MigrationProgress, Verdict};
 use crate::format::versions;
 use crate::raft::network::handshake::{self, HandshakeError};
-use crate::raft::network::{CONNECT_TIME, Local, has_others};
+use crate::raft::network::{CONNECT_TIME, LocalNode, has_others};
 use crate::raft::options::NodeOptions;
 use crate::raft::start::StartError;
 use crate::raft::transport::{Connection, Listener};
@@ -73,8 +73,8 @@ pub async fn announce_migration(
     }
 }
 
-async fn listen(options: &NodeOptions) -> Result<(Arc<Local>, Box<dyn Listener>), StartError> {
-    let mut local = Local::new(options.id);
+async fn listen(options: &NodeOptions) -> Result<(Arc<LocalNode>, Box<dyn Listener>), StartError> {
+    let mut local = LocalNode::new(options.id);
     local.set_transport(Arc::clone(&options.transport));
     let protection = options.protection.clone();
     // On a blocking thread, because this reads certificate files.
@@ -92,7 +92,7 @@ async fn listen(options: &NodeOptions) -> Result<(Arc<Local>, Box<dyn Listener>)
 
 async fn answer(
     stream: Box<dyn Connection>,
-    local: &Local,
+    local: &LocalNode,
     progress: MigrationProgress,
 ) -> Result<(), HandshakeError> {
     let (mut stream, _) = local.accept(stream).await?;
@@ -118,7 +118,7 @@ mod tests {
             seconds_left: Some(240),
         };
         let (mut here, there) = tokio::io::duplex(4096);
-        let (asks, answers) = (Local::new(1), Local::new(2));
+        let (asks, answers) = (LocalNode::new(1), LocalNode::new(2));
         asks.set_cluster("c", false);
         let asking = handshake::ask(&mut here, &asks, 2, Purpose::Requests);
         let answering = answer(Box::new(there), &answers, progress);

@@ -26,7 +26,7 @@ use crate::raft::disk_usage::DiskUsageReader;
 use crate::raft::network::grpc::{APPEND, BytesCodec, CALL, MAX_MESSAGE_BYTES, SNAPSHOT};
 use crate::raft::network::message_checks::implausible;
 use crate::raft::network::snapshot::Receiver;
-use crate::raft::network::{Local, Peers, append, snapshot};
+use crate::raft::network::{LocalNode, Peers, append, snapshot};
 use crate::raft::periodic_comparison::ComparisonState;
 use crate::raft::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::raft::vote_durability::Votes;
@@ -115,7 +115,7 @@ impl Service {
         async move { drop(leaving.wait_for(|leaving| *leaving).await) }
     }
 
-    pub(super) fn local(&self) -> &Arc<Local> {
+    pub(super) fn local(&self) -> &Arc<LocalNode> {
         self.peers.local()
     }
 

@@ -21,7 +21,8 @@ const INSTALLING: &str = "installing_snapshot";
 /// Key of the reason why this node is barred after a start that found a state machine but no log.
 const ORPHANED: &str = "orphaned";
 
-/// Key of the incarnation, 16 bytes, little-endian: see [`Local`](crate::raft::network::Local).
+/// Key of the incarnation, 16 bytes, little-endian: see
+/// [`LocalNode`](crate::raft::network::LocalNode).
 const INCARNATION: &str = "incarnation";
 
 /// Key of the start history: the number of starts on this data, then one mark for each recent

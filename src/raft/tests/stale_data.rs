@@ -1,11 +1,14 @@
 //! Nodes whose data is an older copy of their own.
 
 use super::members::assert_refuses_as_non_member;
-use openraft::raft::VoteRequest;
+use super::untrusted_peers::impostor;
+use futures_util::{StreamExt as _, stream};
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
 use super::*;
 use crate::blocking_pool::in_a_test;
-use crate::raft::types::from_log_id;
+use crate::raft::network::{Peers, append};
+use crate::raft::types::{from_log_id, to_vote};
 use crate::storage::log::Log;
 
 fn copy_of(from: &std::path::Path) -> tempfile::TempDir {
@@ -129,6 +132,56 @@ async fn an_older_copy_of_a_member_does_not_elect_a_node_that_lacks_confirmed_en
         get(cluster.node(2), "key").await.as_deref(),
         Some("answered")
     );
+}
+
+/// Sends node `to` a heartbeat from `leader` in `term`. Returns whether the node accepts it.
+async fn send_heartbeat(leader: &Peers, to: u64, term: u64) -> bool {
+    let heartbeat = AppendEntriesRequest {
+        vote: openraft::Vote::new_committed(term, leader.local().id()),
+        prev_log_id: None,
+        leader_commit: None,
+        entries: Vec::new(),
+    };
+    let link = leader.link(to, "", TIMEOUT).await.unwrap();
+    let mut answers = append::stream(leader.clone(), link, stream::iter([heartbeat]), TIMEOUT);
+    answers.next().await.unwrap().unwrap().is_ok()
+}
+
+/// Regression test: any append exempted an older copy from being barred, even one from a deposed
+/// leader. To compare votes is not enough: the copy's vote is old, too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_older_copy_is_barred_although_it_has_heard_from_a_deposed_leader() {
+    let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
+    set(cluster.node(1), "key", "old").await.unwrap();
+    // It plays node 1 as a leader that has no majority, and has missed the restart of node 3.
+    let deposed = impostor(&cluster, 1, &cluster.id().await, SECRET);
+    cluster.stop(3).await;
+    let copy = copy_of(cluster.dirs[2].path());
+    cluster.start(3).await;
+    cluster.until_all_have_met().await;
+    for id in 1..=3 {
+        cluster.stop(id).await;
+    }
+    cluster.dirs[2] = copy;
+    cluster.start(3).await;
+    let raft = cluster.node(3).raft();
+    let vote = raft.with_raft_state(|state| to_vote(state.vote_ref()));
+    let term = vote.await.unwrap().term;
+    // The copy refuses a leader from before it was made, and follows a leader from after that.
+    assert!(!send_heartbeat(&deposed, 3, term - 1).await);
+    for _ in 0..2 {
+        assert!(send_heartbeat(&deposed, 3, term + 1).await);
+    }
+    // Node 2 knows the later start of node 3.
+    cluster.start(2).await;
+    let barred = eventually("a verdict on the copy", || {
+        let barred = cluster.node(3).status().barred;
+        let is_accepted = cluster.node(2).has_met(3, cluster.node(3));
+        (barred.is_some() || is_accepted).then_some(barred)
+    })
+    .await;
+    let why = barred.expect("node 2 has accepted the older copy");
+    assert!(why.contains("Put the newer directory back"), "{why}");
 }
 
 /// Two nodes led in one term, and took each other's confirmed writes back.

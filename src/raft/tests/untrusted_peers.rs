@@ -3,7 +3,7 @@
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::super::network::{Local, PeerError, Peers};
+use super::super::network::{LocalNode, PeerError, Peers};
 use super::authority::Authority;
 use super::*;
 use crate::blocking_pool::in_a_test;
@@ -14,7 +14,7 @@ use crate::format::raft_metadata::LogId;
 
 /// A peer outside `cluster` that claims to be node `id`.
 pub(super) fn impostor(cluster: &Cluster, id: u64, cluster_id: &str, secret: &str) -> Peers {
-    let mut local = Local::new(id);
+    let mut local = LocalNode::new(id);
     local.configure_tls(&super::secret(secret)).unwrap();
     if let Some(node) = cluster.running.get(&id) {
         local.pose_as(node.process());
@@ -167,7 +167,7 @@ async fn a_peer_without_a_certificate_for_its_node_id_is_refused() {
         (Some(mixed), 2),
         (Some(ours.files(8)), 8),
     ] {
-        let mut local = Local::new(own);
+        let mut local = LocalNode::new(own);
         if let Some(files) = &files {
             let files = Protection::Certificates(files.clone());
             in_a_test(|| local.configure_tls(&files)).unwrap();
@@ -197,7 +197,7 @@ fn a_node_does_not_start_with_a_certificate_that_is_not_its_own() {
     ] {
         authority.sign_for(1, name, 4000, &usages);
         let files = Protection::Certificates(authority.files(1));
-        let refused = Local::new(1).configure_tls(&files).unwrap_err();
+        let refused = LocalNode::new(1).configure_tls(&files).unwrap_err();
         assert_eq!(refused.exit(), crate::exit::Exit::Config);
         let text = refused.to_string();
         assert!(text.contains("DNS:node-1.aspen"), "{text}");
@@ -211,7 +211,7 @@ fn a_certificate_that_no_authority_of_the_node_has_signed_is_warned_of() {
     let (ours, other) = (Authority::new(), Authority::new());
     other.sign(1, "node-1.aspen", 4000);
     let is_warned_of = |files| {
-        let warnings = Local::new(1).configure_tls(&Protection::Certificates(files));
+        let warnings = LocalNode::new(1).configure_tls(&Protection::Certificates(files));
         warnings.unwrap().concat().contains("no authority in")
     };
     let mut files = other.files(1);
@@ -224,7 +224,7 @@ fn a_certificate_that_no_authority_of_the_node_has_signed_is_warned_of() {
 async fn a_node_that_shows_the_certificate_of_another_one_is_not_connected_to() {
     let cluster = with_tls().await;
     let authority = cluster.tls.as_ref().unwrap();
-    let mut local = Local::new(2);
+    let mut local = LocalNode::new(2);
     let files = Protection::Certificates(authority.files(2));
     in_a_test(|| local.configure_tls(&files)).unwrap();
     local.set_cluster(&cluster.id().await, false);

@@ -14,13 +14,13 @@ use crate::telemetry::Chain;
 
 const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
 
-fn local(id: u64, cluster: &str) -> Local {
-    let local = Local::new(id);
+fn local(id: u64, cluster: &str) -> LocalNode {
+    let local = LocalNode::new(id);
     local.set_cluster(cluster, false);
     local
 }
 
-fn protected(id: u64, secret: &str, second: Option<&str>) -> Local {
+fn protected(id: u64, secret: &str, second: Option<&str>) -> LocalNode {
     let mut local = local(id, "c");
     let protection = Protection::Secret {
         own: Secret::new(secret),
@@ -30,7 +30,7 @@ fn protected(id: u64, secret: &str, second: Option<&str>) -> Local {
     local
 }
 
-fn peers(local: Local) -> Peers {
+fn peers(local: LocalNode) -> Peers {
     Peers::new(Arc::new(local), BTreeMap::new())
 }
 
@@ -138,13 +138,13 @@ async fn another_cluster_another_node_and_oneself_are_refused_by_name() {
         );
         assert!(answered.contains(part), "{answered}");
     }
-    let (asked, _) = meet(&peers(local(1, "c")), 2, &peers(Local::new(2))).await;
+    let (asked, _) = meet(&peers(local(1, "c")), 2, &peers(LocalNode::new(2))).await;
     assert!(asked.unwrap_err().contains("no cluster yet"));
 }
 
 /// A node that made its cluster's id from legacy data, whose membership is at `at`.
-fn legacy(id: u64, cluster: &str, at: u64, hosts: [&str; 2]) -> Local {
-    let local = Local::new(id);
+fn legacy(id: u64, cluster: &str, at: u64, hosts: [&str; 2]) -> LocalNode {
+    let local = LocalNode::new(id);
     local.set_cluster(cluster, true);
     let addresses = hosts.map(|host| format!("{host}:7000"));
     local.set_members(Some(at), (1..).zip(addresses).collect());
@@ -195,7 +195,7 @@ async fn legacy_nodes_of_two_clusters_are_not_made_one() {
 
 #[tokio::test]
 async fn a_node_without_a_cluster_joins_the_one_that_adds_it_and_no_other_later() {
-    let new = Local::new(2);
+    let new = LocalNode::new(2);
     new.wait_for_cluster();
     let new = peers(new);
     assert_eq!(meet(&peers(local(1, "c")), 2, &new).await, (Ok(()), Ok(1)));

@@ -1,9 +1,9 @@
 //! What a node accepts of its peers, and how other tests make a node lie about who it is.
 #![allow(clippy::unwrap_used)]
 
-use super::{Local, Process, ProcessClass};
+use super::{LocalNode, Process, ProcessClass};
 
-impl Local {
+impl LocalNode {
     /// Claims another node id than the one in its certificate.
     pub(in crate::raft) fn speak_as(&mut self, id: u64) {
         self.id = id;
@@ -18,7 +18,7 @@ impl Local {
 /// Regression: a handshake that had classified its peer before the loss was found erased the mark.
 #[tokio::test]
 async fn a_handshake_in_progress_does_not_readmit_a_node_that_lost_entries() {
-    let (local, peer) = (Local::new(1), Local::new(2).process);
+    let (local, peer) = (LocalNode::new(1), LocalNode::new(2).process);
     local.accept_process(2, peer, None).await.unwrap();
     assert_eq!(local.classify(2, peer, &[]), ProcessClass::Known);
     let before = local.session(2);
