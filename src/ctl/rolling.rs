@@ -69,7 +69,7 @@ pub(super) fn restart(
             "Node {id} is a member, but is not restarted: no endpoint leads to it"
         ));
     }
-    let done = rolling.restart_in_turn(rolling.endpoints.clone())?;
+    let done = rolling.restart_one_by_one(rolling.endpoints.clone())?;
     match options.dry_run {
         true => rolling.finish(&done, "All nodes can be restarted; nothing was done"),
         false => rolling.finish(&done, "All nodes are restarted"),
@@ -90,7 +90,7 @@ pub(super) fn migrate(
     if remaining.is_empty() {
         return rolling.finish(&[], "All nodes serve from SQLite already; nothing was done");
     }
-    let done = rolling.restart_in_turn(remaining)?;
+    let done = rolling.restart_one_by_one(remaining)?;
     match options.dry_run {
         true => rolling.finish(&done, "All nodes can be migrated; nothing was done"),
         false => rolling.finish(&done, "All nodes serve from SQLite and hold the same data"),
@@ -230,7 +230,7 @@ impl<'a> Rolling<'a> {
     }
 
     /// Restarts the nodes in `remaining`. After a failure, the error names those that are done.
-    fn restart_in_turn(&self, mut remaining: Vec<String>) -> Result<Vec<u64>, CtlError> {
+    fn restart_one_by_one(&self, mut remaining: Vec<String>) -> Result<Vec<u64>, CtlError> {
         let mut done: Vec<u64> = Vec::new();
         while !remaining.is_empty() {
             let next = self.take_next(&mut remaining);

@@ -71,8 +71,8 @@ pub struct Hello {
     /// The feature level of its cluster.
     #[serde(default)]
     pub feature_level: u32,
-    /// Whether the sender's process has been the leader or has followed one. If so, a majority has
-    /// accepted this process.
+    /// Whether the sender's process has been the leader, or has followed a leader while that leader
+    /// committed an entry. If so, it is not barred as an older copy.
     #[serde(default)]
     pub admitted: bool,
     /// The [short sessions](Process::short_session) of the latest starts on its data, newest first.

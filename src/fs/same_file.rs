@@ -347,11 +347,11 @@ mod tests {
     #[test]
     fn a_file_planted_at_the_temporary_name_is_not_published() {
         let dir = tempfile::tempdir().unwrap();
-        let [path, temporary, aside] = ["name", "temporary", "aside"].map(|n| dir.path().join(n));
+        let [path, temporary, moved] = ["name", "temporary", "moved"].map(|n| dir.path().join(n));
         write(&path, "examined").unwrap();
         let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
         let plant = |_: &File| {
-            std::fs::rename(&temporary, &aside)?;
+            std::fs::rename(&temporary, &moved)?;
             std::os::unix::fs::symlink("/nonexistent", &temporary)
         };
         let replaced = held.replace_content(&path, &temporary, b"edited", plant);

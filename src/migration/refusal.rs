@@ -25,28 +25,28 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
     let (redb, sqlite) = (dir.redb(), dir.sqlite());
     let (redb_name, sqlite_name) = (redb.display(), sqlite.display());
     // Paths for use in a command line.
-    let redb_aside = shell::path(&durable::unused_name(names::with_suffix(
+    let new_redb_name = shell::path(&durable::unused_name(names::with_suffix(
         &redb,
         ".set-aside",
     )));
     // Move the write-ahead log too: SQLite would replay it into the next database of that name.
-    let aside = shell::path(&durable::unused_name(dir.path().join("set-aside")));
-    let set_sqlite_aside = format!("mkdir {aside} && mv {}* {aside}", shell::path(&sqlite));
+    let new_dir = shell::path(&durable::unused_name(dir.path().join("set-aside")));
+    let move_sqlite = format!("mkdir {new_dir} && mv {}* {new_dir}", shell::path(&sqlite));
     let (redb_arg, sqlite_arg) = (shell::path(&redb), shell::path(&sqlite));
     let explanation = match refusal {
         StartRefusal::Conflict => format!(
             "there are two state machines, and SQLite's was not made from the other as it is now: \
              {}, and {}. \
              Nothing was changed. Decide which one holds the data, then start again. \
-             To go on with SQLite: mv {redb_arg} {redb_aside}. \
-             To migrate redb again: {set_sqlite_aside} (its write-ahead log goes with it)",
+             To go on with SQLite: mv {redb_arg} {new_redb_name}. \
+             To migrate redb again: {move_sqlite} (its write-ahead log goes with it)",
             describe(&redb),
             describe(&sqlite),
         ),
         StartRefusal::MigratedAway => {
             let back_to_backup = backup_of(&redb, inventory).map_or_else(String::new, |backup| {
                 format!(
-                    " To go back to the state before the migration: {set_sqlite_aside} && \
+                    " To go back to the state before the migration: {move_sqlite} && \
                      {COPY} {} {redb_arg}.",
                     shell::path(&backup)
                 )
@@ -56,13 +56,13 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
                  {sqlite_name}{}. \
                  To go on with SQLite: set storage_backend = \"sqlite\".{back_to_backup} \
                  To go back and keep what was written since: aspen-migrate --source {sqlite_arg} \
-                 --target {redb_arg} --full-verify, then {set_sqlite_aside}",
+                 --target {redb_arg} --full-verify, then {move_sqlite}",
                 migrated_on(inventory),
             )
         }
         StartRefusal::RollbackUnfinished => format!(
             "storage_backend = \"redb\", and both {redb_name} and {sqlite_name}{} are there. \
-             To finish a rollback: {set_sqlite_aside} (with what was written since the migration). \
+             To finish a rollback: {move_sqlite} (with what was written since the migration). \
              To go on with SQLite: set storage_backend = \"sqlite\"",
             migrated_on(inventory),
         ),

@@ -34,7 +34,7 @@ type PageBytes = [u8; 4096];
 const MAX_WRITTEN_BYTES: u64 = 64 << 20;
 
 /// Bytes that the kernel is asked to read ahead at a time.
-const AHEAD_BYTES: u64 = 4 << 20;
+const READ_AHEAD_BYTES: u64 = 4 << 20;
 
 /// A cheap handle to the overlay; clones share it.
 #[derive(Clone, Debug)]
@@ -159,7 +159,7 @@ impl Overlay {
         self.read_at(offset, page)?;
         if let Some(layout) = *self.0.layout.read() {
             let places = redb_tree::children(page).filter_map(|number| layout.locate(number));
-            for (at, length) in ranges_ahead(places) {
+            for (at, length) in read_ahead_ranges(places) {
                 durable::read_ahead(&self.0.source, at, length);
             }
         }
@@ -178,8 +178,8 @@ impl Overlay {
         let mut at = 0;
         while at < length && !enough.load(Ordering::Relaxed) && !self.0.stop.load(Ordering::Relaxed)
         {
-            durable::read_ahead(&self.0.source, at, AHEAD_BYTES);
-            at += AHEAD_BYTES;
+            durable::read_ahead(&self.0.source, at, READ_AHEAD_BYTES);
+            at += READ_AHEAD_BYTES;
         }
     }
 
@@ -239,12 +239,12 @@ impl WrittenPages {
 }
 
 /// The ranges to read ahead, each an offset and a length. Takes ranges from `places` while their
-/// total is at most [`AHEAD_BYTES`], sorts them by offset, and joins adjacent ones.
-fn ranges_ahead(places: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)> {
+/// total is at most [`READ_AHEAD_BYTES`], sorts them by offset, and joins adjacent ones.
+fn read_ahead_ranges(places: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)> {
     let mut bytes = 0_u64;
     let first = places.take_while(|(_, length)| {
         bytes = bytes.saturating_add(*length);
-        bytes <= AHEAD_BYTES
+        bytes <= READ_AHEAD_BYTES
     });
     let mut ranges: Vec<_> = first.collect();
     ranges.sort_unstable();
@@ -389,8 +389,14 @@ mod tests {
 
     #[test]
     fn neighbours_are_read_ahead_together_and_huge_pages_not_at_all() {
-        let places = [(50, 10), (10, 10), (0, 10), (20, 20), (90, AHEAD_BYTES)];
-        assert_eq!(ranges_ahead(places.into_iter()), [(0, 40), (50, 10)]);
+        let places = [
+            (50, 10),
+            (10, 10),
+            (0, 10),
+            (20, 20),
+            (90, READ_AHEAD_BYTES),
+        ];
+        assert_eq!(read_ahead_ranges(places.into_iter()), [(0, 40), (50, 10)]);
     }
 
     #[test]

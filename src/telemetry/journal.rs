@@ -209,12 +209,12 @@ mod tests {
             .with(Again(Received(Arc::clone(&received))));
         tracing::subscriber::with_default(both, || {
             let none: Option<u64> = None;
-            tracing::warn!(target: "aspen::x", A_TEXT = "a b", A_NUMBER = 7, NONE = none, "Said {}", 1);
+            tracing::warn!(target: "aspen::x", A_TEXT = "a b", A_NUMBER = 7, NONE = none, "Hello {}", 1);
         });
         let received = received.lock().unwrap();
         assert_eq!(
             received[0],
-            "WARN aspen::x message=Said 1 A_TEXT=a b A_NUMBER=7 "
+            "WARN aspen::x message=Hello 1 A_TEXT=a b A_NUMBER=7 "
         );
         assert_eq!(received[0], received[1]);
     }

@@ -124,18 +124,18 @@ fn the_file_gets_the_same_lines_as_the_main_output_without_colours() {
     handle.reopen_file().unwrap();
     tracing::subscriber::with_default(subscriber, || {
         let _span = tracing::info_span!("request", number = 7).entered();
-        tracing::info!(target: "aspen", rows = 3, "Said");
+        tracing::info!(target: "aspen", rows = 3, "Hello");
         fs::rename(&path, dir.path().join("node.log.1")).unwrap();
         handle.reopen_file().unwrap();
-        tracing::info!(target: "aspen", "Said again");
+        tracing::info!(target: "aspen", "Hello again");
     });
     let (_, queue) = handle.file.unwrap();
     queue.flush(Instant::now() + Duration::from_secs(60));
     assert!(kept.text().contains('\x1b'));
     let rotated = fs::read_to_string(dir.path().join("node.log.1")).unwrap();
     let current = fs::read_to_string(&path).unwrap();
-    assert_eq!(untimed(&rotated), [" INFO aspen: Said rows=3 number=7"]);
-    assert_eq!(untimed(&current), [" INFO aspen: Said again number=7"]);
+    assert_eq!(untimed(&rotated), [" INFO aspen: Hello rows=3 number=7"]);
+    assert_eq!(untimed(&current), [" INFO aspen: Hello again number=7"]);
 }
 
 #[test]

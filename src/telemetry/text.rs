@@ -239,12 +239,12 @@ mod tests {
             let _outer = tracing::info_span!("outer", request = 7, ASPEN_KEYS = 1).entered();
             let _inner = tracing::info_span!("inner", ASPEN_PHASE = "copy").entered();
             let path = std::path::Path::new("/etc/aspen/config.toml");
-            tracing::warn!(target: "aspen", rows = 3, path = %path.display(), note = "two words", word = "one", "Said");
+            tracing::warn!(target: "aspen", rows = 3, path = %path.display(), note = "two words", word = "one", "Hello");
         });
         assert_eq!(
             lines,
             [
-                " WARN aspen: Said rows=3 path=/etc/aspen/config.toml note=\"two words\" word=one request=7"
+                " WARN aspen: Hello rows=3 path=/etc/aspen/config.toml note=\"two words\" word=one request=7"
             ]
         );
     }
@@ -281,10 +281,10 @@ mod tests {
             tracing::warn!(
                 target: "log",
                 { log.target = "rustls::server", log.line = 7, rows = 3 },
-                "Said",
+                "Hello",
             );
         });
-        assert_eq!(lines, [" WARN rustls::server: Said rows=3"]);
+        assert_eq!(lines, [" WARN rustls::server: Hello rows=3"]);
     }
 
     #[test]
@@ -305,11 +305,11 @@ mod tests {
 
     #[test]
     fn colours_surround_the_level_only_where_they_are_wanted() {
-        let emit = || tracing::warn!(target: "aspen", "Said");
+        let emit = || tracing::warn!(target: "aspen", "Hello");
         assert!(!captured("trace", false, emit).contains('\x1b'));
         let coloured = captured("trace", true, emit);
         assert!(
-            coloured.ends_with("\x1b[33m WARN\x1b[0m aspen: Said\n"),
+            coloured.ends_with("\x1b[33m WARN\x1b[0m aspen: Hello\n"),
             "{coloured:?}"
         );
     }

@@ -140,7 +140,7 @@ impl Clients {
 }
 
 impl Session<'_> {
-    /// Asks and writes down until told to stop.
+    /// Sends requests and records their results, until it is told to stop.
     pub(crate) fn run(mut self) {
         while !self.shared.stop.load(Ordering::Relaxed) {
             if self.rng.random_ratio(1, 10) {

@@ -109,8 +109,8 @@ fn exchange<'a>(lines: &'a [&'a str], key: &str) -> Result<&'a [&'a str]> {
 /// Checks that these lines have a write to the log or its write-ahead log, and then a successful
 /// fdatasync of the same file.
 fn check_durable(lines: &[&str]) -> Result<()> {
-    let [journal, log] = RAFT_LOG;
-    check_durable_in(journal, lines).or_else(|_| check_durable_in(log, lines))
+    let [wal, log] = RAFT_LOG;
+    check_durable_in(wal, lines).or_else(|_| check_durable_in(log, lines))
 }
 
 fn check_durable_in(name: &str, lines: &[&str]) -> Result<()> {

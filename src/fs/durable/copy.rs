@@ -21,7 +21,7 @@ const HOLE_BYTES: usize = 1 << 20;
 static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
 /// Lengths of read-ahead requests. The kernel shortens a request to the disk's `max_sectors_kb`.
 /// Most disks accept the first of these lengths, and all accept the second.
-const AHEAD_BYTES: [u64; 2] = [1 << 20, 128 << 10];
+const READ_AHEAD_BYTES: [u64; 2] = [1 << 20, 128 << 10];
 
 /// How [`copy`] made its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -214,14 +214,14 @@ pub fn read_ahead(file: impl AsFd, offset: u64, length: u64) {
     let end = offset.saturating_add(length);
     // Request the range twice. Long requests come first, because they need fewer disk operations.
     // Short requests follow, and cover whatever the kernel cut from the long ones.
-    for max_bytes in AHEAD_BYTES {
+    for max_bytes in READ_AHEAD_BYTES {
         let mut at = offset;
         while at < end {
             let wanted = (end - at).min(max_bytes);
             advise(&file, at, wanted, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
             at += wanted;
         }
-        if length <= AHEAD_BYTES[1] {
+        if length <= READ_AHEAD_BYTES[1] {
             return;
         }
     }

@@ -16,7 +16,7 @@ use crate::fs::durable;
 /// Bytes of the pieces of [`with_large_reads`].
 const PIECE_BYTES: usize = 1 << 20;
 /// How many pieces a backward scan asks for in advance, so that the disk has several to read.
-const PIECES_AHEAD: i64 = 8;
+const READ_AHEAD_PIECES: i64 = 8;
 /// Maximum distance between two reads that count as a scan, in either direction. A thread that reads
 /// only scattered pages needs no pieces.
 const DENSE_BYTES: i64 = 64 << 10;
@@ -114,7 +114,7 @@ impl Piece {
         self.bytes.truncate(usize::try_from(read).unwrap_or(0));
         self.file = Some(file);
         if self.start < before
-            && let Ok(next) = u64::try_from(self.start - PIECES_AHEAD * length)
+            && let Ok(next) = u64::try_from(self.start - READ_AHEAD_PIECES * length)
         {
             // SAFETY: SQLite has the file open.
             let file = unsafe { BorrowedFd::borrow_raw(file) };

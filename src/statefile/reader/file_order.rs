@@ -126,9 +126,9 @@ impl Source {
         let header = Header::read(&self.file).map_err(io::Error::other)?;
         let commit = header.commit().map_err(io::Error::other)?;
         let mut read = |at, page: &mut [u8]| overlay.read_at(at, page);
-        let ahead = |at, length| durable::read_ahead(&self.file, at, length);
+        let prefetch = |at, length| durable::read_ahead(&self.file, at, length);
         let leaves =
-            redb_tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read, &ahead)?;
+            redb_tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read, &prefetch)?;
         if leaves.has_oversized() {
             return Err(Unsortable::LongRow);
         }

@@ -169,7 +169,7 @@ impl WrittenCopy {
     }
 }
 
-/// What a changed copy is said to have.
+/// What the verification finds in a changed copy.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Found {
     Nothing,

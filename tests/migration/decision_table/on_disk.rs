@@ -363,9 +363,9 @@ fn the_redb_backend_refuses_a_sqlite_file_with_the_migration_date_and_working_ad
 
     let (dir, text) = migrated();
     let (_, command) = text.split_once("keep what was written since: ").unwrap();
-    let (convert, set_aside) = command.split_once(", then ").unwrap();
+    let (convert, move_sqlite) = command.split_once(", then ").unwrap();
     let tool = Path::new(migrate_program()).parent().unwrap().display();
-    for command in [convert, set_aside] {
+    for command in [convert, move_sqlite] {
         let command = format!("PATH={tool}:$PATH; {command}");
         let output = Command::new("sh").args(["-c", &command]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
