@@ -11,15 +11,16 @@
 //! These checks keep blocking work off the event loop:
 //!
 //! - Lints (`clippy.toml`): only this module may call the runtime's functions that start blocking
-//!   work or resolve names. Only `src/fs` may call the standard library's file functions.
-//! - `assert_may_wait`: test builds panic if the event loop opens, reads or syncs a file through
+//!   work or resolve names. Outside `src/fs`, each call of the standard library's file functions
+//!   needs an explicit exception.
+//! - `assert_may_wait`: debug builds panic if the event loop opens, reads or syncs a file through
 //!   `src/fs`, or accesses a database or the Raft log's file.
 //! - No rule forbids sleeping, waiting for a lock or a channel, or computing on the event loop.
 //!   Locks that async code takes are held for work in memory only. Tests with real nodes poll
 //!   `/livez` all the time, and fail if an answer is late (`tests/common/probe.rs`).
 //!
-//! On a runtime with one thread the caller does the work itself. Then everything happens in one
-//! order, which simulated clusters rely on.
+//! On tokio's current-thread runtime, which `aspen-node` never uses, the caller does the work
+//! itself. The order of events is then deterministic, which simulated clusters rely on.
 
 #![allow(clippy::disallowed_methods)] // only this module may start blocking work
 
@@ -44,7 +45,7 @@ thread_local! {
 
 /// Limits how many threads do one kind of blocking work at a time.
 pub(crate) struct Lane {
-    /// The name of its threads.
+    /// The name that a thread gets when it does this lane's work.
     name: &'static CStr,
     permits: Semaphore,
 }
@@ -52,17 +53,18 @@ pub(crate) struct Lane {
 /// Reads for clients. With SQLite, only `cluster.sqlite.pool_size` of them run at a time, and the
 /// others wait for a connection.
 pub(crate) static READS: Lane = Lane::new(c"read", 64);
-/// Reads of pages of keys. The limit is low, because each page may hold a value of 8 MiB before the
-/// memory budget for answers counts it.
+/// Range scans, one page of results each. The limit is low, because each page may hold a value of
+/// 8 MiB before the memory budget for answers counts it.
 pub(crate) static SCANS: Lane = Lane::new(c"scan", 8);
-/// Requests of operators, which may take minutes.
+/// Work that may take minutes: requests of operators, and the digests of the periodic comparison.
 pub(crate) static OPERATORS: Lane = Lane::new(c"operator", 16);
 /// All other work on files, such as the Raft log, snapshots and the configuration; see
 /// [`blocking`].
 static FILES: Lane = Lane::new(c"files", 64);
-/// Sizes and free space, for status and health. If the disk hangs, it blocks one thread only.
+/// Reads of file sizes and free space, for status and health. A disk that hangs blocks only one
+/// thread of this kind.
 pub(crate) static SIZES: Lane = Lane::new(c"sizes", 1);
-/// The kernel's information about the process.
+/// Builds the text of `/metrics`, which reads the kernel's information about the process.
 pub(crate) static PROCESS: Lane = Lane::new(c"process", 4);
 /// Lookups of host names. A name server that does not answer holds a thread for up to half a
 /// minute.
@@ -91,10 +93,11 @@ impl Lane {
         &'static self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
-        if has_one_thread() {
+        if on_current_thread_runtime() {
             return Ok(work());
         }
-        // The semaphore is never closed. The thread keeps its permit even if the caller stops waiting.
+        // The semaphore is never closed. The thread keeps its permit even if the caller stops
+        // waiting.
         let permit = self.permits.acquire().await.ok();
         spawn_blocking(move || {
             let _permit = permit;
@@ -116,7 +119,7 @@ fn run_named<T>(name: &'static CStr, work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Does `work` on this thread, which a test may block.
+/// Runs `work` on the current thread, where [`assert_may_wait`] then allows it to block.
 #[cfg(test)]
 pub(crate) fn in_a_test<T>(work: impl FnOnce() -> T) -> T {
     run_named(c"test", work)
@@ -129,7 +132,7 @@ pub(crate) fn in_a_test<T>(work: impl FnOnce() -> T) -> T {
 pub(crate) fn assert_may_wait() {
     #[cfg(debug_assertions)]
     if let Ok(runtime) = Handle::try_current() {
-        let may_block = CURRENT_WORK.get().is_some() || is_one_thread(&runtime);
+        let may_block = CURRENT_WORK.get().is_some() || is_current_thread_runtime(&runtime);
         assert!(
             may_block,
             "this waits on the event loop; use crate::blocking_pool"
@@ -160,7 +163,7 @@ type WorkerJob = Box<dyn FnOnce() + Send>;
 
 /// A thread that runs jobs in order. It ends when the `Worker` is dropped and the queue is empty.
 pub(crate) struct Worker {
-    /// None on a runtime with one thread.
+    /// `None` on a current-thread runtime, where the caller runs each job itself.
     queue: Option<Sender<WorkerJob>>,
 }
 
@@ -170,12 +173,12 @@ pub(crate) struct Worker {
 pub(crate) struct WorkerGone;
 
 impl Worker {
-    /// Starts a thread of that name, which has 15 bytes at most.
+    /// Starts the thread. `name` may have at most 15 bytes.
     ///
     /// # Errors
     /// When the system cannot create a thread.
     pub(crate) fn start(name: &'static str) -> Result<Self, NoThread> {
-        if has_one_thread() {
+        if on_current_thread_runtime() {
             return Ok(Self { queue: None });
         }
         let (queue, jobs) = channel::<WorkerJob>();
@@ -183,8 +186,8 @@ impl Worker {
         Ok(Self { queue: Some(queue) })
     }
 
-    /// Runs `work` after all earlier jobs, and waits for it. The thread then runs `afterwards`, which
-    /// only later jobs wait for.
+    /// Runs `work` after all earlier jobs, and waits for it. The thread then runs `afterwards`,
+    /// which delays later jobs but not the caller.
     ///
     /// # Errors
     /// When this or earlier work panicked.
@@ -209,11 +212,11 @@ impl Worker {
     }
 }
 
-fn has_one_thread() -> bool {
-    is_one_thread(&Handle::current())
+fn on_current_thread_runtime() -> bool {
+    is_current_thread_runtime(&Handle::current())
 }
 
-fn is_one_thread(runtime: &Handle) -> bool {
+fn is_current_thread_runtime(runtime: &Handle) -> bool {
     runtime.runtime_flavor() == RuntimeFlavor::CurrentThread
 }
 
@@ -245,10 +248,10 @@ impl<T: Send + 'static> Drop for DropInBackground<T> {
 }
 
 /// On the event loop, passes `work` to another thread and does not wait. Elsewhere, runs it
-/// directly. It is meant for `drop`, which cannot be async.
+/// directly. This function is meant for `drop`, which cannot be async.
 pub(crate) fn in_background(work: impl FnOnce() + Send + 'static) {
     match Handle::try_current() {
-        Ok(runtime) if !is_one_thread(&runtime) && CURRENT_WORK.get().is_none() => {
+        Ok(runtime) if !is_current_thread_runtime(&runtime) && CURRENT_WORK.get().is_none() => {
             drop(runtime.spawn_blocking(move || run_named(c"files", work)));
         }
         _ => work(),

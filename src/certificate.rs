@@ -38,33 +38,33 @@ pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read.
-    #[error("cannot read the {what} {}; correct {key}, or let the node's user read it", path.display())]
+    #[error("cannot read the {what} {}; correct {setting}, or let the node's user read it", path.display())]
     Read {
         /// The file.
         path: PathBuf,
         /// What it should hold.
         what: &'static str,
-        /// The key of the configuration that names it.
-        key: &'static str,
+        /// The setting that names the file.
+        setting: &'static str,
         /// The reason.
         source: io::Error,
     },
-    /// A file holds something else.
-    #[error("{} holds no {what} as PEM; correct {key}, or put a {what} there", path.display())]
+    /// A file is not valid PEM, or holds no item of the expected type.
+    #[error("{} holds no {what} as PEM; correct {setting}, or put a {what} there", path.display())]
     Pem {
         /// The file.
         path: PathBuf,
         /// What it should hold.
         what: &'static str,
-        /// The key of the configuration that names it.
-        key: &'static str,
+        /// The setting that names the file.
+        setting: &'static str,
         /// The reason; `None` if the file merely has no item of that type.
         source: Option<pem::Error>,
     },
     /// The certificate cannot be used with the key.
     #[error(
-        "the certificate in {} cannot be used with the key in {}; put the key there that the \
-         certificate was made for",
+        "the certificate in {} cannot be used with the key in {}; use the private key that belongs \
+         to the certificate",
         certificate.display(),
         key.display()
     )]
@@ -84,7 +84,8 @@ pub enum TlsError {
         /// The reason.
         source: rustls::Error,
     },
-    /// The certificate for TLS between nodes is not this node's.
+    /// The certificate for TLS between nodes does not name this node, or is not for both servers
+    /// and clients.
     #[error(
         "the certificate in {} is not this node's: it has to name {name} (subjectAltName = \
          DNS:{name}), and to be for both ends of a connection (extendedKeyUsage = serverAuth, \
@@ -125,7 +126,7 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    /// The exit code: [`Exit::Config`], unless a file that is there cannot be read.
+    /// The exit code: [`Exit::Config`], unless a file exists but cannot be read.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
@@ -137,34 +138,35 @@ impl TlsError {
     }
 }
 
-/// The keys of the configuration that name the files.
+/// The settings that name the certificate's file and the private key's file, for error messages.
 #[derive(Clone, Copy)]
-pub(crate) struct Names {
+pub(crate) struct SettingNames {
     pub(crate) certificate: &'static str,
     pub(crate) key: &'static str,
 }
 
-/// The certificate that a node presents, with its key and warnings of one sentence each.
+/// The certificate that a node presents, with its private key.
 pub(crate) struct OwnCertificate {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
     /// When the certificate expires, in seconds since 1970; 0 if unknown.
     pub(crate) expiry: u64,
+    /// Problems that do not keep the node from using the certificate, one sentence each.
     pub(crate) warnings: Vec<String>,
 }
 
-/// What a file should hold, and the key of the configuration that names it.
+/// What a file should hold, and the setting that names the file.
 type ConfiguredFile = (&'static str, &'static str);
 
 /// Reads a certificate (with its chain) and its key.
 pub(crate) fn read_own(
     certificate: &Path,
     key: &Path,
-    names: Names,
+    settings: SettingNames,
     now: SystemTime,
 ) -> Result<OwnCertificate, TlsError> {
     let chain: Vec<CertificateDer<'static>> =
-        read_all(certificate, ("certificate", names.certificate))?;
+        read_all(certificate, ("certificate", settings.certificate))?;
     let (mut expiry, mut warnings) = (0, Vec::new());
     // This parser is stricter than rustls, and is used only for the expiry and the warnings. So a
     // certificate that it rejects is not an error here.
@@ -174,7 +176,7 @@ pub(crate) fn read_own(
         warnings.extend(validity_warning(certificate, &own, now));
         warnings.extend(authority_warning(certificate, &own));
     }
-    let wanted = ("private key", names.key);
+    let wanted = ("private key", settings.key);
     let pem = read_file(key, wanted)?;
     let private = PrivateKeyDer::from_pem_slice(&pem);
     let private = private.map_err(|source| pem_error(key, wanted, source))?;
@@ -198,10 +200,10 @@ pub(crate) fn allows_server_and_client_auth(der: &CertificateDer<'_>) -> bool {
     usages.0.contains(&ID_KP_SERVER_AUTH) && usages.0.contains(&ID_KP_CLIENT_AUTH)
 }
 
-/// Whether two of these lists name the same authority.
+/// Whether two of these lists name the same authority. Lists that cannot be parsed are ignored.
 pub(crate) fn share_an_issuer(lists: &[CertificateRevocationListDer<'_>]) -> bool {
-    let read = |list| <x509_cert::crl::CertificateList>::from_der(list).ok();
-    let mut lists = lists.iter().filter_map(|list| read(list));
+    let parse = |list| <x509_cert::crl::CertificateList>::from_der(list).ok();
+    let mut lists = lists.iter().filter_map(|list| parse(list));
     let mut issuers = std::collections::BTreeSet::new();
     !lists.all(|list| issuers.insert(list.tbs_cert_list.issuer.to_string()))
 }
@@ -220,7 +222,7 @@ pub(crate) fn read_all<T: PemObject>(
     }
 }
 
-fn read_file(path: &Path, (what, key): ConfiguredFile) -> Result<Vec<u8>, TlsError> {
+fn read_file(path: &Path, (what, setting): ConfiguredFile) -> Result<Vec<u8>, TlsError> {
     let read = durable::read_configured(path, MAX_BYTES + 1).and_then(|bytes| {
         // A truncated revocation list could lack a revoked certificate.
         match bytes.len() as u64 > MAX_BYTES {
@@ -233,21 +235,22 @@ fn read_file(path: &Path, (what, key): ConfiguredFile) -> Result<Vec<u8>, TlsErr
     read.map_err(|source| TlsError::Read {
         path: path.to_owned(),
         what,
-        key,
+        setting,
         source,
     })
 }
 
-fn pem_error(path: &Path, (what, key): ConfiguredFile, source: pem::Error) -> TlsError {
+fn pem_error(path: &Path, (what, setting): ConfiguredFile, source: pem::Error) -> TlsError {
     TlsError::Pem {
         path: path.to_owned(),
         what,
-        key,
+        setting,
         source: Some(source).filter(|source| !matches!(source, pem::Error::NoItemsFound)),
     }
 }
 
-/// A warning if the certificate in use has expired or expires soon. `expiry` is in seconds since 1970.
+/// A warning if the certificate in use has expired or expires soon. `expiry` is in seconds since
+/// 1970.
 pub(crate) fn expiry_warning(path: &Path, expiry: u64, now: SystemTime) -> Option<String> {
     let expiry = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(expiry))?;
     let left = expiry.duration_since(now).unwrap_or_default();
@@ -278,8 +281,8 @@ fn authority_warning(path: &Path, own: &Certificate) -> Option<String> {
     })
 }
 
-/// A warning if the certificate has expired, expires soon or is not valid yet. Clients refuse an
-/// invalid certificate, but the node does not stop for it here.
+/// A warning if the certificate has expired, expires soon or is not valid yet. The node still uses
+/// an invalid certificate, although clients refuse it.
 fn validity_warning(path: &Path, own: &Certificate, now: SystemTime) -> Option<String> {
     let path = path.display();
     let validity = own.tbs_certificate().validity();
@@ -310,17 +313,23 @@ fn validity_warning(path: &Path, own: &Certificate, now: SystemTime) -> Option<S
     }
 }
 
-/// A warning if every user may read the key.
+/// A warning if the mode of the key's file lets "others" read or write it.
 #[allow(clippy::disallowed_methods)] // must follow symbolic links, as reading the key does
 fn permission_warning(path: &Path) -> Option<String> {
     use std::os::unix::fs::PermissionsExt as _;
     let mode = std::fs::metadata(path).ok()?.permissions().mode();
-    (mode & 0o007 != 0).then(|| {
-        let (shown, word) = (path.display(), shell::path(path));
-        format!(
-            "The private key in {shown} can be read by every user of this machine; chmod 640 {word}"
-        )
-    })
+    let access = if mode & 0o004 != 0 {
+        "read"
+    } else if mode & 0o002 != 0 {
+        "changed"
+    } else {
+        return None;
+    };
+    let (shown, quoted) = (path.display(), shell::path(path));
+    Some(format!(
+        "The private key in {shown} can be {access} by every user of this machine; \
+         chmod 640 {quoted}"
+    ))
 }
 
 #[cfg(test)]

@@ -16,7 +16,8 @@ pub enum Exit {
     Usage = 64,
     /// The data is wrong: corrupt, mismatched, in conflict (`EX_DATAERR`).
     Data = 65,
-    /// There is no source to read, or the data was taken away (`EX_NOINPUT`).
+    /// A file to read is missing, or data files were removed or replaced while they were in use
+    /// (`EX_NOINPUT`).
     NoInput = 66,
     /// A bug in Aspen (`EX_SOFTWARE`).
     Software = 70,
@@ -24,7 +25,8 @@ pub enum Exit {
     TargetExists = 73,
     /// Input or output failed, or the disk is full (`EX_IOERR`).
     Io = 74,
-    /// Another process holds a lock; try again later (`EX_TEMPFAIL`).
+    /// A temporary failure; try again later (`EX_TEMPFAIL`). For example, another process holds a
+    /// lock, a node is unavailable, or a manual migration was stopped.
     Locked = 75,
     /// Not permitted (`EX_NOPERM`).
     Permission = 77,
@@ -52,7 +54,7 @@ impl Exit {
 /// Parses the command line of this process. If there is nothing to run, prints help or an error.
 ///
 /// # Errors
-/// The exit code, when nothing is to be run.
+/// The exit code: [`Exit::Ok`] after `--help` or `--version`, [`Exit::Usage`] after an error.
 pub fn command_line<A: clap::Parser>() -> Result<A, Exit> {
     A::try_parse().map_err(|error| {
         // If printing fails, there is still the exit code.
@@ -64,7 +66,7 @@ pub fn command_line<A: clap::Parser>() -> Result<A, Exit> {
     })
 }
 
-/// What to do about an address that cannot be listened on.
+/// Advice for the operator when binding a listener fails with `error`.
 pub(crate) fn cannot_listen(error: &std::io::Error) -> &'static str {
     match error.kind() {
         std::io::ErrorKind::AddrInUse => {

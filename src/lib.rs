@@ -1,28 +1,31 @@
 //! Aspen: a Raft key-value node for systemd that migrates its legacy redb
 //! state machine to SQLite at start-up.
 //!
-//! The modules below are listed in the order in which a start uses them, and
-//! imports point only upwards in this list (`tests/project/house_style.rs` keeps it so):
+//! The modules below are listed roughly in the order in which a start uses them. A module imports
+//! only modules that are listed before it (`tests/project/house_style.rs` checks that):
 //!
-//! 1. [`exit`], [`panics`], [`threads`], [`blocking_pool`], [`resources`], [`fs`], [`format`](mod@format):
-//!    exit codes, panics that become errors, threads, how the event loop offloads blocking work,
-//!    resources that a process can exhaust, the data directory (names, lock, the only code that
-//!    changes files), and the formats of its files.
-//! 2. [`config`]: fragments from command line, environment and file become
-//!    validated settings; rewriting the file afterwards.
-//! 3. [`telemetry`], [`notify`]: messages to the journal and to systemd.
-//! 4. [`statefile`]: a state machine as a file of either engine: reading, copying, verifying.
-//! 5. [`migration`]: from whatever is on disk to storage that may be opened.
-//! 6. [`offline`]: manual migration, for `aspen-migrate`.
-//! 7. [`storage`]: the Raft log and the state machines, opened only with the result of migration.
-//! 8. [`certificate`], [`lingering_close`]: certificates and keys for TLS, and how both listeners
-//!    close a connection.
-//! 9. [`raft`]: the node; the only place that names openraft.
-//! 10. [`http`]: the API.
-//! 11. [`service`]: start order, signals, stop order.
-//! 12. [`ctl`]: `aspenctl`, which queries nodes and works on the directory of a stopped node.
+//! 1. [`exit`]: exit codes.
+//! 2. [`panics`]: turns the panics of libraries into errors.
+//! 3. [`threads`]: starts threads.
+//! 4. [`blocking_pool`]: runs blocking work outside the event loop.
+//! 5. [`resources`]: resources that a process can run out of, such as disk space.
+//! 6. [`fs`]: the data directory: its file names, its lock, and the only code that changes files.
+//! 7. [`format`](mod@format): the formats of files and messages.
+//! 8. [`config`]: turns command line, environment and configuration file into validated settings,
+//!    and rewrites that file after a migration.
+//! 9. [`telemetry`], [`notify`]: messages to the journal and to systemd.
+//! 10. [`statefile`]: reads, copies and verifies the file of a state machine, of either engine.
+//! 11. [`migration`]: turns whatever is on disk into storage that may be opened.
+//! 12. [`offline`]: manual migration, for `aspen-migrate`.
+//! 13. [`storage`]: the Raft log and the state machines, opened only with the result of migration.
+//! 14. [`certificate`]: certificates and keys for TLS.
+//! 15. [`lingering_close`]: how the listeners for clients and for peers close a connection.
+//! 16. [`raft`]: the node; the only module that uses openraft.
+//! 17. [`http`]: the API.
+//! 18. [`service`]: start order, signals, stop order.
+//! 19. [`ctl`]: `aspenctl`, which queries nodes and works on the directory of a stopped node.
 //!
-//! The three programs in `src/bin/` parse, call one function here, and exit.
+//! The three programs in `src/bin/` only parse their arguments and call this library.
 
 // clippy.toml gives the reasons and the exceptions.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]

@@ -23,17 +23,17 @@ const PROGRESS_BYTES: usize = 256 << 10;
 
 /// Reads and discards incoming data after this end has stopped sending.
 pub(crate) struct Drain {
-    time: Duration,
+    timeout: Duration,
     deadline: Option<Pin<Box<Sleep>>>,
-    read: usize,
+    drained: usize,
 }
 
 impl Drain {
-    pub(crate) fn new(time: Duration) -> Self {
+    pub(crate) fn new(timeout: Duration) -> Self {
         Self {
-            time,
+            timeout,
             deadline: None,
-            read: 0,
+            drained: 0,
         }
     }
 
@@ -42,15 +42,18 @@ impl Drain {
         self.deadline.is_some()
     }
 
-    /// Ready once the other end has closed, too, takes too long, or has sent too much.
+    /// Ready once the other end has closed or is gone, the timeout has expired, or
+    /// [`MAX_DRAINED_BYTES`] have been read.
     pub(crate) fn poll<S>(&mut self, stream: &mut S, cx: &mut Context<'_>) -> Poll<()>
     where
         S: AsyncRead + Unpin,
     {
-        let time = self.time;
-        let deadline = self.deadline.get_or_insert_with(|| Box::pin(sleep(time)));
+        let timeout = self.timeout;
+        let deadline = self
+            .deadline
+            .get_or_insert_with(|| Box::pin(sleep(timeout)));
         let mut bytes = [0; 16 << 10];
-        while self.read < MAX_DRAINED_BYTES && deadline.as_mut().poll(cx).is_pending() {
+        while self.drained < MAX_DRAINED_BYTES && deadline.as_mut().poll(cx).is_pending() {
             let mut into = ReadBuf::new(&mut bytes);
             let result = ready!(Pin::new(&mut *stream).poll_read(cx, &mut into));
             let length = into.filled().len();
@@ -58,17 +61,18 @@ impl Drain {
                 // The other end has closed, or is gone.
                 break;
             }
-            let before = self.read;
-            self.read += length;
-            if before / PROGRESS_BYTES < self.read / PROGRESS_BYTES {
-                deadline.as_mut().reset(Instant::now() + time);
+            let drained_before = self.drained;
+            self.drained += length;
+            if drained_before / PROGRESS_BYTES < self.drained / PROGRESS_BYTES {
+                deadline.as_mut().reset(Instant::now() + timeout);
             }
         }
         Poll::Ready(())
     }
 }
 
-/// A connection whose shutdown waits until the other end has closed, too.
+/// A connection whose shutdown waits until the other end has closed, too, within the limits of
+/// [`Drain`].
 pub(crate) struct LingeringClose<S> {
     inner: S,
     drain: Drain,

@@ -1,10 +1,11 @@
-//! Messages to the service manager (sd_notify(3)). Without one, nothing is sent.
+//! Messages to the service manager (sd_notify(3)). Without a service manager, nothing is sent.
 //!
 //! The `sd-notify` crate formats the messages. It does not send them, because it reads the address
 //! from the environment at every call, and mistakes an abstract address (`@name`) for a file name.
 //!
-//! The environment stays as it is: to change it is undefined behaviour while other threads may read
-//! it. Aspen starts no process that could inherit `NOTIFY_SOCKET`.
+//! `NOTIFY_SOCKET` is not removed from the environment: changing the environment is undefined
+//! behaviour while other threads may read it. Aspen starts no process that could inherit the
+//! variable.
 
 use parking_lot::Mutex;
 use sd_notify::NotifyState;
@@ -31,12 +32,12 @@ pub const MAX_STATUS: usize = 2048;
 ///
 /// It enforces the order of a service's life cycle, in whatever order threads call it. `READY=1` is
 /// never sent before [`ready`](Self::ready) or after [`stopping`](Self::stopping). The timeout is
-/// not extended once a stop has begun. Errors are logged once, at debug level, and change nothing
-/// else.
+/// not extended once a stop has begun. The first error in sending is logged at debug level. Errors
+/// have no other effect.
 ///
-/// Unlike libsystemd, no call here waits for the service manager to read. While the queue is full,
-/// the last message of each kind is kept, and is sent with the next call, [`retry`](Self::retry) or
-/// [`finish`](Self::finish).
+/// Unlike libsystemd, no call here waits for the service manager to read. While its socket's queue
+/// is full, the last message of each kind is kept. It is sent with the next message, or by
+/// [`retry`](Self::retry) or [`finish`](Self::finish).
 #[derive(Clone, Debug, Default)]
 pub struct Notify(Option<Arc<ManagerSocket>>);
 
@@ -72,13 +73,13 @@ impl Notify {
     pub fn from_env() -> Self {
         match std::env::var_os("NOTIFY_SOCKET") {
             Some(address) if !address.is_empty() => {
-                Self::to(&address, sd_notify::watchdog_enabled())
+                Self::for_address(&address, sd_notify::watchdog_enabled())
             }
             _ => Self(None),
         }
     }
 
-    fn to(address: &OsStr, watchdog: Option<Duration>) -> Self {
+    fn for_address(address: &OsStr, watchdog: Option<Duration>) -> Self {
         let connected = socket_address(address).and_then(|address| {
             let socket = UnixDatagram::unbound()?;
             socket.set_nonblocking(true)?;
@@ -110,7 +111,7 @@ impl Notify {
         });
     }
 
-    /// The node serves (`READY=1`).
+    /// Reports that the node serves (`READY=1`).
     pub fn ready(&self, status: &str) {
         self.send(|phase| {
             if !matches!(phase, ServicePhase::Starting | ServicePhase::Ready) {
@@ -188,7 +189,7 @@ impl Notify {
         self.0.as_ref().and_then(|manager| manager.watchdog)
     }
 
-    /// A sign of life (`WATCHDOG=1`). Does nothing where none is expected.
+    /// Sends `WATCHDOG=1`. Does nothing if the service manager expects no pings.
     pub fn ping_watchdog(&self) {
         if self.watchdog().is_some() {
             self.send(|_| Some(vec![NotifyState::Watchdog]));
@@ -235,7 +236,8 @@ impl Notify {
 }
 
 impl ManagerSocket {
-    /// Sends as many messages as there is room for. Messages that cannot be sent at all are dropped.
+    /// Sends as many messages as there is room for. Messages that cannot be sent at all are
+    /// dropped.
     fn send(&self, unsent: &mut VecDeque<String>) -> io::Result<()> {
         let mut result = Ok(());
         while let Some(message) = unsent.front() {
@@ -273,7 +275,8 @@ fn socket_address(address: &OsStr) -> io::Result<SocketAddr> {
     }
 }
 
-/// Formats one assignment. A line break in a status would begin another assignment, such as `READY=1`.
+/// Formats one assignment. A line break in a status would begin another assignment, such as
+/// `READY=1`.
 fn format_assignment(assignment: &NotifyState<'_>) -> String {
     let NotifyState::Status(status) = assignment else {
         return format!("{assignment}\n");

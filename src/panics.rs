@@ -5,10 +5,11 @@ use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind, set_hook, take_h
 use std::sync::Once;
 
 thread_local! {
+    /// Whether this thread is inside a call of `contained`.
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Reports panics that are not contained through `report`, instead of on standard error.
+/// Passes each panic outside [`contained`] to `report`, instead of printing it on standard error.
 pub fn report_with(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) {
     set_hook(Box::new(move |info| {
         if !CONTAINED.get() {
@@ -26,9 +27,9 @@ pub fn report_with(report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) 
 pub fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     static INSTALL_HOOK: Once = Once::new();
     INSTALL_HOOK.call_once(|| report_with(take_hook()));
-    let outer = CONTAINED.replace(true);
+    let was_contained = CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
-    CONTAINED.set(outer);
+    CONTAINED.set(was_contained);
     result.map_err(|panic| {
         let reason = panic
             .downcast_ref::<String>()

@@ -33,9 +33,9 @@ pub enum Exhausted {
     Quota,
     /// The size of one file, which has reached its limit.
     FileSize,
-    /// Descriptors of this process.
+    /// File descriptors of this process.
     Files,
-    /// Descriptors of all processes together.
+    /// File descriptors of all processes together.
     SystemFiles,
     /// Memory.
     Memory,
@@ -81,14 +81,14 @@ impl Exhausted {
         SQLITE_RESIZE_LACKED_SPACE.load(Ordering::Relaxed)
     }
 
-    /// The kind of space that SQLite last ran out of.
+    /// The kind of space that SQLite last ran out of; [`Self::Disk`] if none was recorded.
     #[must_use]
     pub fn last_sqlite_shortage() -> Self {
         let error = io::Error::from_raw_os_error(SQLITE_SPACE_ERRNO.load(Ordering::Relaxed));
         Self::of(&error).unwrap_or(Self::Disk)
     }
 
-    /// Whether the resource is a kind of space: the same operation succeeds once space is available.
+    /// Whether the resource is a kind of space: the operation succeeds once space is available.
     #[must_use]
     pub fn is_space(self) -> bool {
         matches!(
@@ -146,7 +146,7 @@ pub fn cure(error: &io::Error, otherwise: &'static str) -> &'static str {
     Exhausted::of(error).map_or(otherwise, Exhausted::cure)
 }
 
-/// The process may open too few files to do anything.
+/// The process's limit of open files is below [`MIN_OPEN_FILES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this process may open {found} files, and needs {MIN_OPEN_FILES}; {}",
@@ -171,11 +171,11 @@ impl TooFewFiles {
 /// - The soft limit of open files is raised to the hard limit. The default soft limit is low only
 ///   for programs that use `select`, and Aspen does not use it.
 /// - A write that reaches `ulimit -f` returns an error. By default, SIGXFSZ would kill the process.
-/// - A thread that writes to a mapped file waits until there is space, where SIGBUS would end the
-///   process: see [`mapped_files`].
+/// - A thread that writes to a mapped file waits until there is space. By default, SIGBUS would
+///   kill the process: see [`mapped_files`].
 ///
 /// # Errors
-/// When fewer than [`MIN_OPEN_FILES`] may be open.
+/// When the limit of open files is still below [`MIN_OPEN_FILES`].
 pub fn prepare() -> Result<(), TooFewFiles> {
     // If a handler cannot be installed or a limit cannot be raised, the default behaviour remains.
     let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());

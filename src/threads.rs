@@ -36,7 +36,7 @@ impl From<NoThread> for io::Error {
     }
 }
 
-/// Starts a thread that may outlive its caller. Its name has 15 bytes at most.
+/// Starts a thread that may outlive its caller. The kernel keeps only 15 bytes of `name`.
 ///
 /// # Errors
 /// When the system cannot start a thread.
@@ -71,7 +71,7 @@ fn handled_signals() -> SigSet {
     SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP])
 }
 
-/// Blocks the handled signals on this thread for good, then does `work`.
+/// Blocks the handled signals on this thread permanently, then does `work`.
 fn without_signals<T>(work: impl FnOnce() -> T) -> T {
     // This fails only for invalid arguments.
     let _ = handled_signals().thread_block();
@@ -122,8 +122,8 @@ pub fn end_process_unless(keep_running: &AtomicBool, exit: Exit) {
     }
 }
 
-/// [`STOP_WITHIN`], unless a test overrides it with `ASPEN_TEST_STOP_WITHIN_MS`. The override lets a
-/// test check how work ends by itself, even on a busy machine.
+/// [`STOP_WITHIN`], unless a test overrides it with `ASPEN_TEST_STOP_WITHIN_MS`. The override lets
+/// a test check how work ends by itself, even on a busy machine.
 fn stop_within() -> Duration {
     #[cfg(debug_assertions)]
     if let Some(limit) = std::env::var("ASPEN_TEST_STOP_WITHIN_MS")
@@ -173,12 +173,12 @@ mod tests {
 
     #[test]
     fn set_on_drop_sets_its_flag_during_a_panic() {
-        let over = AtomicBool::new(false);
+        let flag = AtomicBool::new(false);
         let reason: Result<(), _> = crate::panics::contained(|| {
-            let _over = SetOnDrop(&over);
+            let _guard = SetOnDrop(&flag);
             panic!("for the test")
         });
         assert_eq!(reason, Err("for the test".to_owned()));
-        assert!(over.load(Ordering::Acquire));
+        assert!(flag.load(Ordering::Acquire));
     }
 }

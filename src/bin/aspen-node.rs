@@ -11,11 +11,11 @@ use nix::sys::prctl;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // This comes first: a signal may arrive at any time, and would end the process.
+    // This comes first: SIGHUP, SIGUSR1 or SIGUSR2 would end the process until they are blocked.
     service::hold_signals();
-    // The allocator spreads small objects over a large address range. Each huge page there would be
-    // resident for a few kilobytes of data: 20 MB more when idle. A failure of this call costs only
-    // performance.
+    // Turn off transparent huge pages. The allocator spreads small objects over a large address
+    // range, so a few kilobytes of data would keep a whole huge page resident: 20 MB more when
+    // idle. If the call fails, the node only uses more memory.
     let _ = prctl::set_thp_disable(true);
     match exit::command_line::<NodeArguments>() {
         Ok(arguments) => run(&arguments).into(),

@@ -8,7 +8,7 @@ use super::settings::{ClusterSettings, Settings};
 
 /// More than this many heartbeat intervals must fit into the election timeout. Then two heartbeats
 /// in a row can be lost without an election.
-const HEARTBEATS_PER_ELECTION: u32 = 3;
+const HEARTBEATS_PER_ELECTION_TIMEOUT: u32 = 3;
 
 /// The keys that TLS between nodes needs.
 const PEER_TLS: [&str; 3] = [
@@ -21,8 +21,8 @@ const PEER_TLS: [&str; 3] = [
 pub(super) fn conflicts(settings: &Settings) -> Vec<SettingsConflict> {
     let mut found = Vec::new();
     found.extend(incomplete_http_tls(settings));
-    found.extend(second_without_first(settings));
-    found.extend(unprotected_listener(settings));
+    found.extend(second_secret_without_main(settings));
+    found.extend(unprotected_http_listener(settings));
     found.extend(slow_heartbeat(settings));
     found.extend(incomplete_peer_tls(&settings.cluster));
     found.extend(both_secret_and_certificates(&settings.cluster));
@@ -38,7 +38,7 @@ pub(super) fn conflicts(settings: &Settings) -> Vec<SettingsConflict> {
 /// would have the same id.
 fn address_of_another_member(settings: &Settings) -> Option<SettingsConflict> {
     if settings.cluster.join {
-        // A joining node may replace the other node on the same machine.
+        // A joining node can replace an initial member, and reuse its address with a new id.
         return None;
     }
     let (id, listen) = (settings.node.id, settings.cluster.peer_listen);
@@ -54,8 +54,8 @@ fn address_of_another_member(settings: &Settings) -> Option<SettingsConflict> {
         key: "node.id".into(),
         related_keys: vec!["cluster.peer_listen".into()],
         message: format!(
-            "found {id}, and cluster.peer_listen is the address of node {other} in \
-             cluster.initial_members; expected the id {other} here, or another address there"
+            "found {id}, but cluster.peer_listen is the address of node {other} in \
+             cluster.initial_members; set node.id = {other}, or change cluster.peer_listen"
         ),
     })
 }
@@ -71,15 +71,15 @@ fn incomplete_http_tls(settings: &Settings) -> Option<SettingsConflict> {
     Some(SettingsConflict {
         key: present.into(),
         related_keys: vec![missing.into()],
-        message: format!("found this file only, expected {missing} as well"),
+        message: format!("found {present} without {missing}; set both"),
     })
 }
 
-/// Refuses a second token or secret that is set without the first one. The operator could wrongly
-/// believe that the listener is properly protected.
-fn second_without_first(settings: &Settings) -> impl Iterator<Item = SettingsConflict> {
+/// Refuses a `second_*` token or secret, which is used during a rotation, if the main one is not
+/// set. The operator could wrongly believe that the listener is properly protected.
+fn second_secret_without_main(settings: &Settings) -> impl Iterator<Item = SettingsConflict> {
     let (http, cluster) = (&settings.http, &settings.cluster);
-    let seconds = [
+    let pairs = [
         (
             "http.second_token",
             &http.second_token,
@@ -99,17 +99,17 @@ fn second_without_first(settings: &Settings) -> impl Iterator<Item = SettingsCon
             &cluster.secret,
         ),
     ];
-    let alone = seconds
+    let alone = pairs
         .into_iter()
-        .filter(|(_, second, _, first)| second.is_some() && first.is_none());
-    alone.map(|(second, _, first, _)| SettingsConflict {
+        .filter(|(_, second, _, main)| second.is_some() && main.is_none());
+    alone.map(|(second, _, main, _)| SettingsConflict {
         key: second.into(),
-        related_keys: vec![first.into()],
-        message: format!("found this alone, expected {first} as well"),
+        related_keys: vec![main.into()],
+        message: format!("found {second} without {main}; set both"),
     })
 }
 
-fn unprotected_listener(settings: &Settings) -> Option<SettingsConflict> {
+fn unprotected_http_listener(settings: &Settings) -> Option<SettingsConflict> {
     let http = &settings.http;
     let listen = http.listen;
     if http.insecure || listen.ip().to_canonical().is_loopback() {
@@ -121,19 +121,24 @@ fn unprotected_listener(settings: &Settings) -> Option<SettingsConflict> {
         (false, true) => "http.tls_certificate and http.tls_key",
         (false, false) => "http.tls_certificate, http.tls_key and http.token",
     };
-    // Without TLS, a token would not be enough.
-    let needed: &[&str] = match http.tls() {
+    let danger = match http.token {
+        Some(_) => "the token and the data would travel unencrypted",
+        None => "anyone there could read and write everything",
+    };
+    // The conflict is not reported if the value of a related key was refused. Without TLS, the
+    // conflict exists whatever the token is, so a refused token must not hide it.
+    let related: &[&str] = match http.tls() {
         Some(_) => &["http.token"],
         None => &["http.tls_certificate", "http.tls_key"],
     };
-    let related_keys = needed.iter().chain(&["http.insecure"]);
+    let related_keys = related.iter().chain(&["http.insecure"]);
     Some(SettingsConflict {
         key: "http.listen".into(),
         related_keys: related_keys.map(|key| (*key).to_owned()).collect(),
         message: format!(
-            "found \"{listen}\", which other machines can reach, so anyone there could \
-             read and write everything; set {missing}, or listen on a loopback address such as \
-             \"127.0.0.1:{}\", or set http.insecure = true to accept that",
+            "found \"{listen}\", which other machines can reach, so {danger}; set {missing}, or \
+             listen on a loopback address such as \"127.0.0.1:{}\", or set http.insecure = true \
+             to accept that",
             listen.port()
         ),
     })
@@ -141,7 +146,7 @@ fn unprotected_listener(settings: &Settings) -> Option<SettingsConflict> {
 
 fn slow_heartbeat(settings: &Settings) -> Option<SettingsConflict> {
     let (election_timeout, heartbeat) = (settings.raft.election_timeout, settings.raft.heartbeat);
-    (heartbeat * HEARTBEATS_PER_ELECTION >= election_timeout).then(|| SettingsConflict {
+    (heartbeat * HEARTBEATS_PER_ELECTION_TIMEOUT >= election_timeout).then(|| SettingsConflict {
         key: "raft.heartbeat_ms".into(),
         related_keys: vec!["raft.election_timeout_ms".into()],
         message: format!(
@@ -199,8 +204,8 @@ fn unprotected_peer_listener(cluster: &ClusterSettings) -> Option<SettingsConfli
         related_keys: related_keys.map(|key| (*key).to_owned()).collect(),
         message: format!(
             "found \"{listen}\", which other machines can reach, so anyone there could \
-             pose as a node; set cluster.secret to the same value on all nodes, or {}, or listen on a \
-             loopback address such as \"127.0.0.1:{}\"",
+             pose as a node; set cluster.secret to the same value on all nodes, or set all of {}, \
+             or listen on a loopback address such as \"127.0.0.1:{}\"",
             PEER_TLS.join(", "),
             listen.port()
         ),
@@ -235,9 +240,7 @@ fn incomplete_members(settings: &Settings) -> Vec<SettingsConflict> {
             _ => continue,
         };
         found.push(SettingsConflict {
-            message: format!(
-                "found member {id} with this address only, expected {missing} as well"
-            ),
+            message: format!("found {present} without {missing}; set both"),
             key: present,
             related_keys: vec![missing],
         });

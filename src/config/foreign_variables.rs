@@ -5,10 +5,12 @@ use std::ffi::OsStr;
 use super::invisible_characters::is_invisible;
 use super::keys_and_defaults::{ENV_PREFIX, KEYS};
 
-/// The variables of this crate's tests begin with this. Only debug builds read them.
+/// The prefix of the variables that control this crate's tests. In debug builds the configuration
+/// ignores them; in release builds it reports them as unknown.
 const TEST_PREFIX: &str = "ASPEN_TEST_";
 
-/// Whether a variable is meant for the configuration.
+/// Whether a variable is named like one of the configuration, and is not empty. It may still belong
+/// to other software: see [`is_service_link`].
 pub(super) fn is_ours(name: &OsStr, value: &OsStr) -> bool {
     let name = name.to_string_lossy();
     let is_for_tests = cfg!(debug_assertions) && name.starts_with(TEST_PREFIX);
@@ -34,7 +36,7 @@ pub(super) fn is_service_link(name: &OsStr, value: &OsStr) -> bool {
         scheme.is_some_and(|scheme| protocols.contains(&scheme))
     };
     // `..._PORT_8080_TCP`, and the same with `_ADDR`, `_PORT` and `_PROTO`.
-    let of_port = |rest: &str| {
+    let is_port_and_protocol = |rest: &str| {
         let mut words = rest.split('_');
         let number = words.next().is_some_and(|word| word.parse::<u16>().is_ok());
         let protocol = words.next().map(str::to_ascii_lowercase);
@@ -44,7 +46,7 @@ pub(super) fn is_service_link(name: &OsStr, value: &OsStr) -> bool {
         || name.ends_with("_SERVICE_PORT")
         || name.contains("_SERVICE_PORT_")
         || name.ends_with("_PORT") && is_url(value)
-        || name.split("_PORT_").skip(1).any(of_port)
+        || name.split("_PORT_").skip(1).any(is_port_and_protocol)
 }
 
 #[cfg(test)]

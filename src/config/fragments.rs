@@ -66,7 +66,7 @@ pub enum Origin {
         /// The column in characters, from 1.
         column: usize,
     },
-    /// A file that systemd gives the service as a credential; its name.
+    /// The name of a credential: a file that systemd gives the service.
     Credential(&'static str),
     /// A variable of the environment.
     Environment(String),
@@ -91,9 +91,11 @@ impl fmt::Display for Origin {
 /// Displayed as place, key, what was found and what was expected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigProblem {
-    /// Where: a file with line and column, a variable, or an option.
+    /// Where the problem is: for example, a line of the file, a credential, a variable or an
+    /// option.
     pub place: String,
-    /// The key, unless the place holds no key at all.
+    /// `None` if the problem is not about one key: for example, a file that is not valid TOML, or
+    /// an unknown variable.
     pub key: Option<String>,
     /// What was found and what was expected.
     pub message: String,
@@ -113,7 +115,7 @@ impl fmt::Display for ConfigProblem {
 #[derive(Clone, Debug)]
 pub(super) struct Fragment {
     pub(super) key: &'static Key,
-    /// The key's path with the member's id in it.
+    /// The key's path. For a member's key, it has the member's id in place of `ID`.
     pub(super) path: String,
     pub(super) value: Value,
     pub(super) origin: Origin,
@@ -140,9 +142,9 @@ pub(super) struct ConfigSource {
     pub(super) problems: Vec<ConfigProblem>,
     /// The origin of the table of members, if this source sets the whole table in one value. That
     /// table replaces the members from sources with lower precedence.
-    pub(super) members: Option<Origin>,
+    pub(super) members_origin: Option<Origin>,
     /// Environment variables that belong to other software.
-    pub(super) foreign: Vec<String>,
+    pub(super) foreign_variables: Vec<String>,
     /// The keys of secrets whose stored credential this process has no permission to read. The
     /// service may still get these secrets from systemd.
     pub(super) unreadable_secrets: Vec<String>,
@@ -201,11 +203,14 @@ impl ConfigSource {
     }
 
     /// Reads systemd's credentials. The value of a secret key is the content of the file with the
-    /// key's name, without the line break that editors leave. Other files are ignored. If systemd
-    /// passes no credentials directory, this function looks for each key's file under the path
-    /// prefixes in `stored`.
+    /// key's name, without trailing white space. Other files are ignored. If systemd passes no
+    /// credentials directory, this function appends the key's name to each of `store_prefixes`, and
+    /// reads the first such file that exists.
     #[allow(clippy::disallowed_methods)] // the service manager or root makes these directories
-    pub(super) fn credentials(variables: &[(OsString, OsString)], stored: &[PathBuf]) -> Self {
+    pub(super) fn credentials(
+        variables: &[(OsString, OsString)],
+        store_prefixes: &[PathBuf],
+    ) -> Self {
         let mut source = Self::default();
         let dir = variables
             .iter()
@@ -214,14 +219,14 @@ impl ConfigSource {
             let origin = Origin::Credential(key.path);
             let paths: Vec<_> = match dir {
                 Some((_, dir)) => vec![Path::new(dir).join(key.path)],
-                None => stored
+                None => store_prefixes
                     .iter()
                     .map(|prefix| with_suffix(prefix, key.path))
                     .collect(),
             };
-            let kind = |file: &io::Result<_>| file.as_ref().err().map(io::Error::kind);
+            let error_kind = |file: &io::Result<_>| file.as_ref().err().map(io::Error::kind);
             let mut files = paths.iter().map(std::fs::File::open);
-            let Some(opened) = files.find(|file| kind(file) != Some(io::ErrorKind::NotFound))
+            let Some(opened) = files.find(|file| error_kind(file) != Some(io::ErrorKind::NotFound))
             else {
                 continue;
             };
@@ -234,7 +239,8 @@ impl ConfigSource {
                     source.add_text(&path, OsStr::from_bytes(text), origin);
                 }
                 Err(error)
-                    if error.kind() == io::ErrorKind::PermissionDenied && !stored.is_empty() =>
+                    if error.kind() == io::ErrorKind::PermissionDenied
+                        && !store_prefixes.is_empty() =>
                 {
                     source.unreadable_secrets.push(key.path.to_owned());
                 }
@@ -247,7 +253,8 @@ impl ConfigSource {
         source
     }
 
-    /// Reads the environment. Ignores variables that are not Aspen's. An empty value counts as unset.
+    /// Reads the environment. Ignores variables that are not Aspen's. An empty value counts as
+    /// unset.
     pub(super) fn environment(variables: &[(OsString, OsString)]) -> Self {
         let mut source = Self::default();
         let ours = variables
@@ -258,7 +265,7 @@ impl ConfigSource {
         let foreign = foreign
             .iter()
             .map(|(name, _)| name.to_string_lossy().into_owned());
-        source.foreign = foreign.collect();
+        source.foreign_variables = foreign.collect();
         // Short names come first, because a later value overrides an earlier one and the long name
         // must win. Sorting by name as well keeps the messages in the same order each time.
         let is_short = |name: &OsStr| KEYS.iter().any(|key| key.short.is_some_and(|s| name == s));
@@ -317,18 +324,19 @@ impl ConfigSource {
             return self.refuse(&origin, Some(path.join(".")), NOT_UNICODE.into());
         };
         if !matches!(key.kind, SettingKind::Members) {
-            return self.add_at(key, path, Raw::Text(text), origin);
+            return self.check_id_and_add(key, path, Raw::Text(text), origin);
         }
         match text.parse::<toml_edit::Value>() {
             Ok(toml_edit::Value::InlineTable(table)) => {
-                self.members = Some(origin.clone());
+                self.members_origin = Some(origin.clone());
                 self.walk(path, &table, &|_| origin.clone());
             }
             _ => self.refuse_value(key, path.join("."), Raw::Text(text), &origin),
         }
     }
 
-    /// Walks a TOML table. Every item is either added or refused.
+    /// Adds or refuses every item of a TOML table, recursively. Skips the table `cluster.migrated`,
+    /// which holds no settings. `place` turns a position in the text into an origin.
     fn walk(
         &mut self,
         parent: &[&str],
@@ -344,23 +352,23 @@ impl ConfigSource {
                 self.refuse(&name_at(), Some(toml_path(&path)), message);
                 continue;
             };
-            let members =
+            let is_members =
                 matches!(known, KeyLookup::Key(key) if matches!(key.kind, SettingKind::Members));
-            let record =
+            let is_record =
                 matches!(known, KeyLookup::Key(key) if matches!(key.kind, SettingKind::Record));
             match (known, item.as_table_like(), item.as_value()) {
-                (_, Some(_), _) if record => {}
+                (_, Some(_), _) if is_record => {}
                 (KeyLookup::Section, Some(inner), _)
                     if inner.is_empty() && is_member(&path.join(".")) =>
                 {
                     let message = "found a member without addresses, expected peer and http";
                     self.refuse(&name_at(), Some(toml_path(&path)), message.into());
                 }
-                (known, Some(inner), _) if members || matches!(known, KeyLookup::Section) => {
+                (known, Some(inner), _) if is_members || matches!(known, KeyLookup::Section) => {
                     self.walk(&path, inner, place);
                 }
                 (KeyLookup::Key(key), None, Some(value)) => {
-                    self.add_at(key, &path, Raw::Toml(value), value_at());
+                    self.check_id_and_add(key, &path, Raw::Toml(value), value_at());
                 }
                 (known, _, value) => {
                     let (found, at) = match value {
@@ -375,8 +383,8 @@ impl ConfigSource {
         }
     }
 
-    /// Checks the member's id in the path, then calls [`Self::add`].
-    fn add_at(&mut self, key: &'static Key, path: &[&str], raw: Raw<'_>, origin: Origin) {
+    /// Checks the member's id, if the path has one, then calls [`Self::add`].
+    fn check_id_and_add(&mut self, key: &'static Key, path: &[&str], raw: Raw<'_>, origin: Origin) {
         let ids = key
             .path
             .split('.')
@@ -437,7 +445,7 @@ impl ConfigSource {
     }
 }
 
-/// The only variable of Aspen that other programs read as well.
+/// The only variable of Aspen's configuration that other Rust programs read as well.
 const RUST_LOG: &str = "RUST_LOG";
 const RUST_LOG_HINT: &str =
     "; if it is meant for other programs, unset it for this program (env -u RUST_LOG)";

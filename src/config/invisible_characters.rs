@@ -12,6 +12,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Invisible {
     character: char,
+    /// "begins with", "contains" or "ends in".
     place: &'static str,
 }
 

@@ -27,7 +27,8 @@ pub struct Key {
     pub kind: SettingKind,
     /// Its description, in one line.
     pub doc: &'static str,
-    /// Its default value, as text.
+    /// Its default value, as text. `None` if it has none, and for `node.data_dir`, whose default
+    /// is computed.
     pub default: Option<&'static str>,
     /// Its short name in the environment; the long name wins over it.
     pub short: Option<&'static str>,
@@ -337,7 +338,8 @@ pub(super) fn unknown_key_message(path: &[&str]) -> String {
     format!("unknown key, expected one of {}", known.join(", "))
 }
 
-/// The path segments of the key that an environment variable sets.
+/// The path segments of the key that an environment variable sets. `None` if the name has lower
+/// case letters, or is not that of a key that can be set.
 pub(super) fn env_path(name: &str) -> Option<Vec<String>> {
     if let Some(key) = KEYS.iter().find(|key| key.short == Some(name)) {
         return Some(key.path.split('.').map(str::to_owned).collect());
@@ -384,14 +386,14 @@ pub(super) fn unknown_env_message(name: &str) -> String {
     let word = word.strip_prefix(ENV_PREFIX).unwrap_or(&word);
     let usual = USUAL_NAMES.iter().find(|(usual, _)| *usual == word);
     // The operator may have omitted the table's name.
-    let of_a_table = || {
+    let with_table_name = || {
         names
             .iter()
             .find(|name| name.ends_with(&format!("{ENV_JOINER}{word}")))
     };
     let meant = usual
         .map(|(_, meant)| *meant)
-        .or_else(|| of_a_table().map(String::as_str));
+        .or_else(|| with_table_name().map(String::as_str));
     match meant.or_else(|| closest(word, names.iter().map(String::as_str))) {
         Some(meant) => format!("unknown name, did you mean {ENV_PREFIX}{meant}?"),
         None => format!(

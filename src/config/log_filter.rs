@@ -13,16 +13,16 @@ pub struct FilterError {
     part: String,
 }
 
-/// The target of the consensus library, which is too verbose for operators. It logs every step at
-/// `info`, and every failed attempt to reach a node at `warn`, several times per second. The node
-/// itself logs each change once. Operators who want the library's messages name this target in the
-/// filter.
+/// The target of the consensus library. The library is too verbose for operators: it logs every
+/// step at `info`, and every failed attempt to reach a node at `warn`, several times per second.
+/// The node itself logs each change once. Operators who want the library's messages name this
+/// target in the filter.
 const CONSENSUS_TARGET: &str = "openraft";
 
 /// Parses `LEVEL` and `TARGET=LEVEL`, separated by commas. A level without a target is the default
 /// level. It applies to all targets, but `openraft` logs only errors unless the filter names it. If
 /// the filter has no default level, `info` is used: a `RUST_LOG` that names only the targets of
-/// another program must not silence the node.
+/// another program must not silence the node. If it has several, the last one counts.
 ///
 /// Stricter than the parsers of `tracing-subscriber`. They read a misspelt level such as `inof` as
 /// a target, which disables all other logging without a warning.
@@ -31,39 +31,33 @@ const CONSENSUS_TARGET: &str = "openraft";
 ///
 /// When a part has neither form. The error names the first such part.
 pub fn parse(filter: &str) -> Result<Targets, FilterError> {
-    let has_level = filter.split(',').any(|part| !part.contains('='));
-    filter
-        .split(',')
-        .chain((!has_level).then_some("info"))
-        .map(str::trim)
-        .try_fold(Targets::new(), |targets, part| {
-            let (target, level) = match part.split_once('=') {
-                Some((target, level)) => (Some(target.trim()), level.trim()),
-                None => (None, part),
-            };
-            // A target with an invisible character would match nothing.
-            let is_name = |target: &str| {
-                !target.is_empty() && target.bytes().all(|byte| byte.is_ascii_graphic())
-            };
-            let level = level_of(level).filter(|_| target.is_none_or(is_name));
-            match (target, level) {
-                (None, Some(level)) => {
-                    let capped = level.min(LevelFilter::ERROR);
-                    let has_own_level =
-                        targets.iter().any(|(target, _)| target == CONSENSUS_TARGET);
-                    let targets = targets.with_default(level);
-                    Ok(match has_own_level {
-                        true => targets,
-                        false => targets.with_target(CONSENSUS_TARGET, capped),
-                    })
-                }
-                (Some(target), Some(level)) => Ok(targets.with_target(target, level)),
-                (_, None) => Err(FilterError {
+    let mut default_level = LevelFilter::INFO;
+    let mut target_levels = Vec::new();
+    for part in filter.split(',').map(str::trim) {
+        let (target, level) = match part.split_once('=') {
+            Some((target, level)) => (Some(target.trim()), level.trim()),
+            None => (None, part),
+        };
+        // A target with an invisible character would match nothing.
+        let is_name =
+            |target: &str| !target.is_empty() && target.bytes().all(|byte| byte.is_ascii_graphic());
+        let level = level_of(level).filter(|_| target.is_none_or(is_name));
+        match (target, level) {
+            (None, Some(level)) => default_level = level,
+            (Some(target), Some(level)) => target_levels.push((target, level)),
+            (_, None) => {
+                return Err(FilterError {
                     filter: filter.to_owned(),
                     part: part.to_owned(),
-                }),
+                });
             }
-        })
+        }
+    }
+    // A later level for a target replaces an earlier one, so the filter's own levels come last.
+    Ok(Targets::new()
+        .with_default(default_level)
+        .with_target(CONSENSUS_TARGET, default_level.min(LevelFilter::ERROR))
+        .with_targets(target_levels))
 }
 
 fn level_of(name: &str) -> Option<LevelFilter> {
@@ -116,6 +110,19 @@ mod tests {
         for asked in ["info,openraft=debug", "openraft=debug,info"] {
             let filter = parse(asked).unwrap();
             assert!(filter.would_enable("openraft::core", &Level::DEBUG));
+        }
+    }
+
+    /// Regression test: the first default level applied to `openraft`, and the last one to all
+    /// other targets.
+    #[test]
+    fn the_last_default_level_counts_for_all_targets() {
+        for (text, logs_errors) in [("off,info", true), ("info,off", false)] {
+            let filter = parse(text).unwrap();
+            for target in ["aspen::service", "openraft::core"] {
+                let enabled = filter.would_enable(target, &Level::ERROR);
+                assert_eq!(enabled, logs_errors, "{target} with {text}");
+            }
         }
     }
 

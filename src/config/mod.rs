@@ -4,8 +4,9 @@
 //! Precedence, highest first: the command line, the environment, systemd's credentials (secrets
 //! only), the file, the defaults. All problems are reported at once, by place and key.
 //!
-//! [`keys_and_defaults`] is the table of what may be set, [`settings`] the types that the
-//! rest of the program sees, [`rewrite`] what a migration writes back.
+//! - [`keys_and_defaults`] is the table of what may be set.
+//! - [`settings`] has the types that the rest of the program sees.
+//! - [`rewrite`] records a migration in the file.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -38,7 +39,7 @@ use crate::fs::durable;
 use crate::resources::cure;
 use fragments::{ConfigSource, Fragment};
 
-/// The configuration file that is read when none is named, if it is there.
+/// The configuration file that is read when none is named. It need not exist.
 pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
 
 /// The directories from which systemd loads the units' credentials. Only root can read them there.
@@ -58,7 +59,7 @@ struct SettingsConflict {
 /// Why there is no configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A file that was named is not there.
+    /// A file that was named does not exist.
     #[error("the configuration file {} does not exist; create it, or correct {named_by}", path.display())]
     Missing {
         /// The file.
@@ -76,7 +77,7 @@ pub enum ConfigError {
         /// The link.
         path: PathBuf,
     },
-    /// The file is there and cannot be read.
+    /// The file exists but cannot be read.
     #[error("cannot read the configuration file {}; {}", path.display(), cure(source, "check that it is a file that this user may read (ls -l)"))]
     Read {
         /// The file.
@@ -100,7 +101,8 @@ fn problem_lines(problems: &[ConfigProblem]) -> String {
 }
 
 impl ConfigError {
-    /// The exit code: [`Exit::Config`], unless a file that is there cannot be read.
+    /// The exit code: [`Exit::Config`], unless the file exists but cannot be read. A path that
+    /// names a directory is a mistake in the configuration.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
@@ -119,15 +121,16 @@ impl ConfigError {
 pub struct Loaded {
     /// The validated settings.
     pub settings: Settings,
-    /// The file that was read.
+    /// The file that was read. `None` if no file was named and the default file does not exist.
     pub file: Option<PathBuf>,
     figment: Figment,
-    /// All values from the file, the environment and the command line, lowest precedence first.
+    /// All values from the file, the credentials, the environment and the command line, lowest
+    /// precedence first.
     given: Vec<Fragment>,
-    /// The source that replaced the file's table of members as a whole.
-    members: Option<Origin>,
+    /// The variable that sets the whole table of members, if any. It replaces the file's table.
+    members_origin: Option<Origin>,
     /// Variables that are named like Aspen's but belong to other software.
-    foreign: Vec<String>,
+    foreign_variables: Vec<String>,
 }
 
 /// Loads the configuration. `environment` is that of the process
@@ -163,7 +166,7 @@ pub fn load_as_service(
 /// this process cannot read, and these secrets would seem to be missing.
 ///
 /// # Errors
-/// When a file cannot be read, or a value in it is wrong.
+/// When a file cannot be read, or a key or value in any source is wrong.
 pub fn of_local_node(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     default_file: &Path,
@@ -175,9 +178,9 @@ pub fn of_local_node(
     Ok(loaded.settings)
 }
 
-/// The path prefixes of a node's credentials in `stores`. Each ends with the name of the unit that
-/// uses this configuration.
-fn stored_credentials(stores: &[&Path], file: &Path, default_file: &Path) -> Vec<PathBuf> {
+/// The path prefixes of a node's credentials in `stores`, such as `/etc/credstore/aspen-node.`.
+/// Another file `NAME.toml` beside the default file belongs to the unit `aspen-node@NAME`.
+fn credential_prefixes(stores: &[&Path], file: &Path, default_file: &Path) -> Vec<PathBuf> {
     // The path may be relative, or lead through a link.
     let is_beside_default =
         durable::is_same_dir(durable::parent(file), durable::parent(default_file));
@@ -205,8 +208,8 @@ fn load_with(
         .map(|(path, bytes)| ConfigSource::file(path, bytes));
     let from_file = from_file.unwrap_or_default();
     let config_path = file.as_ref().map_or(default_file, |(path, _)| path);
-    let stored = stored_credentials(credential_stores, config_path, default_file);
-    let credentials = ConfigSource::credentials(&variables, &stored);
+    let prefixes = credential_prefixes(credential_stores, config_path, default_file);
+    let credentials = ConfigSource::credentials(&variables, &prefixes);
     let environment = ConfigSource::environment(&variables);
     let command_line = ConfigSource::command_line(overrides);
 
@@ -217,7 +220,7 @@ fn load_with(
         command_line.fragments,
     ]
     .concat();
-    let mut figment = merge(&given, environment.members.is_some());
+    let mut figment = merge(&given, environment.members_origin.is_some());
     // The one default that depends on another value.
     let id = figment
         .extract_inner("node.id")
@@ -242,8 +245,8 @@ fn load_with(
         file: file.map(|(path, _)| path),
         figment,
         given,
-        members: environment.members,
-        foreign: environment.foreign,
+        members_origin: environment.members_origin,
+        foreign_variables: environment.foreign_variables,
     })
 }
 
@@ -283,19 +286,20 @@ fn settings_of(
             return Err(ConfigError::Invalid(problems));
         }
     };
-    // Some conflicts appear only because a value is missing here: a source could not be parsed, a
-    // value was refused, or only the service can read a secret. These conflicts are not reported.
-    let has_unparsed_source = problems.iter().any(|problem| problem.key.is_none());
-    let mut refused = unreadable_secrets;
-    refused.retain(|key| figment.find_value(key).is_err());
-    refused.extend(problems.iter().filter_map(|problem| problem.key.clone()));
+    // A conflict may exist only because this process lacks a value: the value was refused, or only
+    // the service can read the secret. Such a conflict is not reported. After a problem without a
+    // key (invalid TOML, an unknown variable), any value may be missing, so none is reported.
+    let has_problem_without_key = problems.iter().any(|problem| problem.key.is_none());
+    let mut unavailable_keys = unreadable_secrets;
+    unavailable_keys.retain(|key| figment.find_value(key).is_err());
+    unavailable_keys.extend(problems.iter().filter_map(|problem| problem.key.clone()));
     for conflict in conflicts(&settings) {
-        let consequence = conflict
+        let is_consequence = conflict
             .related_keys
             .iter()
             .chain([&conflict.key])
-            .any(|key| refused.contains(key));
-        if !has_unparsed_source && !consequence {
+            .any(|key| unavailable_keys.contains(key));
+        if !has_problem_without_key && !is_consequence {
             problems.push(ConfigProblem {
                 place: origin_of(figment, &conflict.key),
                 key: Some(conflict.key),
@@ -310,7 +314,8 @@ fn settings_of(
     }
 }
 
-/// The file that is to be read, if any, and its bytes.
+/// Chooses the configuration file and reads it. `None` if no file is named and the default file
+/// does not exist.
 fn read_file(
     overrides: &Overrides,
     variables: &[(OsString, OsString)],
@@ -366,7 +371,7 @@ pub struct Contradiction {
     pub given: String,
     /// Where it was given.
     pub given_by: Origin,
-    /// The effective value.
+    /// The effective value, or "not set" for a member that a whole table of members replaced.
     pub value: String,
     /// The origin of the effective value.
     pub origin: String,
@@ -383,7 +388,7 @@ impl fmt::Display for Contradiction {
 }
 
 impl Loaded {
-    /// Whether the file sets anything.
+    /// Whether the file sets any key. The record of a migration does not count.
     #[must_use]
     pub fn has_file_values(&self) -> bool {
         let mut given = self.given.iter();
@@ -395,7 +400,7 @@ impl Loaded {
     pub fn contradictions(&self) -> Vec<Contradiction> {
         let overridden = self.given.iter().filter_map(|fragment| {
             let value = self.figment.find_value(&fragment.path).ok();
-            let origin = match (&value, &self.members) {
+            let origin = match (&value, &self.members_origin) {
                 (Some(value), _) if *value == fragment.value => return None,
                 (None, Some(members)) => members.to_string(),
                 _ => origin_of(&self.figment, &fragment.path),

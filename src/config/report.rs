@@ -10,7 +10,7 @@ use super::keys_and_defaults::{ANY_ID, KEYS, Key, SettingKind};
 /// The placeholder for a secret value.
 const HIDDEN: &str = "\"(hidden)\"";
 
-/// A value as TOML writes it, unless it is secret.
+/// A value as TOML writes it, or [`HIDDEN`] if the key is secret.
 pub(super) fn shown(key: &Key, value: &Value) -> String {
     if key.secret {
         return HIDDEN.into();
@@ -27,7 +27,7 @@ pub(super) fn shown(key: &Key, value: &Value) -> String {
 
 impl Loaded {
     /// Lists every effective value and its origin, in aligned columns. The text is TOML: saved to a
-    /// file, it gives this configuration. Secrets are hidden.
+    /// file, it gives this configuration, except that each secret is replaced by a placeholder.
     #[must_use]
     pub fn report(&self) -> String {
         let rows = self.rows();
@@ -47,13 +47,13 @@ impl Loaded {
             // Writing to a String does not fail.
             let _ = writeln!(text, "{key:key_width$} = {value:value_width$} # {origin}");
         }
-        for (key, meaning) in self.unset() {
+        for (key, meaning) in self.unset_keys() {
             let _ = writeln!(text, "# {key} is not set: {meaning}");
         }
         for contradiction in self.contradictions() {
             let _ = writeln!(text, "# Note: {contradiction}");
         }
-        for name in &self.foreign {
+        for name in &self.foreign_variables {
             let _ = writeln!(
                 text,
                 "# Note: {name} is ignored: Kubernetes or Docker sets it for a network service"
@@ -66,7 +66,7 @@ impl Loaded {
     fn rows(&self) -> Vec<(String, String, String)> {
         let mut rows = Vec::new();
         let mut push = |key, path: String| {
-            // A table has no value of its own, only its rows have.
+            // A table gets no row of its own; the keys inside it do.
             let value = self.figment.find_value(&path).ok();
             if let Some(value) = value.filter(|value| value.as_dict().is_none()) {
                 let origin = self.origin(&path);
@@ -87,12 +87,12 @@ impl Loaded {
     }
 
     /// The keys that have no value, each with its description.
-    fn unset(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        let unset = |key: &&Key| {
+    fn unset_keys(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let is_unset = |key: &&Key| {
             let settable = !matches!(key.kind, SettingKind::Record) && !key.path.contains(ANY_ID);
             settable && !self.figment.contains(key.path)
         };
-        KEYS.iter().filter(unset).map(|key| (key.path, key.doc))
+        KEYS.iter().filter(is_unset).map(|key| (key.path, key.doc))
     }
 }
 

@@ -47,9 +47,9 @@ pub struct Migrated {
     pub keys: u64,
     /// The index of the last applied entry; none if nothing was ever applied.
     pub last_applied: Option<u64>,
-    /// Where the source is kept.
+    /// The backup of the source; an empty path if there is none.
     pub backup: PathBuf,
-    /// The version of the program that did it.
+    /// The version of the program that ran the migration.
     pub version: String,
 }
 
@@ -62,7 +62,8 @@ pub enum RewriteOutcome {
     Unchanged,
 }
 
-/// The file could not be rewritten, and is unchanged. The node logs this error, and keeps running.
+/// The file could not be rewritten. It is unchanged, unless only the sync after the rename failed.
+/// The node logs this error, and keeps running.
 #[derive(Debug, thiserror::Error)]
 #[error("{} does not record the migration", path.display())]
 pub struct RewriteError {
@@ -86,7 +87,7 @@ pub enum RewriteFailure {
         /// The operating system's reason.
         source: io::Error,
     },
-    /// It cannot be read.
+    /// The file cannot be read, is too large, or is not UTF-8.
     #[error("cannot read {}", path.display())]
     Read {
         /// The file.
@@ -94,7 +95,7 @@ pub enum RewriteFailure {
         /// The operating system's reason.
         source: io::Error,
     },
-    /// This user may not write to the file.
+    /// The file cannot be opened for writing: for example, this user lacks the permission.
     #[error("cannot write to {}", path.display())]
     Write {
         /// The file.
@@ -131,7 +132,7 @@ pub enum RewriteFailure {
         /// The file.
         path: PathBuf,
     },
-    /// It could not be replaced.
+    /// The file could not be replaced.
     #[error("cannot replace {}", path.display())]
     Replace {
         /// The file.
@@ -145,8 +146,7 @@ pub enum RewriteFailure {
 /// configuration file `path`, or in the file that it is a link to.
 ///
 /// # Errors
-/// When that is not possible; the file is then as it was, and the error says
-/// what a person should write into it.
+/// When the file cannot be rewritten. The error has the lines that the operator should add by hand.
 pub fn record_migration(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteError> {
     let mut rewritten = rewrite(path, migrated);
     for _ in 1..MAX_ATTEMPTS {
@@ -170,31 +170,31 @@ pub fn records_migration(path: &Path) -> bool {
 }
 
 fn rewrite(path: &Path, migrated: &Migrated) -> Result<RewriteOutcome, RewriteFailure> {
-    let found = durable::follow(path).and_then(|path| durable::metadata(&path).map(|_| path));
-    let path = found.map_err(|source| RewriteFailure::Find {
+    let resolved = durable::follow(path).and_then(|path| durable::metadata(&path).map(|_| path));
+    let path = resolved.map_err(|source| RewriteFailure::Find {
         path: path.to_owned(),
         source,
     })?;
-    let replace = |source| RewriteFailure::Replace {
+    let replace_error = |source| RewriteFailure::Replace {
         path: path.clone(),
         source,
     };
     let temporary = temporary_beside(&path);
     if durable::exists(&temporary) {
-        durable::remove(&temporary).map_err(replace)?;
+        durable::remove(&temporary).map_err(replace_error)?;
     }
 
     let (old, text) = read(&path)?;
-    let new = edit::edit(&text, migrated)?;
-    if new == text {
+    let new_text = edit::edit(&text, migrated)?;
+    if new_text == text {
         return Ok(RewriteOutcome::Unchanged);
     }
     check_writable(&path, old.file())?;
     let copy_old_metadata = |new: &File| copy_metadata(new, old.file());
-    match old.replace_content(&path, &temporary, new.as_bytes(), copy_old_metadata) {
+    match old.replace_content(&path, &temporary, new_text.as_bytes(), copy_old_metadata) {
         Ok(true) => Ok(RewriteOutcome::Written),
         Ok(false) => Err(RewriteFailure::Changed { path }),
-        Err(error) => Err(replace(error)),
+        Err(error) => Err(replace_error(error)),
     }
 }
 

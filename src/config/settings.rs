@@ -1,7 +1,7 @@
 //! The validated settings: what the rest of the program is given.
 //!
-//! A value of these types has passed the checks of each key in [`super::keys_and_defaults`] and the
-//! checks between keys; no later code parses text again.
+//! A value of these types has passed the checks of each key in [`super::keys_and_defaults`]. It has
+//! also passed the checks between keys, unless it comes from [`super::of_local_node`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -96,9 +96,9 @@ choice! {
 choice! {
     /// How the legacy source is kept after a migration.
     BackupKind {
-        /// Shared blocks where the file system can, else a hard link, else a copy.
+        /// A reflink (shared blocks) if the file system supports it, else a hard link, else a copy.
         Auto = "auto",
-        /// A file of its own: shared blocks where the file system can, else a copy.
+        /// A file of its own: a reflink if the file system supports it, else a copy.
         Copy = "copy",
         /// A hard link. If that is not possible, the migration fails.
         Link = "link",
@@ -118,13 +118,13 @@ choice! {
 choice! {
     /// The format of the text log.
     LogFormat {
-        /// The journal where standard error is connected to it, else text.
+        /// The journal if standard error is connected to it, else text.
         Auto = "auto",
         /// Native journal fields.
         Journald = "journald",
         /// Lines of text on standard error.
         Text = "text",
-        /// One JSON object a line on standard error.
+        /// One JSON object per line on standard error.
         Json = "json",
     }
 }
@@ -142,12 +142,13 @@ pub struct Settings {
     pub raft: RaftSettings,
     /// What a migration at start-up does.
     pub migration: MigrationSettings,
-    /// The log.
+    /// The text log.
     pub log: LogSettings,
 }
 
 impl Settings {
-    /// The sections, or keys of `[log]`, in which `newer` has changes that a running node cannot apply.
+    /// The sections, or keys of `[log]`, in which `newer` has changes that a running node cannot
+    /// apply.
     #[must_use]
     pub fn changes_that_need_a_restart(&self, newer: &Self) -> Vec<&'static str> {
         let changed = [
@@ -187,7 +188,7 @@ pub struct HttpSettings {
     /// Whether the API may listen without TLS or without a token on an address that other machines
     /// reach.
     pub insecure: bool,
-    /// Connections at a time, from 1 to [`MAX_CONNECTIONS`].
+    /// The maximum number of open connections, from 1 to [`MAX_CONNECTIONS`].
     pub max_connections: u64,
     /// The certificate's file. It is set if and only if `tls_key` is set.
     pub tls_certificate: Option<PathBuf>,
@@ -216,8 +217,8 @@ impl HttpSettings {
     /// unprotected.
     #[must_use]
     pub fn needs_a_restart_for(&self, newer: &Self) -> bool {
-        let fixed = |http: &Self| (http.listen, http.insecure, http.tls().is_some());
-        fixed(self) != fixed(newer)
+        let restart_only = |http: &Self| (http.listen, http.insecure, http.tls().is_some());
+        restart_only(self) != restart_only(newer)
     }
 }
 
@@ -226,13 +227,13 @@ impl HttpSettings {
 pub struct Secret(String);
 
 impl Secret {
-    /// Text that is not to be shown.
+    /// Wraps `text`.
     #[must_use]
     pub fn new(text: &str) -> Self {
         Self(text.to_owned())
     }
 
-    /// The text, for code that compares it.
+    /// The text, for code that compares or sends it, or derives a key from it.
     #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
@@ -248,9 +249,9 @@ impl fmt::Debug for Secret {
 /// `[raft]`
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct RaftSettings {
-    /// Bytes of applied entries that are kept in the log.
+    /// Bytes of applied entries that are kept in the Raft log.
     pub log_keep: u64,
-    /// How long a leader may be silent.
+    /// How long a leader may be silent before another is elected.
     #[serde(rename = "election_timeout_ms", deserialize_with = "milliseconds")]
     pub election_timeout: Duration,
     /// The interval between a leader's heartbeats.
@@ -287,7 +288,7 @@ pub struct ClusterSettings {
     /// This node's certificate for other nodes. It is set if and only if `tls_key` and `tls_ca` are
     /// set.
     pub tls_certificate: Option<PathBuf>,
-    /// Its private key's file.
+    /// The file of the private key of `tls_certificate`.
     pub tls_key: Option<PathBuf>,
     /// The authorities that have signed the certificates of all nodes.
     pub tls_ca: Option<PathBuf>,
@@ -299,7 +300,7 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// The files for TLS between nodes.
+    /// The files for TLS between nodes; `None` unless certificate, key and authorities are all set.
     #[must_use]
     pub fn tls(&self) -> Option<PeerFiles> {
         Some(PeerFiles {
@@ -332,10 +333,11 @@ impl ClusterSettings {
         }
     }
 
-    /// Whether a running node cannot apply `newer`. It can load a new secret or new certificates;
-    /// it cannot change from a secret to certificates, or back.
+    /// Whether a running node needs a restart to apply `newer`. The node can load a new secret or
+    /// new certificates. It cannot switch between a secret, certificates and no protection, or
+    /// apply any other key of `[cluster]`.
     pub(super) fn needs_a_restart_for(&self, newer: &Self) -> bool {
-        let fixed = |cluster: &Self| {
+        let restart_only = |cluster: &Self| {
             let kind = cluster.protection();
             let kind = kind.as_ref().map(std::mem::discriminant);
             let rest = Self {
@@ -349,7 +351,7 @@ impl ClusterSettings {
             };
             (kind, rest)
         };
-        fixed(self) != fixed(newer)
+        restart_only(self) != restart_only(newer)
     }
 }
 
@@ -363,10 +365,10 @@ pub struct SqliteSettings {
 /// One line of `[cluster.initial_members]`. Each address is a host (name or IP address) and a port.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct InitialMember {
-    /// Where its peers reach it.
+    /// Where other nodes reach the member.
     #[serde(default)]
     pub peer: String,
-    /// Where clients reach its API.
+    /// Where clients reach the member's API.
     #[serde(default)]
     pub http: String,
 }
@@ -378,7 +380,7 @@ pub struct MigrationSettings {
     pub backup: BackupKind,
     /// How many backups are kept, at least [`MIN_KEEP_BACKUPS`].
     pub keep_backups: u32,
-    /// How much is compared.
+    /// How much of a migration's result is compared with its source.
     pub verify: Verify,
 }
 
@@ -387,7 +389,7 @@ pub struct MigrationSettings {
 pub struct LogSettings {
     /// What is logged, as [`log_filter::parse`](super::log_filter::parse) reads it.
     pub filter: String,
-    /// The format of the log.
+    /// The format of the text log.
     pub format: LogFormat,
     /// A file that gets the log as text as well.
     pub file: Option<PathBuf>,

@@ -52,9 +52,9 @@ pub enum SettingKind {
 /// A value as a source gives it.
 #[derive(Clone, Copy)]
 pub(super) enum Raw<'a> {
-    /// From the environment, the command line or the table of defaults.
+    /// Text without a type: from the environment, a credential, the command line or a default.
     Text(&'a str),
-    /// From the file, with a type.
+    /// A value with a type: from the file, or from a table of members in an environment variable.
     Toml(&'a toml_edit::Value),
 }
 
@@ -141,8 +141,8 @@ impl SettingKind {
         }
     }
 
-    /// The first invisible character in the value, if any. A filter may have spaces and line breaks
-    /// between its parts.
+    /// The first invisible character in the value, if any. Always `None` for a filter: it may have
+    /// white space between its parts, and its parser refuses other invisible characters.
     pub(super) fn invisible(&self, raw: Raw<'_>) -> Option<Invisible> {
         match self {
             Self::Filter => None,
@@ -230,7 +230,8 @@ fn is_token(text: &str) -> bool {
     fits && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// A host name or an IP address that can be connected to, and a port.
+/// Whether `text` is `HOST:PORT`, with a host name or an IP address. Port 0 and addresses such as
+/// `0.0.0.0` are refused, because nobody can connect to them.
 pub fn is_address(text: &str) -> bool {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return address.port() != 0 && !address.ip().is_unspecified();
@@ -243,16 +244,16 @@ pub fn is_address(text: &str) -> bool {
         host.starts_with(|c: char| c.is_ascii_alphanumeric()) && host.chars().all(is_name_char);
     // Other software reads a name that ends in a number as an IPv4 address. A valid IPv4 address
     // was handled above, so such a name is refused.
-    let numeric = host
+    let ends_in_number = host
         .rsplit('.')
         .next()
         .is_some_and(|last| last.parse::<u64>().is_ok());
-    let digits = port.bytes().all(|b| b.is_ascii_digit());
+    let port_is_digits = port.bytes().all(|b| b.is_ascii_digit());
     // 253 is the longest name that DNS can hold.
     is_host_name
-        && !numeric
+        && !ends_in_number
         && host.len() <= 253
-        && digits
+        && port_is_digits
         && port.parse::<u16>().is_ok_and(|p| p != 0)
 }
 

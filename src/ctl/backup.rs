@@ -39,13 +39,14 @@ const LEFTOVER_AGE: Duration = Duration::from_secs(60 * 60);
 /// Options of `aspenctl backup`.
 #[derive(Args, Debug)]
 pub(super) struct BackupOptions {
-    /// The file to make, or a directory; there the file gets a name with a timestamp
+    /// The file to make, or a directory in which to make a file with a timestamp in its name
     #[arg(value_parser = visible_path())]
     path: PathBuf,
     /// Keep this many backups of this cluster in the directory, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Command that runs after each good backup, before older ones are removed; {path} is the backup
+    /// Command that runs once the backup is verified, before older ones are removed; {path} is the
+    /// backup
     #[arg(long, value_name = "COMMAND")]
     hook: Option<String>,
 }
@@ -70,6 +71,7 @@ pub(super) fn backup(
         sqlite::backup::write_contents(temporary, &verified.contents)?;
         Ok((endpoint, warning, verified))
     })?;
+    // The node's metric shows the time of its last good backup. One with a warning does not count.
     if warning.is_none() {
         let recorded: Result<IgnoredAny, _> =
             client.ask_one(&endpoint, HttpRequest::post("/admin/backup", None));
@@ -79,8 +81,8 @@ pub(super) fn backup(
             ));
         }
     }
-    let failed = options.hook.as_ref().and_then(|hook| run_hook(hook, &path));
-    let faults: Vec<_> = warning.into_iter().chain(failed).collect();
+    let hook_failure = options.hook.as_ref().and_then(|hook| run_hook(hook, &path));
+    let faults: Vec<_> = warning.into_iter().chain(hook_failure).collect();
     if !faults.is_empty() {
         let (path, faults) = (path.display(), faults.join("; and "));
         return Err(CtlError::Transient(format!(
@@ -91,11 +93,11 @@ pub(super) fn backup(
         Some(keep) => {
             let keep = usize::try_from(keep).unwrap_or(usize::MAX);
             let own_cluster = cluster_and_last_entry(&path).map(|(cluster, _)| cluster);
-            let last = |other: &Path| {
+            let last_entry = |other: &Path| {
                 let (cluster, last) = cluster_and_last_entry(other)?;
                 (Some(cluster) == own_cluster).then_some(last)
             };
-            prune(&options.path, &path, keep, last)?
+            prune(&options.path, &path, keep, last_entry)?
         }
         None => Vec::new(),
     };
@@ -120,7 +122,7 @@ pub(super) fn backup(
     Ok(true)
 }
 
-/// Creates the temporary file; [`complete`] gives it its final name.
+/// Creates the temporary file. Returns it with the final path, to which [`complete`] renames it.
 fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, File), CtlError> {
     let path = &options.path;
     if durable::is_dir(path) {
@@ -131,20 +133,20 @@ fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, File), CtlError
         let why = format!("{} is not a directory; make it first", path.display());
         return Err(CtlError::Usage(why));
     }
-    // If `path` exists, the companions belong to that file, and `create` refuses to overwrite it.
-    // Do not advise the operator to remove them.
+    // The error about companions advises removing them. That is wrong if `path` exists, because
+    // they then belong to that file. `create` refuses an existing `path` with its own error.
     if !durable::exists(path) {
         verify_backup::require_no_companions(path)?;
     }
     Ok((path.clone(), create(path)?))
 }
 
-/// Creates a backup file in `dir`, with the time in its name. If two backups start at once, one
-/// gets a later time.
+/// Like [`create_temporary`], for a file in `dir` with the time in its name. If two backups start
+/// in the same second, one gets a later time.
 fn create_in(dir: &Path) -> Result<(PathBuf, File), CtlError> {
     let mut at = OffsetDateTime::now_utc();
     loop {
-        let path = dir.join(name(at));
+        let path = dir.join(backup_name(at));
         let temporary = names::temporary(&path);
         match durable::create_new(&temporary) {
             Ok(file) if !durable::exists(&path) => return Ok((path, file)),
@@ -197,8 +199,8 @@ fn download(
     file: &mut File,
     path: &Path,
 ) -> Result<(String, Option<String>), CtlError> {
-    // A linearizable read, as a test. A node answers it only after a leader has confirmed it and
-    // the node has applied all earlier writes. So a node that answers has up-to-date data.
+    // A linearizable read tests each node. It succeeds only if the node reaches a leader and has
+    // applied all earlier writes. So a node that passes the test has up-to-date data.
     let reads = ask_in_parallel(client.endpoints(), |endpoint| {
         client.ask_one::<IgnoredAny>(endpoint, HttpRequest::get("/api/kv?limit=1"))
     });
@@ -219,7 +221,8 @@ fn download(
         bar.finish_and_clear();
         let received = received.map_err(CtlError::file("write a backup to", path))?;
         if let Err(error) = received {
-            let why = format!("{endpoint} broke off in the middle of a backup: {error}");
+            let why =
+                format!("the download from {endpoint} failed in the middle of a backup: {error}");
             failures.push(CtlError::NoAnswer(vec![why]));
             continue;
         }
@@ -249,7 +252,7 @@ fn receive(body: &mut dyn Read, file: &mut File) -> io::Result<io::Result<()>> {
     }
 }
 
-fn name(at: OffsetDateTime) -> String {
+fn backup_name(at: OffsetDateTime) -> String {
     let stamp = at.format(STAMP);
     let stamp = stamp.unwrap_or_else(|_| at.unix_timestamp().to_string());
     format!("{PREFIX}{stamp}{SUFFIX}")
@@ -263,7 +266,8 @@ fn is_backup(name: &str) -> bool {
     stamp.is_some_and(|stamp| time::PrimitiveDateTime::parse(stamp, STAMP).is_ok())
 }
 
-/// The cluster id and the last entry of a backup; `None` if the file has no id or is not a backup.
+/// The cluster id and the last applied entry of a backup. `None` if the file has no cluster id, or
+/// cannot be read as a state machine.
 fn cluster_and_last_entry(path: &Path) -> Option<(String, Option<LogId>)> {
     let source = Source::open(path, Arc::default()).ok()?;
     let metadata = source.metadata().ok()?;
@@ -271,29 +275,30 @@ fn cluster_and_last_entry(path: &Path) -> Option<(String, Option<LogId>)> {
 }
 
 /// Removes old backups from `dir`, and returns their paths. `keep` backups stay: `new`, and those
-/// with the highest last applied entry, which `last` returns. The time in the name only breaks
-/// ties, because the clock may have been wrong.
+/// with the highest last applied entry, which `last_entry` returns. The time in the name only
+/// breaks ties, because the clock may have been wrong.
 ///
-/// If `last` returns `None`, the file is not a backup of this cluster: it stays and is not counted.
-/// So if a new cluster is created by mistake, its backups never replace those of the old cluster.
+/// If `last_entry` returns `None`, the file is not known to be a backup of this cluster: it stays
+/// and is not counted. So if a new cluster is created by mistake, its backups never replace those
+/// of the old cluster.
 fn prune<T: Ord>(
     dir: &Path,
     new: &Path,
     keep: usize,
-    last: impl Fn(&Path) -> Option<T>,
+    last_entry: impl Fn(&Path) -> Option<T>,
 ) -> Result<Vec<PathBuf>, CtlError> {
-    let mut found = Vec::new();
+    let mut backups = Vec::new();
     for name in durable::list(dir).map_err(CtlError::file("list", dir))? {
         let path = dir.join(&name);
         if path != new
             && name.to_str().is_some_and(is_backup)
-            && let Some(last) = last(&path)
+            && let Some(last) = last_entry(&path)
         {
-            found.push((last, path));
+            backups.push((last, path));
         }
     }
-    found.sort_unstable_by(|a, b| b.cmp(a));
-    let old = found.split_off(keep.saturating_sub(1).min(found.len()));
+    backups.sort_unstable_by(|a, b| b.cmp(a));
+    let old = backups.split_off(keep.saturating_sub(1).min(backups.len()));
     let old: Vec<_> = old.into_iter().map(|(_, path)| path).collect();
     for path in &old {
         durable::remove(path)?;
@@ -310,7 +315,7 @@ mod tests {
 
     #[test]
     fn only_files_named_like_backups_are_removed() {
-        let file_name = name(datetime!(2026-12-18 01:02:03 UTC));
+        let file_name = backup_name(datetime!(2026-12-18 01:02:03 UTC));
         assert_eq!(file_name, "aspen-20261218-010203.db");
         assert!(is_backup(&file_name));
         for other in [

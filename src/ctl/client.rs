@@ -1,7 +1,8 @@
 //! One request to whichever node answers.
 //!
-//! If a node does not accept a request, the next node gets it. A write has an `Idempotency-Key`, so
-//! it can be repeated until a node confirms it. It is still applied only once.
+//! If a node cannot be reached or answers 502, 503 or 504, the next node gets the request. Any
+//! other answer is final. A write has an `Idempotency-Key`, so it is applied only once, however
+//! often it is sent.
 
 use std::path::Path;
 use std::thread::{scope, sleep};
@@ -23,12 +24,14 @@ use super::tls::{self, ClientTls, LocalCertificate};
 use crate::certificate::TlsError;
 use crate::config::{self, Invisible};
 use crate::format::api::answers::Failure;
+use crate::http::limits::NODE_TIMEOUT;
 use crate::threads;
 
 /// How long a node may take to accept a connection before the next one is asked.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a node may take until its answer begins. It is longer than the node's own timeout.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node may take until its answer begins. It is longer than the node's own timeout, so
+/// that the node can report the reason itself.
+const ANSWER_TIMEOUT: Duration = NODE_TIMEOUT.saturating_add(Duration::from_secs(10));
 /// The answer timeout when the node first reads all its data: enough for 180 GB at 50 MB/s.
 const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// How long a request is repeated before `aspenctl` gives up: enough for several elections.
@@ -39,9 +42,9 @@ const RETRY_NOTICE_DELAY: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(250);
 /// The maximum size of an answer that is read into memory whole. Only answers with the values of
 /// keys can be larger.
-const MAX_BYTES: u64 = 16 << 20;
-/// The path prefix of keys and their values. [`MAX_BYTES`] does not apply to a successful answer
-/// there, because legacy data has values of any length.
+const MAX_ANSWER_BYTES: u64 = 16 << 20;
+/// The path prefix of keys and their values. [`MAX_ANSWER_BYTES`] does not apply to a successful
+/// answer for such a path, because legacy data has values of any length.
 const KV_PATH: &str = "/api/kv";
 
 /// The characters of a key that are percent-encoded in a path: all except letters, digits and
@@ -72,7 +75,8 @@ pub(super) struct Client {
     /// Like `agent`, but waits up to [`FULL_SCAN_TIMEOUT`] for an answer.
     slow_agent: Agent,
     endpoints: Vec<String>,
-    /// The other members in the local configuration. Their API may be closed to this machine.
+    /// The other initial members in the local configuration; empty if the user named endpoints.
+    /// Their API may be closed to this machine.
     others: Vec<String>,
     token: Option<String>,
 }
@@ -164,19 +168,20 @@ impl Client {
         &self.endpoints
     }
 
-    /// The endpoints of the other members in the local configuration.
+    /// The endpoints of the other initial members in the local configuration. Empty if the user
+    /// named endpoints.
     pub(super) fn others(&self) -> &[String] {
         &self.others
     }
 
-    /// Sends `request` to one node, once.
+    /// Sends `request` to one node, once. An answer with an error status is returned as `Ok`.
     pub(super) fn send(
         &self,
         endpoint: &str,
         request: HttpRequest<'_>,
         idempotency_key: Option<&str>,
     ) -> Result<Response<Body>, CtlError> {
-        let sent = self.send_by(&self.agent, endpoint, request, idempotency_key);
+        let sent = self.send_with(&self.agent, endpoint, request, idempotency_key);
         sent.map_err(|error| transport_error(endpoint, error))
     }
 
@@ -187,12 +192,12 @@ impl Client {
         endpoint: &str,
         request: HttpRequest<'_>,
     ) -> Result<Response<Body>, CtlError> {
-        let sent = self.send_by(&self.slow_agent, endpoint, request, None);
+        let sent = self.send_with(&self.slow_agent, endpoint, request, None);
         let answer = sent.map_err(|error| transport_error(endpoint, error))?;
         require_success(endpoint, answer)
     }
 
-    fn send_by(
+    fn send_with(
         &self,
         agent: &Agent,
         endpoint: &str,
@@ -234,8 +239,8 @@ impl Client {
         parse_answer(endpoint, request, self.send_long(endpoint, request)?)
     }
 
-    /// Returns the answer of the first node that accepts `request`. Only for requests that change
-    /// nothing or are idempotent.
+    /// Asks the nodes in order, and returns the first answer that is final (see [`is_retryable`]).
+    /// Use it only for requests that are safe to repeat.
     pub(super) fn ask<T: DeserializeOwned>(&self, request: HttpRequest<'_>) -> Result<T, CtlError> {
         Ok(self.ask_with_retries(request, None)?.1)
     }
@@ -262,7 +267,7 @@ impl Client {
         request: HttpRequest<'_>,
         idempotency_key: Option<&str>,
     ) -> Result<(&str, T), CtlError> {
-        let (began, mut printed) = (Instant::now(), false);
+        let (began, mut notice_printed) = (Instant::now(), false);
         loop {
             let mut failures = Vec::new();
             for endpoint in &self.endpoints {
@@ -274,6 +279,7 @@ impl Client {
             }
             let error = CtlError::most_informative(failures);
             let may_be_temporary = match error {
+                // At least one node has answered 502, 503 or 504.
                 CtlError::Refused { .. } => true,
                 // If no node answers at all, only a write with an idempotency key is repeated.
                 // Other requests fail at once.
@@ -283,8 +289,8 @@ impl Client {
             if !may_be_temporary || began.elapsed() + PAUSE > RETRY_TIMEOUT {
                 return Err(error);
             }
-            if !printed && began.elapsed() > RETRY_NOTICE_DELAY {
-                printed = true;
+            if !notice_printed && began.elapsed() > RETRY_NOTICE_DELAY {
+                notice_printed = true;
                 let seconds = RETRY_TIMEOUT.as_secs();
                 let why = error.node_message();
                 output::stderr_line(&format!("aspenctl: trying for {seconds} s, since {why}"));
@@ -301,14 +307,14 @@ pub(super) fn ask_in_parallel<T: Send>(
 ) -> Vec<Result<T, CtlError>> {
     let ask = &ask;
     scope(|scope| {
-        let asked = endpoints
+        let started = endpoints
             .iter()
             .map(|endpoint| threads::start_in(scope, "ask", move || ask(endpoint)));
         // Start all threads before joining the first.
-        let asked: Vec<_> = asked.collect();
-        let answers = asked.into_iter().map(|asked| {
-            let asked = asked.map_err(|error| CtlError::Transient(error.to_string()))?;
-            let answer = asked.join();
+        let started: Vec<_> = started.collect();
+        let answers = started.into_iter().map(|thread| {
+            let thread = thread.map_err(|error| CtlError::Transient(error.to_string()))?;
+            let answer = thread.join();
             answer.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         });
         answers.collect()
@@ -316,8 +322,8 @@ pub(super) fn ask_in_parallel<T: Send>(
 }
 
 /// Whether a retry may succeed, on another node or later: the node cannot be asked, there is no
-/// leader, or a node starts or stops. Unconfirmed requests are retried too: only writes with an
-/// idempotency key and requests that may be repeated reach this function.
+/// leader, or a node starts or stops. An unconfirmed write is retried too. That is safe, because
+/// the callers send only requests that are idempotent or have an idempotency key.
 fn is_retryable(error: &CtlError) -> bool {
     match error {
         CtlError::Refused { status, .. } => matches!(status, 502..=504),
@@ -351,7 +357,11 @@ fn transport_error(endpoint: &str, error: ureq::Error) -> CtlError {
     CtlError::NoAnswer(vec![format!("{endpoint}: {why}")])
 }
 
-fn body(endpoint: &str, answer: &mut Response<Body>, max_bytes: u64) -> Result<Vec<u8>, CtlError> {
+fn read_body(
+    endpoint: &str,
+    answer: &mut Response<Body>,
+    max_bytes: u64,
+) -> Result<Vec<u8>, CtlError> {
     let read = answer.body_mut().with_config().limit(max_bytes);
     let read = read.read_to_vec();
     read.map_err(|error| transport_error(endpoint, error))
@@ -364,7 +374,7 @@ fn require_success(endpoint: &str, mut answer: Response<Body>) -> Result<Respons
         return Ok(answer);
     }
     // An error from a proxy may not be Aspen's JSON. Then the code and the message stay empty.
-    let body = body(endpoint, &mut answer, MAX_BYTES)?;
+    let body = read_body(endpoint, &mut answer, MAX_ANSWER_BYTES)?;
     let Failure { error } = serde_json::from_slice(&body).unwrap_or_default();
     Err(CtlError::Refused {
         endpoint: endpoint.to_owned(),
@@ -382,9 +392,9 @@ pub(super) fn parse_answer<T: DeserializeOwned>(
 ) -> Result<T, CtlError> {
     let max_bytes = match request.target.starts_with(KV_PATH) {
         true => u64::MAX,
-        false => MAX_BYTES,
+        false => MAX_ANSWER_BYTES,
     };
-    let body = body(endpoint, &mut require_success(endpoint, answer)?, max_bytes)?;
+    let body = read_body(endpoint, &mut require_success(endpoint, answer)?, max_bytes)?;
     serde_json::from_slice(&body).map_err(|source| CtlError::InvalidAnswer {
         endpoint: endpoint.to_owned(),
         source,

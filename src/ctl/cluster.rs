@@ -14,7 +14,7 @@ use crate::format::api::answers::{Leader, Member, Members};
 use crate::format::api::requests::{Lead, NewMember, Role};
 use crate::format::limits::LARGE_WAL_BYTES;
 
-/// Whether a node accepts requests.
+/// Whether a node reports that it is ready; `false` also if it does not answer.
 pub(super) fn is_ready(client: &Client, endpoint: &str) -> bool {
     let ready: Result<IgnoredAny, _> = client.ask_one(endpoint, HttpRequest::get("/readyz"));
     ready.is_ok()
@@ -28,8 +28,9 @@ fn seconds(milliseconds: u64) -> String {
     format!("{:.1} s", milliseconds as f64 / 1000.0)
 }
 
-/// Prints one line for each member. The data comes from the member itself, or from the leader if the
-/// member does not answer.
+/// Prints one line for each member, and for each other node that answers. Lag, last contact and
+/// address come from the list of members; so does the role of a member that does not answer.
+/// Returns `false` if there is a problem.
 pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
     let survey = Survey::of(client)?;
     let nodes = survey.nodes.values();
@@ -49,15 +50,15 @@ pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
         let node = survey.nodes.get(&id);
         let node = node.map(|node| (node, ready.contains(&id)));
         let member = member_list.members.iter().find(|member| member.id == id);
-        let found = match node {
+        let node_problems = match node {
             // If the nodes are of several clusters, a node that is not in the list may belong to
-            // another one. So do not report it as removed.
+            // another cluster. So do not report it as removed.
             Some((node, ready)) => problems_of_node(node, ready, member.is_some() || !one_cluster),
             None => problem_of_silent_node(&survey, member_list.leader, id, member)
                 .into_iter()
                 .collect(),
         };
-        if node.is_none() && found.is_empty() {
+        if node.is_none() && node_problems.is_empty() {
             // The leader reports no problem with this node. Probably its API is only closed to this
             // machine, as it is by default.
             unasked.push(format!(
@@ -65,7 +66,11 @@ pub(super) fn status(client: &Client, json: bool) -> Result<bool, CtlError> {
                 survey.why_no_answer(id)
             ));
         }
-        problems.extend(found.iter().map(|problem| format!("node {id} {problem}")));
+        problems.extend(
+            node_problems
+                .iter()
+                .map(|problem| format!("node {id} {problem}")),
+        );
         rows.push(row(id, member_list.leader, member, node));
     }
     if json {
@@ -115,7 +120,7 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
     {
         // If a majority is permanently lost, the operator has to run `new-cluster` on the node with
         // the most up-to-date log. So name that node.
-        let is_barred = nodes.clone().any(|node| node.status.barred.is_some());
+        let any_barred = nodes.clone().any(|node| node.status.barred.is_some());
         let members = nodes.filter(|node| node.is_member());
         let newest_log = members
             .map(|node| &node.status)
@@ -123,12 +128,13 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
         let newest_log = newest_log.map(|status| {
             let last = or_dash(status.last_log_index);
             format!(
-                "; the most up-to-date log here is that of node {}, up to entry {last}",
+                "; the most up-to-date log among the members that answer is that of node {}, up \
+                 to entry {last}",
                 status.node_id
             )
         });
         let newest_log = newest_log.unwrap_or_default();
-        let exception = match is_barred {
+        let exception = match any_barred {
             true => ", unless a barred node reports that a member has lost confirmed writes",
             false => "",
         };
@@ -139,7 +145,7 @@ fn problems_of_cluster(client: &Client, survey: &Survey) -> Vec<String> {
     problems
 }
 
-/// A member, as it is shown.
+/// One row of `aspenctl status`.
 #[derive(Serialize)]
 struct MemberRow {
     id: u64,
@@ -223,7 +229,8 @@ fn problems_of_node(node: &ReachableNode, ready: bool, is_member: bool) -> Vec<S
     problems
 }
 
-/// What is wrong with a node that does not answer. Its API may merely be closed to this machine.
+/// What is wrong with a node whose status could not be read. `None` if no problem is known: the
+/// node's API may merely be closed to this machine.
 fn problem_of_silent_node(
     survey: &Survey,
     leader: Option<u64>,

@@ -13,12 +13,13 @@ use super::output;
 use crate::format::api::answers::{Digest, NODE_ID_HEADER};
 use crate::telemetry;
 
-/// How long `compare` tries to find all members at one entry, not counting the time to read the data.
+/// How long `compare` tries to find all members at one entry, not counting the time to read the
+/// data.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How far `compare` looks ahead. It asks about the entry that the cluster will reach after this
 /// time, at the current rate of writes. So each node gets the request before it applies that entry,
 /// and none has to wait long.
-const LEAD_TIME_MS: u64 = 500;
+const LOOKAHEAD_MS: u64 = 500;
 /// The pause before the nodes are asked about another entry.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -35,12 +36,13 @@ impl Compared {
     }
 }
 
-/// How long a node waits until it has applied the entry that it is asked about.
+/// The longest time that a node waits to apply the entry that it is asked about. It equals
+/// `CATCH_UP_TIME` in `raft::digests`.
 const APPLY_WAIT: Duration = Duration::from_secs(10);
 
 /// Asks the nodes at `endpoints` to compute their digests at the same entry.
 pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared, CtlError> {
-    let mut until = Instant::now() + COMPARE_TIMEOUT;
+    let mut deadline = Instant::now() + COMPARE_TIMEOUT;
     let mut previous_poll = None;
     loop {
         let mut last = 0;
@@ -48,16 +50,16 @@ pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared,
             let status = status_of(client, endpoint)?;
             last = last.max(status.last_applied.unwrap_or(0));
         }
-        let at = last + lead_entries(previous_poll, last);
+        let at = last + lookahead_entries(previous_poll, last);
         previous_poll = Some((Instant::now(), last));
-        let asked = Instant::now();
+        let asked_at = Instant::now();
         if let Some(nodes) = digests_at(client, endpoints, at)? {
             return Ok(Compared { at, nodes });
         }
         // A node waits at most `APPLY_WAIT` for the entry. Any time beyond that was spent on
         // reading the data, and does not count towards the timeout.
-        until += asked.elapsed().saturating_sub(APPLY_WAIT);
-        if Instant::now() > until {
+        deadline += asked_at.elapsed().saturating_sub(APPLY_WAIT);
+        if Instant::now() > deadline {
             let why = "the nodes could not be compared at one entry of the Raft log: one is far behind, or \
                        the rate of writes changes all the time; `aspenctl status` shows their lag";
             return Err(CtlError::Transient(why.to_owned()));
@@ -66,16 +68,17 @@ pub(super) fn compare(client: &Client, endpoints: &[String]) -> Result<Compared,
     }
 }
 
-/// How many entries will be written within [`LEAD_TIME_MS`], judged by the last two polls.
-fn lead_entries(previous_poll: Option<(Instant, u64)>, last: u64) -> u64 {
+/// How many entries will be written within [`LOOKAHEAD_MS`], judged by the last two polls.
+fn lookahead_entries(previous_poll: Option<(Instant, u64)>, last: u64) -> u64 {
     let Some((polled_at, index)) = previous_poll else {
         return 0;
     };
     let passed = telemetry::milliseconds(polled_at.elapsed());
-    last.saturating_sub(index).saturating_mul(LEAD_TIME_MS) / passed.max(1)
+    last.saturating_sub(index).saturating_mul(LOOKAHEAD_MS) / passed.max(1)
 }
 
-/// The digests at entry `at`; `None` if a node has passed that entry, or does not reach it.
+/// The digests at entry `at`. `None` if a node has passed that entry, does not reach it in time, or
+/// is busy.
 fn digests_at(
     client: &Client,
     endpoints: &[String],
@@ -90,7 +93,7 @@ fn digests_at(
             parse_answer(endpoint, HttpRequest::get(target), answer)?,
         ))
     });
-    let (mut nodes, mut answered) = (Vec::new(), BTreeMap::new());
+    let (mut nodes, mut endpoint_by_id) = (Vec::new(), BTreeMap::new());
     for (endpoint, answer) in endpoints.iter().zip(answers) {
         let (id, digest) = match answer {
             Err(CtlError::Refused { code, .. }) if code == "not_there" || code == "busy" => {
@@ -98,7 +101,7 @@ fn digests_at(
             }
             answer => answer?,
         };
-        if let Some(other) = id.and_then(|id| answered.insert(id, endpoint)) {
+        if let Some(other) = id.and_then(|id| endpoint_by_id.insert(id, endpoint)) {
             return Err(CtlError::Transient(format!(
                 "{other} and {endpoint} lead to the same node, so the comparison misses a node; \
                  name the nodes themselves with --endpoint, not a load balancer"
@@ -109,21 +112,21 @@ fn digests_at(
     Ok(Some(nodes))
 }
 
-/// Compares all members.
+/// Compares all members, and prints the result. Returns whether they hold the same data.
 pub(super) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
     let endpoints = Survey::of(client)?.all_members()?;
     let compared = compare(client, &endpoints)?;
     let same = compared.same();
     if json {
-        let of = |checksum: fn(&Digest) -> &str| -> BTreeMap<_, _> {
+        let by_node = |checksum: fn(&Digest) -> &str| -> BTreeMap<_, _> {
             let nodes = compared.nodes.iter();
             nodes
                 .map(|(node, digest)| (node, checksum(digest)))
                 .collect()
         };
         output::json(&json!({
-            "same": same, "index": compared.at, "checksums": of(|digest| &digest.checksum),
-            "idempotency_checksums": of(|digest| &digest.idempotency_checksum),
+            "same": same, "index": compared.at, "checksums": by_node(|digest| &digest.checksum),
+            "idempotency_checksums": by_node(|digest| &digest.idempotency_checksum),
         }))?;
         return Ok(same);
     }
@@ -159,11 +162,11 @@ mod tests {
 
     #[test]
     fn nodes_are_asked_as_far_ahead_as_the_cluster_writes_in_half_a_second() {
-        assert_eq!(lead_entries(None, 1000), 0);
+        assert_eq!(lookahead_entries(None, 1000), 0);
         // So long ago that a pause of this test changes little.
         let long_ago = Instant::now().checked_sub(Duration::from_secs(1000));
         let previous_poll = long_ago.map(|at| (at, 1000));
-        assert_eq!(lead_entries(previous_poll, 1000), 0);
-        assert!((450..=500).contains(&lead_entries(previous_poll, 1_001_000)));
+        assert_eq!(lookahead_entries(previous_poll, 1000), 0);
+        assert!((450..=500).contains(&lookahead_entries(previous_poll, 1_001_000)));
     }
 }

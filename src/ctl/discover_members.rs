@@ -2,9 +2,9 @@
 //!
 //! The data comes from `/status`, which needs only the ordinary token. `/status` also has the
 //! addresses of the other nodes, as far as the node's configuration names them. The survey trusts
-//! the best informed node that answers: the leader, else one that knows a leader, else the one with
-//! the most up-to-date Raft log. It never trusts a node that is not a member, because such a node's
-//! list of members is out of date.
+//! the best informed node that answers: the leader, else one that knows a leader, else any member.
+//! Among equals, it takes the highest term, then the most up-to-date Raft log. It never trusts a
+//! node that is not a member, because such a node's list of members is out of date.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,7 +74,8 @@ pub(super) fn are_of_one_cluster<'a>(nodes: impl IntoIterator<Item = &'a Status>
 }
 
 impl Survey {
-    /// Asks the nodes at the endpoints, and then the members that these nodes report.
+    /// Asks the nodes at the endpoints, and then the members that these nodes report. Fails if no
+    /// node answers.
     pub(super) fn of(client: &Client) -> Result<Self, CtlError> {
         let mut survey = Self::default();
         survey.ask(client, client.endpoints());
@@ -124,7 +125,7 @@ impl Survey {
         all.into_iter().filter(|url| !asked.contains(url)).collect()
     }
 
-    /// The members, and who leads them.
+    /// The members and their leader. Fails if no member answers.
     pub(super) fn require_members(&self) -> Result<&Members, CtlError> {
         self.members.as_ref().ok_or_else(|| {
             let why =
@@ -154,7 +155,8 @@ impl Survey {
         }
     }
 
-    /// Why a member did not answer, if it was asked.
+    /// Why a member did not answer. `None` unless a request failed at a URL that another node
+    /// reports for this member.
     pub(super) fn failure_of(&self, id: u64) -> Option<&CtlError> {
         let mut urls = self.nodes.values().filter_map(|node| {
             let member = node.status.members.iter().find(|member| member.id == id)?;

@@ -13,14 +13,19 @@ use crate::migration::MigrationError;
 use crate::raft::NewClusterError;
 use crate::statefile::reader::SourceError;
 
-/// No node answers (`EX_UNAVAILABLE`). Only `aspenctl` ends with this code.
+/// `EX_UNAVAILABLE`: no node can be asked, or the state of the cluster does not allow the command.
+/// Only `aspenctl` ends with this code.
 const UNAVAILABLE: u8 = 69;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CtlError {
     /// No node could be asked.
-    #[error("no node answers: {}; check that one runs there (--endpoint names others)", .0.join("; "))]
+    #[error(
+        "no node answers: {}; check that a node runs at each address, or name others with \
+         --endpoint",
+        .0.join("; ")
+    )]
     NoAnswer(Vec<String>),
     /// The state of the cluster does not allow the command. Nothing was changed.
     #[error("{0}; nothing was done")]
@@ -36,16 +41,16 @@ pub(super) enum CtlError {
     /// The certificate of the node on this machine cannot be read.
     #[error(transparent)]
     Certificate(TlsError),
-    /// A node refused.
+    /// A node, or a proxy in front of it, answered with an error status.
     #[error("{endpoint} answered {status} {code}: {message}{}", hint(*status, code))]
     Refused {
         /// The node.
         endpoint: String,
         /// The status of the answer.
         status: u16,
-        /// The code in it, for programs.
+        /// The error code in the answer, for programs.
         code: String,
-        /// The message in it, for people.
+        /// The message in the answer, for people.
         message: String,
     },
     /// An answer that no node of this release gives.
@@ -75,10 +80,10 @@ pub(super) enum CtlError {
     /// The command failed, and a retry may succeed.
     #[error("{0}")]
     Transient(String),
-    /// The target is there already.
+    /// A file that the command must not replace exists already.
     #[error("{} {reason}", path.display())]
     Exists {
-        /// The target.
+        /// The file.
         path: PathBuf,
         /// What is wrong, and what to do.
         reason: &'static str,
@@ -101,7 +106,7 @@ pub(super) enum CtlError {
         "the configuration of the node on this machine cannot be used; name a node with --endpoint"
     )]
     Config(#[from] ConfigError),
-    /// The directory is in use.
+    /// The data directory is in use, or its lock cannot be taken.
     #[error(transparent)]
     Lock(#[from] LockError),
     /// A file operation failed.
@@ -113,10 +118,10 @@ pub(super) enum CtlError {
     /// A state machine cannot be read.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// A copy failed.
+    /// Copying or verifying a state machine failed.
     #[error(transparent)]
     Migration(#[from] MigrationError),
-    /// The new cluster's log could not be made.
+    /// The Raft log cannot be read, or written for a new cluster.
     #[error(transparent)]
     NewCluster(#[from] NewClusterError),
 }
@@ -146,9 +151,11 @@ impl CtlError {
         }
     }
 
-    /// The error to show if all nodes have failed. Prefers the error of a node that answered, which
-    /// is more informative than a missing answer.
-    pub(super) fn most_informative(failures: Vec<Self>) -> Self {
+    /// The error to show if all nodes have failed. An error status says most about the cluster, so
+    /// it is preferred to any other error, whichever node was asked first. A missing answer says
+    /// least.
+    pub(super) fn most_informative(mut failures: Vec<Self>) -> Self {
+        failures.sort_by_key(|failure| !matches!(failure, Self::Refused { .. }));
         let mut silent = Vec::new();
         for failure in failures {
             match failure {
@@ -167,7 +174,7 @@ impl CtlError {
         }
     }
 
-    /// The exit code that fits.
+    /// The exit code of the process for this error.
     pub(super) fn exit(&self) -> u8 {
         match self {
             Self::NoAnswer(_) | Self::Precondition(_) | Self::Protocol { .. } => {

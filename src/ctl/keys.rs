@@ -1,4 +1,5 @@
-//! Keys and their values. A command returns `false`, exit code 1, if there is no such key.
+//! Commands for keys and their values. `get` and `delete` return `false`, which means exit code 1,
+//! if there is no such key.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, BufWriter, IsTerminal as _, Read, Write};
@@ -17,9 +18,9 @@ use crate::telemetry;
 
 /// The maximum number of keys in one request: the API's limit for a page of a list. The batches of
 /// an import use it, too; the API's limit for a batch is a little higher.
-const PAGE: usize = 1000;
+const KEYS_PER_REQUEST: usize = 1000;
 /// The maximum bytes of keys and values in one batch of an import: an eighth of the API's limit, so
-/// that no other client waits long.
+/// that no other client waits long. A larger pair is sent in a batch of its own.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// Options of `aspenctl list`.
@@ -39,17 +40,17 @@ pub(super) struct ListOptions {
     stale: bool,
 }
 
-fn target(key: &str) -> String {
+fn key_path(key: &str) -> String {
     format!("/api/kv/{}", encoded(key))
 }
 
 pub(super) fn get(client: &Client, key: &str, stale: bool, json: bool) -> Result<bool, CtlError> {
-    let mut target = target(key);
+    let mut target = key_path(key);
     if stale {
         target += "?consistency=stale";
     }
     let pair: KeyValue<'_> = match client.ask(HttpRequest::get(&target)) {
-        Err(error) if is_missing(&error) => return missing(key, json),
+        Err(error) if is_missing(&error) => return report_missing(key, json),
         answered => answered?,
     };
     match json {
@@ -65,7 +66,7 @@ fn is_missing(error: &CtlError) -> bool {
     matches!(error, CtlError::Refused { code, .. } if code == "key_not_found")
 }
 
-fn missing(key: &str, json: bool) -> Result<bool, CtlError> {
+fn report_missing(key: &str, json: bool) -> Result<bool, CtlError> {
     if json {
         output::json(&json!({ "key": key, "value": null }))?;
     }
@@ -85,7 +86,7 @@ pub(super) fn put(client: &Client, key: &str, value: &str, json: bool) -> Result
     };
     let (value, expect) = (value.to_owned(), None);
     let body = json!(Set { value, expect });
-    let written: Written = client.write(HttpRequest::post(&target(key), Some(&body)))?;
+    let written: Written = client.write(HttpRequest::post(&key_path(key), Some(&body)))?;
     match json {
         true => output::json(&json!(written))?,
         false => output::line(&format!("written at index {}", written.index))?,
@@ -96,11 +97,11 @@ pub(super) fn put(client: &Client, key: &str, value: &str, json: bool) -> Result
 pub(super) fn delete(client: &Client, key: &str, json: bool) -> Result<bool, CtlError> {
     let request = HttpRequest {
         method: "DELETE",
-        target: &target(key),
+        target: &key_path(key),
         body: None,
     };
     let removed: Removed = match client.write(request) {
-        Err(error) if is_missing(&error) => return missing(key, json),
+        Err(error) if is_missing(&error) => return report_missing(key, json),
         answered => answered?,
     };
     match json {
@@ -111,7 +112,7 @@ pub(super) fn delete(client: &Client, key: &str, json: bool) -> Result<bool, Ctl
 }
 
 /// Calls `take` for every pair whose key begins with `prefix`, page by page. A `stale` read needs
-/// only one node, not a majority.
+/// only one node, not a majority. Returns the number of pairs.
 fn for_each_pair(
     client: &Client,
     prefix: &str,
@@ -120,7 +121,10 @@ fn for_each_pair(
 ) -> Result<u64, CtlError> {
     let (mut after, mut count) = (None::<String>, 0);
     loop {
-        let mut page = format!("/api/kv?limit={PAGE}&prefix={}", encoded(prefix));
+        let mut page = format!(
+            "/api/kv?limit={KEYS_PER_REQUEST}&prefix={}",
+            encoded(prefix)
+        );
         if stale {
             page += "&consistency=stale";
         }
@@ -206,8 +210,8 @@ pub(super) fn export(
 }
 
 /// Sets every pair of a file of JSON lines, in batches. A batch that has to be sent again is not
-/// applied again. Pairs that cannot be written are reported and skipped; legacy data may have such
-/// pairs.
+/// applied again. A pair that breaks the limits for writes, as legacy data may, is reported and
+/// skipped. The import then fails after it has written the other pairs.
 #[allow(clippy::disallowed_methods)] // `path` may be a pipe, and is only read
 pub(super) fn import(client: &Client, path: &Path, json: bool) -> Result<bool, CtlError> {
     let (reader, length): (Box<dyn Read>, _) = match path == Path::new("-") {
@@ -286,7 +290,7 @@ impl ImportBatch {
     fn has_space_for(&self, pair: &Pair) -> bool {
         let bytes = self.bytes + pair.key.len() + pair.value.len();
         self.pairs.is_empty()
-            || (self.pairs.len() < PAGE
+            || (self.pairs.len() < KEYS_PER_REQUEST
                 && bytes <= BATCH_BYTES
                 && !self.pairs.contains_key(&pair.key))
     }
@@ -296,6 +300,7 @@ impl ImportBatch {
         self.pairs.insert(pair.key, pair.value);
     }
 
+    /// Writes the pairs and empties the batch. Returns how many were written.
     fn send(&mut self, client: &Client) -> Result<usize, CtlError> {
         if self.pairs.is_empty() {
             return Ok(0);

@@ -1,14 +1,17 @@
 //! `aspenctl`: the operator's client, and the tool for the directory of a stopped node.
 //!
-//! - `client`: one request to whichever node answers, repeated where that is safe; `tls`: which
-//!   certificates the client trusts; `idle_timeout`: how long it waits in the middle of an answer.
+//! - `client`: one request to whichever node answers, repeated where that is safe.
+//! - `tls`: which certificates the client trusts.
+//! - `idle_timeout`: how long the client waits in the middle of an answer.
 //! - `discover_members`: who the members are, as the nodes report it.
 //! - `keys`, `cluster`, `compare_members`, `backup`, `rolling`: commands for a running cluster.
 //! - `verify_backup`, `restore`: commands for files that no node is using.
-//! - `output`: standard output. `output_file`: files that a command makes.
+//! - `output`: standard output.
+//! - `output_file`: files that a command makes.
+//! - `progress`: progress bars.
 //!
-//! Standard output gets only the result: text for people, or one JSON object with `--json`.
-//! Progress and errors go to standard error.
+//! Standard output gets only the result: text for people, or one JSON object with `--json` (`list`
+//! prints one for each key). Progress and errors go to standard error.
 
 mod backup;
 mod client;
@@ -182,11 +185,12 @@ enum CtlCommand {
     },
     /// Begin a new cluster with a backup, offline, on one node only
     ///
-    /// The node gets its data in SQLite, in an empty directory. The others join it: they start empty, with
-    /// cluster.join = true, and are added with `aspenctl members add`. Each restore begins a cluster of its
-    /// own.
+    /// The node gets its data in SQLite, in an empty directory. The others join it: they start
+    /// empty, with cluster.join = true, and are added with `aspenctl members add`. Each restore
+    /// begins a cluster of its own.
     Restore(restore::RestoreOptions),
-    /// Create a new cluster from a surviving node after a majority was lost; offline, on one node only
+    /// Create a new cluster from a surviving node after a majority was lost; offline, on one node
+    /// only
     NewCluster(restore::NewClusterOptions),
 }
 

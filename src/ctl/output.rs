@@ -15,7 +15,7 @@ use crate::telemetry::visible_lines;
 /// Whether the reader of standard output has gone.
 static IS_CLOSED: AtomicBool = AtomicBool::new(false);
 
-fn unless_closed(written: io::Result<()>) -> Result<(), CtlError> {
+fn ignore_broken_pipe(written: io::Result<()>) -> Result<(), CtlError> {
     match written {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
             IS_CLOSED.store(true, Ordering::Relaxed);
@@ -42,7 +42,7 @@ pub(super) fn line(text: &str) -> Result<(), CtlError> {
 
 /// Writes a line for programs, as it is.
 pub(super) fn raw_line(text: &str) -> Result<(), CtlError> {
-    unless_closed(writeln!(io::stdout().lock(), "{text}"))
+    ignore_broken_pipe(writeln!(io::stdout().lock(), "{text}"))
 }
 
 /// Writes a line to standard error. The command goes on even if that fails.
@@ -54,7 +54,7 @@ pub(super) fn stderr_line(text: &str) {
 pub(super) fn json(value: &impl Serialize) -> Result<(), CtlError> {
     let mut out = io::stdout().lock();
     let written = serde_json::to_writer(&mut out, value).map_err(io::Error::from);
-    unless_closed(written.and_then(|()| writeln!(out)))
+    ignore_broken_pipe(written.and_then(|()| writeln!(out)))
 }
 
 /// Writes rows under their headings, each column as wide as its widest cell.

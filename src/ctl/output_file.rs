@@ -19,8 +19,8 @@ pub(super) fn create(path: &Path) -> Result<File, CtlError> {
         });
     }
     let temporary = names::temporary(path);
-    if let Ok(left) = durable::open_to_write(&temporary)
-        && fs2::FileExt::try_lock_exclusive(&left).is_err()
+    if let Ok(existing) = durable::open_to_write(&temporary)
+        && fs2::FileExt::try_lock_exclusive(&existing).is_err()
     {
         return Err(CtlError::Transient(format!(
             "another aspenctl is writing {} at the moment; wait until it is done, or give another name",
@@ -38,22 +38,23 @@ pub(super) fn complete<T>(
     mut file: File,
     fill: impl FnOnce(&mut File, &Path) -> Result<T, CtlError>,
 ) -> Result<T, CtlError> {
-    // A network file system may have no locks. If two programs write there at once, one of them fails
-    // at the end, because the other has replaced its file.
+    // The lock tells other programs that the file is in use. It is not taken on a network file
+    // system, which may have no locks. If two programs then write the same path at once, one of
+    // them fails at the end, because the other has replaced its file.
     if !attributes_and_quota::is_on_network_fs(&file) {
         let _ = fs2::FileExt::try_lock_shared(&file);
     }
     let temporary = &names::temporary(path);
-    let made = (|| {
-        let made = fill(&mut file, temporary)?;
+    let result = (|| {
+        let value = fill(&mut file, temporary)?;
         durable::fsync(&file, temporary)?;
         durable::rename_examined(temporary, path, &file)?;
         durable::fsync_parent(path)?;
-        Ok(made)
+        Ok(value)
     })();
-    if made.is_err() {
+    if result.is_err() {
         // The original error matters more than a failed clean-up.
         let _ = durable::remove_examined(temporary, &file);
     }
-    made
+    result
 }

@@ -23,6 +23,7 @@ use super::error::CtlError;
 use super::progress::Steps;
 use super::{output, verify_backup};
 use crate::config::visible_path;
+use crate::format::raft_metadata::LogId;
 use crate::format::{Kind, rfc3339};
 use crate::fs::durable;
 use crate::fs::lock::LockedDir;
@@ -31,10 +32,11 @@ use crate::migration::convert::{Conversion, convert};
 use crate::migration::history::{RunInfo, Verified};
 use crate::migration::progress::Control;
 use crate::raft::{self, NewCluster, RecoveryRecord};
+use crate::statefile::reader::Source;
 
 /// The default of `cluster.peer_listen`.
 const DEFAULT_PEER_LISTEN: &str = "127.0.0.1:7000";
-/// Name and version, for records.
+/// The program's name and version, as they are written into the record of a recovery.
 const PROGRAM: &str = concat!("aspenctl ", env!("CARGO_PKG_VERSION"));
 
 /// Options of `aspenctl restore`.
@@ -43,7 +45,7 @@ pub(super) struct RestoreOptions {
     /// The backup: a state machine in SQLite or redb
     #[arg(long, value_name = "FILE", value_parser = visible_path())]
     from: PathBuf,
-    /// The data directory, empty or not there yet
+    /// The data directory; it must hold no data of a node, and is created if it is missing
     #[arg(long, value_name = "DIR", value_parser = visible_path())]
     data_dir: PathBuf,
     /// The id of the node that begins the cluster
@@ -105,7 +107,7 @@ pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         format!("entry {}", id.index)
     });
     let missing = format!("all that was written after {last}, the last one in the backup");
-    let recovery = recovery("restore", &run_info, from.display().to_string(), &missing);
+    let recovery = new_recovery_record("restore", &run_info, from.display().to_string(), &missing);
     let published = (|| {
         let founded =
             raft::found_cluster(&log, applied, options.node_id, &options.peer, &recovery)?;
@@ -133,10 +135,17 @@ pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         record.keys,
         options.from.display()
     ))?;
-    next_steps(&founded, &options.data_dir, &options.peer, SQLITE_SETTING)
+    print_next_steps(&founded, &options.data_dir, &options.peer, SQLITE_SETTING)
 }
 
-fn recovery(command: &str, run_info: &RunInfo, from: String, missing: &str) -> RecoveryRecord {
+/// Builds the record of a recovery, with a new random cluster id. `missing` describes the writes
+/// that the new cluster may lack.
+fn new_recovery_record(
+    command: &str,
+    run_info: &RunInfo,
+    from: String,
+    missing: &str,
+) -> RecoveryRecord {
     let host = nix::unistd::gethostname().unwrap_or_default();
     RecoveryRecord {
         command: command.to_owned(),
@@ -161,10 +170,11 @@ fn append_to_history(dir: &DataDir, recovery: &RecoveryRecord) -> Result<(), Ctl
     Ok(durable::append(&history, &line)?)
 }
 
-/// A restore always creates SQLite, whatever the format of the backup.
+/// The extra setting that a restored node needs: a restore always creates SQLite, whatever the
+/// format of the backup.
 const SQLITE_SETTING: &str = ", storage_backend = \"sqlite\"";
 
-fn next_steps(
+fn print_next_steps(
     founded: &NewCluster,
     dir: &Path,
     peer: &str,
@@ -174,7 +184,7 @@ fn next_steps(
     let is_local = peer
         .parse()
         .is_ok_and(|peer: SocketAddr| peer.ip().is_loopback());
-    let move_first = match is_local {
+    let change_address_first = match is_local {
         true => format!(
             "Other machines cannot reach its address {peer}.\n     \
              Change it first: aspenctl members add {id} HOST:PORT.\n     "
@@ -185,7 +195,7 @@ fn next_steps(
         "Node {id} is the only member of the new cluster {}.\n\n\
          Next steps:\n  \
          1. Start it with node.id = {id}{settings} on {}\n  \
-         2. {move_first}Empty the data directories of the other nodes, start them\n     \
+         2. {change_address_first}Empty the data directories of the other nodes, start them\n     \
             with cluster.join = true, and add each: aspenctl members add ID HOST:PORT\n\n\
          Do not run this command for any other node: that would begin another cluster.",
         founded.cluster_id,
@@ -194,7 +204,8 @@ fn next_steps(
     Ok(true)
 }
 
-/// Prevents the node from starting until the restore has succeeded or failed: see [`names::RESTORING`].
+/// Prevents the node from starting until the restore has succeeded or failed: see
+/// [`names::RESTORING`].
 struct RestoreMarker(PathBuf);
 
 impl RestoreMarker {
@@ -257,12 +268,17 @@ pub(super) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
     durable::require_dir(&options.data_dir).map_err(CtlError::file("find", &options.data_dir))?;
     durable::metadata(&log).map_err(CtlError::file("find the Raft log", &log))?;
     let locked = LockedDir::take(dir.clone(), "aspenctl")?;
-    let Some((node_id, cluster_id)) = raft::owner(&log)?.node else {
+    let owner = raft::owner(&log)?;
+    let Some((node_id, cluster_id)) = owner.node else {
         let log = log.display();
         return Err(CtlError::Data(format!(
             "{log} does not say which node it belongs to; start the node once, so that its id \
              is recorded"
         )));
+    };
+    let applied = match owner.installing {
+        Some(snapshot) if is_installed(&dir, snapshot)? => Some(snapshot),
+        _ => None,
     };
     let missing = "writes that were answered and had not reached this node";
     let question = format!(
@@ -270,25 +286,39 @@ pub(super) fn new_cluster(options: &NewClusterOptions, json: bool) -> Result<boo
          What may be missing: {missing}.\n\
          The other nodes of the old cluster must never be started on their data again."
     );
-    if !options.yes && !confirmed(&question)? {
+    if !options.yes && !ask_yes_or_no(&question)? {
         let why = "nothing was changed: the question was not answered with yes (--yes answers it)";
         return Err(CtlError::Transient(why.to_owned()));
     }
     let from = format!("cluster {cluster_id}");
-    let recovery = recovery("new-cluster", &RunInfo::now(PROGRAM), from, missing);
+    let recovery = new_recovery_record("new-cluster", &RunInfo::now(PROGRAM), from, missing);
     append_to_history(&dir, &recovery)?;
-    let founded = raft::found_cluster(&log, None, node_id, &options.peer, &recovery)?;
+    let founded = raft::found_cluster(&log, applied, node_id, &options.peer, &recovery)?;
     drop(locked);
     if json {
         let (id, at) = (&founded.cluster_id, founded.at.index);
         output::json(&json!({ "cluster_id": id, "node_id": node_id, "index": at }))?;
         return Ok(true);
     }
-    next_steps(&founded, &options.data_dir, &options.peer, "")
+    print_next_steps(&founded, &options.data_dir, &options.peer, "")
 }
 
-/// Asks for confirmation on the terminal. Returns `false` if there is no terminal.
-fn confirmed(question: &str) -> Result<bool, CtlError> {
+/// Whether the state machine in `dir` is the snapshot whose last entry is `snapshot`. This command
+/// does not know the node's engine, so it reads the file of each engine.
+fn is_installed(dir: &DataDir, snapshot: LogId) -> Result<bool, CtlError> {
+    for path in [dir.sqlite(), dir.redb(), dir.memory_snapshot()] {
+        if durable::exists(&path) {
+            let metadata = Source::open(&path, Arc::default())?.metadata()?;
+            if metadata.last_applied == Some(snapshot) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Asks the operator on the terminal. Returns `true` for yes; `false` also if there is no terminal.
+fn ask_yes_or_no(question: &str) -> Result<bool, CtlError> {
     output::stderr_line(question);
     if !std::io::stdin().is_terminal() || write!(std::io::stderr(), "Go on? [y/N] ").is_err() {
         return Ok(false);

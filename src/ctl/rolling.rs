@@ -32,14 +32,14 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Options of `aspenctl rolling-restart` and `rolling-migrate`.
 #[derive(Args, Debug)]
 pub(super) struct RollingOptions {
-    /// Command that restarts one node, needed without --dry-run; {host} and {url} become those of its
-    /// endpoint
+    /// Command that restarts one node, required unless --dry-run is given; {host} and {url} are
+    /// replaced by the node's host and URL
     #[arg(long, value_name = "COMMAND", required_unless_present = "dry_run")]
     restart: Option<String>,
     /// Run all checks and restart nothing
     #[arg(long)]
     dry_run: bool,
-    /// Seconds to wait for a node, each time
+    /// Seconds to wait for each step: until a node may restart, hands leadership over, or is back
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     timeout: u64,
 }
@@ -47,7 +47,7 @@ pub(super) struct RollingOptions {
 struct Rolling<'a> {
     client: &'a Client,
     options: &'a RollingOptions,
-    /// All nodes.
+    /// The nodes that the user named, or else those in the local configuration.
     endpoints: Vec<String>,
     /// Whether this is a rolling migration, in which each node must come back with SQLite.
     migrates: bool,
@@ -61,9 +61,9 @@ pub(super) fn restart(
     json: bool,
 ) -> Result<bool, CtlError> {
     let rolling = Rolling::new(client, options, false, json);
-    let nodes = rolling.survey()?;
-    // This request needs the admin token. So a missing token is noticed now, and not only at the
-    // hand-over of leadership, after the followers have restarted.
+    let nodes = rolling.check_all_nodes()?;
+    // Listing the members needs the admin token. So a missing token is noticed now, and not only at
+    // the hand-over of leadership, after the followers have restarted.
     for id in rolling.members_without_endpoint(&nodes)? {
         rolling.print(&format!(
             "Node {id} is a member, but is not restarted: no endpoint leads to it"
@@ -82,7 +82,7 @@ pub(super) fn migrate(
     json: bool,
 ) -> Result<bool, CtlError> {
     let rolling = Rolling::new(client, options, true, json);
-    let nodes = rolling.survey()?;
+    let nodes = rolling.check_all_nodes()?;
     rolling.require_all_members(&nodes)?;
     let remaining = rolling.dry_run_all()?;
     let precondition = |error: CtlError| CtlError::Precondition(error.to_string());
@@ -116,7 +116,8 @@ impl<'a> Rolling<'a> {
         let _ = output::line(text);
     }
 
-    /// Prints the result of a successful run. `done` has the ids of the restarted nodes.
+    /// Prints the result of a successful run. `done` has the ids of the nodes that were restarted,
+    /// or that would be without `--dry-run`.
     fn finish(&self, done: &[u64], text: &str) -> Result<bool, CtlError> {
         self.print(text);
         if self.json {
@@ -126,19 +127,19 @@ impl<'a> Rolling<'a> {
     }
 
     /// Gets the status of every node, and checks that all belong to one cluster and may restart.
-    fn survey(&self) -> Result<Vec<Status>, CtlError> {
-        let mut seen: Vec<Status> = Vec::new();
+    fn check_all_nodes(&self) -> Result<Vec<Status>, CtlError> {
+        let mut statuses: Vec<Status> = Vec::new();
         for endpoint in &self.endpoints {
             let status = status_of(self.client, endpoint);
             let status = status.map_err(|error| CtlError::Precondition(error.node_message()))?;
-            if !are_of_one_cluster(seen.iter().chain([&status])) {
+            if !are_of_one_cluster(statuses.iter().chain([&status])) {
                 return Err(CtlError::Precondition(format!(
                     "{endpoint} belongs to another cluster"
                 )));
             }
             let id = status.node_id;
             // Every node must be healthy: while another node restarts, the majority may need this
-            // one.
+            // one. With a single endpoint, no other node restarts.
             let problems = [
                 &status.disk_full,
                 &status.disk_stalled,
@@ -151,7 +152,7 @@ impl<'a> Rolling<'a> {
                     "node {id} at {endpoint}: {why}"
                 )));
             }
-            if seen.iter().any(|other| other.node_id == id) {
+            if statuses.iter().any(|other| other.node_id == id) {
                 return Err(CtlError::Precondition(format!(
                     "{endpoint} is node {id}, and so is another endpoint; give each node once"
                 )));
@@ -163,9 +164,9 @@ impl<'a> Rolling<'a> {
             })?;
             let (role, membership) = (&status.role, &status.membership);
             self.print(&format!("Node {id} at {endpoint}: {role}, {membership}"));
-            seen.push(status);
+            statuses.push(status);
         }
-        Ok(seen)
+        Ok(statuses)
     }
 
     /// The members that are not among `nodes`.
@@ -176,7 +177,8 @@ impl<'a> Rolling<'a> {
         Ok(ids.filter(|id| !is_asked(id)).collect())
     }
 
-    /// Fails unless every member is among `nodes`: a member that is not asked may hold different data.
+    /// Fails unless every member is among `nodes`: a member that is not asked may hold different
+    /// data.
     fn require_all_members(&self, nodes: &[Status]) -> Result<(), CtlError> {
         match self.members_without_endpoint(nodes)?.first() {
             None => Ok(()),
@@ -194,9 +196,9 @@ impl<'a> Rolling<'a> {
             let asked = self
                 .client
                 .ask_long(endpoint, HttpRequest::get("/admin/migration"));
-            let found: MigrationCheck =
+            let check: MigrationCheck =
                 asked.map_err(|error: CtlError| CtlError::Precondition(error.node_message()))?;
-            let (backend, keys) = (&found.backend, found.keys);
+            let (backend, keys) = (&check.backend, check.keys);
             if backend == "sqlite" {
                 self.print(&format!("{endpoint} serves from SQLite already"));
                 continue;
@@ -204,8 +206,8 @@ impl<'a> Rolling<'a> {
             if backend != "redb" {
                 problems.push(format!("{endpoint} serves from {backend}, not from redb"));
             }
-            let found = found.problems.iter();
-            problems.extend(found.map(|problem| format!("{endpoint}: {problem}")));
+            let node_problems = check.problems.iter();
+            problems.extend(node_problems.map(|problem| format!("{endpoint}: {problem}")));
             self.print(&format!("{endpoint}: dry run over {keys} keys"));
             remaining.push(endpoint.clone());
         }
@@ -258,12 +260,15 @@ impl<'a> Rolling<'a> {
         Ok(remaining.remove(0))
     }
 
-    /// Restarts a node. Adds its id to `done` once it is back and, in a migration, serves from SQLite.
+    /// Restarts a node. Adds its id to `done` once it is back and, in a migration, serves from
+    /// SQLite. With `--dry-run`, only prints what it would do, and adds the id.
     fn restart_one(&self, endpoint: &str, done: &mut Vec<u64>) -> Result<(), CtlError> {
+        let what = format!("{endpoint} may restart");
+        self.wait_until(&what, || self.may_restart(endpoint))?;
+        // The role is read after the wait, because the node may be elected meanwhile.
         let status = status_of(self.client, endpoint)?;
         let (id, role) = (status.node_id, &status.role);
         self.print(&format!("Node {id} at {endpoint} ({role})"));
-        self.wait_until("it may restart", || self.may_restart(endpoint))?;
         let command = self.options.restart.as_deref().unwrap_or_default();
         let command = command
             .replace("{host}", host(endpoint))
@@ -294,7 +299,7 @@ impl<'a> Rolling<'a> {
             )));
         }
         self.wait_until("it serves and has caught up", || {
-            self.is_back(endpoint, restart_time)
+            self.check_is_back(endpoint, restart_time)
         })?;
         self.print("  back");
         if self.migrates {
@@ -307,10 +312,13 @@ impl<'a> Rolling<'a> {
         }
     }
 
+    /// Has the node hand leadership over, and waits until it may restart. If it is elected again
+    /// meanwhile, it hands over again.
     fn transfer_leadership(&self, endpoint: &str) -> Result<(), CtlError> {
         let body = json!(Lead { id: None });
         let request = HttpRequest::post("/admin/leader", Some(&body));
-        self.wait_until("another node leads", || {
+        self.wait_until("another node leads and this one may restart", || {
+            self.may_restart(endpoint)?;
             match status_of(self.client, endpoint) {
                 Ok(status) if status.role != "leader" => Ok(()),
                 // The handover request may have to be repeated.
@@ -322,7 +330,7 @@ impl<'a> Rolling<'a> {
             }
         })?;
         self.print("  leadership handed over");
-        self.wait_until("it may restart", || self.may_restart(endpoint))
+        Ok(())
     }
 
     fn require_migrated(&self, endpoint: &str) -> Result<(), CtlError> {
@@ -337,7 +345,8 @@ impl<'a> Rolling<'a> {
         }
     }
 
-    /// Waits until `condition` succeeds. After the timeout, fails with the last reason that it gave.
+    /// Waits until `condition` succeeds. After the timeout, fails with the last error of
+    /// `condition`.
     fn wait_until(
         &self,
         what: &str,
@@ -375,8 +384,8 @@ impl<'a> Rolling<'a> {
         Err(not_ready.or(failure).unwrap_or_else(unexplained))
     }
 
-    /// Whether the node serves, in a process that began after `restart_time`.
-    fn is_back(&self, endpoint: &str, restart_time: Instant) -> Result<(), String> {
+    /// Checks that the node is ready, in a process that began after `restart_time`.
+    fn check_is_back(&self, endpoint: &str, restart_time: Instant) -> Result<(), String> {
         let status = status_of(self.client, endpoint).map_err(|error| error.to_string())?;
         if status.uptime_seconds > restart_time.elapsed().as_secs_f64() {
             return Err("it has not restarted: the same process answers".to_owned());

@@ -1,9 +1,10 @@
 //! TLS for `aspenctl`, and which certificates it trusts.
 //!
-//! `aspenctl` reads the address and the certificate of the local node from that node's
-//! configuration. The node must present exactly that certificate. The host names in it are not
-//! checked, because they seldom include `127.0.0.1`. Every other node needs a certificate that a
-//! trusted certificate authority (CA) has signed, and that has the node's host name.
+//! If the user names no endpoint, `aspenctl` reads the address and the certificate of the local
+//! node from that node's configuration. The node must present exactly that certificate. Its expiry
+//! date is not checked. Nor are its host names, because they seldom include `127.0.0.1`. Every
+//! other node needs a certificate that a trusted certificate authority (CA) has signed, and that
+//! has the node's host name.
 
 use std::fmt;
 use std::io::{self, Read as _, Write as _};
@@ -35,12 +36,12 @@ pub(super) struct ClientTls {
     local: Option<LocalCertificate>,
 }
 
-/// The node on this machine.
+/// The address of the node on this machine, and the certificate that this node must present.
 #[derive(Clone, Debug)]
 pub(super) struct LocalCertificate {
-    /// Host and port, as its URL has them.
+    /// Host and port, as in the node's URL.
     pub(super) address: String,
-    /// The file of its certificate.
+    /// The file of the certificate.
     pub(super) certificate: PathBuf,
 }
 
@@ -94,10 +95,10 @@ const MAX_CA_FILE_BYTES: u64 = 16 << 20;
 fn read_authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, CtlError> {
     let failed = CtlError::file("read the authorities in", path);
     let pem = durable::read_configured(path, MAX_CA_FILE_BYTES).map_err(failed)?;
-    let found: Vec<_> = CertificateDer::pem_slice_iter(&pem).flatten().collect();
-    match found.is_empty() {
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem).flatten().collect();
+    match certificates.is_empty() {
         true => Err(failed(io::Error::other("there is no certificate in it"))),
-        false => Ok(found),
+        false => Ok(certificates),
     }
 }
 

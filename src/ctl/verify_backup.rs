@@ -24,18 +24,21 @@ pub(super) struct VerifiedBackup {
     pub(super) keys: u64,
     /// The xxh3-128 digest of all pairs, the same that `/admin/digest` reports.
     pub(super) checksum: String,
+    /// The number of records of idempotent writes.
     pub(super) idempotency_keys: u64,
     pub(super) idempotency_checksum: String,
     pub(super) last_applied: Option<Position>,
-    /// The cluster that wrote it; `None` if the cluster had no id, as in the legacy release.
+    /// The id of the cluster that wrote the file; `None` if the file records no id, as in the
+    /// legacy release.
     pub(super) cluster_id: Option<String>,
-    /// Its members.
+    /// The ids of that cluster's members, learners included.
     pub(super) members: Vec<u64>,
     /// When the file was made, if it is a backup.
     pub(super) backed_up_at: Option<String>,
-    /// Which program made this file from another one, in the latest migration or restore, and when.
+    /// The program and the time of the latest migration or restore that the file records. Only a
+    /// SQLite file has such records.
     pub(super) migrated_by: Option<String>,
-    /// What a backup records about itself.
+    /// The summary of the data as it was just read. `aspenctl backup` saves it in a new backup.
     #[serde(skip)]
     pub(super) contents: Contents,
 }
@@ -68,7 +71,8 @@ pub(super) fn require_no_companions(path: &Path) -> Result<(), CtlError> {
     )))
 }
 
-/// Reads all of `path`, checksums and indexes included.
+/// Reads all of `path`. Verifies the checksums of a redb file, or the structure and the indexes of
+/// a SQLite file. If the file is a backup, also compares its data with the summary saved in it.
 pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     crate::fs::sqlite_vfs::install();
     let path = &resolve_path(path)?;
@@ -90,7 +94,7 @@ pub(super) fn examine(path: &Path) -> Result<VerifiedBackup, CtlError> {
     if rows != pairs.rows {
         let (path, found) = (path.display(), pairs.rows);
         return Err(CtlError::Data(format!(
-            "{path} is damaged: it counts {rows} keys and holds {found}"
+            "{path} is damaged: it reports {rows} keys, but {found} were read"
         )));
     }
     let contents = metadata.contents(pairs, idempotency_digest);
@@ -136,31 +140,36 @@ fn digest_of_pairs(source: &Source) -> Result<RowsDigest, SourceError> {
     Ok(pairs.finish())
 }
 
+/// Examines `path` and prints the result. Never returns false: a damaged file is an error.
 pub(super) fn verify(path: &Path, json: bool) -> Result<bool, CtlError> {
-    let found = examine(path)?;
+    let verified = examine(path)?;
     if json {
-        output::json(&found)?;
+        output::json(&verified)?;
         return Ok(true);
     }
-    let applied = found.last_applied.as_ref();
+    let applied = verified.last_applied.as_ref();
     let applied = applied.map_or("nothing".to_owned(), |id| {
         format!("term={}, index={}", id.term, id.index)
     });
-    let members: Vec<_> = found.members.iter().map(u64::to_string).collect();
+    let members: Vec<_> = verified.members.iter().map(u64::to_string).collect();
+    let verdict = match verified.format == "sqlite" && verified.backed_up_at.is_none() {
+        true => "Structure and indexes are valid. The file has no checksums to verify its values.",
+        false => "Every checksum and index was verified: the file is intact.",
+    };
     let rows = [
-        ("File", found.path),
-        ("Format", found.format),
-        ("Keys", found.keys.to_string()),
-        ("Checksum", found.checksum),
+        ("File", verified.path),
+        ("Format", verified.format),
+        ("Keys", verified.keys.to_string()),
+        ("Checksum", verified.checksum),
         ("Last applied", applied),
-        ("Cluster", found.cluster_id.unwrap_or_default()),
+        ("Cluster", verified.cluster_id.unwrap_or_default()),
         ("Members", members.join(", ")),
-        ("Backup of", found.backed_up_at.unwrap_or_default()),
-        ("Migrated by", found.migrated_by.unwrap_or_default()),
+        ("Backed up at", verified.backed_up_at.unwrap_or_default()),
+        ("Migrated by", verified.migrated_by.unwrap_or_default()),
     ];
     for (name, value) in rows.iter().filter(|(_, value)| !value.is_empty()) {
         output::line(&format!("{name:<14}{value}"))?;
     }
-    output::line("Every checksum and index was verified: the file is intact.")?;
+    output::line(verdict)?;
     Ok(true)
 }

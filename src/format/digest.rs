@@ -11,8 +11,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// Bytes of the length before each key and each value.
 const LENGTH_BYTES: usize = size_of::<u64>();
-/// The minimum size of a batch that [`Digester::drain`] hashes. This many bytes stay in the
-/// processor's cache.
+/// The minimum size of a batch that [`Digester::drain_if_full`] hashes. A batch of this size
+/// still fits into the processor's cache.
 const DRAIN_BYTES: usize = 64 << 10;
 
 /// The digest of a number of rows.
@@ -48,7 +48,7 @@ impl Digester {
     }
 
     /// If a batch is long enough, adds its rows and empties it. Else does nothing.
-    pub fn drain(&mut self, batch: &mut RowBatch) {
+    pub fn drain_if_full(&mut self, batch: &mut RowBatch) {
         if batch.bytes() >= DRAIN_BYTES {
             self.batch(batch);
             batch.clear(2 * DRAIN_BYTES);
@@ -71,9 +71,8 @@ impl Digester {
     }
 }
 
-/// Rows that are being copied from one engine to another. They share one buffer, in the layout that
-/// [`Digester`] hashes. Hashing the whole buffer is ten times faster than hashing each row in four
-/// small pieces.
+/// Rows that are copied or hashed together. They share one buffer, in the layout that [`Digester`]
+/// hashes. Hashing the whole buffer is ten times faster than hashing each row in four small pieces.
 #[derive(Default)]
 pub struct RowBatch {
     bytes: Vec<u8>,

@@ -1,4 +1,4 @@
-//! The records of the Raft log. They use the encoding of [`raft_metadata`]: bincode 1.3,
+//! The entries of the Raft log. They use the encoding of [`raft_metadata`]: bincode 1.3,
 //! little-endian, fixed-width, enum variants as `u32` in the order below. Legacy nodes wrote the
 //! first variants. New variants are only ever added at the end, so that every old log stays
 //! readable.
@@ -15,11 +15,11 @@ pub const VOTE: &str = "vote";
 pub const COMMITTED: &str = "committed";
 /// Key of the last purged position in the log's metadata table: a [`LogId`].
 pub const LAST_PURGED: &str = "last_purged_log_id";
-/// Key of the mark in the log's metadata table. The mark identifies the write-ahead log, which may
-/// have entries that the log's file lacks. A log that was closed cleanly has no mark.
+/// Key of the mark in the Raft log's metadata table. The mark identifies the Raft log's write-ahead
+/// log, which may have entries that `raft-log.redb` lacks. After a clean close there is no mark.
 pub const WAL_MARK: &str = "aspen_journal";
 /// Key of the id of the last write-ahead log that was flushed completely. If that file is left over
-/// beside a closed log, the id shows that it is no longer needed.
+/// beside a closed Raft log, the id shows that the file is no longer needed.
 pub const WAL_FLUSHED: &str = "aspen_journal_flushed";
 
 /// The candidate that this node voted for, or the leader that it follows.
@@ -57,7 +57,7 @@ pub enum Payload {
 /// it cannot fail.
 pub type Request = Change<Box<Idempotent>>;
 
-/// A write that only changes the data: it has no idempotency key.
+/// A change without an idempotency key.
 pub type Plain = Change<Never>;
 
 /// A change of the data. `O` is the content of the variant `Idempotent`, which wraps another
@@ -104,12 +104,13 @@ pub enum Change<O> {
     Name {
         /// The id.
         cluster: String,
-        /// Whether it replaces an earlier id, as when a new cluster begins on old data.
+        /// Whether it replaces an earlier id, as when a new cluster begins on old data. If false,
+        /// the entry does nothing when the cluster already has an id.
         anew: bool,
     },
     /// Raises the cluster's feature level. A leader proposes it, never a client.
     Level {
-        /// The level; nothing happens if the cluster has it already.
+        /// The level; nothing happens if the cluster already has this level or a higher one.
         level: u32,
     },
 }
@@ -233,10 +234,10 @@ pub enum Outcome {
         /// Number of keys that existed and are gone.
         deleted: u64,
     },
-    /// A compare-and-set found an unexpected value and changed nothing.
-    /// [`of_conflict`](Self::of_conflict) makes this.
+    /// A compare-and-set found an unexpected value and changed nothing. Build it with
+    /// [`of_conflict`](Self::of_conflict), which limits the size of the value.
     Conflict {
-        /// What the key holds.
+        /// What the key holds; `None` if the key does not exist.
         current: Option<String>,
     },
     /// An idempotent request had been applied before; nothing was done again.
@@ -248,7 +249,7 @@ pub enum Outcome {
     },
     /// An idempotent request had been applied before, and had ended in a conflict.
     ReplayedConflict {
-        /// The entry that found it.
+        /// The entry that found the conflict.
         index: u64,
         /// What the key held.
         current: Option<String>,
@@ -259,7 +260,7 @@ pub enum Outcome {
     LargeConflict,
     /// As [`ReplayedConflict`](Self::ReplayedConflict), with a value that is too long to return.
     ReplayedLargeConflict {
-        /// The entry that found it.
+        /// The entry that found the conflict.
         index: u64,
     },
 }
@@ -412,7 +413,7 @@ mod tests {
         golden(Payload::Normal(level), &[&normal(7), &[3, 0, 0, 0]]);
     }
 
-    /// A record that nests without end would be read until the stack is used up.
+    /// Otherwise, decoding a deeply nested entry would overflow the stack.
     #[test]
     fn an_idempotent_request_cannot_be_nested() {
         let idempotent = [&5_u32.to_le_bytes()[..], &text(""), &[0; 16]].concat();

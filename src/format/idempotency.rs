@@ -1,5 +1,5 @@
-//! The records of idempotent writes. For each key that a client gave, a record identifies the request,
-//! the log entry that applied it, and its outcome.
+//! The records of idempotent writes. For each idempotency key, a record identifies the request, the
+//! log entry that applied it, and its outcome.
 //!
 //! The records are part of the replicated state. Only log entries change them, never a clock, so
 //! that every node answers a retry in the same way. Their number and their total size are limited.
@@ -76,13 +76,13 @@ impl IdempotencyRecord {
         fingerprint: u128,
         result: RecordedOutcome,
     ) -> Self {
-        let value = match &result {
+        let value_bytes = match &result {
             RecordedOutcome::Conflict {
                 current: Some(value),
             } => value.len(),
             _ => 0,
         };
-        let bytes = (RECORD_OVERHEAD_BYTES + key.len() + value) as u64;
+        let bytes = (RECORD_OVERHEAD_BYTES + key.len() + value_bytes) as u64;
         let (total_count, total_bytes) =
             newest.map_or((0, 0), |newest| (newest.total_count, newest.total_bytes));
         Self {
@@ -134,7 +134,8 @@ impl From<&Outcome> for RecordedOutcome {
     }
 }
 
-/// Adds an idempotent write to the digest of all of them. They must come in the order of the log.
+/// Adds the record of one idempotent write to `digester`. `index` is the index of its entry, and
+/// records must be added in that order.
 pub fn digest(digester: &mut Digester, index: u64, key: &str, record: &[u8]) {
     digester.row(key.as_bytes(), &[&index.to_le_bytes(), record].concat());
 }

@@ -1,8 +1,8 @@
 //! Limits of a write, whether it comes from a client or through another node.
 //!
 //! All members apply a log entry and all engines store it, so an invalid write is refused before it
-//! enters the log. A key to be deleted may have any length, so that the long keys of legacy data can be
-//! removed. Keys to be deleted count toward the two limits of a batch.
+//! enters the log. A key to be deleted may have any length, so that the long keys of legacy data
+//! can be removed. In a batch, such keys still count toward the limits on keys and on bytes.
 
 use std::collections::HashSet;
 
@@ -23,8 +23,8 @@ pub const MAX_BATCH_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
 
 /// A node is degraded if SQLite's write-ahead log is larger than this. Checkpoints begin at a third
-/// of this size, so a log this large means that something blocks them. The limit is 100 MB
-/// (decimal, as in disk sizes), not 100 MiB.
+/// of this size, so a write-ahead log this large means that something blocks them. The limit is
+/// 100 MB (decimal, as in disk sizes), not 100 MiB.
 pub const LARGE_WAL_BYTES: u64 = 100_000_000;
 
 /// Why a write may not enter the log.

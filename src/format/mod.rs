@@ -25,7 +25,8 @@ pub mod write_result;
 
 pub use self::file_kind::Kind;
 
-/// `YYYY-MM-DDTHH:MM:SS.ffffffZ`, without the zeros at the end of the fraction.
+/// Formats a UTC time as `YYYY-MM-DDTHH:MM:SS.ffffffZ`, without the zeros at the end of the
+/// fraction.
 #[must_use]
 pub fn rfc3339(at: OffsetDateTime) -> String {
     let at = at.replace_nanosecond(at.microsecond() * 1000).unwrap_or(at);

@@ -12,14 +12,14 @@ use super::entry::{Entry, Request, Vote};
 use super::raft_metadata::{self, LogId, RecordError, StoredMembership};
 use super::write_result::WriteResult;
 
-/// From this version on, a node reports its last vote: [`Call::ReadIndexWithVote`] and
+/// From this protocol version on, a node reports its last vote: [`Call::ReadIndexWithVote`] and
 /// [`Call::LastVote`].
 pub const LAST_VOTE_PROTOCOL: u32 = 3;
 
 /// Identifies a node's data, and the process that runs on that data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
-    /// Drawn at random with the data directory.
+    /// Drawn at random when the data directory is created.
     pub incarnation: u128,
     /// Drawn at random at each start.
     pub session: u128,
@@ -42,8 +42,8 @@ impl Process {
 
 /// The first message on a connection, from the connecting node.
 ///
-/// This and [`Verdict`] are JSON, so that releases which speak different versions understand them:
-/// unknown fields are ignored, and new fields have a default.
+/// This message and [`Verdict`] are JSON, so that releases with different protocol versions
+/// understand them: unknown fields are ignored, and new fields have a default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The lowest and the highest version that the sender supports; the highest common one is used.
@@ -59,23 +59,24 @@ pub struct Hello {
     /// The purpose of the connection.
     #[serde(default)]
     pub purpose: Purpose,
-    /// Whether the cluster has not agreed on the id in `cluster` yet, as far as this node knows.
+    /// Whether the cluster has not agreed on the id in `cluster` yet, as far as the sender knows.
     #[serde(default)]
     pub provisional: bool,
-    /// Index of the membership that the sender knows.
+    /// Log index of the membership that the sender knows; `None` if it knows none.
     #[serde(default)]
     pub members_at: Option<u64>,
-    /// The addresses of `from` and `to` in that membership.
+    /// The addresses of `from` and `to` in that membership; empty for a node that is not in it.
     #[serde(default)]
     pub addresses: [String; 2],
-    /// The feature level of its cluster.
+    /// The feature level of the sender's cluster.
     #[serde(default)]
     pub feature_level: u32,
     /// Whether the sender's process has been the leader, or has followed a leader while that leader
     /// committed an entry. If so, it is not barred as an older copy.
     #[serde(default)]
     pub admitted: bool,
-    /// The [short sessions](Process::short_session) of the latest starts on its data, newest first.
+    /// The [short sessions](Process::short_session) of the latest starts on the sender's data,
+    /// newest first.
     #[serde(default)]
     pub history: Vec<u64>,
 }
@@ -104,7 +105,7 @@ pub enum Verdict {
     OtherCluster(String),
     /// The connecting node must repeat its hello, to prove that its process still runs.
     Again,
-    /// Requests may follow.
+    /// The connection is accepted. Requests follow if the purpose is [`Purpose::Requests`].
     Accepted {
         /// The negotiated protocol version.
         protocol: u32,
@@ -118,7 +119,8 @@ pub enum Verdict {
         #[serde(default)]
         history: Vec<u64>,
     },
-    /// The connection is refused, and the connecting node no longer takes part in the cluster.
+    /// The connection is refused, with the reason, and the connecting node is barred: it no longer
+    /// takes part in the cluster.
     Barred(String),
     /// The connection is refused for now: the listening node is migrating its data.
     Migrating(MigrationProgress),
@@ -174,8 +176,8 @@ pub enum Call {
     /// by [`Answer::Disk`].
     Disk,
     /// Asks for the digests of the receiver's data as of the entry with this index; answered by
-    /// [`Answer::Held`]. The sender repeats the call while the receiver still computes them.
-    Hold(u64),
+    /// [`Answer::Digests`]. The sender repeats the call while the receiver still computes them.
+    DigestsAt(u64),
     /// The result of comparing the members' data; answered by [`Answer::Noted`].
     Compared(Comparison),
     /// Asks for the receiver's condition; answered by [`Answer::Condition`].
@@ -197,14 +199,14 @@ pub struct MemberCondition {
     pub applied: Option<u64>,
     /// Bytes that are free on its disk, for users other than root.
     pub free_bytes: Option<u64>,
-    /// When a backup of it was last kept, in seconds since 1970.
+    /// When `aspenctl backup` last reported a verified backup of it, in seconds since 1970.
     pub last_backup: Option<u64>,
 }
 
 /// The result of comparing the members' data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
-    /// Index of the last entry that all had applied.
+    /// Index of the entry after which the data was compared.
     pub at: u64,
     /// The members that were compared; those in one group hold the same data.
     pub groups: Vec<Vec<u64>>,
@@ -212,23 +214,24 @@ pub struct Comparison {
 
 /// The digests of a node's data at an entry, or why there are none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HeldData {
+pub enum DigestReply {
     /// The node is still reading its data.
     Reading,
     /// The node has already applied later entries, does not reach that entry, or cannot read its data.
     NotThere,
-    /// Count and digest of its keys, and of the idempotent writes that it remembers.
+    /// Row count and digest: first of its pairs, then of its records of idempotent writes.
     Digests([(u64, u128); 2]),
 }
 
 /// What an operator wants the leader to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Transfer leadership to this voter, or to the best one.
+    /// Transfer leadership to the voter with this id. With `None`, the leader chooses among the
+    /// other available voters the one with the most entries.
     Lead(Option<u64>),
     /// List the members and their states.
     Members,
-    /// Add this node, change its address, or make it a voter.
+    /// Add a node, change its address, or make it a voter.
     SetMember {
         /// Its id.
         id: u64,
@@ -237,16 +240,16 @@ pub enum Command {
         /// Whether it shall vote.
         voter: bool,
     },
-    /// Remove this node from the cluster.
+    /// Remove the node with this id from the cluster.
     RemoveMember(u64),
-    /// Say whether this node may restart now.
+    /// Say whether the node with this id may restart now.
     MayRestart(u64),
 }
 
 /// The answer to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// To a request for a vote.
+    /// The result of a request for a vote.
     Voted {
         /// The vote that is in effect now.
         vote: Vote,
@@ -255,30 +258,31 @@ pub enum Answer {
         /// The voter's last entry.
         last_log_id: Option<LogId>,
     },
-    /// To a transfer.
+    /// The result of a leadership transfer.
     Transferred(Transferred),
-    /// To writes: the result of each, in the same order.
+    /// The result of each forwarded write, in the order of the call.
     Written(Vec<WriteResult>),
-    /// The entry that has to be applied before a read; `None` from a node that is not the leader.
+    /// The entry that has to be applied before a read; `None` if the answering node is not the
+    /// leader, or could not verify with a majority that it still is.
     ReadIndex(Option<LogId>),
-    /// To a command.
+    /// The result of an operator's command.
     Commanded(Result<CommandOutcome, Refusal>),
     /// Refuses the call: the caller is not a member, according to the membership at this log index.
     NoMember(u64),
-    /// About this node's disk.
+    /// The state of the answering node's disk. A node that is about to stop sets neither flag.
     Disk {
         /// Whether the disk accepts writes.
         writes: bool,
-        /// Whether this node could lead, too.
+        /// Whether the node could also lead.
         leads: bool,
     },
-    /// The digests of this node's data, or why there are none.
-    Held(HeldData),
+    /// The digests of the answering node's data, or why there are none.
+    Digests(DigestReply),
     /// The comparison is recorded.
     Noted,
-    /// This node's condition.
+    /// The answering node's condition.
     Condition(MemberCondition),
-    /// The vote that this node gave last.
+    /// The vote that the answering node gave last.
     LastVote(Option<Vote>),
 }
 
@@ -312,20 +316,22 @@ pub struct MemberState {
     pub address: String,
     /// Whether it votes.
     pub voter: bool,
-    /// How many entries of the leader's log it does not have yet.
+    /// How many entries of the leader's log it does not have yet. `None` if the leader does not
+    /// know, or if the list does not come from the leader.
     pub lag: Option<u64>,
-    /// Milliseconds since the leader last received an answer from it.
+    /// Milliseconds since the leader last received an answer from it; 0 for the leader itself.
+    /// `None` if it has not answered yet, or if the list does not come from the leader.
     pub last_heard_ms: Option<u64>,
 }
 
 /// Why a command was not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Nothing was done: this is not the leader.
+    /// Nothing was done: the answering node is not the leader.
     NotLeader,
     /// Nothing was done: there is no such member.
     NoMember(String),
-    /// Nothing was done: the cluster must not change like that.
+    /// Nothing was done: the command is not allowed, or not in the present state of the cluster.
     Refused(String),
     /// The command is not complete yet; a later retry may complete it.
     NotYet(String),
@@ -340,7 +346,8 @@ pub enum Transferred {
     Accepted,
     /// The vote has changed in the meantime.
     VoteChanged(Vote),
-    /// Entries that the new leader needs are not durable here yet. The field is the last durable entry.
+    /// The next leader has not yet made the required entries durable. The field is its last durable
+    /// entry.
     Behind(Option<LogId>),
 }
 
@@ -373,7 +380,7 @@ pub enum Appended {
 pub struct SnapshotHead {
     /// The leader.
     pub vote: Vote,
-    /// The last entry in it.
+    /// The last entry that the snapshot includes.
     pub last_applied: Option<LogId>,
     /// The membership in it.
     pub membership: StoredMembership,
@@ -387,10 +394,11 @@ pub struct SnapshotHead {
     pub digest: u128,
 }
 
-/// The answers to a snapshot: first the offset to begin at, then, after the installation, the vote.
+/// The answers of the receiver of a snapshot: first the offset to begin at, and at the end its
+/// vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotAnswer {
-    /// Send the bytes from here.
+    /// Send the bytes from this offset on.
     From(u64),
     /// The transfer is over: the snapshot is installed, is not needed, or came from a former
     /// leader. The field is the receiver's current vote, from which a former leader learns that it

@@ -1,9 +1,10 @@
-//! The legacy records: Raft metadata in the encoding of bincode 1.3 (little-endian,
-//! fixed-width integers). Every release must be able to read them.
+//! The records of Raft metadata, encoded as legacy nodes encode them: with bincode 1.3
+//! (little-endian, fixed-width integers). Every release must be able to read them.
 //!
-//! The keys and values of clients do not use this encoding: they are stored as plain text.
+//! Log entries and messages between nodes use the same encoding. The pairs in a state machine do
+//! not: they are stored as plain text.
 //!
-//! bincode 1.3.3 is pinned and gets no new releases; nothing outside this module names it.
+//! bincode 1.3.3 is pinned and gets no new releases; no other module calls it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -90,7 +91,7 @@ pub struct Membership {
 /// The last membership that was applied, and the entry that held it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredMembership {
-    /// The entry; `None` before the first.
+    /// The entry that held the membership; `None` if no membership was applied yet.
     pub log_id: Option<LogId>,
     /// The membership.
     pub membership: Membership,
@@ -228,11 +229,11 @@ pub(super) fn decode<'a, T: Deserialize<'a>>(
     bytes: &'a [u8],
 ) -> Result<T, RecordError> {
     use bincode::Options as _;
-    // The limit keeps a damaged length field from allocating more memory than the record can fill.
+    // A damaged length field cannot exhaust memory: bincode compares the length of a string with
+    // the remaining bytes before it allocates, and serde reserves at most 1 MiB for a list.
     bincode::DefaultOptions::new()
         .with_fixint_encoding()
         .reject_trailing_bytes()
-        .with_limit(bytes.len() as u64)
         .deserialize(bytes)
         .map_err(|source| RecordError::Damaged {
             name,

@@ -40,9 +40,9 @@ const SLOT_BYTES: usize = 128;
 pub const ROOT_BYTES: usize = 32;
 
 // Offsets within a commit slot, whose first byte is the file format version.
-/// Whether there is a root: a byte for each tree.
+/// One byte for each tree, which says whether the tree has a root.
 const HAS_ROOT_OFFSET: usize = 1;
-/// The roots of the user's tables, of redb's own, and (format 2) of freed pages.
+/// The roots of three trees: see [`Commit::roots`].
 const ROOT_OFFSETS: [usize; 3] = [8, 40, 72];
 const TRANSACTION_ID_OFFSET: usize = 104;
 /// The checksum of everything before it.
@@ -55,8 +55,9 @@ pub struct Commit {
     pub version: u8,
     /// The commit's transaction id; a newer commit has a larger one.
     pub transaction_id: u64,
-    /// The roots of the user's tables, of redb's own, and (format 2) of freed pages,
-    /// each with its checksum: equal roots hold equal data.
+    /// The roots of three trees: the user's (that is, Aspen's) tables, redb's own tables, and in
+    /// format 2 the freed pages. `None` if a tree is empty. A root includes the checksum of its
+    /// tree, so equal roots mean equal data.
     pub roots: [Option<[u8; ROOT_BYTES]>; 3],
 }
 
@@ -94,7 +95,7 @@ pub struct Layout {
     region_header_pages: u64,
     /// Pages of a full region.
     region_pages: u64,
-    /// The number at [`TRACKER_OFFSET`].
+    /// The page number at [`TRACKER_OFFSET`].
     tracker: u64,
     /// Bytes of the file.
     pub file_bytes: u64,
@@ -156,7 +157,7 @@ pub enum HeaderError {
     /// The file does not begin as a redb file does.
     #[error("the file does not begin like a redb database")]
     NotRedb,
-    /// The newest commit's slot does not match its checksum.
+    /// The slot that the primary flag names does not match its checksum.
     #[error("the header's commit slot {0} does not match its checksum")]
     SlotDamaged(usize),
     /// The primary flag names the older of the two commits, and the newer one has other data.
@@ -193,7 +194,8 @@ impl Header {
     /// Reads the header of `file`.
     ///
     /// # Errors
-    /// When the file cannot be read, is too short, or is no redb database.
+    /// When the file cannot be read, is too short, is almost completely sparse, or is no redb
+    /// database.
     pub fn read(file: &File) -> Result<Self, HeaderError> {
         let metadata = file.metadata().map_err(HeaderError::Read)?;
         let (length, on_disk) = (metadata.len(), metadata.blocks() * 512);
@@ -309,7 +311,8 @@ impl Header {
     ///   repairs the file leaves such commits.
     ///
     /// # Errors
-    /// When the slot is damaged, or the primary flag hides newer data.
+    /// When the primary slot is damaged (even if the other slot is valid), or the primary flag
+    /// hides newer data.
     pub fn commit(&self) -> Result<Commit, HeaderError> {
         let primary = self.slot(self.primary())?;
         // The other slot matters only if it holds a newer commit. If it is damaged, it holds none.
@@ -332,8 +335,9 @@ impl Header {
     }
 
     /// The commit that redb goes back to when the current one fails its checksums. `None` if redb
-    /// trusts the primary flag: it does not go back then. The slot of this commit is not verified,
-    /// because redb uses the slot even if its checksum is wrong.
+    /// trusts the primary flag (it does not go back then), if [`commit`](Self::commit) fails, or if
+    /// both slots hold the same commit. The slot of the returned commit is not verified, because
+    /// redb uses the slot even if its checksum is wrong.
     #[must_use]
     pub fn fallback(&self) -> Option<Commit> {
         if self.trusts_primary_flag() {

@@ -9,8 +9,8 @@
 //! position and its checksum. [`read`](Leaves::read) computes the sum again from the leaves that it
 //! reads. If the two sums differ, a leaf is damaged, but it is not known which one.
 //!
-//! Invariants: memory holds two bits for each page of the file, and one read buffer; each page is
-//! read once; no row may be trusted before `read` has returned `true`.
+//! Invariants: memory holds two bits for each page of the file, and one read buffer; each leaf is
+//! passed on once; no row may be trusted before `read` has returned `true`.
 
 use std::io;
 
@@ -29,7 +29,7 @@ pub const LONGEST_LEAF_BYTES: u64 = 16 << 20;
 pub struct OrderHash(Xxh3);
 
 impl OrderHash {
-    /// Adds the next page, which begins at this byte.
+    /// Adds the next page. `at` is its offset in the file.
     pub fn push(&mut self, at: u64) {
         self.0.update(&at.to_le_bytes());
     }
@@ -69,7 +69,7 @@ pub struct Leaf<'a> {
 }
 
 impl Leaf<'_> {
-    /// The byte at which it begins.
+    /// Its offset in the file.
     #[must_use]
     pub fn at(&self) -> u64 {
         self.at
@@ -151,7 +151,8 @@ impl Leaves {
     }
 
     /// Passes every leaf to `sink`, in file order. Returns whether the leaves match the checksums in
-    /// their parents. If not, none of the leaves may be used.
+    /// their parents. If not, none of the leaves may be used. Also returns false, without reading,
+    /// if [`has_oversized`](Self::has_oversized).
     ///
     /// # Errors
     /// When the file cannot be read, or `sink` fails.
@@ -161,7 +162,7 @@ impl Leaves {
         sink: &mut dyn FnMut(&Leaf<'_>) -> io::Result<()>,
     ) -> io::Result<bool> {
         let Some(tree) = self.tree.filter(|_| !self.has_oversized) else {
-            // Without a leaf there is nothing to read.
+            // A table without leaves is valid. A table with an oversized leaf cannot be read.
             return Ok(self.tree.is_none());
         };
         let (mut sum, mut chunk) = (0_u128, Vec::new());

@@ -12,13 +12,15 @@ pub(super) type ReadAt<'a> = &'a mut dyn FnMut(u64, &mut [u8]) -> io::Result<()>
 /// redb's page size: the two releases that are linked here accept no other.
 pub(super) const PAGE_BYTES: u64 = 4096;
 
-/// The first byte of a page.
+/// The first byte of a leaf.
 pub(super) const LEAF: u8 = 1;
+/// The first byte of a branch.
 pub(super) const BRANCH: u8 = 2;
-/// Bytes before the arrays of a leaf and of a branch.
+/// Bytes before the arrays of a leaf.
 const LEAF_HEADER_BYTES: usize = 4;
+/// Bytes before the arrays of a branch.
 pub(super) const BRANCH_HEADER_BYTES: usize = 8;
-/// Checksum and page number of a child.
+/// Bytes that a branch stores for each child: its checksum and its page number.
 const CHILD_BYTES: usize = 16 + 8;
 
 /// The key and value types of a tree, which determine the layout of its pages.
@@ -51,9 +53,12 @@ pub(super) enum ValueKind {
 
 /// A page that is still to be visited.
 pub(super) struct PendingPage {
+    /// Its offset in the file.
     pub(super) at: u64,
     pub(super) length: u64,
+    /// The checksum that its parent has for it.
     pub(super) checksum: u128,
+    /// 1 for the root of a tree.
     pub(super) depth: u8,
     pub(super) tree: Tree,
 }

@@ -14,7 +14,9 @@
 //! Branch pages make up about 1 % of a file, and they give the positions of all leaves. So the
 //! leaves of one table can be left for later, to be read in the order of the file ([`Leaves`]).
 //!
-//! redb 2.6.4 and 4.6.0 define tables in `tree_store/table_tree_base.rs`.
+//! As in redb, "the user's tables" are those of the application, as opposed to redb's own tables.
+//! Source of the layout of a table's definition: `tree_store/table_tree_base.rs` of redb 2.6.4 and
+//! 4.6.0.
 
 use std::io;
 
@@ -35,7 +37,7 @@ pub const MAX_DEPTH: u8 = 128;
 /// SQLite cannot store such a row, so no node accepts it.
 pub const LONGEST_PAGE_BYTES: u64 = 1 << 30;
 
-/// Maximum number of tables in a file that Aspen made; it makes seven.
+/// Maximum number of tables in a file that Aspen made. Aspen uses seven table names in all.
 const MAX_TABLES: usize = 16;
 /// The table in which redb keeps savepoints. Each savepoint refers to further trees.
 const SAVEPOINTS: &[u8] = b"persistent_savepoints";
@@ -43,8 +45,9 @@ const SAVEPOINTS: &[u8] = b"persistent_savepoints";
 /// The longest file that is walked, 16 TiB: a bit for each page of it is 512 MiB.
 const MAX_FILE_BYTES: u64 = 16 << 40;
 
-/// The first byte of a table's definition.
+/// The first byte of an ordinary table's definition.
 const TABLE: u8 = 3;
+/// The first byte of a multimap table's definition.
 const MULTIMAP_TABLE: u8 = 4;
 /// The first byte of a multimap's values, if these have a tree of their own.
 const SUBTREE: u8 = 3;
@@ -75,7 +78,7 @@ pub enum TreeError {
     /// A page does not match the checksum in its parent.
     #[error("the page at byte {0} does not match its checksum")]
     Checksum(u64),
-    /// The header describes a file that no redb makes.
+    /// The page size is not 4096 bytes, or the file is longer than 16 TiB.
     #[error(
         "it has pages of {page_bytes} bytes and is {length} bytes long; Aspen reads redb files \
          with pages of 4096 bytes, up to 16 TiB"
@@ -89,7 +92,7 @@ pub enum TreeError {
     /// A page is longer than [`LONGEST_PAGE_BYTES`].
     #[error("the page at byte {0} is longer than any row that a node accepts")]
     TooLong(u64),
-    /// It has more trees than Aspen makes.
+    /// The file has more tables, or other kinds of tables, than Aspen makes.
     #[error(
         "it has savepoints, multimap tables, or more than {MAX_TABLES} tables; no release of Aspen makes such a file"
     )]
@@ -107,7 +110,7 @@ pub enum Scope {
     /// What redb reads to open a file and to list its tables: all but the rows
     /// of the user's tables.
     Tables,
-    /// Like `Tables`, plus the first page of each table. Use it for a file that only Aspen writes.
+    /// Like `Tables`, plus the root page of each table. Use it for a file that only Aspen writes.
     /// It also limits the number of trees: if the pages are malformed, redb 4.6.0 may read the
     /// whole file once for each tree before it notices.
     OwnTables,
@@ -116,10 +119,12 @@ pub enum Scope {
 /// Walks the trees of `commit` through `read`, and fails where redb could not
 /// follow them. Returns the offset of the first page that does not match its
 /// checksum, if there is one. Such a page may be damaged, or may never have been
-/// written; the pages below it are not walked.
+/// written; the pages below it are not walked. With [`Scope::OwnTables`], a page outside the file
+/// counts as such a page, and its offset is given as the length of the file.
 ///
 /// # Errors
-/// When the file cannot be read, or its valid pages form no tree.
+/// When the file cannot be read, its layout is not supported, or its valid pages form no tree. With
+/// [`Scope::OwnTables`], also when the file has a table or a page that Aspen does not make.
 pub fn walk(
     commit: &Commit,
     layout: Layout,
@@ -143,7 +148,7 @@ pub fn walk_all(
 ) -> Result<(), TreeError> {
     let mut walk = |commit: &Commit| walk(commit, header.layout(), scope, &mut *read);
     if let Some(newer) = header.rolled_back_commit() {
-        // A checksum that fails here is no error: it is why redb rolls this commit back.
+        // A failed checksum in this commit is no error: it is why redb rolled the commit back.
         walk(&newer)?;
     }
     let Some(page) = walk(commit)? else {
@@ -152,7 +157,7 @@ pub fn walk_all(
     match header.fallback() {
         None => Err(TreeError::Checksum(page)),
         // redb itself finds out whether that commit is whole.
-        Some(before) => walk(&before).map(drop),
+        Some(earlier) => walk(&earlier).map(drop),
     }
 }
 
@@ -256,6 +261,7 @@ fn walk_trees(
         if content.is_some_and(|content| xxh3_128(content) == next.checksum) {
             let pending_before = walk.pending.len();
             walk.follow(&page, &next)?;
+            // Prefetch the children only if they are branches: the leaves are read later.
             if walk.deferred.as_ref().and_then(|leaves| leaves.depth()) > Some(next.depth + 1) {
                 let branches = walk.pending[pending_before..].iter().rev();
                 branches.for_each(|branch| prefetch(branch.at, branch.length.min(PAGE_BYTES)));
@@ -275,7 +281,7 @@ struct Walk<'a> {
     deferred: Option<&'a mut Leaves>,
     /// Whether the file must be one that Aspen made: [`Scope::OwnTables`].
     must_be_own: bool,
-    /// The user's tables so far.
+    /// How many of the user's tables the walk has found. Counted only if `must_be_own`.
     tables: usize,
     /// The offset of the first page that does not match its checksum.
     damaged: Option<u64>,
@@ -404,7 +410,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Fails if Aspen makes no file with such a table. `is_user_table` is false for redb's own tables.
+    /// Fails if Aspen makes no file with such a table. `is_user_table` is false for redb's own
+    /// tables. `tree` is `None` for an empty table.
     fn require_own(
         &mut self,
         is_user_table: bool,

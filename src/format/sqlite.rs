@@ -1,8 +1,8 @@
 //! The SQLite state machine: its schema and how it is opened.
 //!
-//! Three tables are the same as in legacy nodes, so that old files and existing queries in the
-//! `sqlite3` shell keep working. `aspen_migrations` and `aspen_idempotency` are new: a file that a
-//! legacy node made lacks them.
+//! The three tables of [`SCHEMA`] are the same as in legacy nodes, so that old files and existing
+//! queries in the `sqlite3` shell keep working. `aspen_migrations` and `aspen_idempotency` are new:
+//! a file that a legacy node made lacks them.
 //!
 //! Table kind and page size were chosen by measuring bulk load and random single-row writes
 //! (`benches/layout.rs`; figures in `docs/benchmarks.md`): ordinary rowid tables, 4 KiB pages. A
@@ -58,7 +58,7 @@ CREATE TABLE state_machine_kv(key TEXT PRIMARY KEY, value TEXT NOT NULL);
 CREATE TABLE state_machine_meta(key TEXT PRIMARY KEY, value BLOB NOT NULL);
 CREATE TABLE snapshots(id TEXT PRIMARY KEY, data BLOB NOT NULL);";
 
-/// The statement that makes the table which a legacy node's file lacks.
+/// The statement that makes the table of migration records.
 pub const MIGRATIONS_SCHEMA: &str = "\
 CREATE TABLE IF NOT EXISTS aspen_migrations(
   id TEXT PRIMARY KEY,
@@ -78,7 +78,7 @@ CREATE TABLE IF NOT EXISTS aspen_idempotency(
 /// A state machine file that cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The file is missing, or its permissions deny access.
+    /// The file is missing, is not a regular file, or its permissions deny access.
     #[error("Failed to open SQLite database {}; {}", path.display(), cure(source, "check that it exists and that this user may read and write it and its directory (ls -l)"))]
     File {
         /// The database.
@@ -114,7 +114,7 @@ pub enum OpenError {
         path: PathBuf,
         /// The write-ahead log.
         log: PathBuf,
-        /// Its index.
+        /// The index of the write-ahead log (`-shm`).
         index: PathBuf,
     },
     /// A database, but not of a state machine.
@@ -171,7 +171,7 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
 pub fn is_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
         match error.extended_code.get() {
-            // The log's index is a file as well, and has its own code for no space.
+            // The write-ahead log's index (`-shm`) has its own error code for a full disk.
             ffi::SQLITE_IOERR_SHMSIZE => true,
             ffi::SQLITE_CANTOPEN | ffi::SQLITE_IOERR_SHMOPEN | ffi::SQLITE_IOERR_TRUNCATE => {
                 Exhausted::sqlite_resize_lacked_space()
@@ -257,7 +257,8 @@ pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
     Ok(connection)
 }
 
-/// Opens a database. All connections are opened here, except those that need their own VFS.
+/// Opens a database. All connections are opened here, except those that need their own VFS or a
+/// URI with parameters.
 ///
 /// # Errors
 /// When SQLite cannot open it.
@@ -358,7 +359,7 @@ pub fn has_table(connection: &Connection, table: &str) -> rusqlite::Result<bool>
         .map(|n| n > 0)
 }
 
-/// Counts the pairs, which reads all of their index.
+/// Counts the pairs. SQLite reads the whole index of keys to do so.
 pub(crate) fn count_pairs(connection: &Connection) -> rusqlite::Result<u64> {
     const COUNT: &str = "SELECT count(*) FROM state_machine_kv";
     connection.query_row(COUNT, [], |row| row.get(0).map(i64::unsigned_abs))
@@ -392,8 +393,9 @@ pub fn metadata(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Ve
     rows.collect()
 }
 
-/// Passes every remembered idempotent write to `sink`, in the order of the log: the index of its entry,
-/// the client's key, its record. An error ends the walk.
+/// Passes every remembered idempotent write to `sink`, in the order of the Raft log: the index of
+/// its entry, its idempotency key, its record. If `sink` fails, the scan ends and returns `Ok`: the
+/// caller must keep that error itself.
 ///
 /// # Errors
 /// When the table cannot be read. A missing table is not an error.

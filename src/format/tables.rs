@@ -1,4 +1,4 @@
-//! The tables of a legacy redb state machine and of the Raft log.
+//! The tables of a redb state machine (legacy or current) and of the Raft log.
 
 /// Keys and values: `&str` to `&str`.
 pub const KV: &str = "sm_kv";
@@ -10,13 +10,13 @@ pub const SNAPSHOTS: &str = "snapshots";
 /// In the log's own file: the entries, as [`entry`](super::entry) encodes them: `u64` to `&[u8]`.
 /// Legacy nodes created this table in the state machine too, always empty.
 pub const RAFT_LOG: &str = "raft_log";
-/// In the log's own file: the vote, and the committed and purged positions: `&str` to `&[u8]`. Legacy
-/// nodes created this table in the state machine too, always empty.
+/// In the log's own file: its metadata, such as the vote and the committed and purged positions:
+/// `&str` to `&[u8]`. Legacy nodes created this table in the state machine too, always empty.
 pub const RAFT_META: &str = "raft_meta";
 /// The records of idempotent writes: `u64` to `(&str, &[u8])`. The key is the index of the entry.
 /// The value is the idempotency key and the record, as [`idempotency`](super::idempotency) encodes
 /// it. Made with the first such write; legacy nodes have none.
 pub const IDEMPOTENCY: &str = "aspen_idempotency";
-/// An index of those records by the client's key, `&str` to `u64`: derived data, rebuilt with each
-/// copy.
+/// Maps an idempotency key to its row in [`IDEMPOTENCY`]: `&str` to `u64`. Derived data, which is
+/// rebuilt whenever the rows are copied to a new file.
 pub const IDEMPOTENCY_KEYS: &str = "aspen_idempotency_keys";

@@ -4,8 +4,8 @@
 //! Two nodes agree on a *protocol* at each connection: the highest that both speak.
 //!
 //! Every member must be able to read what is written, also a member that is down now. So a cluster
-//! has a *feature level*. Its leader raises the level, by an entry, once all members run a release
-//! that reads the next one. A new format in the log, in the state machine or in snapshots is
+//! has a *feature level*. Its leader raises the level with a log entry, once all members run a
+//! release that reads the next level. A new format in the log, the state machine or snapshots is
 //! written only once the cluster has reached the level that introduced it. The level never
 //! decreases. A release that does not know the level refuses the data.
 

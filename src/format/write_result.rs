@@ -1,11 +1,11 @@
 //! The result of a write. A leader returns it to its own clients, and sends it to the node that
-//! forwarded the write: new variants go at the end.
+//! forwarded the write. The number of a variant is on the wire, so new variants go at the end.
 
 use serde::{Deserialize, Serialize};
 
 use super::entry::Outcome;
 
-/// The result of a write.
+/// The result of a write. The `String` of a variant describes the cause for the client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteResult {
     /// It is durable on a majority and applied on the leader.
@@ -15,13 +15,15 @@ pub enum WriteResult {
         /// Its outcome.
         outcome: Outcome,
     },
-    /// Nothing was done: this is not the leader.
+    /// Nothing was done: the node that got the write does not lead, and the write reached no
+    /// leader.
     NotLeader,
     /// Nothing was done: the leader's disk is full.
     DiskFull(String),
     /// The write may or may not take effect.
     Unconfirmed,
-    /// Nothing was done: another process keeps the leader from applying anything.
+    /// Nothing was done: another process has locked the leader's database, so the leader cannot
+    /// apply entries.
     Locked(String),
     /// Nothing was done: the leader's disk does not answer.
     Stalled(String),

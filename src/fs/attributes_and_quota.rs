@@ -1,5 +1,5 @@
-//! Obstacles that keep a file or directory from being changed, regardless of write permission. They are
-//! checked before anything is changed.
+//! Finds what would make a change fail in spite of write permission: file attributes, mounts,
+//! quotas, and features that a file system lacks. Callers ask before they change anything.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -51,7 +51,7 @@ pub fn of_file(path: &Path) -> Option<Obstacle> {
         (StatxAttributes::APPEND, Obstacle::AppendOnly),
     ];
     let flag = flags.into_iter().find(|(flag, _)| found.contains(*flag));
-    flag.map(|(_, why)| why).or_else(|| refused(path))
+    flag.map(|(_, why)| why).or_else(|| removal_obstacle(path))
 }
 
 /// Whether something is mounted on `path`.
@@ -81,10 +81,11 @@ fn attributes(path: &Path) -> Option<StatxAttributes> {
     metadata.ok().map(|metadata| metadata.stx_attributes)
 }
 
-fn refused(path: &Path) -> Option<Obstacle> {
-    let asked = DirectoryEntry::of(path).and_then(|entry| entry.may_unlink());
+/// The obstacle, if the kernel's permission check forbids this user to remove `path`.
+fn removal_obstacle(path: &Path) -> Option<Obstacle> {
+    let checked = DirectoryEntry::of(path).and_then(|entry| entry.may_unlink());
     // EACCES is about the directory, which is checked separately.
-    let is_refused = asked.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM));
+    let is_refused = checked.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM));
     let dir = directory::open_directory(parent(path)).and_then(|dir| dir.metadata());
     let is_sticky = dir.is_ok_and(|dir| dir.mode() & libc::S_ISVTX != 0);
     is_refused.then_some(match is_sticky {
@@ -93,8 +94,8 @@ fn refused(path: &Path) -> Option<Obstacle> {
     })
 }
 
-/// Why `file` cannot get a hard link in the directory of `spare`; `None` if it can. Tests this by
-/// creating the link `spare` and removing it at once.
+/// Why `file` cannot get a hard link in the directory of `spare`; `None` if it can, or if `spare`
+/// exists already. Tests this by creating the link `spare` and removing it at once.
 #[must_use]
 pub fn link_error(file: &File, spare: &Path) -> Option<io::Error> {
     let tried = DirectoryEntry::of(spare).and_then(|spare| {
@@ -107,9 +108,9 @@ pub fn link_error(file: &File, spare: &Path) -> Option<io::Error> {
     why.filter(|error| error.kind() != io::ErrorKind::AlreadyExists)
 }
 
-/// Bytes that this user and its group may still write in `dir` by their quotas. `None` if they have
-/// none there, or the system does not report them. A quota on the directory itself (a project
-/// quota) is already included in [`super::durable::free_space`].
+/// Bytes that this user and its group may still write in `dir` before a quota's hard limit. `None`
+/// for root, if there is no hard limit, or if the system does not report quotas. A quota on the
+/// directory itself (a project quota) is already included in [`super::durable::free_space`].
 #[must_use]
 pub fn quota_left(dir: &Path) -> Option<u64> {
     let dir = directory::open_to_read(dir).ok()?;
@@ -134,16 +135,16 @@ fn quota_left_of(dir: &File, kind: libc::c_int, id: u32) -> Option<u64> {
     /// The unit of a quota limit, in bytes.
     const BLOCK: u64 = 1024;
     // SAFETY: plain numbers, for which zeros are valid.
-    let mut found: libc::dqblk = unsafe { std::mem::zeroed() };
+    let mut quota: libc::dqblk = unsafe { std::mem::zeroed() };
     let command = (libc::Q_GETQUOTA << 8) | kind;
     // SAFETY: the descriptor is open, and the kernel writes no more than this structure.
-    let asked = unsafe {
+    let status = unsafe {
         let call = libc::SYS_quotactl_fd;
-        libc::syscall(call, dir.as_raw_fd(), command, id, &raw mut found)
+        libc::syscall(call, dir.as_raw_fd(), command, id, &raw mut quota)
     };
-    let has_limit = asked == 0 && found.dqb_bhardlimit > 0;
-    let limit = found.dqb_bhardlimit.saturating_mul(BLOCK);
-    has_limit.then(|| limit.saturating_sub(found.dqb_curspace))
+    let has_limit = status == 0 && quota.dqb_bhardlimit > 0;
+    let limit = quota.dqb_bhardlimit.saturating_mul(BLOCK);
+    has_limit.then(|| limit.saturating_sub(quota.dqb_curspace))
 }
 
 /// Whether several processes can map a file in `dir` into their memory, which SQLite's write-ahead log
@@ -163,6 +164,7 @@ pub fn shares_memory(dir: &Path, spare: &Path) -> bool {
     file.map_or(true, |file| !refuses_to_share(&file))
 }
 
+/// Whether the file system does not support a shared, writable mapping of `file`.
 fn refuses_to_share(file: &File) -> bool {
     const BYTES: usize = 4096;
     let access = libc::PROT_READ | libc::PROT_WRITE;

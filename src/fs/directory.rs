@@ -7,8 +7,8 @@
 //!   unlocked ([`HeldDirectory`]). Every path in that directory is resolved through the open handle,
 //!   even if something else now has the directory's path. Any other directory is opened for one
 //!   operation.
-//! - A symbolic link as the last part of a path is never followed, and only regular files are
-//!   opened. The directory's path may contain links: `/var/lib/aspen` may lead to another disk.
+//! - A symbolic link as the last part of a path is never followed, and a data file must be a
+//!   regular file. The directory's path may contain links: `/var/lib/aspen` may be on another disk.
 //! - A file that root makes belongs to the owner of the directory.
 //! - A data file that is in use is [watched](watch): a node notices when another program
 //!   renames, replaces or removes it.
@@ -87,7 +87,7 @@ impl HeldDirectory {
         }
     }
 
-    /// Returns a watched name in this directory that no longer leads to the same file, if there is one.
+    /// A watched name in this directory that no longer leads to the same file, if one is found.
     pub(super) fn lost(&self) -> io::Result<Option<OsString>> {
         let dir = identity(&self.handle.metadata()?);
         // If another thread is changing a name right now, skip this check. The next one will run.
@@ -128,9 +128,9 @@ fn metadata_at(dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<Metadata> {
     File::from(openat(dir, name, flags, Mode::empty())?).metadata()
 }
 
-/// Watches a name: [`HeldDirectory::lost`] reports the name when it no longer leads to the current
-/// file, unless an operation of this module made the change. Does nothing if the directory is not held
-/// or the name does not exist.
+/// Watches a name: [`HeldDirectory::lost`] reports it once it leads to another file or to none,
+/// unless an operation of this module made the change. Does nothing if the directory is not held or
+/// the name does not exist.
 pub(super) fn watch(path: &Path) -> io::Result<()> {
     let entry = DirectoryEntry::of(path)?;
     if let Directory::Held(_) = entry.directory {
@@ -144,9 +144,10 @@ pub(super) fn watch(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A path of at most `max_bytes` for a library that opens files by path. If the directory is held,
-/// or the plain path is too long, the result is `/proc/self/fd/N/name`. The directory handle N is
-/// never closed, because the library may use the path until the process ends.
+/// An absolute path for a library that opens files by path. If the directory is held, or the plain
+/// path is longer than `max_bytes`, the result is `/proc/self/fd/N/name`. The directory handle N is
+/// never closed, because the library may use the path until the process ends. Without `/proc`, the
+/// result is the plain path, even if it is too long.
 #[allow(clippy::disallowed_methods)] // the path of a directory may contain links, as /proc does
 pub(super) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf> {
     static KEPT: Mutex<Vec<File>> = Mutex::new(Vec::new());
@@ -157,12 +158,12 @@ pub(super) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf>
     }
     let dir = identity(&entry.directory.file().metadata()?);
     let mut kept = KEPT.lock();
-    let is_dir = |other: &File| {
+    let is_same_dir = |other: &File| {
         other
             .metadata()
             .is_ok_and(|metadata| identity(&metadata) == dir)
     };
-    let handle = match kept.iter().position(is_dir) {
+    let handle = match kept.iter().position(is_same_dir) {
         Some(at) => kept[at].as_raw_fd(),
         None => {
             let handle = entry.directory.file().try_clone()?;
@@ -171,9 +172,9 @@ pub(super) fn lasting_path(path: &Path, max_bytes: usize) -> io::Result<PathBuf>
             number
         }
     };
-    let through = PathBuf::from(format!("/proc/self/fd/{handle}"));
-    match through.metadata() {
-        Ok(found) if identity(&found) == dir => Ok(through.join(entry.name)),
+    let proc_path = PathBuf::from(format!("/proc/self/fd/{handle}"));
+    match proc_path.metadata() {
+        Ok(found) if identity(&found) == dir => Ok(proc_path.join(entry.name)),
         // There is no /proc.
         _ => Ok(full),
     }
@@ -283,14 +284,14 @@ impl<'p> DirectoryEntry<'p> {
             opened => File::from(opened?),
         };
         if access.intersects(OFlag::O_WRONLY | OFlag::O_RDWR) {
-            self.refuse_planted(&file.metadata()?)?;
+            self.refuse_foreign_hard_link(&file.metadata()?)?;
         }
         Ok(file)
     }
 
     /// Fails if this process is root, and the file has several hard links and does not belong to
     /// the directory's owner. That owner may have made the link so that root changes the file.
-    pub(super) fn refuse_planted(&self, file: &Metadata) -> io::Result<()> {
+    pub(super) fn refuse_foreign_hard_link(&self, file: &Metadata) -> io::Result<()> {
         let is_link = file.is_file() && file.nlink() > 1 && nix::unistd::geteuid().is_root();
         if is_link && file.uid() != self.directory.file().metadata()?.uid() {
             return Err(refused(format!(
@@ -329,8 +330,8 @@ impl<'p> DirectoryEntry<'p> {
         Ok(file)
     }
 
-    /// Makes a directory of this name, unless there is one. It belongs to the owner of the directory
-    /// that holds it.
+    /// Makes a directory of this name, unless there is one. If root makes it, the owner of the
+    /// parent directory gets it.
     pub(super) fn create_dir(&self, mode: u32) -> io::Result<()> {
         match nix::sys::stat::mkdirat(self.dir(), self.name, Mode::from_bits_truncate(mode)) {
             Err(nix::Error::EEXIST) => self.require_directory(),

@@ -6,7 +6,8 @@
 //!   otherwise.
 //! - A file that others may read is replaced only by `rename`. So its name always leads to either
 //!   the old content or the complete new content.
-//! - A path is resolved through an open handle of its directory, and no link is followed (`directory`).
+//! - A path is resolved through an open handle of its directory, and a symbolic link as its last
+//!   part is not followed (see the module `directory`).
 //! - Operations pass *crash points*. A test can choose one, by its number or by its operation and
 //!   file. At that point, a debug build can be told to kill itself (`ASPEN_TEST_CRASH_AT`), to get
 //!   SIGTERM (`ASPEN_TEST_STOP_AT`), to pause until SIGCONT (`ASPEN_TEST_PAUSE_AT`), or to panic
@@ -38,8 +39,8 @@ use crate::exit::Exit;
 use crate::resources::Exhausted;
 
 pub use self::copy::{
-    COPY_CHUNK, Copied, advise_random, advise_sequential, copy, drop_page_cache, forget, has_data,
-    read_again, read_ahead, start_writeback, write_back,
+    COPY_CHUNK, Copied, advise_random, advise_sequential, copy, drop_cached_range, drop_page_cache,
+    has_data, read_ahead, reload_page_cache, start_writeback, write_back,
 };
 pub use self::open_and_inspect::{
     exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open, open_log,
@@ -68,7 +69,7 @@ impl DurableError {
         &self.source
     }
 
-    /// The operating system's reason, without the rest.
+    /// The operating system's reason, without the operation and the path.
     #[must_use]
     pub fn into_io(self) -> io::Error {
         self.source
@@ -101,13 +102,14 @@ pub(super) fn explained(error: io::Error, path: &Path) -> io::Error {
     }
 }
 
-/// Kills, stops or pauses the process here, or panics, if a test asked for it; in debug builds only.
+/// A crash point: kills, stops or pauses the process, or panics, if a test has chosen this point.
+/// Only debug builds have crash points.
 #[cfg(debug_assertions)]
 #[allow(clippy::disallowed_methods)] // the trace is a test's own file
 pub(super) fn crash_point(operation: &str, path: &Path) {
     use nix::sys::signal::{Signal, kill, raise};
     use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-    /// Long enough for a signal to be noticed, so that a test sees what it changes.
+    /// Long enough for the process to notice SIGTERM before the operation begins.
     const SIGNAL_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
     static PASSED: AtomicU64 = AtomicU64::new(0);
     static PAUSED: AtomicBool = AtomicBool::new(false);
@@ -219,7 +221,7 @@ pub fn rename_examined(from: &Path, to: &Path, examined: &File) -> Result<()> {
 
 /// Creates a file, readable by its owner alone, in place of any that has its name. The name is
 /// durable. This is for a file that is ignored until another file refers to it, such as the Raft
-/// log's write-ahead log. A crash here does no harm, so there is no crash point.
+/// log's write-ahead log. A crash in this function does no harm, so it has no crash point.
 ///
 /// # Errors
 /// When the old file cannot be removed, or the new one cannot be created.
@@ -315,8 +317,7 @@ pub fn unused_name(path: PathBuf) -> PathBuf {
     free.unwrap_or(path)
 }
 
-/// Renames without ever replacing: fails with `AlreadyExists` where `to` is
-/// there. Durable after [`fsync_parent`].
+/// Renames `from` to `to`, and never replaces a file. Durable after [`fsync_parent`].
 ///
 /// # Errors
 /// When `to` exists or the file system refuses.
@@ -339,7 +340,8 @@ pub fn rename_new(from: &Path, to: &Path) -> Result<()> {
     context(renamed, "rename into place", to)
 }
 
-/// Renames, replacing whatever `to` is: the caller has checked that. Durable after [`fsync_parent`].
+/// Renames `from` to `to`, and replaces the file at `to`. The caller must have checked which file
+/// that is. Durable after [`fsync_parent`].
 pub(super) fn rename_over(from: &Path, to: &Path) -> Result<()> {
     crash_point("rename over", to);
     let renamed = DirectoryEntry::of(from)
@@ -357,18 +359,19 @@ pub fn remove(path: &Path) -> Result<bool> {
     context(unlink(path), "remove", path)
 }
 
-/// Appends `bytes` to a file, made when absent, and makes them durable.
+/// Appends `bytes` to a file and makes them durable. Creates the file if it does not exist.
 ///
 /// # Errors
-/// When it cannot be opened, written or synced. After a failed write it has its old content.
+/// When it cannot be opened, written or synced. After a failed write, the file is cut back to its
+/// old length, if that is possible.
 pub fn append(path: &Path, bytes: &[u8]) -> Result<()> {
     crash_point("append", path);
     let mut file = context(open_to_append(path, FILE_MODE), "open", path)?;
-    let before = context(file.metadata(), "read the metadata of", path)?.len();
+    let old_length = context(file.metadata(), "read the metadata of", path)?.len();
     let written = context(file.write_all(bytes), "append to", path);
     if written.is_err() {
         // Removes the part that was written before the error.
-        let _ = file.set_len(before);
+        let _ = file.set_len(old_length);
     }
     written?;
     fsync(&file, path)?;
@@ -394,7 +397,7 @@ pub fn free_space(dir: &Path) -> Result<Option<u64>> {
 }
 
 /// Free inodes on the file system that holds `dir`; `None` if only its space limits the number of
-/// files, or if it cannot be queried.
+/// files, if it has no free space, or if it cannot be queried.
 #[must_use]
 pub fn free_inodes(dir: &Path) -> Option<u64> {
     let stat = nix::sys::statvfs::statvfs(dir).ok()?;

@@ -33,7 +33,7 @@ pub enum LockError {
     Held {
         /// The data directory.
         path: PathBuf,
-        /// Pid and program, as its owner wrote them.
+        /// Pid and program of that process, or a text that says that it recorded none.
         owner: String,
     },
     /// A file that is in use, or the whole directory, was taken away.
@@ -99,8 +99,9 @@ impl LockError {
     pub fn exit(&self) -> Exit {
         match self {
             Self::Held { .. } => Exit::Locked,
-            // A service manager must not start the node again: it would find an empty directory,
-            // and begin a new cluster.
+            // A service manager must not start the node again. After `Lost`, the node could find an
+            // empty directory and begin a new cluster. After `NotShared`, it would run beside the
+            // other process.
             Self::Lost { .. } | Self::NotShared { .. } => Exit::NoInput,
             Self::Io { source, .. } => Exit::of_io(source),
         }
@@ -112,7 +113,7 @@ impl LockError {
 pub struct LockedDir {
     dir: DataDir,
     file: File,
-    /// What this process wrote into the file, if it could.
+    /// The owner note that this process wrote into the lock file; `None` if the write failed.
     note: Option<String>,
     /// Every path in the directory is resolved through this handle.
     held: Arc<HeldDirectory>,
@@ -193,8 +194,8 @@ impl LockedDir {
     }
 }
 
-/// Opens the lock file for writing, or for reading if it belongs to another user: that is enough to
-/// lock it.
+/// Opens the lock file for writing, or for reading if this user may not write to it: that is enough
+/// to lock it.
 fn open(path: &Path) -> io::Result<File> {
     let entry = DirectoryEntry::of(path)?;
     match entry.open_or_create(OFlag::O_RDWR, FILE_MODE) {
@@ -208,7 +209,8 @@ fn open(path: &Path) -> io::Result<File> {
     }
 }
 
-/// The note in the lock file. The lock is held even if its owner could not write one.
+/// The owner note in the lock file. `None` if it is empty or cannot be read, which does not mean
+/// that the lock is free.
 fn owner(file: &File) -> Option<String> {
     let mut note = [0; MAX_OWNER_BYTES];
     let length = file.read_at(&mut note, 0).ok()?;
@@ -218,10 +220,11 @@ fn owner(file: &File) -> Option<String> {
 }
 
 /// Locks a byte range of a file, given as start and length, for as long as this descriptor is open.
-/// `false` if a lock of another program, or of another descriptor, is in the way.
+/// `kind` is `F_RDLCK` or `F_WRLCK`. Returns `false` at once if a lock of another program, or of
+/// another descriptor, is in the way.
 ///
 /// # Errors
-/// When the file system has no locks.
+/// When the file system has no locks, or `file` is not open for the access that `kind` needs.
 pub fn lock_range(file: &File, kind: i32, bytes: (i64, i64)) -> io::Result<bool> {
     match fcntl(file, FcntlArg::F_OFD_SETLK(&range(kind, bytes)?)) {
         Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),

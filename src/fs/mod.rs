@@ -1,11 +1,11 @@
-//! The data directory: its names, its lock, and every operation that changes it.
+//! The data directory: the names of its files, its lock, and every operation that changes it.
 //!
 //! - `names`, `lock`: what its files are called, and the lock that one process holds.
-//! - `durable`: creates, renames and removes files. It accesses them through `directory`; SQLite accesses
-//!   them through `sqlite_vfs`.
+//! - `durable`: creates, renames and removes files. It accesses them through `directory`; SQLite
+//!   accesses them through `sqlite_vfs`.
 //! - `other_writers`: whether another program has a file open for writing.
-//! - `same_file`, `attributes_and_quota`: whether a file is still the one that was examined, and what keeps a
-//!   file from being changed.
+//! - `same_file`: whether a file is still the one that was examined.
+//! - `attributes_and_quota`: what keeps a file from being changed, apart from its permissions.
 //! - `shell`: paths, quoted for the commands that messages print.
 
 pub mod attributes_and_quota;

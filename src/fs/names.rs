@@ -14,7 +14,7 @@ pub const RAFT_LOG_WAL: &str = "raft-log.journal";
 pub const LOCK: &str = "aspen.lock";
 /// One JSON line for each migration that was completed.
 pub const HISTORY: &str = "migrations.jsonl";
-/// One JSON line for each new cluster that `restore` or `new-cluster` began here.
+/// One JSON line for each new cluster that `restore` or `new-cluster` began in this directory.
 pub const RECOVERIES: &str = "recoveries.jsonl";
 /// Exists until a restore into the directory has finished.
 pub const RESTORING: &str = "restore-unfinished";
@@ -78,7 +78,7 @@ impl DataDir {
         self.0.join(HISTORY)
     }
 
-    /// One JSON line for each new cluster that `restore` or `new-cluster` began here.
+    /// See [`RECOVERIES`].
     #[must_use]
     pub fn recoveries(&self) -> PathBuf {
         self.0.join(RECOVERIES)
@@ -159,7 +159,7 @@ impl DataDir {
         temporary(&self.0.join("received.db"))
     }
 
-    /// Every file that an interrupted run of ours can have left half-made.
+    /// Every temporary file that an interrupted run of Aspen's programs can have left behind.
     #[must_use]
     pub fn possible_leftovers(&self) -> Vec<PathBuf> {
         let mut all = with_companions(&temporary(&self.sqlite())).to_vec();

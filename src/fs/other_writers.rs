@@ -6,22 +6,26 @@ use std::os::fd::AsRawFd as _;
 use nix::errno::Errno;
 use nix::libc::{F_RDLCK, F_SETLEASE, F_UNLCK, SIGURG, c_int, fcntl};
 
+use super::attributes_and_quota::is_on_network_fs;
+
 /// The `fcntl` command that chooses the signal which the holder of a lease gets when another
 /// process opens the file (`asm-generic/fcntl.h`).
 const F_SETSIG: c_int = 10;
 
 /// Whether another descriptor has the file open for writing, in any process; `file` must be open for
 /// reading only. SQLite's locks do not show this: a connection holds no lock before its first read.
-/// False where the kernel cannot say, as on NFS.
+///
+/// False if this process may not take a lease: the file is another user's, or the file system has
+/// no leases. Also false on a network file system, which refuses leases for other reasons, too.
 #[must_use]
 pub fn is_written_elsewhere(file: &File) -> bool {
-    match set(file, F_RDLCK) {
-        Ok(()) => set(file, F_UNLCK).is_err(),
-        Err(error) => error == Errno::EAGAIN,
+    match set_lease(file, F_RDLCK) {
+        Ok(()) => set_lease(file, F_UNLCK).is_err(),
+        Err(error) => error == Errno::EAGAIN && !is_on_network_fs(file),
     }
 }
 
-fn set(file: &File, lease: c_int) -> nix::Result<()> {
+fn set_lease(file: &File, lease: c_int) -> nix::Result<()> {
     let file = file.as_raw_fd();
     // SAFETY: plain system calls on an open descriptor. If a process opens the file while the lease is
     // held, the kernel sends a signal. The default, SIGIO, would end this process, so SIGURG is
@@ -64,7 +68,7 @@ mod tests {
         let path = dir.path().join("file");
         std::fs::write(&path, "data").unwrap();
         let served = File::open(&path).unwrap();
-        set(&served, F_WRLCK).unwrap();
+        set_lease(&served, F_WRLCK).unwrap();
         std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(100));
             drop(served);

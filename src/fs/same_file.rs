@@ -28,7 +28,7 @@ pub struct ExaminedFile {
 }
 
 impl ExaminedFile {
-    /// Holds `file`, which is being examined now.
+    /// Keeps `file` open, and records its current metadata.
     ///
     /// # Errors
     /// When its metadata cannot be read.
@@ -106,10 +106,10 @@ impl ExaminedFile {
         }
         let dir = durable::parent(path);
         let names = context(durable::list(dir), "list", dir)?;
-        let here = names
+        let names_in_dir = names
             .iter()
             .filter(|name| self.is_at(&dir.join(name)).unwrap_or(false));
-        if metadata.nlink() > here.count() as u64 {
+        if metadata.nlink() > names_in_dir.count() as u64 {
             return Ok(());
         }
         crash_point("set the mode", path);
@@ -177,8 +177,8 @@ impl ExaminedFile {
     /// file since it was examined, or has replaced the new file: then the file at `path` stays.
     ///
     /// # Errors
-    /// When any step fails. `path` then has its old content, or the new one if only the last sync
-    /// failed.
+    /// When any step fails. `path` then has its old content, or the new one if a step after the
+    /// rename failed.
     pub fn replace_content(
         &self,
         path: &Path,
@@ -203,16 +203,16 @@ impl ExaminedFile {
         temporary: &Path,
         on_progress: &mut dyn FnMut(u64) -> io::Result<()>,
     ) -> Result<bool, DurableError> {
-        let held = durable::open(path).and_then(Self::new);
-        let held = context(held, "open", path)?;
-        held.replace_with(path, temporary, |file| {
-            if let Ok(metadata) = held.file().metadata() {
+        let examined = durable::open(path).and_then(Self::new);
+        let examined = context(examined, "open", path)?;
+        examined.replace_with(path, temporary, |file| {
+            if let Ok(metadata) = examined.file().metadata() {
                 // If root makes the copy, give it to the original's owner: the copy is private, so
                 // that user could not read it otherwise. If this process is not root, the call
                 // fails or changes nothing.
                 let _ = std::os::unix::fs::fchown(file, Some(metadata.uid()), Some(metadata.gid()));
             }
-            durable::copy(held.file(), file, temporary, on_progress).map(|_| ())
+            durable::copy(examined.file(), file, temporary, on_progress).map(|_| ())
         })
     }
 
@@ -227,13 +227,13 @@ impl ExaminedFile {
         let replaced = (|| {
             fill(&file)?;
             durable::fsync(&file, temporary)?;
-            let is_new = context(
+            let is_temporary_ours = context(
                 durable::is_name_of(temporary, &file),
                 "read the metadata of",
                 temporary,
             )?;
             let is_unchanged = context(self.is_unchanged(), "read the metadata of", path)?;
-            Ok(is_new && is_unchanged && self.replace(path, temporary)?)
+            Ok(is_temporary_ours && is_unchanged && self.replace(path, temporary)?)
         })();
         // If both the replacement and the clean-up fail, return the error of the replacement.
         let removed = durable::remove(temporary);
@@ -262,17 +262,17 @@ mod tests {
     fn replaced(dir: &Path) -> (ExaminedFile, PathBuf, PathBuf) {
         let (path, free) = (dir.join("name"), dir.join("free"));
         write(&path, "examined").unwrap();
-        let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
+        let examined = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
         write(dir.join("newer"), "newer").unwrap();
         std::fs::rename(dir.join("newer"), &path).unwrap();
-        (held, path, free)
+        (examined, path, free)
     }
 
     #[test]
     fn another_file_under_the_name_is_put_back() {
         let dir = tempfile::tempdir().unwrap();
-        let (held, path, free) = replaced(dir.path());
-        assert!(!held.rename(&path, &free).unwrap());
+        let (examined, path, free) = replaced(dir.path());
+        assert!(!examined.rename(&path, &free).unwrap());
         assert_eq!(read(&path).unwrap(), b"newer");
         assert!(!free.exists());
     }
@@ -280,9 +280,9 @@ mod tests {
     #[test]
     fn another_file_under_the_name_is_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let (held, path, new) = replaced(dir.path());
+        let (examined, path, new) = replaced(dir.path());
         write(&new, "converted").unwrap();
-        assert!(!held.replace(&path, &new).unwrap());
+        assert!(!examined.replace(&path, &new).unwrap());
         assert_eq!(read(&path).unwrap(), b"newer");
         assert_eq!(read(&new).unwrap(), b"converted");
     }
@@ -292,11 +292,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, other) = (dir.path().join("name"), dir.path().join("other"));
         write(&path, "examined").unwrap();
-        let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
-        assert!(held.rename(&path, &other).unwrap());
-        assert!(!path.exists() && held.is_at(&other).unwrap());
+        let examined = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
+        assert!(examined.rename(&path, &other).unwrap());
+        assert!(!path.exists() && examined.is_at(&other).unwrap());
         write(&path, "converted").unwrap();
-        assert!(held.replace(&other, &path).unwrap());
+        assert!(examined.replace(&other, &path).unwrap());
         assert_eq!(read(&other).unwrap(), b"converted");
         assert_eq!(read(&path).unwrap(), b"examined");
     }
@@ -306,13 +306,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("name"), dir.path().join("link"));
         write(&path, "examined").unwrap();
-        let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
+        let examined = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
         std::os::unix::fs::symlink(&path, &link).unwrap();
-        assert!(!held.is_at(&link).unwrap());
+        assert!(!examined.is_at(&link).unwrap());
         std::fs::remove_file(&link).unwrap();
-        held.link(&link).unwrap();
-        assert!(held.is_at(&link).unwrap());
-        assert_eq!(held.link_count().unwrap(), 2);
+        examined.link(&link).unwrap();
+        assert!(examined.is_at(&link).unwrap());
+        assert_eq!(examined.link_count().unwrap(), 2);
     }
 
     #[test]
@@ -322,22 +322,23 @@ mod tests {
         // Editors save in two ways: they rename a new file, or overwrite the old one.
         for by_rename in [true, false] {
             write(&path, "examined").unwrap();
-            let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
+            let examined = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
             let save = |_: &File| match by_rename {
                 true => write(&saved, "newer").and_then(|()| std::fs::rename(&saved, &path)),
                 false => write(&path, "newer"),
             };
             assert!(
-                !held
+                !examined
                     .replace_content(&path, &temporary, b"edited", save)
                     .unwrap()
             );
             assert_eq!(read(&path).unwrap(), b"newer");
             assert!(!temporary.exists());
         }
-        let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
+        let examined = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
         assert!(
-            held.replace_content(&path, &temporary, b"edited", |_| Ok(()))
+            examined
+                .replace_content(&path, &temporary, b"edited", |_| Ok(()))
                 .unwrap()
         );
         assert_eq!(read(&path).unwrap(), b"edited");
@@ -349,12 +350,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [path, temporary, moved] = ["name", "temporary", "moved"].map(|n| dir.path().join(n));
         write(&path, "examined").unwrap();
-        let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
+        let examined = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
         let plant = |_: &File| {
             std::fs::rename(&temporary, &moved)?;
             std::os::unix::fs::symlink("/nonexistent", &temporary)
         };
-        let replaced = held.replace_content(&path, &temporary, b"edited", plant);
+        let replaced = examined.replace_content(&path, &temporary, b"edited", plant);
         assert!(!replaced.unwrap());
         assert_eq!(read(&path).unwrap(), b"examined");
         assert!(!path.is_symlink() && !temporary.is_symlink());
@@ -366,15 +367,15 @@ mod tests {
         let [path, backup] = ["name", "backup"].map(|name| dir.path().join(name));
         write(&path, "examined").unwrap();
         std::fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
-        let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
-        held.link(&backup).unwrap();
+        let examined = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
+        examined.link(&backup).unwrap();
         let snapshot = snapshots.path().join("name");
         std::fs::hard_link(&path, &snapshot).unwrap();
         let mode = || path.metadata().unwrap().mode() & 0o777;
-        held.keep_private(&path).unwrap();
+        examined.keep_private(&path).unwrap();
         assert_eq!(mode(), 0o640);
         std::fs::remove_file(&snapshot).unwrap();
-        held.keep_private(&path).unwrap();
+        examined.keep_private(&path).unwrap();
         assert_eq!(mode(), 0o600);
     }
 
@@ -389,18 +390,18 @@ mod tests {
             .unwrap()
             .set_modified(std::time::UNIX_EPOCH)
             .unwrap();
-        let held = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
-        assert!(held.is_unchanged().unwrap());
+        let examined = ExaminedFile::new(File::open(&path).unwrap()).unwrap();
+        assert!(examined.is_unchanged().unwrap());
         write(&path, "written!").unwrap();
-        assert!(!held.is_unchanged().unwrap());
+        assert!(!examined.is_unchanged().unwrap());
     }
 
     #[test]
     fn a_private_file_that_is_read_only_stays_so() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::set_permissions(&file, Permissions::from_mode(0o400)).unwrap();
-        let held = ExaminedFile::new(File::open(&file).unwrap()).unwrap();
-        held.keep_private(file.path()).unwrap();
+        let examined = ExaminedFile::new(File::open(&file).unwrap()).unwrap();
+        examined.keep_private(file.path()).unwrap();
         assert_eq!(file.path().metadata().unwrap().mode() & 0o777, 0o400);
     }
 }

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use super::directory::open_directory;
 use super::durable::parent;
 
-/// `path` as one word of a command line.
+/// `path` as one word of a command line. Bytes that are not UTF-8 are replaced, so such a path
+/// cannot be pasted.
 #[must_use]
 pub fn path(path: &Path) -> String {
     let text = path.to_string_lossy();

@@ -1,12 +1,12 @@
 //! Replacements for the functions with which SQLite opens, reads, writes and removes files.
 //!
-//! - SQLite opens files by path. Here it accesses them as all other code does: through the directory
-//!   that holds them, and never through a link. As root it changes no file's owner.
-//! - SQLite reads and writes page by page. Here a thread that reads a whole database, or makes a new
-//!   one, can have that done in pieces that suit a disk ([`with_large_reads`], [`with_large_writes`]).
+//! - SQLite opens files by path. The replacements access files as all other code does: through the
+//!   directory that holds them, and never through a link. SQLite no longer changes a file's owner.
+//! - SQLite reads and writes page by page. A thread that reads a whole database, or makes a new
+//!   one, can ask for larger pieces instead ([`with_large_reads`], [`with_large_writes`]).
 //! - SQLite recognizes only ENOSPC as a lack of space, and treats every other error as a broken disk.
-//!   So an exhausted quota and a file size limit are reported as ENOSPC too. Where SQLite has no such
-//!   error at all, [`Exhausted`] remembers why a file could not be made.
+//!   So an exhausted quota and a file size limit are reported as ENOSPC too. When SQLite cannot
+//!   create or resize a file, its error never shows a lack of space, so [`Exhausted`] records that.
 
 mod large_reads;
 mod large_writes;
@@ -34,8 +34,8 @@ const DEVICES: [&[u8]; 2] = [b"/dev/urandom", b"/dev/null"];
 /// Room for the longest suffix that SQLite appends to a database's path, and for the terminating NUL.
 const SUFFIX_BYTES: usize = "-journal".len() + 1;
 
-/// Sets SQLite up, once for the process. [`LockedDir::take`](super::lock::LockedDir::take) does
-/// it; a program that opens a database without a lock calls it first.
+/// Installs the replacements, once per process. [`LockedDir::take`](super::lock::LockedDir::take)
+/// calls this function. A program that opens a database without the lock must call it first.
 pub fn install() {
     static DONE: Once = Once::new();
     // SAFETY: `sqlite3_vfs_find` initializes SQLite and returns the first of its VFS objects, which are
@@ -132,28 +132,28 @@ unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: c_int) -> c_i
         access => entry.open_or_create(access, mode),
     });
     if make.contains(OFlag::O_CREAT) {
-        // The code that inspects the error reports a lack of inodes itself.
+        // A lack of inodes is not recorded: the code that reports the error checks for it.
         let has_inodes = || durable::free_inodes(durable::parent(file)) != Some(0);
-        note_length(opened.as_ref().err().filter(|_| has_inodes()));
+        record_resize(opened.as_ref().err().filter(|_| has_inodes()));
     }
     let opened = opened.map(|file| file.into_raw_fd());
     // The new file may reuse the descriptor number of a closed file.
-    answer(opened.inspect(|file| large_reads::forget_piece_of(*file)))
+    to_syscall_result(opened.inspect(|file| large_reads::forget_piece_of(*file)))
 }
 
 /// See [`Exhausted::record_sqlite_resize`].
-fn note_length(error: Option<&io::Error>) {
+fn record_resize(error: Option<&io::Error>) {
     let no_room = error.filter(|error| durable::is_full(error));
     let number = no_room.and_then(io::Error::raw_os_error);
     Exhausted::record_sqlite_resize(number.map(Errno::from_raw));
 }
 
-/// `ftruncate(2)`, which also makes files longer.
+/// `ftruncate(2)`, but records a lack of space: SQLite also uses this call to make files longer.
 unsafe extern "C" fn truncate(file: c_int, length: off_t) -> c_int {
     // SAFETY: the caller's arguments, unchanged.
     let done = unsafe { libc::ftruncate(file, length) };
     let error = (done != 0).then(io::Error::last_os_error);
-    note_length(error.as_ref());
+    record_resize(error.as_ref());
     done
 }
 
@@ -168,7 +168,7 @@ unsafe extern "C" fn open_directory(path: *const c_char, descriptor: *mut c_int)
     // SAFETY: SQLite passes a C string, and a pointer for the descriptor.
     let (path, descriptor) = unsafe { (path_of(path), &mut *descriptor) };
     let opened = directory::open_to_read(super::durable::parent(path));
-    *descriptor = answer(opened.map(|dir| dir.into_raw_fd()));
+    *descriptor = to_syscall_result(opened.map(|dir| dir.into_raw_fd()));
     match *descriptor {
         -1 => ffi::SQLITE_CANTOPEN,
         _ => ffi::SQLITE_OK,
@@ -178,7 +178,7 @@ unsafe extern "C" fn open_directory(path: *const c_char, descriptor: *mut c_int)
 unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
     // SAFETY: SQLite passes a C string.
     let path = unsafe { path_of(path) };
-    answer(
+    to_syscall_result(
         DirectoryEntry::of(path)
             .and_then(|entry| entry.unlink())
             .map(|()| 0),
@@ -187,7 +187,7 @@ unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
 
 unsafe extern "C" fn read_at(file: c_int, out: *mut c_void, length: usize, at: off_t) -> isize {
     if let Err(error) = large_writes::flush_before(file, at.cast_unsigned() + length as u64) {
-        return answer(Err(error)) as isize;
+        return to_syscall_result(Err(error)) as isize;
     }
     // SAFETY: SQLite passes a buffer of `length` bytes, which nothing else uses meanwhile.
     let buffer = unsafe { std::slice::from_raw_parts_mut(out.cast(), length) };
@@ -201,10 +201,11 @@ unsafe extern "C" fn read_at(file: c_int, out: *mut c_void, length: usize, at: o
 /// `write(2)`, but reports every lack of space as ENOSPC.
 unsafe extern "C" fn write(file: c_int, bytes: *const c_void, length: usize) -> isize {
     // SAFETY: the caller's arguments, unchanged.
-    noted(unsafe { libc::write(file, bytes, length) })
+    normalize_errno(unsafe { libc::write(file, bytes, length) })
 }
 
-/// `pwrite(2)`, but reports every lack of space as ENOSPC.
+/// `pwrite(2)`, but reports every lack of space as ENOSPC. Inside [`with_large_writes`], the bytes
+/// may only be buffered.
 unsafe extern "C" fn write_at(
     file: c_int,
     bytes: *const c_void,
@@ -213,18 +214,19 @@ unsafe extern "C" fn write_at(
 ) -> isize {
     // SAFETY: SQLite passes `length` bytes.
     let page = unsafe { std::slice::from_raw_parts(bytes.cast(), length) };
-    noted(match large_writes::append(file, page, at.cast_unsigned()) {
+    normalize_errno(match large_writes::append(file, page, at.cast_unsigned()) {
         Ok(true) => length.cast_signed(),
         Ok(false) => {
             large_reads::forget_piece_of(file);
             // SAFETY: the caller's arguments, unchanged.
             unsafe { libc::pwrite(file, bytes, length, at) }
         }
-        Err(error) => answer(Err(error)) as isize,
+        Err(error) => to_syscall_result(Err(error)) as isize,
     })
 }
 
-fn noted(written: isize) -> isize {
+/// Returns the result of a write unchanged. If the write lacked space, sets `errno` to ENOSPC.
+fn normalize_errno(written: isize) -> isize {
     if written < 0 && is_lack_of_space(&io::Error::last_os_error()) {
         Errno::ENOSPC.set();
     }
@@ -241,7 +243,7 @@ fn is_lack_of_space(error: &io::Error) -> bool {
 }
 
 /// Converts `result` to the convention of system calls: the value, or -1 with `errno` set.
-fn answer(result: io::Result<c_int>) -> c_int {
+fn to_syscall_result(result: io::Result<c_int>) -> c_int {
     result.unwrap_or_else(|error| {
         // Aspen's own errors, such as a refused link, have no error number.
         Errno::from_raw(error.raw_os_error().unwrap_or(libc::ELOOP)).set();

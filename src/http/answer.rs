@@ -7,7 +7,8 @@ use axum::response::Response;
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// A part of a budget ([`limits`](super::limits)); given back when dropped.
+/// A part of a memory budget, or a slot for a backup or a digest ([`limits`](super::limits)). It is
+/// given back when dropped.
 pub(super) type Share = OwnedSemaphorePermit;
 
 /// The content type of most answers.
@@ -36,17 +37,17 @@ pub(super) fn encoded(status: StatusCode, bytes: impl Into<Bytes>) -> Response {
     with_type(status, JSON, Body::from(bytes.into()))
 }
 
-/// Like `encoded`, and releases `share` once the client has received the answer or has disconnected. A
-/// small answer has no share.
+/// Like `encoded`, and holds `share` until all bytes are written to the connection, or the
+/// connection ends. A small answer has no share.
 pub(super) fn with_share(status: StatusCode, bytes: Vec<u8>, share: Option<Share>) -> Response {
     match share {
         None => encoded(status, bytes),
         Some(share) => {
-            let held = BudgetedBytes {
+            let budgeted = BudgetedBytes {
                 bytes,
                 _share: share,
             };
-            let mut response = encoded(status, Bytes::from_owner(held));
+            let mut response = encoded(status, Bytes::from_owner(budgeted));
             response.extensions_mut().insert(HoldsMemory);
             response
         }
@@ -72,7 +73,7 @@ pub(super) fn without_body(content_type: HeaderValue) -> Response {
     )
 }
 
-/// Marks an answer that holds its share until the client has it.
+/// Marks an answer that holds a share. The connection then limits the time to send the answer.
 #[derive(Clone, Copy)]
 pub(super) struct HoldsMemory;
 

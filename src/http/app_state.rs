@@ -22,7 +22,7 @@ pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// What the node is doing, as the API reports it.
 #[derive(Clone, Default)]
 pub enum NodePhase {
-    /// Nothing is open yet.
+    /// The node does not serve yet. For example, it opens its storage or replays the Raft log.
     #[default]
     Starting,
     /// The start waits for a lock that another process holds. The text describes that lock.
@@ -70,15 +70,15 @@ impl NodePhase {
 /// The progress of a migration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Progress {
-    /// The name of the current phase.
+    /// The name of the migration's current phase; `inspect` until the first progress report.
     pub phase: &'static str,
     /// The progress of the whole migration, 0 to 100.
     pub percent: u8,
     /// Estimated seconds until the end, once an estimate is possible.
     pub seconds_left: Option<u64>,
-    /// Units of this phase that are done.
+    /// Bytes, keys or entries of the current phase that are done.
     pub done: u64,
-    /// Units of this phase in all.
+    /// The total of the current phase, in the same unit.
     pub total: u64,
     /// All phases of this migration, in their order.
     pub steps: Vec<Step>,
@@ -89,7 +89,7 @@ pub struct Progress {
 /// A phase of a migration.
 #[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
 pub struct Step {
-    /// One word, as in the log.
+    /// One word, as in the node's log messages.
     pub name: &'static str,
     /// `done`, `under_way` or `to_come`
     pub state: &'static str,
@@ -121,7 +121,7 @@ struct SharedAppState {
     started: Instant,
     phase: RwLock<NodePhase>,
     migration: OnceLock<Record>,
-    backup: OnceLock<BackupKind>,
+    backup_kind: OnceLock<BackupKind>,
     addresses: OnceLock<BTreeMap<u64, String>>,
     description: OnceLock<Bytes>,
     stop: Notify,
@@ -136,7 +136,7 @@ impl Default for SharedAppState {
             started: Instant::now(),
             phase: RwLock::default(),
             migration: OnceLock::new(),
-            backup: OnceLock::new(),
+            backup_kind: OnceLock::new(),
             addresses: OnceLock::new(),
             description: OnceLock::new(),
             stop: Notify::new(),
@@ -158,28 +158,33 @@ impl AppState {
         self.0.phase.read().clone()
     }
 
-    /// The migration that made the state machine, for `/status`. Only the first call has an effect.
+    /// Sets the record of the migration that made the state machine, for `/status`. Only the first
+    /// call has an effect.
     pub fn set_migration(&self, record: Record) {
-        // Never called twice, and harmless if it is.
         let _ = self.0.migration.set(record);
     }
 
-    /// How a migration would back up its source, for `/admin/migration`.
+    /// Sets how a migration would back up its source, for `/admin/migration`. Only the first call
+    /// has an effect.
     pub fn set_backup_kind(&self, kind: BackupKind) {
-        // Never called twice, and harmless if it is.
-        let _ = self.0.backup.set(kind);
+        let _ = self.0.backup_kind.set(kind);
     }
 
     pub(super) fn backup_kind(&self) -> BackupKind {
-        self.0.backup.get().copied().unwrap_or(BackupKind::Auto)
+        self.0
+            .backup_kind
+            .get()
+            .copied()
+            .unwrap_or(BackupKind::Auto)
     }
 
-    /// Where clients reach the members, by id, for `/status`. Only the first call has an effect.
+    /// Sets the HTTP addresses of the members, by id, for `/status` and `/admin/members`. Only the
+    /// first call has an effect.
     pub fn set_addresses(&self, addresses: BTreeMap<u64, String>) {
         let _ = self.0.addresses.set(addresses);
     }
 
-    /// Resolves when a stop is requested, or at once if one was requested earlier.
+    /// Resolves when `POST /admin/shutdown` requests a stop, or at once if it did so earlier.
     pub async fn stop_requested(&self) {
         self.0.stop.notified().await;
     }
@@ -196,7 +201,7 @@ impl AppState {
         }
     }
 
-    /// The status of the serving node.
+    /// Refreshes the node's disk usage, and returns its status. Fails if [`Self::node`] fails.
     pub(super) async fn status(&self) -> Result<RaftStatus, ApiError> {
         let node = self.node()?;
         node.refresh_disk_usage().await;

@@ -7,10 +7,10 @@
 //! | everything else, known or not | open | the token | open | either |
 //!
 //! The health routes are open, because load balancers call them without a token. They reveal no key
-//! and no value. About other nodes, they reveal only why these cannot be reached. The page at `/`
-//! is static, and holds no data of the node. The admin token is accepted wherever `http.token` is
-//! accepted. A path that is not exactly one of those in the first row needs a token, so that a new
-//! route is closed until it is listed here as open.
+//! and no value. About other nodes, they reveal only problems: for example, that a node cannot be
+//! reached, lags behind, or holds different data. The page at `/` is static, and holds no data of
+//! the node. The admin token is accepted wherever `http.token` is accepted. Only the exact paths
+//! of the first row are always open, so a new route needs a token until it is listed there.
 //!
 //! Each token may have a second, equally valid one, so that an operator can rotate the token while
 //! all clients keep their access.
@@ -125,29 +125,35 @@ impl Auth {
         };
     }
 
-    /// Whether a request may pass.
+    /// Refuses a request that lacks the token that `path` needs.
     pub(super) fn admit(&self, path: &str, headers: &HeaderMap) -> Result<(), ApiError> {
         let requirement = Requirement::of(path);
         if requirement == Requirement::Nothing {
             return Ok(());
         }
         let tokens = self.0.read();
-        let presented = presented(headers).and_then(PaddedToken::new);
+        let presented = bearer_token(headers).and_then(PaddedToken::new);
         let decided = tokens.decide(requirement, presented.as_ref());
         decided.map_err(|refused| match refused {
-            AuthFailure::Unknown => ApiError::new(Code::Unauthorized, "this needs a token: Authorization: Bearer TOKEN"),
-            AuthFailure::NotAdmin => ApiError::new(Code::Forbidden, "this needs the admin token"),
+            AuthFailure::Unknown => ApiError::new(
+                Code::Unauthorized,
+                "this request needs a token: Authorization: Bearer TOKEN",
+            ),
+            AuthFailure::NotAdmin => {
+                ApiError::new(Code::Forbidden, "this request needs the admin token")
+            }
             AuthFailure::NoAdmin => ApiError::new(
                 Code::Forbidden,
-                "this needs an admin token, and none is set; set http.admin_token and reload the node",
+                "this request needs an admin token, and none is set; \
+                 set http.admin_token and reload the node",
             ),
         })
     }
 }
 
-/// The token of `Authorization: Bearer TOKEN`. None if there are two such headers: a proxy in front
-/// of the node may have checked the other one.
-fn presented(headers: &HeaderMap) -> Option<&[u8]> {
+/// The token of `Authorization: Bearer TOKEN`, if the request has one. Also `None` if there are
+/// several `Authorization` headers: a proxy in front of the node may have checked a different one.
+fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
     let mut all = headers.get_all(header::AUTHORIZATION).iter();
     let (first, None) = (all.next()?, all.next()) else {
         return None;
@@ -169,7 +175,7 @@ mod tests {
         PaddedToken::new(text.as_bytes()).unwrap()
     }
 
-    /// Tokens of which each is set or not.
+    /// The tokens of a node; the flags say which of them are configured.
     fn tokens(token: bool, admin: bool) -> Tokens {
         Tokens {
             token: token
@@ -259,7 +265,7 @@ mod tests {
             for value in values {
                 headers.append(header::AUTHORIZATION, value.parse().unwrap());
             }
-            presented(&headers).map(|token| String::from_utf8(token.to_vec()).unwrap())
+            bearer_token(&headers).map(|token| String::from_utf8(token.to_vec()).unwrap())
         };
         assert_eq!(read(&["Bearer abc"]).as_deref(), Some("abc"));
         assert_eq!(read(&["bearer  abc "]).as_deref(), Some("abc"));

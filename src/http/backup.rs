@@ -48,7 +48,8 @@ const LAST_APPLIED: HeaderName = HeaderName::from_static("aspen-last-applied");
 #[allow(dead_code)]
 pub(super) struct Database(Vec<u8>);
 
-/// A consistent copy of the state machine as a SQLite database. Only a member of the cluster makes one.
+/// A consistent copy of the state machine as a SQLite database. A node that is not a member of the
+/// cluster refuses the request.
 #[utoipa::path(get, path = "/admin/backup", tag = "storage",
     responses(
         (status = 200, description = "The database", content_type = "application/vnd.sqlite3", body = inline(Database),
@@ -66,7 +67,7 @@ pub(super) async fn backup(
     if method == Method::HEAD {
         return Ok(answer::without_body(SQLITE));
     }
-    let slot = app.limits().backup()?;
+    let slot = app.limits().backup_slot()?;
     let node_id = app.status().await?.node_id;
     let began = Instant::now();
     let backup = node.backup().await.inspect_err(|error| {
@@ -85,7 +86,7 @@ pub(super) async fn backup(
         applied,
         _slot: slot,
     };
-    let body = Body::new(Stream::of(backup.file, backup.length, transfer));
+    let body = Body::new(Stream::spawn(backup.file, backup.length, transfer));
     let mut response = answer::with_type(StatusCode::OK, SQLITE, body);
     let headers = response.headers_mut();
     let name = format!(
@@ -127,7 +128,8 @@ struct Stream {
 }
 
 impl Stream {
-    fn of(file: DropInBackground<File>, length: u64, transfer: BackupTransfer) -> Self {
+    /// Starts the task that reads the file.
+    fn spawn(file: DropInBackground<File>, length: u64, transfer: BackupTransfer) -> Self {
         let (sender, chunks) = mpsc::channel(WAITING_CHUNKS);
         tokio::spawn(send(file, length, sender, transfer));
         let left = length;
@@ -135,7 +137,8 @@ impl Stream {
     }
 }
 
-/// Reads `length` bytes of `file` and sends them, until they are all sent or the client stops reading.
+/// Reads `length` bytes of `file`, sends them in chunks, and logs the result. Gives up if a read
+/// fails, or if the client disconnects or stops reading.
 async fn send(
     mut file: DropInBackground<File>,
     length: u64,
@@ -150,24 +153,24 @@ async fn send(
             let read = (&*file).read_exact(&mut bytes).map(|()| Bytes::from(bytes));
             (file, read)
         });
-        let Ok((same, read)) = read.await else {
-            return transfer.abort("the node stops, or a thread failed");
+        let Ok((returned_file, read)) = read.await else {
+            return transfer.record_failure("the node stops, or a thread failed");
         };
-        file = same;
+        file = returned_file;
         left -= chunk as u64;
-        let failed = read.as_ref().err().map(ToString::to_string);
+        let read_error = read.as_ref().err().map(ToString::to_string);
         if sender.send_timeout(read, STALL_TIMEOUT).await.is_err() {
             let reason = "the client disconnected, or read nothing for too long";
-            return transfer.abort(reason);
+            return transfer.record_failure(reason);
         }
-        if let Some(error) = failed {
-            return transfer.abort(&format!("its file cannot be read: {error}"));
+        if let Some(error) = read_error {
+            return transfer.record_failure(&format!("its file cannot be read: {error}"));
         }
     }
-    transfer.complete(length);
+    transfer.record_success(length);
 }
 
-/// The values that are logged at the end of a backup, and the slot that the backup holds until then.
+/// The values that are logged when a backup ends, and the slot that the backup holds until then.
 struct BackupTransfer {
     began: Instant,
     applied: Option<u64>,
@@ -175,7 +178,7 @@ struct BackupTransfer {
 }
 
 impl BackupTransfer {
-    fn complete(self, bytes: u64) {
+    fn record_success(self, bytes: u64) {
         let took = self.began.elapsed();
         counters::BACKUPS.observe(took);
         let milliseconds = milliseconds(took);
@@ -188,7 +191,7 @@ impl BackupTransfer {
         );
     }
 
-    fn abort(self, reason: &str) {
+    fn record_failure(self, reason: &str) {
         counters::BACKUPS_FAILED.inc();
         tracing::warn!(
             MESSAGE_ID = events::BACKUP_FAILED,
@@ -256,13 +259,13 @@ mod tests {
         let limits = Limits::default();
         for length in [0, 1, 262_144, 1_000_000_u32] {
             let bytes: Vec<u8> = (0..length).map(|n| n.to_le_bytes()[1]).collect();
-            let transfer = transfer(limits.backup().unwrap());
-            let body = Body::new(Stream::of(file(&bytes), length.into(), transfer));
+            let transfer = transfer(limits.backup_slot().unwrap());
+            let body = Body::new(Stream::spawn(file(&bytes), length.into(), transfer));
             assert_eq!(body.size_hint().exact(), Some(length.into()));
             let sent = axum::body::to_bytes(body, usize::MAX).await.unwrap();
             assert_eq!(sent, bytes);
         }
-        while limits.backup().is_err() {
+        while limits.backup_slot().is_err() {
             tokio::task::yield_now().await;
         }
     }
@@ -270,20 +273,20 @@ mod tests {
     #[tokio::test]
     async fn a_file_that_is_shorter_than_it_was_breaks_the_stream_off() {
         let limits = Limits::default();
-        let transfer = transfer(limits.backup().unwrap());
-        let body = Body::new(Stream::of(file(&[7; 1000]), 2000, transfer));
+        let transfer = transfer(limits.backup_slot().unwrap());
+        let body = Body::new(Stream::spawn(file(&[7; 1000]), 2000, transfer));
         assert!(axum::body::to_bytes(body, usize::MAX).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_takes_nothing_is_given_up() {
         let limits = Limits::default();
-        let _other = limits.backup().unwrap();
+        let _other = limits.backup_slot().unwrap();
         let bytes = vec![7; 4 << 20];
-        let transfer = transfer(limits.backup().unwrap());
-        let mut stream = Stream::of(file(&bytes), 4 << 20, transfer);
-        assert_eq!(limits.backup().unwrap_err().code(), Code::Busy);
-        while limits.backup().is_err() {
+        let transfer = transfer(limits.backup_slot().unwrap());
+        let mut stream = Stream::spawn(file(&bytes), 4 << 20, transfer);
+        assert_eq!(limits.backup_slot().unwrap_err().code(), Code::Busy);
+        while limits.backup_slot().is_err() {
             tokio::time::sleep(STALL_TIMEOUT).await;
         }
         // The queued chunks arrive first, then an error instead of a normal end.

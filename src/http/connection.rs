@@ -1,6 +1,7 @@
 //! One connection: HTTP/1, with a deadline for everything that the client has to do.
 //!
-//! A client can occupy a connection without using it in five ways, each with a limit in [`Timeouts`]:
+//! A client can occupy a connection without using it in five ways, each with a limit in
+//! [`Timeouts`]:
 //!
 //! | the client | limit | then |
 //! |---|---|---|
@@ -98,7 +99,8 @@ impl Default for Timeouts {
     }
 }
 
-/// Serves requests on `stream` until either side ends it.
+/// Serves requests on `stream` until either side closes it, or the client misses a deadline. Once
+/// `stop` resolves, only the request under way is still answered.
 pub(super) async fn drive<S>(
     stream: S,
     router: Router,
@@ -175,7 +177,8 @@ pub(super) async fn drive<S>(
     .await;
 }
 
-/// Counts the answers that hyper gives by itself to bytes that are not a valid request: 431 and 400.
+/// Counts the answers that hyper gives by itself to bytes that are not a valid request: 431 and
+/// 400.
 fn count_refusal(error: &hyper::Error) {
     if error.is_parse_too_large() {
         Code::HeadTooLarge.count();
@@ -193,7 +196,7 @@ fn answer(
     timeouts: Timeouts,
 ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
     let has_no_body = request.body().is_end_stream();
-    activity.lock().begin(has_no_body);
+    activity.lock().begin_request(has_no_body);
     let routed = match guard.admit(&mut request) {
         Ok(()) => Ok(router.call(request.map(|body| match has_no_body {
             // An empty body needs no allocation, unlike a boxed one.
@@ -357,7 +360,8 @@ impl Drop for RequestBody {
 struct ResponseBody {
     body: Body,
     activity: SharedActivity,
-    /// Set if the answer holds a share of the memory budget for answers.
+    /// Set if the answer holds a share of the memory budget: the client must then read the whole
+    /// answer by a deadline.
     timeouts: Option<Timeouts>,
 }
 
@@ -372,7 +376,9 @@ impl HttpBody for ResponseBody {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if let (Some(timeouts), Poll::Ready(Some(Ok(frame)))) = (&self.timeouts, &polled) {
             let bytes = frame.data_ref().map_or(0, Bytes::len);
-            self.activity.lock().extend_read_deadline(bytes, timeouts);
+            self.activity
+                .lock()
+                .extend_delivery_deadline(bytes, timeouts);
         }
         polled
     }

@@ -1,8 +1,8 @@
 //! Errors as the API reports them: `{"error": {"code": ..., "message": ...}}`.
 //!
-//! Each [`Code`] is listed in the table below with its status and its meaning; the answers and
-//! `/openapi.json` both come from there, so that every error that is sent is documented. A code never
-//! changes its meaning: programs match it, people read the message.
+//! The table below lists each [`Code`] with its HTTP status and its meaning. The answers and
+//! `/openapi.json` both use this table, so every error that is sent is documented. A code never
+//! changes its meaning, because programs match the code. The message is for people.
 
 use std::borrow::Cow;
 
@@ -33,10 +33,10 @@ macro_rules! codes {
         }
 
         impl Code {
-            /// All of them.
+            /// All codes, in the order of the table.
             pub(super) const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// Its status.
+            /// The HTTP status of an answer with this code.
             #[must_use]
             pub fn status(self) -> StatusCode {
                 match self { $(Self::$name => StatusCode::$status,)* }
@@ -72,7 +72,7 @@ codes! {
     InvalidIdempotencyKey = BAD_REQUEST "invalid_idempotency_key" "The Idempotency-Key is not valid: see the description of the header.";
     DuplicateKey = BAD_REQUEST "duplicate_key" "A key occurs twice in the batch.";
     Unauthorized = UNAUTHORIZED "unauthorized" "A token is needed, or the one given is not known.";
-    Forbidden = FORBIDDEN "forbidden" "The token does not allow this.";
+    Forbidden = FORBIDDEN "forbidden" "The token does not allow this request.";
     HostNotAllowed = FORBIDDEN "host_not_allowed" "The request names a host that is not this machine's own, or comes from a web page of another site.";
     NoSuchRoute = NOT_FOUND "no_such_route" "There is nothing at this path.";
     KeyNotFound = NOT_FOUND "key_not_found" "There is no such key.";
@@ -81,7 +81,7 @@ codes! {
     BodyTooSlow = REQUEST_TIMEOUT "body_too_slow" "The body did not arrive in time.";
     Conflict = CONFLICT "conflict" "The key does not hold what was expected; nothing was changed.";
     Refused = CONFLICT "refused" "The cluster refuses this change in its current state; nothing was done.";
-    NotThere = CONFLICT "not_there" "The node is not at the requested entry: it has already applied later entries, or does not reach the entry soon. Ask about a later entry.";
+    NotThere = CONFLICT "not_there" "The node is not at the requested entry: it has already applied later entries, or does not reach the entry soon. Ask about an entry that the node is about to apply.";
     BodyTooLarge = PAYLOAD_TOO_LARGE "body_too_large" "The body is too large.";
     KeyTooLong = PAYLOAD_TOO_LARGE "key_too_long" "A key in the batch is too long.";
     ValueTooLarge = PAYLOAD_TOO_LARGE "value_too_large" "A value is too large.";
@@ -92,7 +92,7 @@ codes! {
     Compressed = UNSUPPORTED_MEDIA_TYPE "unsupported_encoding" "The body has a Content-Encoding: send it uncompressed.";
     IdempotencyKeyReused = UNPROCESSABLE_ENTITY "idempotency_key_reused" "Another request was sent with the same Idempotency-Key; nothing was done.";
     Busy = TOO_MANY_REQUESTS "busy" "The node already runs the maximum number of such operations.";
-    Storage = INTERNAL_SERVER_ERROR "storage_failed" "The state machine failed; the reason is in the node's log.";
+    Storage = INTERNAL_SERVER_ERROR "storage_failed" "The state machine failed; the reason is in the node's log messages.";
     Unavailable = SERVICE_UNAVAILABLE "unavailable" "The node is starting, migrating or stopping.";
     TooManyConnections = SERVICE_UNAVAILABLE "too_many_connections" "The node has reached its connection limit.";
     NoLeader = SERVICE_UNAVAILABLE "no_leader" "The cluster has no leader, or the leader reaches no majority; nothing was done.";
@@ -102,14 +102,14 @@ codes! {
     NotMember = SERVICE_UNAVAILABLE "not_member" "This node waits to be added to a cluster, was removed, or is barred; nothing was done. Ask another node.";
     NotYet = SERVICE_UNAVAILABLE "not_yet" "The change is not complete, or cannot begin yet; repeat the request.";
     Overloaded = SERVICE_UNAVAILABLE "overloaded" "The node has reached its limit of requests or of memory; nothing was done.";
-    Timeout = GATEWAY_TIMEOUT "timeout" "The read was not confirmed in time.";
+    Timeout = GATEWAY_TIMEOUT "timeout" "The read did not finish in time.";
     Unconfirmed = GATEWAY_TIMEOUT "unconfirmed" "The write was not confirmed in time: it may still happen. Read before writing again, or use an Idempotency-Key.";
     CommandUnconfirmed = GATEWAY_TIMEOUT "unconfirmed" "The leader did not answer in time: the change may still happen. Look at /status before asking again.";
     DiskFull = INSUFFICIENT_STORAGE "disk_full" "The disk is nearly full; nothing was done, and reads go on.";
 }
 
-/// The number of answers with each code, in the order of [`Code::ALL`]. Includes answers to requests
-/// and connections that were not admitted.
+/// The number of answers with each code, in the order of [`Code::ALL`]. Includes answers to
+/// requests and connections that were not admitted.
 static COUNTS: [Count; Code::ALL.len()] = [const { Count::new() }; Code::ALL.len()];
 
 /// The error with which a request is answered.
@@ -119,11 +119,12 @@ pub struct ApiError {
     message: Cow<'static, str>,
 }
 
-/// The answer to a compare-and-set that found something else.
+/// The answer to a compare-and-set whose key did not hold the expected value.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Conflict {
     pub(super) error: Reason,
-    /// What the key holds; null where it does not exist.
+    /// The key's value; null if the key does not exist. If the compared value was long, the key is
+    /// read again after the comparison, so this value may be newer.
     #[schema(required)]
     pub(super) current: Option<String>,
 }

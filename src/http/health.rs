@@ -3,13 +3,14 @@
 //! Health is about this node alone; `/readyz` checks whether a majority answers.
 //!
 //! - Healthy: no problem on this node blocks requests, or is about to block them.
-//! - Degraded: some requests are not served (a disk that is full or does not answer), a limit is near,
-//!   or members hold different data. The problem may resolve by itself.
-//! - Unhealthy: an operator has to act.
+//! - Migrating: the node migrates its data, and does not serve yet.
+//! - Degraded: the disk is full or does not answer, another process locks the database, SQLite's
+//!   write-ahead log is large, or members hold different data. The problem may resolve by itself.
+//! - Unhealthy: an operator has to act, or the node is starting or stopping.
 //!
 //! `/livez` says only that the process answers. A supervisor restarts a node that fails this check,
 //! and a restart would fix none of the other problems. `/readyz` says whether to send requests
-//! here.
+//! to this node.
 
 use std::time::Duration;
 
@@ -27,10 +28,12 @@ use crate::format::api::answers::{Check, Checks, Ready};
 use crate::format::limits::LARGE_WAL_BYTES;
 use crate::raft::{Node, RaftStatus, RequestError};
 
-/// A node with a longer write-ahead log is unhealthy: opening and reading the database become slow.
+/// If SQLite's write-ahead log is larger, the node is unhealthy: opening and reading the database
+/// become slow.
 const WAL_UNHEALTHY_BYTES: u64 = 500_000_000;
 const LARGE_WAL_ADVICE: &str = "the write-ahead log grows: end long-running reads of the database, then POST /admin/checkpoint";
-/// How long a majority may take to confirm the leader: less than the usual timeout of probes.
+/// How long `/readyz` waits for each of its two checks: that a majority follows the leader, and
+/// that a restart is safe. It is less than the usual timeout of probes.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The health of the node, or the result of one check. Ordered from best to worst.
@@ -49,7 +52,7 @@ enum Standing {
 #[derive(Default, Serialize, ToSchema)]
 pub(super) struct Health {
     status: Standing,
-    /// The engine, once it is open.
+    /// The engine; absent while the node starts, migrates or stops.
     #[serde(skip_serializing_if = "Option::is_none")]
     storage: Option<&'static str>,
     /// Index of the last applied entry; null before the first.
@@ -203,8 +206,8 @@ fn restart_check(obstacle: Option<String>) -> Check {
 }
 
 async fn readiness(node: &Node) -> Result<(), RequestError> {
-    let confirmed = timeout(READY_TIMEOUT, node.ready()).await;
-    confirmed.unwrap_or(Err(RequestError::Timeout))
+    let ready = timeout(READY_TIMEOUT, node.ready()).await;
+    ready.unwrap_or(Err(RequestError::Timeout))
 }
 
 fn probe_answer<T: Serialize>(is_ok: bool, value: &T) -> Response {
@@ -229,7 +232,8 @@ fn serving(status: &RaftStatus) -> Health {
     }
 }
 
-/// All checks, and the worst result of those that are about this node alone.
+/// The node's health, and the result of each check. The health is the worst result, without the
+/// check `raft`: that check is about the cluster, and is made only if `ready` is given.
 fn checks(status: &RaftStatus, ready: Option<&Result<(), RequestError>>) -> (Standing, Checks) {
     use Standing::{Degraded, Healthy, Unhealthy};
     let storage = match (&status.failed, ready) {
@@ -280,16 +284,16 @@ fn not_serving(phase: NodePhase) -> Health {
     match phase {
         NodePhase::Migrating(progress) => migrating(&progress),
         NodePhase::Locked(lock) => {
-            let mut health = not_open(Standing::Degraded, name);
+            let mut health = phase_only(Standing::Degraded, name);
             health.checks.get_or_insert_default().lock = Some(Standing::Degraded.check(Some(lock)));
             health
         }
-        _ => not_open(Standing::Unhealthy, name),
+        _ => phase_only(Standing::Unhealthy, name),
     }
 }
 
 fn migrating(progress: &Progress) -> Health {
-    let mut health = not_open(Standing::Migrating, "migrating");
+    let mut health = phase_only(Standing::Migrating, "migrating");
     health.phase = Some(progress.phase);
     health.percent = Some(progress.percent);
     health.seconds_left = progress.seconds_left;
@@ -301,9 +305,10 @@ fn migrating(progress: &Progress) -> Health {
     health
 }
 
-fn not_open(standing: Standing, storage: &'static str) -> Health {
+/// A health report whose only check, `storage`, has the name of the node's phase as its status.
+fn phase_only(standing: Standing, phase: &'static str) -> Health {
     let storage = Check {
-        status: storage.into(),
+        status: phase.into(),
         ..Check::default()
     };
     Health {

@@ -1,10 +1,10 @@
-//! Checks what clients send: input that passes these checks may enter the log. Pure functions of text
-//! and bytes, public only so that they can be fuzzed.
+//! Parses and checks what clients send. A write that passes these checks may enter the Raft log.
+//! The functions have no side effects, and are public only so that they can be fuzzed.
 //!
-//! - Unknown names and duplicate names are refused, in bodies and in queries: a typo in `expect` must
-//!   not turn into an unconditional write.
-//! - A key to be written has a limited length; a key to be read or deleted has no limit, so that the
-//!   long keys of legacy data stay accessible.
+//! - Unknown names and duplicate names are refused, in bodies and in queries: a typo in `expect`
+//!   must not turn into an unconditional write.
+//! - A key to be written has a limited length; a key to be read or deleted is limited only by the
+//!   size of the request, so that the long keys of legacy data stay accessible.
 //! - U+0000 is refused in keys to be written. SQLite can store it, but the `sqlite3` shell and C
 //!   strings treat it as the end of the text. Two different keys could then look the same.
 
@@ -52,8 +52,8 @@ pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
     }
 }
 
-/// Refuses a body with a content encoding. Otherwise a compressed body would be reported as JSON with a
-/// syntax error in its first byte.
+/// Refuses a body with a content encoding. Otherwise a compressed body would be reported as JSON
+/// with a syntax error in its first byte.
 pub(super) fn refuse_content_encoding(headers: &HeaderMap) -> Result<(), ApiError> {
     let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
     let is_identity = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"identity");
@@ -79,7 +79,7 @@ fn body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
 /// dots stand for themselves.
 ///
 /// # Errors
-/// When it is not UTF-8, or a percent sign begins no valid escape.
+/// When the key is not UTF-8, or a percent sign begins no valid escape.
 pub fn key(path: &str) -> Result<String, ApiError> {
     let encoded = path.strip_prefix(PREFIX).unwrap_or_default();
     let is_escape = |rest: &str| {
@@ -116,7 +116,8 @@ pub fn set(key: String, bytes: &[u8]) -> Result<Plain, ApiError> {
 /// The batch that a body asks for, which may be empty.
 ///
 /// # Errors
-/// When the body is not understood, a key must not be written or occurs twice, or a limit is exceeded.
+/// When the body is not understood, a key must not be written or occurs twice, or a limit is
+/// exceeded.
 pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
     let requests::CappedBatch { set, delete } = body(bytes)?;
     let to_error = |invalid| invalid_write(invalid, Code::KeyTooLong);
@@ -133,8 +134,8 @@ pub fn batch(bytes: &[u8]) -> Result<Plain, ApiError> {
     Ok(change)
 }
 
-/// The key in an `Idempotency-Key`: a structured-field string (RFC 8941, 3.3.3), in quotes, or without
-/// quotes if it needs none.
+/// The key in an `Idempotency-Key`: a structured-field string (RFC 8941, 3.3.3), in quotes, or
+/// without quotes if it needs none.
 ///
 /// # Errors
 /// When the key is malformed, empty, or longer than [`MAX_IDEMPOTENCY_KEY_BYTES`].
@@ -157,7 +158,7 @@ pub fn idempotency_key(field: &[u8]) -> Result<String, ApiError> {
         })
 }
 
-/// Unescapes the text between the quotes of a string.
+/// Unescapes the text between the quotes of a structured-field string; `None` if it is malformed.
 fn unescape(quoted: &[u8]) -> Option<Vec<u8>> {
     let mut key = Vec::with_capacity(quoted.len());
     let mut bytes = quoted.iter();
@@ -203,7 +204,8 @@ pub(super) fn member(bytes: &[u8]) -> Result<NewMember, ApiError> {
     Ok(NewMember { id, peer, role })
 }
 
-/// The answer to a write that may not enter the log; `too_long` is the code for a key that is too long.
+/// The answer to a write that may not enter the log; `too_long` is the code for a key that is too
+/// long.
 fn invalid_write(invalid: InvalidWrite, too_long: Code) -> ApiError {
     let code = match invalid {
         InvalidWrite::EmptyKey | InvalidWrite::NulInKey | InvalidWrite::Cluster => Code::InvalidKey,
@@ -329,7 +331,8 @@ fn parse_consistency(
     }
 }
 
-/// The values of a query's parameters in the order of `names`, decoded as form data.
+/// The values of a query's parameters in the order of `names`, decoded as form data. Fails if a
+/// parameter is unknown, occurs twice, or is not UTF-8.
 fn parameters<const N: usize>(
     query: Option<&str>,
     names: [&'static str; N],

@@ -23,7 +23,7 @@ use crate::raft::{AppliedWrite, Consistency, Node, RequestError};
 /// The client's name for a write, so that a retry is not applied twice
 /// (<https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/>).
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Whether the answer is that of an earlier request with the same key.
+/// Marks an answer that repeats the answer to an earlier request with the same idempotency key.
 const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
 /// The value of a key.
@@ -58,7 +58,7 @@ async fn read(
     read.unwrap_or(Err(RequestError::Timeout))
 }
 
-/// Sets a key.
+/// Sets a key. With `expect`, only if the key holds that value (compare-and-set).
 #[utoipa::path(post, path = "/api/kv/{*key}", operation_id = "post", tag = "keys",
     params(
         ("key" = String, Path, description = "The key: at most 4096 bytes, without U+0000. Percent-encode it; slashes may stay", example = "greeting"),
@@ -91,6 +91,7 @@ pub(super) async fn post(
     let written = submit(&app, &node, write).await?;
     let result = match written.outcome {
         Outcome::Conflict { current } => conflict(&app, current).await,
+        // The value was too long for the outcome, so read it now. It may have changed meanwhile.
         Outcome::LargeConflict => {
             let key = input::key(uri.path())?;
             let current = read(&node, &key, Consistency::Linearizable).await?;
@@ -214,15 +215,17 @@ pub(super) fn mark_if_replayed(result: Result<Response, ApiError>, replayed: boo
     response
 }
 
-/// The body of a request that must be JSON and has no query.
+/// Receives the body. Refuses a request that has a query, or whose body is compressed or is not
+/// declared as JSON.
 pub(super) async fn json_body(app: &AppState, request: Request) -> Result<ReceivedBody, ApiError> {
     input::no_parameters(request.uri().query())?;
     input::require_json(request.headers())?;
     input::refuse_content_encoding(request.headers())?;
-    app.limits().body(request.into_body()).await
+    app.limits().receive_body(request.into_body()).await
 }
 
-/// Runs `work`, which processes `bytes` bytes, on a thread where it delays no other request.
+/// Runs `work`, which processes `bytes` bytes. Large work runs on another thread, so that it does
+/// not block the event loop.
 pub(super) async fn offload<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
@@ -241,7 +244,7 @@ pub(super) fn build_write(write: Plain, key: Option<String>) -> Result<Write, Ap
     Ok(Write::Idempotent(Box::new(write)))
 }
 
-/// Submits a write to the node, and records it in the metrics.
+/// Submits a write to the node, waits for its outcome, and records the duration in the metrics.
 pub(super) async fn submit(
     app: &AppState,
     node: &Node,
@@ -261,7 +264,7 @@ pub(super) async fn budgeted_answer<T: Serialize + Send + 'static>(
     value: T,
 ) -> Result<Response, ApiError> {
     // Reserve a share before encoding, because the encoded text is a second copy of the data.
-    let share = app.limits().answer(stored_bytes)?;
+    let share = app.limits().answer_share(stored_bytes)?;
     let encoded = offload(stored_bytes, move || {
         let bytes = answer::encode(&value);
         drop(share);
@@ -270,7 +273,7 @@ pub(super) async fn budgeted_answer<T: Serialize + Send + 'static>(
     let bytes = encoded.await?;
     // Reserve a new share for the real length: JSON escapes can make the text up to six times as
     // long as the data.
-    let share = app.limits().answer(bytes.len())?;
+    let share = app.limits().answer_share(bytes.len())?;
     Ok(answer::with_share(status, bytes, share))
 }
 

@@ -41,9 +41,9 @@ pub const MAX_PAGE_BYTES: usize = 1 << 20;
 /// The largest `max_lag`, in milliseconds: a day. A client that accepts older data needs no bound.
 pub const MAX_LAG_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Maximum concurrent requests. Monitoring requests count, but are answered above the limit too.
-/// HTTP/1.1 has one request per connection. With `SMALL_BYTES` in each direction, this bounds the
-/// memory of all small requests.
+/// Maximum concurrent requests. Monitoring requests and `/admin/shutdown` count, but are answered
+/// above the limit too. A small request holds at most `SMALL_BYTES` in each direction, so this
+/// limit bounds the memory of all small requests.
 pub const MAX_REQUESTS: usize = 1024;
 /// Maximum size of a body or an answer that needs no share.
 const SMALL_BYTES: usize = 16 << 10;
@@ -53,8 +53,8 @@ const BODY_BUDGET_BYTES: usize = 2 * MAX_BODY_BYTES;
 const ANSWER_BUDGET_BYTES: usize = 64 << 20;
 /// Backups at the same time; each reads and writes the whole state machine.
 const MAX_BACKUPS: usize = 2;
-/// Digests and dry runs of a migration at the same time. Each reads the whole state machine, and
-/// keeps a read transaction open meanwhile.
+/// Digests and dry runs of a migration at the same time. Each reads the whole state machine. A
+/// digest also keeps one read transaction open meanwhile.
 const MAX_DIGESTS: usize = 1;
 
 /// Descriptors that client connections must leave free. They are for connections to and from peers,
@@ -64,11 +64,11 @@ const RESERVED_DESCRIPTORS: usize = 256;
 
 /// How long a body may take to arrive. It is enough for the largest body (16 MiB) at 5 Mbit/s.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a large request waits for others to finish.
+/// How long a large body waits for its share of the memory budget.
 const SHARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the node may take to read or write. The node's own timeouts are shorter and give better
 /// errors; this timeout is for a disk that does not respond.
-pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The limits that all requests share.
 pub(super) struct Limits {
@@ -115,14 +115,15 @@ impl Limits {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Counts a request, and returns whether there are too many now.
+    /// Counts a request until the returned guard is dropped. The flag is true if the request
+    /// exceeds [`MAX_REQUESTS`].
     pub(super) fn enter(&self) -> (InFlight<'_>, bool) {
         let before = self.requests.fetch_add(1, Ordering::Relaxed);
         (InFlight(&self.requests), before >= MAX_REQUESTS)
     }
 
     /// A slot for a backup, if there is one left.
-    pub(super) fn backup(&self) -> Result<Share, ApiError> {
+    pub(super) fn backup_slot(&self) -> Result<Share, ApiError> {
         let slot = Arc::clone(&self.backups).try_acquire_owned();
         slot.map_err(|_| {
             let message =
@@ -132,7 +133,7 @@ impl Limits {
     }
 
     /// A slot for a digest or a dry run of a migration, if there is one left.
-    pub(super) fn digest(&self) -> Result<Share, ApiError> {
+    pub(super) fn digest_slot(&self) -> Result<Share, ApiError> {
         let slot = Arc::clone(&self.digests).try_acquire_owned();
         slot.map_err(|_| {
             let message =
@@ -144,7 +145,7 @@ impl Limits {
     /// Takes the share for an answer of `bytes` bytes; `None` for a small answer. Fails at once if
     /// the budget is used up: the data is in memory already, so waiting would only keep it there
     /// longer.
-    pub(super) fn answer(&self, bytes: usize) -> Result<Option<Share>, ApiError> {
+    pub(super) fn answer_share(&self, bytes: usize) -> Result<Option<Share>, ApiError> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
@@ -153,8 +154,9 @@ impl Limits {
         share.map(Some).map_err(|_| ApiError::overloaded())
     }
 
-    /// Receives a body, within the size limit and the time limit.
-    pub(super) async fn body(&self, body: Body) -> Result<ReceivedBody, ApiError> {
+    /// Receives a body, within the size limit and the time limit. Also fails if a large body gets
+    /// no share of the memory budget in time.
+    pub(super) async fn receive_body(&self, body: Body) -> Result<ReceivedBody, ApiError> {
         let arrived = timeout(BODY_TIMEOUT, self.collect(body)).await;
         arrived.unwrap_or_else(|_| Err(body_too_slow()))
     }
@@ -166,13 +168,14 @@ impl Limits {
         let max_length = usize::try_from(max_length).unwrap_or(usize::MAX);
         let min_length = usize::try_from(declared.lower()).unwrap_or(usize::MAX);
         let mut share = self.body_share(min_length, max_length).await?;
-        let (mut first, mut rest) = (Bytes::new(), Vec::new());
+        // `joined` stays empty until a second frame arrives. Then it holds all frames.
+        let (mut first, mut joined) = (Bytes::new(), Vec::new());
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
             let frame = frame.map_err(|error| body_error(&error))?;
             let Ok(data) = frame.into_data() else {
                 continue;
             };
-            let length = first.len().max(rest.len()) + data.len();
+            let length = first.len().max(joined.len()) + data.len();
             if share.is_none() {
                 share = self.body_share(length, max_length).await?;
             } else if length > MAX_BODY_BYTES {
@@ -183,20 +186,20 @@ impl Limits {
                 first = data;
                 continue;
             }
-            if rest.is_empty() {
-                rest.reserve_exact(if share.is_some() {
+            if joined.is_empty() {
+                joined.reserve_exact(if share.is_some() {
                     max_length
                 } else {
                     SMALL_BYTES
                 });
-                rest.extend_from_slice(&first);
+                joined.extend_from_slice(&first);
             }
-            rest.extend_from_slice(&data);
+            joined.extend_from_slice(&data);
         }
-        rest.shrink_to_fit();
-        let bytes: Bytes = match rest.is_empty() {
+        joined.shrink_to_fit();
+        let bytes: Bytes = match joined.is_empty() {
             true => first,
-            false => rest.into(),
+            false => joined.into(),
         };
         if let Some(share) = &mut share {
             // Release the permits that a body of undeclared length did not need.
@@ -205,7 +208,8 @@ impl Limits {
         Ok(ReceivedBody { bytes, share })
     }
 
-    /// The share for a body that has `length` bytes so far and may grow to `max_length`.
+    /// Waits for the share of a body that has `length` bytes so far and may grow to `max_length`.
+    /// Returns `None` as long as the body is small.
     async fn body_share(
         &self,
         length: usize,
@@ -226,8 +230,8 @@ impl Limits {
     }
 }
 
-/// How many client connections the limit of open files allows, if the pool of read
-/// connections needs `pool_descriptors` of them.
+/// How many client connections the limit of open files allows, if SQLite's pool of read
+/// connections needs `pool_descriptors` descriptors.
 pub(super) fn connections_that_fit(pool_descriptors: usize) -> usize {
     match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok((limit, _)) => {
@@ -311,7 +315,7 @@ mod tests {
     async fn a_body_is_put_together_from_its_pieces() {
         let limits = Limits::default();
         for lengths in [&[][..], &[0], &[7], &[0, 3, 0, 4], &[20_000, 30_000, 1]] {
-            let taken = limits.body(pieces(lengths)).await.unwrap();
+            let taken = limits.receive_body(pieces(lengths)).await.unwrap();
             let mut expected = Vec::new();
             for (n, &length) in lengths.iter().enumerate() {
                 expected.resize(expected.len() + length, u8::try_from(n).unwrap());
@@ -325,7 +329,9 @@ mod tests {
     #[tokio::test]
     async fn a_body_over_the_limit_is_refused_declared_or_not() {
         let limits = Limits::default();
-        let largest = limits.body(Body::from(vec![b' '; MAX_BODY_BYTES])).await;
+        let largest = limits
+            .receive_body(Body::from(vec![b' '; MAX_BODY_BYTES]))
+            .await;
         assert_eq!(largest.unwrap().bytes.len(), MAX_BODY_BYTES);
         for body in [
             Body::from(vec![b' '; MAX_BODY_BYTES + 1]),
@@ -333,7 +339,7 @@ mod tests {
             pieces(&[1, MAX_BODY_BYTES]),
             pieces(&[MAX_BODY_BYTES + 1]),
         ] {
-            let refused = limits.body(body).await.unwrap_err();
+            let refused = limits.receive_body(body).await.unwrap_err();
             assert_eq!(refused.code(), Code::BodyTooLarge);
         }
         assert_eq!(limits.bodies.available_permits(), BODY_BUDGET_BYTES);
@@ -342,10 +348,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_bodies_wait_for_each_other_and_small_ones_never_wait() {
         let limits = Limits::default();
-        let large = || limits.body(Body::from(vec![b' '; MAX_BODY_BYTES]));
+        let large = || limits.receive_body(Body::from(vec![b' '; MAX_BODY_BYTES]));
         let (first, _second) = (large().await.unwrap(), large().await.unwrap());
         assert_eq!(large().await.unwrap_err().code(), Code::Overloaded);
-        let small = limits.body(Body::from(vec![b' '; SMALL_BYTES])).await;
+        let small = limits
+            .receive_body(Body::from(vec![b' '; SMALL_BYTES]))
+            .await;
         assert!(small.unwrap().share.is_none());
         let (third, ()) = tokio::join!(large(), async { drop(first) });
         assert!(third.unwrap().share.is_some());
@@ -364,7 +372,7 @@ mod tests {
                 Poll::Pending
             }
         }
-        let given_up = Limits::default().body(Body::new(Stalled)).await;
+        let given_up = Limits::default().receive_body(Body::new(Stalled)).await;
         assert_eq!(given_up.unwrap_err().code(), Code::BodyTooSlow);
     }
 
@@ -385,7 +393,9 @@ mod tests {
             (io::ErrorKind::TimedOut, Code::BodyTooSlow),
             (io::ErrorKind::ConnectionReset, Code::BadRequest),
         ] {
-            let refused = Limits::default().body(Body::new(Broken(kind))).await;
+            let refused = Limits::default()
+                .receive_body(Body::new(Broken(kind)))
+                .await;
             assert_eq!(refused.unwrap_err().code(), code);
         }
     }
@@ -393,21 +403,21 @@ mod tests {
     #[test]
     fn answers_hold_their_memory_budget_until_they_are_dropped() {
         let limits = Limits::default();
-        assert!(limits.answer(SMALL_BYTES).unwrap().is_none());
-        let all = limits.answer(usize::MAX).unwrap();
-        let refused = limits.answer(SMALL_BYTES + 1).unwrap_err();
+        assert!(limits.answer_share(SMALL_BYTES).unwrap().is_none());
+        let all = limits.answer_share(usize::MAX).unwrap();
+        let refused = limits.answer_share(SMALL_BYTES + 1).unwrap_err();
         assert_eq!(refused.code(), Code::Overloaded);
         drop(all);
-        assert!(limits.answer(SMALL_BYTES + 1).unwrap().is_some());
+        assert!(limits.answer_share(SMALL_BYTES + 1).unwrap().is_some());
     }
 
     #[test]
     fn one_digest_is_computed_at_a_time() {
         let limits = Limits::default();
-        let first = limits.digest().unwrap();
-        assert_eq!(limits.digest().unwrap_err().code(), Code::Busy);
+        let first = limits.digest_slot().unwrap();
+        assert_eq!(limits.digest_slot().unwrap_err().code(), Code::Busy);
         drop(first);
-        assert!(limits.digest().is_ok());
+        assert!(limits.digest_slot().is_ok());
     }
 
     #[test]

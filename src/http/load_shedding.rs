@@ -1,5 +1,6 @@
-//! A layer before every route: it counts requests, refuses them when there are too many, and counts the
-//! answers. The server has already checked whether the client may send the request (`request_guard`).
+//! A layer before every route: it counts requests, refuses them when there are too many, and counts
+//! the answers. The server has already checked whether the client may send the request
+//! (`request_guard`).
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,7 +18,8 @@ use super::metrics::{self, Series};
 struct Admission {
     app: AppState,
     series: Series,
-    /// Whether the route is served even under overload: monitoring matters most when the node is busy.
+    /// Whether the route is served even under overload: monitoring matters most when the node is
+    /// busy.
     overload_exempt: bool,
 }
 
@@ -40,7 +42,7 @@ pub(super) fn wrap(
 async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: Next) -> Response {
     let began = Instant::now();
     let method = metrics::method_index(request.method());
-    // The guard also ends the count if this future is dropped because the client disconnected.
+    // `_in_flight` also ends the count if this future is dropped because the client disconnected.
     let (_in_flight, too_many) = admission.app.limits().enter();
     let response = match too_many && !admission.overload_exempt {
         false => next.run(request).await,

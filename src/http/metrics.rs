@@ -64,11 +64,11 @@ pub(super) async fn metrics(
         NodePhase::Serving(_) => app.status().await.ok(),
         _ => None,
     };
-    let open = format::wants_open_metrics(&headers);
+    let wants_open_metrics = format::wants_open_metrics(&headers);
     let text = PROCESS.run(move || app.metrics().text(&app, status.as_ref()));
     let text = text.await.map_err(|_| ApiError::overloaded())?;
     let text = text.map_err(|_| ApiError::overloaded())?;
-    let (kind, text) = match open {
+    let (kind, text) = match wants_open_metrics {
         true => (format::OPEN_METRICS, text),
         false => (format::TEXT, format::to_text(&text)),
     };

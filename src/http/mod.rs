@@ -9,10 +9,12 @@
 //!   `openapi` makes `/openapi.json`. A route without a description does not compile.
 //! - `server`, `connection`, `tls`: the listener, its connections and their deadlines.
 //! - `request_guard`, `authorization`, `reload_tls_and_tokens`: which requests are admitted.
-//!   `version`: the prefix `/v1`. `load_shedding`: the layer before every route.
+//! - `version`: the prefix `/v1`.
+//! - `load_shedding`: the layer before every route; it refuses requests under overload.
 //! - `app_state`: the state that all routes share, and that the service updates.
 //!
-//! Nothing here depends on the engine. No log message holds a key or a value.
+//! Nothing here depends on the engine. No line of the text log or the journal holds a key or a
+//! value.
 
 mod admin;
 mod answer;
@@ -74,8 +76,8 @@ pub async fn serve(
     server::serve(listener, router, access, timeouts, pool_descriptors, stop).await
 }
 
-/// All routes, including `/openapi.json`, which describes them. Their protection is in [`server`]
-/// and [`request_guard`].
+/// All routes, including `/openapi.json`, which describes them. The router checks no token:
+/// [`server`] calls [`request_guard`] before it.
 fn router(app: AppState) -> Router {
     let route = |methods, overload_exempt| with_admission(methods, &app, overload_exempt);
     let (routes, description) = OpenApiRouter::with_openapi(openapi::base())
@@ -115,7 +117,8 @@ fn router(app: AppState) -> Router {
         .with_state(app)
 }
 
-/// Adds the [`load_shedding`] layer to the methods of one path, and our error answer for all other methods.
+/// Adds the [`load_shedding`] layer to the methods of one path, and the API's error answer for all
+/// other methods.
 fn with_admission(
     (schemas, paths, methods): UtoipaMethodRouter<AppState>,
     app: &AppState,
@@ -132,6 +135,7 @@ fn with_admission(
 }
 
 async fn no_such_route(State(app): State<AppState>) -> Result<Response, ApiError> {
+    // While the node does not serve, an unknown path gets 503, too.
     app.node()?;
     let message = "there is nothing at this path";
     Err(ApiError::new(Code::NoSuchRoute, message))

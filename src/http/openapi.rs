@@ -33,7 +33,7 @@ use crate::format::limits::MAX_IDEMPOTENCY_KEY_BYTES;
             gets 400 or 431 without a body, and the connection is closed. An unsupported method gets \
             405 with `Allow`, and an unknown path gets 404; both have the usual error body. Every path \
             that accepts GET also accepts HEAD, and gives the same answer without its body.\n\n\
-            A write is answered once it is durable on a majority of the members. Reads are \
+            A write is answered once it is durable on a majority of the voters. Reads are \
             linearizable unless `consistency` says otherwise.\n\n\
             Under `/v1` nothing is ever removed or changes its meaning. Answers may get new fields; \
             clients must ignore fields that they do not know.",
@@ -109,6 +109,7 @@ impl IntoParams for IdempotencyKeyHeader {
         let schema = ObjectBuilder::new()
             .schema_type(Type::String)
             .min_length(Some(1))
+            // The longest form has two quotes, and a backslash before every byte.
             .max_length(Some(2 * MAX_IDEMPOTENCY_KEY_BYTES + 2))
             .pattern(Some(
                 r#"^("([ !#-\[\]-~]|\\["\\]){1,255}"|[!#-+\-.-:<-\[\]-~]{1,255})$"#,
@@ -148,8 +149,9 @@ impl IntoParams for ConsistencyParams {
                 .build()
         };
         let consistency = "`linearizable`, the default: a majority confirms the leader for this read. \
-             `lease`: as fresh, but a confirmation from the last third of an election timeout is enough; \
-             this relies on clocks that run at similar rates. `stale`: the data that this node has applied.";
+             `lease`: as fresh, but an earlier confirmation is enough if it is less than a third \
+             of an election timeout old; this relies on clocks that run at similar rates. \
+             `stale`: the data that this node has applied.";
         let max_lag = "With `consistency=stale`: the read may miss only writes of the last `max_lag` \
              milliseconds. A node that is not sure that it has all older writes asks the leader.";
         let text = ObjectBuilder::new()

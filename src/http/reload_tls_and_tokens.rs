@@ -7,7 +7,7 @@ use super::authorization::Auth;
 use super::tls::{ListenerTls, TlsError};
 use crate::config::settings::HttpSettings;
 
-/// TLS, tokens and limits of one listener. Clones share them.
+/// TLS, tokens and the connection limit of one listener. Clones share them.
 #[derive(Clone)]
 pub struct ListenerAccess(Arc<AccessRules>);
 
@@ -36,26 +36,26 @@ impl ListenerAccess {
             auth: Auth::default(),
             max_connections: AtomicUsize::default(),
         }));
-        access.set(settings);
+        access.set_tokens_and_limit(settings);
         Ok((access, warnings))
     }
 
-    /// Applies the tokens and the limit of newer settings, and reads the certificate again. All other
-    /// settings must equal the ones in use: see
+    /// Applies the tokens and the connection limit of newer settings, and reads the certificate
+    /// again. Returns warnings as [`Self::new`] does. Other settings must equal those in use: see
     /// [`Settings::changes_that_need_a_restart`](crate::config::Settings::changes_that_need_a_restart).
     ///
     /// # Errors
     /// When the certificate or its key cannot be used; the current certificate then stays in use, and
     /// the other settings are applied.
     pub fn reload(&self, settings: &HttpSettings) -> Result<Vec<String>, TlsError> {
-        self.set(settings);
+        self.set_tokens_and_limit(settings);
         match (&self.0.tls, settings.tls()) {
             (Some(tls), Some((certificate, key))) => tls.reload(certificate, key),
             _ => Ok(Vec::new()),
         }
     }
 
-    fn set(&self, settings: &HttpSettings) {
+    fn set_tokens_and_limit(&self, settings: &HttpSettings) {
         self.0.auth.set(settings);
         // A limit that does not fit into `usize` is the same as no limit.
         let limit = usize::try_from(settings.max_connections).unwrap_or(usize::MAX);

@@ -65,8 +65,8 @@ impl RequestGuard {
         // A page of another site can send a GET without an `Origin`, for example as the address of
         // an image. The page does not see the answer, but a request under `/admin` can make the
         // node read all its data. `Sec-Fetch-Site` reveals such a request. Browsers send that
-        // header only to loopback or over TLS, so other listeners are not protected. They need
-        // `http.insecure`: an operator who sets it accepts this risk.
+        // header only to loopback or over TLS, so other listeners are not protected. Such a
+        // listener needs `http.insecure`, and an operator who sets it accepts this risk.
         let fetch_site = request.headers().get("sec-fetch-site");
         if path.starts_with("/admin") && fetch_site.is_some_and(|site| site == "cross-site") {
             let message =
@@ -76,7 +76,8 @@ impl RequestGuard {
         self.access.auth().admit(path, request.headers())
     }
 
-    /// Sets the headers of every answer. They forbid caching, and guessing the content type.
+    /// Sets the headers of every answer. They forbid caching, and guessing the content type. On a
+    /// connection over the limit, they also close the connection.
     pub(super) fn add_response_headers(&self, headers: &mut HeaderMap) {
         if self.over_the_limit {
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -93,7 +94,7 @@ const FORWARDED_HOST: &str = "x-forwarded-host";
 
 /// The hosts that a request names, `None` for an invalid one. HTTP/1.0 may name no host at all.
 fn hosts(target: &Uri, headers: &HeaderMap) -> Vec<Option<String>> {
-    // A host in the request target takes precedence over the header (RFC 9112, 3.2.2).
+    // The request target may name a host, too (RFC 9112, 3.2.2). The list then has both hosts.
     let target = target.authority().map(|host| Some(host_name(host)));
     target
         .into_iter()
@@ -114,6 +115,8 @@ fn hosts_in_header<'a>(
 
 /// Whether a browser sent this request for a web page of another site. Such a page can post a form
 /// to any address that the browser can reach. The browser then names the page's site in `Origin`.
+/// Only host names are compared, and all loopback names count as one. An `Origin` without a host,
+/// such as `null`, counts as another site.
 fn is_cross_site(hosts: &[Option<String>], headers: &HeaderMap) -> bool {
     let mut origins = headers.get_all(header::ORIGIN).iter().map(|origin| {
         let text = origin.to_str().ok()?;

@@ -9,9 +9,9 @@
 //! - There is no descriptor or no memory for another connection: the server logs a rate-limited
 //!   warning, and tries again after a growing pause. Clients alone cannot use up the descriptors,
 //!   because some are reserved for storage and peers.
-//! - Accepting fails for one connection: the next is accepted at once.
-//! - Accepting fails repeatedly for another reason, such as a security module that forbids it: this
-//!   is logged, and tried again after a growing pause, too.
+//! - A connection is aborted before it is accepted: the next is accepted at once.
+//! - Accepting fails for another reason, such as a security module that forbids it: the server also
+//!   logs a warning, and tries again after a growing pause.
 //! - Accepting fails permanently: [`serve`] returns the error.
 //! - [`serve`] is dropped: accepting ends, and connections stop as in a requested stop.
 
@@ -45,10 +45,10 @@ const MAX_OVER_LIMIT: usize = 64;
 /// How often to log that connections are rejected, or cannot be accepted.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Serves `router` on `listener`, behind `access`, until `stop` resolves; then
-/// finishes the requests under way and returns once the last connection is
-/// closed. The caller must limit how long requests may take. Clients leave `pool_descriptors` free,
-/// in addition to the usual reserve.
+/// Serves `router` on `listener`, behind `access`, until `stop` resolves. Then finishes the
+/// requests under way, and returns once the last connection within the limit is closed. The caller
+/// must limit how long requests may take. The connection limit is lowered, if necessary, to keep
+/// `pool_descriptors` file descriptors free, in addition to the usual reserve.
 ///
 /// # Errors
 /// When the listener fails permanently.
@@ -181,7 +181,7 @@ where
             // connection.
             _ => tracing::warn!(
                 MESSAGE_ID = events::DESCRIPTORS_EXHAUSTED,
-                "A connection was not accepted: {error}; this is tried again"
+                "A connection was not accepted: {error}; the node tries again after a pause"
             ),
         }
         sleep(pause).await;
@@ -192,6 +192,7 @@ where
 /// Gives each connection over the limit one answer, and logs a rate-limited warning.
 struct OverLimit {
     log_limit: RateLimit,
+    /// How many connections have been over the limit since the start.
     count: u64,
     /// The tasks of these connections, the oldest first.
     open: VecDeque<AbortHandle>,
@@ -202,7 +203,7 @@ impl OverLimit {
     fn new(address: std::net::SocketAddr, mut handler: ConnectionHandler) -> Self {
         let guard = RequestGuard::over_the_limit(address, handler.access.clone());
         handler.guard = Arc::new(guard);
-        // Short limits: a client that has a request sends it at once.
+        // Short timeouts: a client that has a request sends it at once.
         handler.timeouts.head = handler.timeouts.linger;
         handler.timeouts.stall = handler.timeouts.linger;
         Self {
@@ -221,7 +222,7 @@ impl OverLimit {
                 ASPEN_CONNECTIONS = limit,
                 "There are {limit} connections and no more are taken; {} turned away so far. \
                  Find out who opens so many, or raise http.max_connections \
-                 (and LimitNOFILE= where that allows no more)",
+                 (and LimitNOFILE=, if the limit of open files allows no more connections)",
                 self.count
             );
         }
@@ -230,6 +231,7 @@ impl OverLimit {
             && let Some(oldest) = self.open.pop_front()
         {
             oldest.abort();
+            // The aborted connection gets no answer, but the metrics count it as refused.
             Code::TooManyConnections.count();
         }
         let handler = self.handler.clone();

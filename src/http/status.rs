@@ -29,6 +29,7 @@ pub(super) async fn status(State(app): State<AppState>) -> Result<Response, ApiE
     Ok(answer::json(StatusCode::OK, &body))
 }
 
+/// The answer, without the members' HTTP addresses, the events and the recent requests.
 fn body(
     status: RaftStatus,
     version: &str,

@@ -13,7 +13,7 @@ use rustls::ServerConfig;
 use tokio_rustls::TlsAcceptor;
 
 pub use crate::certificate::TlsError;
-use crate::certificate::{self, Names};
+use crate::certificate::{self, SettingNames};
 use crate::telemetry::counters;
 
 /// The TLS configuration that a listener uses for new connections.
@@ -27,7 +27,7 @@ impl ListenerTls {
         Ok((Self(RwLock::new(config)), warnings))
     }
 
-    /// As [`Self::load`], for the handshakes from now on.
+    /// Reads the files as [`Self::load`] does, and uses them for all later handshakes.
     pub(super) fn reload(&self, certificate: &Path, key: &Path) -> Result<Vec<String>, TlsError> {
         let (config, warnings) = read(certificate, key, SystemTime::now())?;
         *self.0.write() = config;
@@ -41,11 +41,12 @@ impl ListenerTls {
     }
 }
 
-const NAMES: Names = Names {
+const NAMES: SettingNames = SettingNames {
     certificate: "http.tls_certificate",
     key: "http.tls_key",
 };
 
+/// Returns the configuration and the warnings. Also sets the metric of the certificate's expiry.
 fn read(
     certificate: &Path,
     key: &Path,

@@ -20,7 +20,7 @@ pub(super) fn strip(uri: &mut Uri) {
         Some(_) => return,
     };
     let mut parts = std::mem::take(uri).into_parts();
-    // The rest of a valid path is a valid path.
+    // Parsing cannot have failed: a valid path without its prefix is still valid.
     parts.path_and_query = rest.ok();
     *uri = Uri::from_parts(parts).unwrap_or_default();
 }

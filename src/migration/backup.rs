@@ -67,7 +67,8 @@ impl Backup {
     }
 }
 
-/// Opens and identifies the redb file at `path`. A symbolic link does not count.
+/// Opens and identifies the redb file at `path`. `None` if the file cannot be read, is not a redb
+/// file, or is a symbolic link.
 pub(super) fn identify_redb(path: &Path) -> Option<(ExaminedFile, Identity)> {
     let (file, identity) = identify(path).ok()?;
     let handle = ExaminedFile::new(file).ok()?;
@@ -83,9 +84,10 @@ pub fn with_fingerprint(source: &Path, fingerprint: &str) -> Option<PathBuf> {
         .find(|path| identify_redb(path).is_some_and(|(_, found)| found.fingerprint == fingerprint))
 }
 
-/// Whether `leftover` is another program's file, which has no backup and must be kept. This happens
-/// when a program renames its file to `path` just before a run exchanges the names of `path` and
-/// the copy, and the run is killed before it can undo the exchange.
+/// Whether `leftover`, the temporary name for a copy of `path`, names another program's file. Such
+/// a file has no backup and must be kept. It gets that name in three steps: the program renames its
+/// file to `path`; a migration exchanges the names of `path` and the copy; and the migration is
+/// killed before it can undo the exchange.
 #[must_use]
 pub(super) fn was_displaced(path: &Path, leftover: &Path) -> bool {
     let (Some((_, old)), Some((_, current))) = (identify_redb(leftover), identify_redb(path))
@@ -107,18 +109,18 @@ fn stamp_of(source: &Path, candidate: &Path) -> Option<OffsetDateTime> {
         .map(PrimitiveDateTime::assume_utc)
 }
 
-/// All backups of `source` by their names, newest first.
+/// All files that are named like a backup of `source`, with their time stamps, newest first.
 ///
 /// # Errors
 /// When the directory cannot be read.
 pub fn list(source: &Path) -> Result<Vec<(OffsetDateTime, PathBuf)>, BackupError> {
     let dir = durable::parent(source);
-    let read = |error| BackupError::Read {
+    let read_error = |error| BackupError::Read {
         path: dir.to_owned(),
         source: error,
     };
     let mut found = Vec::new();
-    for name in durable::list(dir).map_err(read)? {
+    for name in durable::list(dir).map_err(read_error)? {
         let path = dir.join(name);
         if let Some(at) = stamp_of(source, &path) {
             found.push((at, path));
@@ -176,10 +178,11 @@ fn can_be_linked(source: &Path, metadata: &Metadata) -> bool {
 /// Makes the backup of `original`, or finds one that an earlier run or the operator made. An
 /// existing backup counts only after a byte-by-byte comparison.
 ///
-/// `cancelled` is set when the migration has failed elsewhere.
+/// The caller sets `cancelled` when another step of the migration has failed.
 ///
 /// # Errors
-/// When it cannot be made; no partial file is left then.
+/// When the backup cannot be made, `control` says to stop, or `cancelled` is set. No partial file
+/// is left then.
 pub fn make(
     original: &Original,
     kind: BackupKind,
@@ -194,14 +197,14 @@ pub fn make(
         0,
         length.map_or(0, |metadata| metadata.len()),
     );
-    let done = (|| {
+    let result = (|| {
         if let Some(backup) = find(original, control, &stopped)? {
             return Ok(backup);
         }
         let path = free_name(original.path(), at);
         let handle = Arc::new(match kind {
             BackupKind::Link => link(original, &path)?,
-            _ => copy(original, kind, &path, control, &stopped)?,
+            _ => copy_or_link(original, kind, &path, control, &stopped)?,
         });
         let backup = Backup {
             path,
@@ -214,7 +217,7 @@ pub fn make(
         }
         Ok(backup)
     })();
-    match done {
+    match result {
         Ok(backup) => {
             control
                 .observer
@@ -238,9 +241,9 @@ fn link(original: &Original, path: &Path) -> Result<ExaminedFile, BackupError> {
     Ok(handle)
 }
 
-/// Copies the original. With `Auto`, uses the first method that works: a reflink, a hard link, a
+/// Makes the backup by the first method that works: a reflink, a hard link (only with `Auto`), a
 /// copy of the bytes.
-fn copy(
+fn copy_or_link(
     original: &Original,
     kind: BackupKind,
     path: &Path,

@@ -8,37 +8,44 @@ use super::backup::{identify_redb, list};
 use super::step_error::BackupError;
 use crate::fs::durable;
 
-/// The minimum age of a backup that is removed, by the time stamp in its name. The guide advises
-/// 7 days; one day is added because the names of manual backups are in local time.
+/// A backup is kept at least this long after the time stamp in its name. The guide advises 7 days.
+/// One day is added because stamps are read as UTC, and those of manual backups are in local time.
 pub const KEEP_AT_LEAST: Duration = Duration::days(8);
 
-/// Removes all but the `keep` newest backups of `source`. Never removes a backup that is younger
-/// than [`KEEP_AT_LEAST`] at `now`, a backup with the fingerprint `current` (whatever its name), or
-/// a file that is not a redb file.
+/// Removes all but the `keep` newest backups of `source`, and calls `on_removed` after each
+/// removal. Never removes:
+///
+/// - a backup that is younger than [`KEEP_AT_LEAST`] at `now`;
+/// - a backup of the source that was migrated last, whose fingerprint is `current`, however old
+///   the time stamp in its name is;
+/// - a file that is not a redb file.
 ///
 /// # Errors
-/// When the directory cannot be read or a file cannot be removed.
+/// When the directory cannot be read or synced, or a file cannot be removed. Some backups may have
+/// been removed by then.
 pub fn prune(
     source: &Path,
     keep: u32,
     current: &str,
     now: OffsetDateTime,
-) -> Result<Vec<PathBuf>, BackupError> {
+    mut on_removed: impl FnMut(PathBuf),
+) -> Result<(), BackupError> {
     let keep = usize::try_from(keep).unwrap_or(usize::MAX);
     let mut backups = list(source)?;
     backups.retain(|(_, path)| identify_redb(path).is_some());
-    let mut removed = Vec::new();
+    let mut has_removed = false;
     for (at, path) in backups.into_iter().skip(keep) {
         let old = now - at >= KEEP_AT_LEAST;
         if old && identify_redb(&path).is_some_and(|(_, found)| found.fingerprint != current) {
             durable::remove(&path)?;
-            removed.push(path);
+            has_removed = true;
+            on_removed(path);
         }
     }
-    if !removed.is_empty() {
+    if has_removed {
         durable::fsync_parent(source)?;
     }
-    Ok(removed)
+    Ok(())
 }
 
 #[cfg(test)]
@@ -62,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn pruning_keeps_the_newest_the_young_the_current_and_everything_that_is_no_backup() {
+    fn pruning_removes_only_old_surplus_backups() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let backup = |stamp| path(&format!("state-machine.redb.backup-{stamp}"));
@@ -78,14 +85,39 @@ mod tests {
         write(&path("other.redb.backup-20200101-000000"), "another's");
 
         let source = path("state-machine.redb");
-        let now = datetime!(2026-03-10 12:00 UTC);
-        let removed = prune(&source, 2, &current, now).unwrap();
+        let pruned = |keep, now| {
+            let mut removed = Vec::new();
+            prune(&source, keep, &current, now, |path| removed.push(path)).unwrap();
+            removed
+        };
+        let removed = pruned(2, datetime!(2026-03-10 12:00 UTC));
         assert_eq!(
             removed,
             [backup("20260201-000000"), backup("20260101-000000")]
         );
         let earlier = datetime!(2026-03-05 12:00 UTC);
-        assert!(prune(&source, 1, &current, earlier).unwrap().is_empty());
+        assert!(pruned(1, earlier).is_empty());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 8);
+    }
+
+    /// Regression: after an error, the backups that were already removed were not reported.
+    #[test]
+    fn a_removed_backup_is_reported_even_if_pruning_then_fails() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("data");
+        std::fs::create_dir(&dir).unwrap();
+        let backup = dir.join("state-machine.redb.backup-20260101-000000");
+        write(&backup, "old");
+
+        let source = dir.join("state-machine.redb");
+        let now = datetime!(2026-03-10 12:00 UTC);
+        let mut removed = Vec::new();
+        let result = prune(&source, 0, "another fingerprint", now, |path| {
+            removed.push(path);
+            // This makes the sync of the directory fail.
+            std::fs::remove_dir(&dir).unwrap();
+        });
+        assert!(result.is_err());
+        assert_eq!(removed, [backup]);
     }
 }

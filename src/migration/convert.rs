@@ -1,15 +1,16 @@
-//! Copies a state machine into another engine. The node and the offline tool share this code.
+//! Copies a state machine into another engine or file format. The node, `aspen-migrate` and the
+//! restore command of `aspenctl` share this code.
 //!
 //! 1. Open the source read-only, under a shared lock.
 //! 2. Preflight: space, permissions, file systems, rows too large.
 //! 3. Verify the source's own checksums. Make the backup concurrently, unless space is tight.
 //! 4. Copy into a temporary file beside the target.
 //! 5. Verify the copy.
-//! 6. Write the record into it, fsync it.
-//! 7. Wait until the backup is durable, then return the copy as [`Converted`], to be published.
+//! 6. Wait until the backup is durable.
+//! 7. Write the record of the migration into the copy (SQLite only), and fsync the copy.
 //!
-//! Safe to fail at any point: until [`Converted::publish`] renames, every file
-//! of this run is temporary or a redundant backup, and is removed on failure.
+//! Any step may fail safely. Until [`Converted::publish`] renames the copy, a failure removes every
+//! file that this run made. Only a backup stays, if the source has changed or lost its name.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -71,7 +72,7 @@ impl<'a> Conversion<'a> {
         }
     }
 
-    /// The record of this conversion, which is complete now. It names no backup yet.
+    /// The record of this conversion, with the current time as its end. It names no backup yet.
     fn record(
         &self,
         source: &Source,
@@ -82,10 +83,10 @@ impl<'a> Conversion<'a> {
         let (identity, now) = (source.identity(), OffsetDateTime::now_utc());
         seconds.total = (now - self.run_info.at).as_seconds_f64();
         let started_at = rfc3339(self.run_info.at);
-        let short: String = identity.fingerprint.chars().rev().take(8).collect();
+        let id_suffix: String = identity.fingerprint.chars().rev().take(8).collect();
         let host = nix::unistd::gethostname().unwrap_or_default();
         Record {
-            id: format!("{started_at}-{short}"),
+            id: format!("{started_at}-{id_suffix}"),
             program: self.run_info.program.clone(),
             uid: nix::unistd::geteuid().as_raw(),
             host: host.to_string_lossy().into_owned(),
@@ -123,9 +124,10 @@ impl Converted {
     /// `target`; without it, `target` must not exist.
     ///
     /// # Errors
-    /// When the rename fails or `control` says to stop. Nothing has changed then, with one
-    /// exception: the sync of the directory can fail after the rename. The copy then stays at
-    /// `target` with `replace`, or if the source has lost its name, or if the removal fails too.
+    /// When the source or its backup was changed, the rename fails, or `control` says to stop. The
+    /// copy is not published then. The sync of the directory can also fail, after the rename. The
+    /// copy is then removed again, but it stays at `target` if `replace` is set, if the source has
+    /// lost its name, or if the removal fails.
     pub fn publish(
         self,
         target: &Path,
@@ -137,7 +139,7 @@ impl Converted {
     }
 
     /// A handle that identifies the copy, whatever name it has later.
-    pub(super) fn handle_of_copy(&self) -> Result<File, SourceError> {
+    pub(crate) fn handle_of_copy(&self) -> Result<File, SourceError> {
         let temporary = &self.unpublished.temporary;
         let handle = temporary.file().try_clone();
         handle.map_err(SourceError::read(temporary.path()))
@@ -189,8 +191,8 @@ impl Unpublished {
         Ok(backup)
     }
 
-    /// Fails if the source has changed. If the source will be retired, the source and its backup
-    /// must also still have their names.
+    /// Fails if the source has changed. A source with a backup is about to be retired, so the
+    /// source and its backup must then also still have their names.
     fn check(&self) -> Result<(), MigrationError> {
         match &self.backup {
             None => self.original.check_content(),
@@ -202,9 +204,9 @@ impl Unpublished {
     }
 }
 
-/// Removes a backup that this run made, if the migration fails. The backup is not needed then,
-/// because the source is unchanged. And its space may be needed: a full disk may have caused the
-/// failure.
+/// A guard that removes the backup if the migration fails, because a full disk may have caused the
+/// failure. The backup stays if this run did not make it, or if the source has changed or lost its
+/// name.
 pub(super) struct NewBackup {
     backup: Backup,
     original: Arc<Original>,
@@ -242,8 +244,8 @@ impl Drop for NewBackup {
 /// Does steps 1 to 7.
 ///
 /// # Errors
-/// When a step fails, or `control` says to stop; the source and every file that existed before are
-/// then as they were.
+/// When a step fails, or `control` says to stop. No file that existed before has been changed then,
+/// except that temporary files of a killed run may have been removed.
 pub fn convert(
     request: &Conversion<'_>,
     control: &Control<'_>,
@@ -252,9 +254,9 @@ pub fn convert(
         control.observer.event(&MigrationEvent::Opening);
         let source = redb_progress::open(request.source, control)?;
         let original = Arc::new(Original::of(&source)?);
-        let retired = request.backup.is_some();
+        let will_be_retired = request.backup.is_some();
         let converted = run(request, source, &original, control);
-        converted.map_err(|error| original.explain(error, retired))
+        converted.map_err(|error| original.explain(error, will_be_retired))
     })();
     converted.map_err(|error| {
         let needed = preflight::upper_bound(request.source, request.backup) + request.extra_bytes;
@@ -282,8 +284,8 @@ fn run(
     let check_started = Instant::now();
     // If the preflight found a problem, check the rows too before failing. The operator then sees
     // all problems at once.
-    let tight = space == FreeSpace::Tight || !problems.is_empty();
-    if tight {
+    let check_before_backup = space == FreeSpace::Tight || !problems.is_empty();
+    if check_before_backup {
         redb_progress::check(&mut source, FileRole::StateMachine, control)?;
         problems.extend(preflight::check_rows(&mut source, planned)?);
         fail_on_problems(problems)?;
@@ -293,7 +295,7 @@ fn run(
         let backup = threads::start_in(scope, "backup", make_backup).map_err(SourceError::from)?;
         let copied = (|| {
             let cancel_on_failure = SetOnDrop(&cancelled);
-            if !tight {
+            if !check_before_backup {
                 redb_progress::check(&mut source, FileRole::StateMachine, control)?;
                 seconds.check = check_started.elapsed().as_secs_f64();
                 if request.target_kind == Kind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES)
@@ -330,8 +332,9 @@ fn run(
     })
 }
 
-/// Does steps 1 to 3 without the backup, measures every row, and writes nothing. Finds the problems
-/// that [`convert`] would find before it copies.
+/// The dry run: does steps 1 to 3 without the backup, measures every row, and writes nothing. Finds
+/// the problems that [`convert`] would find before it copies. The checksum in the returned record
+/// has no meaning.
 ///
 /// # Errors
 /// When a problem would prevent the conversion.
@@ -447,7 +450,8 @@ pub(super) fn copy(
     }
 }
 
-/// Compares the copy with the data that was read: all rows, or only the `sample`.
+/// Compares the copy with the data that was read: all rows, or only the `sample`. A copy for the
+/// legacy release is always compared in full.
 fn verify(
     request: &Conversion<'_>,
     copy: &Temporary,

@@ -1,4 +1,4 @@
-//! Why a migration ended.
+//! Why a migration failed or was stopped.
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +28,7 @@ impl Refused {
     pub fn exit(&self) -> Exit {
         match self.refusal {
             StartRefusal::Conflict
-            | StartRefusal::OrphanedLog
+            | StartRefusal::OrphanedCompanions
             | StartRefusal::BackupInPlace
             | StartRefusal::RestoreUnfinished => Exit::Data,
             StartRefusal::MigratedAway | StartRefusal::RollbackUnfinished => Exit::Config,
@@ -36,7 +36,7 @@ impl Refused {
     }
 }
 
-/// Why a migration ended. Unless the variant says otherwise, source and
+/// Why a migration failed or was stopped. Unless the variant says otherwise, source and
 /// configuration are unchanged and no partial file is left.
 #[derive(Debug, thiserror::Error)]
 pub enum MigrationError {
@@ -49,7 +49,7 @@ pub enum MigrationError {
     /// The files on disk cannot be inspected.
     #[error(transparent)]
     Inspect(#[from] InspectError),
-    /// A person must decide.
+    /// The node refuses to start: an operator must decide what to do with the files on disk.
     #[error(transparent)]
     Refused(#[from] Refused),
     /// The preflight found problems. It measures the rows after the source is checked and sorted,
@@ -63,7 +63,7 @@ pub enum MigrationError {
     #[error(
         "no room in {}: {why}{}; {}, then try again",
         dir.display(),
-        space_details(*why, *needed, *found),
+        space_details(*why, *needed, *free),
         why.cure()
     )]
     DiskFull {
@@ -71,14 +71,14 @@ pub enum MigrationError {
         why: Exhausted,
         /// The directory.
         dir: PathBuf,
-        /// Upper bound of the bytes that backup and copy needed.
+        /// Upper bound of the bytes that backup and copy needed; 0 if it is unknown.
         needed: u64,
         /// Bytes free on the disk after all partial files were removed, if known.
-        found: Option<u64>,
+        free: Option<u64>,
         /// The underlying error.
         source: Box<MigrationError>,
     },
-    /// Another program replaced the file, or wrote to it.
+    /// Another program replaced, removed or wrote to the source, or replaced or removed its backup.
     #[error(
         "{} was replaced or changed by another program during the migration; the file was left as it \
          is: start again to continue with its current content",
@@ -103,10 +103,10 @@ pub enum MigrationError {
     /// A file operation failed.
     #[error(transparent)]
     Durable(#[from] DurableError),
-    /// The database cannot be opened to complete its record.
+    /// The database cannot be opened to update the record of the migration.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The record in the database cannot be completed.
+    /// The record of the migration cannot be updated in the database.
     #[error("cannot complete the migration record in {}", path.display())]
     Record {
         /// The database.
@@ -187,12 +187,12 @@ impl MigrationError {
             return self;
         };
         let dir = durable::parent(target).to_owned();
-        let found = durable::free_space(&dir).ok().flatten();
+        let free = durable::free_space(&dir).ok().flatten();
         Self::DiskFull {
             why,
             dir,
             needed,
-            found,
+            free,
             source: Box::new(self),
         }
     }
@@ -224,14 +224,14 @@ impl MigrationError {
 }
 
 /// Formats the needed and the free bytes, for the part of the message that follows `why`.
-fn space_details(why: Exhausted, needed: u64, found: Option<u64>) -> String {
+fn space_details(why: Exhausted, needed: u64, free: Option<u64>) -> String {
     let at_most = format!("; {needed} bytes were needed at most");
-    match found {
+    match free {
         // Byte counts would mislead here. A disk without free inodes may have enough free bytes. A
         // file size limit applies to each file, while `needed` is the sum of all files.
         _ if matches!(why, Exhausted::Inodes | Exhausted::FileSize) => String::new(),
         _ if needed == 0 => String::new(),
-        Some(found) => format!("{at_most}, {found} are free now on the disk"),
+        Some(free) => format!("{at_most}, {free} are free now on the disk"),
         None => at_most,
     }
 }
@@ -242,7 +242,7 @@ mod tests {
 
     use super::*;
 
-    fn seen(code: i32) -> MigrationError {
+    fn open_error(code: i32) -> MigrationError {
         let source = rusqlite::Error::SqliteFailure(ffi::Error::new(code), None);
         let path = PathBuf::from("/data/state-machine.db.aspen-tmp");
         let error = TargetError::Open(OpenError::Sqlite { path, source });
@@ -319,10 +319,10 @@ mod tests {
     #[test]
     fn a_full_disk_when_the_copy_is_opened_is_reported_with_the_needed_bytes() {
         for code in [ffi::SQLITE_FULL, ffi::SQLITE_IOERR_SHMSIZE] {
-            let error = seen(code);
+            let error = open_error(code);
             assert!(matches!(error, MigrationError::DiskFull { .. }), "{error}");
         }
-        let error = seen(ffi::SQLITE_IOERR_READ);
+        let error = open_error(ffi::SQLITE_IOERR_READ);
         assert!(matches!(error, MigrationError::Target(_)), "{error}");
     }
 }

@@ -26,8 +26,9 @@ use crate::statefile::reader::{identify, lock_shared};
 /// that a backup is intact: a backup that is damaged in the middle has the same fingerprint.
 ///
 /// # Errors
-/// When another process holds the source, or `control` says to stop. A source that cannot be moved
-/// is reported and left in place: the data in use is complete without it.
+/// When the source cannot be read, is locked by another process, or is not the file that was
+/// migrated; when the directory cannot be read or synced; or when `control` says to stop. A source
+/// that cannot be moved is only reported and left in place: the data in use is complete without it.
 pub(super) fn retire_source(
     dir: &DataDir,
     mut record: Record,
@@ -39,39 +40,40 @@ pub(super) fn retire_source(
     let original = Original::new(&redb, Ok(file), &identity)?;
     original.check()?;
     if original.fingerprint() != record.source_fingerprint {
-        // This is not the file that the decision was based on.
+        // The file is no longer the one from which the published copy was made.
         return Err(MigrationError::Replaced(redb));
     }
     // The process that renamed the copy may have died before the rename was durable.
     durable::fsync_parent(&redb)?;
-    let found = backup::find(&original, control, &|| control.stopped())?;
-    let path = match &found {
+    let existing_backup = backup::find(&original, control, &|| control.stopped())?;
+    let path = match &existing_backup {
         Some(backup) => backup.path.clone(),
         None => backup::name_for(&redb, record.backup.as_deref(), OffsetDateTime::now_utc()),
     };
     record_backup(&dir.sqlite(), &mut record, path.clone(), control);
-    let kept = match original.retire(found.as_ref().and_then(Backup::path_if_present), || path) {
-        Ok(kept) => kept,
+    let existing_path = existing_backup.as_ref().and_then(Backup::path_if_present);
+    let backup_path = match original.retire(existing_path, || path) {
+        Ok(path) => path,
         Err(error @ MigrationError::Replaced(_)) => return Err(error),
         Err(error) => {
             let (source, error) = (&redb, &error);
             control
                 .observer
                 .event(&MigrationEvent::NotRetired { source, error });
-            if found.is_none() {
+            if existing_backup.is_none() {
                 // The record names the backup path that the source was to be renamed to. Retiring
                 // failed, so remove that path from the record.
                 record.backup = None;
-                update(&dir.sqlite(), &record, control);
+                update_record(&dir.sqlite(), &record, control);
             }
             return Ok(record);
         }
     };
     control.observer.event(&MigrationEvent::BackedUp {
         source: &redb,
-        backup: &kept,
+        backup: &backup_path,
     });
-    record_backup(&dir.sqlite(), &mut record, kept, control);
+    record_backup(&dir.sqlite(), &mut record, backup_path, control);
     Ok(record)
 }
 
@@ -84,7 +86,7 @@ pub(super) fn record_backup(
 ) {
     if record.backup.as_ref() != Some(&backup) {
         record.backup = Some(backup);
-        update(database, record, control);
+        update_record(database, record, control);
     }
 }
 
@@ -131,16 +133,19 @@ pub(super) fn prune_backups(
     control: &Control<'_>,
 ) {
     let now = OffsetDateTime::now_utc();
-    match backup_retention::prune(source, options.keep_backups, current, now) {
-        Ok(removed) if removed.is_empty() => {}
-        Ok(removed) => control
-            .observer
-            .event(&MigrationEvent::BackupsRemoved(&removed)),
-        Err(error) => control.observer.event(&MigrationEvent::PruneFailed(&error)),
+    let (observer, keep) = (control.observer, options.keep_backups);
+    let mut removed = Vec::new();
+    let result = backup_retention::prune(source, keep, current, now, |path| removed.push(path));
+    if !removed.is_empty() {
+        observer.event(&MigrationEvent::BackupsRemoved(&removed));
+    }
+    if let Err(error) = result {
+        observer.event(&MigrationEvent::PruneFailed(&error));
     }
 }
 
-fn update(database: &Path, record: &Record, control: &Control<'_>) {
+/// Writes `record` into `database`. A failure is only reported.
+fn update_record(database: &Path, record: &Record, control: &Control<'_>) {
     let updated = sqlite::open(database, Access::Write)
         .map_err(MigrationError::from)
         .and_then(|connection| {
@@ -156,7 +161,7 @@ fn update(database: &Path, record: &Record, control: &Control<'_>) {
 }
 
 fn config_record(record: &Record) -> Migrated {
-    let program = record.program.rsplit(' ').next().unwrap_or_default();
+    let version = record.program.rsplit(' ').next().unwrap_or_default();
     Migrated {
         from: match record.from.as_str() {
             "redb" => Backend::Redb,
@@ -168,6 +173,6 @@ fn config_record(record: &Record) -> Migrated {
         keys: record.keys,
         last_applied: record.last_applied.map(|id| id.index),
         backup: record.backup.clone().unwrap_or_default(),
-        version: program.to_owned(),
+        version: version.to_owned(),
     }
 }

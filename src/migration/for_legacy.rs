@@ -28,7 +28,8 @@ use crate::fs::names;
 use crate::statefile::reader::{FileRole, Source, StopScan};
 use crate::statefile::writer::legacy;
 
-/// The data read from the Raft log beside a state machine, if there is such a log.
+/// Proof that the Raft log beside a state machine, if there is one, holds no unapplied writes.
+/// It keeps the vote of that log.
 #[derive(Debug, Default)]
 pub struct CheckedLog {
     vote: Option<Vote>,
@@ -38,7 +39,8 @@ impl CheckedLog {
     /// Reads the log beside `source`, whose last applied entry is `applied`.
     ///
     /// # Errors
-    /// When it cannot be read, or holds writes after that entry.
+    /// When the log is unreadable or damaged, was not closed cleanly, is missing although its
+    /// write-ahead log exists, or holds writes or membership changes after that entry.
     pub fn beside(
         source: &Path,
         applied: Option<LogId>,
@@ -64,25 +66,25 @@ impl CheckedLog {
         opened.check_integrity(FileRole::RaftLog)?;
         let vote = records.get(VOTE).map(|vote| Vote::decode(vote));
         let vote = vote.transpose().map_err(damaged)?;
-        let (mut writes, mut failed) = (0, None);
+        let (mut writes, mut decode_error) = (0, None);
         opened.scan_entries(&mut |index, bytes| {
             if applied.is_some_and(|applied| index <= applied.index) {
                 return Ok(());
             }
             match Entry::decode(bytes) {
                 Ok(entry) => writes += u64::from(entry.payload != Payload::Blank),
-                Err(error) => failed = Some(error),
+                Err(error) => decode_error = Some(error),
             }
-            StopScan::when(failed.is_some())
+            StopScan::when(decode_error.is_some())
         })?;
-        match (failed, writes) {
+        match (decode_error, writes) {
             (Some(error), _) => Err(damaged(error).into()),
             (None, 0) => Ok(Self { vote }),
             (None, writes) => Err(ForLegacyError::Unapplied { log, writes }.into()),
         }
     }
 
-    /// The metadata of a log that begins after `applied`.
+    /// The rows of the metadata table of a log that begins after `applied`.
     fn records(&self, applied: Option<LogId>) -> Result<BTreeMap<String, Vec<u8>>, RecordError> {
         let mut records = BTreeMap::new();
         if let Some(applied) = applied {

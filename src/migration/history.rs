@@ -27,12 +27,13 @@ pub enum Verified {
     None,
 }
 
-/// Seconds that each part took.
+/// Seconds that each part of a migration took.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Seconds {
     /// Verifying the source's own checksums.
     pub check: f64,
-    /// Waiting for the backup to finish; most of the backup runs concurrently with the check.
+    /// Waiting for the backup after the other parts were done. The backup runs in parallel with
+    /// them.
     pub backup: f64,
     /// Copying.
     pub copy: f64,
@@ -47,13 +48,13 @@ pub struct Seconds {
 pub struct Record {
     /// Unique; the same in the database and in the history.
     pub id: String,
-    /// Program and version that did it.
+    /// The program that did the migration, and its version.
     pub program: String,
-    /// Numeric user that it ran as.
+    /// The effective user id of that program.
     pub uid: u32,
-    /// Host that it ran on.
+    /// The host on which the program ran.
     pub host: String,
-    /// When it began, RFC 3339, UTC.
+    /// When the migration began (RFC 3339, UTC).
     pub started_at: String,
     /// When the copy was complete.
     pub completed_at: String,
@@ -73,7 +74,8 @@ pub struct Record {
     /// The target's path as it was given.
     #[serde(serialize_with = "as_text")]
     pub target: PathBuf,
-    /// The path of the source's backup.
+    /// The path of the source's backup. `aspen-migrate` makes no backup, so the path is then absent
+    /// until a start retires the source.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -89,9 +91,9 @@ pub struct Record {
     pub idempotency_keys: Option<u64>,
     /// How the copy was verified.
     pub verified: Verified,
-    /// The last applied entry.
+    /// The last applied entry; `None` if no entry was ever applied to the source.
     pub last_applied: Option<LogId>,
-    /// How long it took.
+    /// How long the migration took.
     pub seconds: Seconds,
 }
 
@@ -111,7 +113,7 @@ fn some_as_text<S: serde::Serializer>(
 /// The program and the start time: the part of a [`Record`] that is known beforehand.
 #[derive(Clone, Debug)]
 pub struct RunInfo {
-    /// When it began.
+    /// When the run began.
     pub at: OffsetDateTime,
     pub(super) program: String,
 }
@@ -135,8 +137,9 @@ pub(super) fn engine_name(kind: Kind) -> &'static str {
     }
 }
 
-/// Writes the record into the finished copy, before it is published. The record must reach the database
-/// file itself, even if another program has it open: the write-ahead log is not renamed with the copy.
+/// Writes the record into the finished copy, before the copy is published. The record must reach
+/// the database file itself, even if another program has that file open: the write-ahead log is not
+/// renamed with the copy.
 ///
 /// # Errors
 /// When SQLite fails, or another program that uses the copy blocks the checkpoint.
@@ -173,26 +176,26 @@ fn json(record: &Record) -> rusqlite::Result<String> {
         .map_err(|error| rusqlite::Error::ToSqlConversionFailure(Box::new(error)))
 }
 
-/// Appends the record to the history, unless it is there already. If a start dies before this, the
-/// next start appends the record.
+/// Appends the record to the history, unless the last `HISTORY_TAIL_BYTES` of the history hold it
+/// already. Returns whether the record was appended.
 ///
 /// # Errors
 /// When the history cannot be read or written.
 pub fn append_once(history: &Path, record: &Record) -> Result<bool, HistoryError> {
-    let read = |source| HistoryError::Read {
+    let read_error = |source| HistoryError::Read {
         path: history.to_owned(),
         source,
     };
-    let tail = read_tail(history).map_err(read)?;
-    let known = tail
+    let tail = read_tail(history).map_err(read_error)?;
+    let is_recorded = tail
         .lines()
         .filter_map(|line| serde_json::from_str::<Record>(line).ok())
-        .any(|known| known.id == record.id);
-    if known {
+        .any(|earlier| earlier.id == record.id);
+    if is_recorded {
         return Ok(false);
     }
     let mut line =
-        serde_json::to_string(record).map_err(|error| read(std::io::Error::other(error)))?;
+        serde_json::to_string(record).map_err(|error| read_error(std::io::Error::other(error)))?;
     // A line that a crash cut short must not be joined with the next one.
     if !tail.is_empty() && !tail.ends_with('\n') {
         line.insert(0, '\n');

@@ -18,16 +18,17 @@ use crate::statefile::reader::{Identity, SourceError, identify};
 /// The facts about the data directory that a decision needs.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory {
-    /// The legacy state machine.
+    /// The redb state machine, in either file format. Always `None` for the memory backend.
     pub redb: Option<RedbFile>,
-    /// The SQLite state machine.
+    /// The SQLite state machine. `None` also if it is a leftover, and for the memory backend.
     pub sqlite: Option<SqliteFile>,
     /// The Raft log, whatever the backend.
     pub log: Option<Identity>,
     /// Files to remove: partial files of an interrupted run, an outdated restore marker, and an
     /// unused SQLite database beside a redb state machine.
     pub leftovers: Vec<PathBuf>,
-    /// SQLite companion files (write-ahead log, its index, rollback journal) whose database is gone.
+    /// SQLite companion files (write-ahead log, its index, rollback journal) whose database is
+    /// gone.
     pub orphans: Vec<PathBuf>,
     /// Whether a restore has started but has not published the state machine.
     pub restoring: bool,
@@ -40,7 +41,7 @@ impl Inventory {
     }
 }
 
-/// A legacy state machine.
+/// A redb state machine.
 #[derive(Clone, Debug)]
 pub struct RedbFile {
     /// The file's identity.
@@ -53,7 +54,8 @@ pub struct RedbFile {
 /// A SQLite state machine.
 #[derive(Clone, Debug)]
 pub struct SqliteFile {
-    /// The record of the migration that made it.
+    /// The record of the migration that made it. `None` also for a backup, and if the record is not
+    /// read or does not parse.
     pub record: Option<Record>,
     /// Whether it is a backup that was made of a running node.
     pub backup: bool,
@@ -62,16 +64,16 @@ pub struct SqliteFile {
 /// Why the directory cannot be inspected.
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
-    /// The legacy state machine or the Raft log is unreadable.
+    /// The redb state machine or the Raft log is unreadable.
     #[error(transparent)]
     Redb(#[from] SourceError),
-    /// The SQLite state machine is unreadable.
+    /// The SQLite state machine cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// Its migration record is unreadable.
+    /// The content of the SQLite state machine, such as its migration record, cannot be read.
     #[error(transparent)]
     Sqlite(#[from] SqliteError),
-    /// A file that has to be replaced is not a regular file.
+    /// A state machine, a SQLite companion or the Raft log is not a regular file.
     #[error("{} is not a regular file; put the file itself into the data directory, since it is replaced by renaming", .0.display())]
     NotRegular(PathBuf),
     /// A file cannot be inspected.
@@ -93,9 +95,9 @@ fn stat_error(path: &Path, source: std::io::Error) -> InspectError {
 /// Inspects the files that are relevant to `backend`.
 ///
 /// # Errors
-/// When a file exists but cannot be read. A missing file is not an error.
+/// When a file exists, but cannot be read or is not a regular file. A missing file is not an error.
 pub fn inspect(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectError> {
-    let mut inventory = state_machines(dir, backend)?;
+    let mut inventory = inspect_data_files(dir, backend)?;
     let restore_marker = dir.restoring();
     let data = [dir.sqlite(), dir.redb(), dir.memory_snapshot()];
     match durable::exists(&restore_marker) {
@@ -109,7 +111,7 @@ pub fn inspect(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectErro
     Ok(inventory)
 }
 
-fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectError> {
+fn inspect_data_files(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectError> {
     let mut inventory = Inventory {
         log: identify_log(&dir.raft_log())?,
         ..Inventory::default()
@@ -134,26 +136,26 @@ fn state_machines(dir: &DataDir, backend: Backend) -> Result<Inventory, InspectE
     if regular_file_metadata(&dir.sqlite())?.is_some() {
         // If redb is configured and both files exist, the start is refused as an unfinished
         // rollback. Errors of the SQLite file are then ignored, so that the refusal is reported.
-        let tolerated = backend == Backend::Redb && inventory.redb.is_some();
+        let ignore_errors = backend == Backend::Redb && inventory.redb.is_some();
         let backup = is_backup(&dir.sqlite())?;
         let is_empty = || match is_unused(&dir.sqlite()) {
-            Err(_) if tolerated => Ok(false),
-            found => found,
+            Err(_) if ignore_errors => Ok(false),
+            result => result,
         };
         if inventory.redb.is_some() && !backup && is_empty()? {
             // An earlier start found no data and created this empty database. The redb state
             // machine was put back later. So the database is a leftover.
-            let empty = existing(names::with_companions(&dir.sqlite()))?;
+            let files = existing(names::with_companions(&dir.sqlite()))?;
             // Remove the database last: a start refuses a write-ahead log without a database.
-            inventory.leftovers.extend(empty.into_iter().rev());
+            inventory.leftovers.extend(files.into_iter().rev());
             return Ok(inventory);
         }
         // Companion files beside a backup do not belong to it, and must not be read with it.
         let record = match backup {
             true => None,
             false => match newest_record(&dir.sqlite(), backend) {
-                Err(_) if tolerated => None,
-                found => found?,
+                Err(_) if ignore_errors => None,
+                result => result?,
             },
         };
         inventory.sqlite = Some(SqliteFile { record, backup });
@@ -173,14 +175,15 @@ fn identify_redb(path: &Path) -> Result<Identity, InspectError> {
     let (_, identity) = identify(path)?;
     match identity.kind {
         Kind::Redb => Ok(identity),
-        _ => Err(InspectError::Redb(SourceError::NotADatabase {
+        _ => Err(InspectError::Redb(SourceError::WrongContent {
             path: path.to_owned(),
-            found: "it is a SQLite database",
+            wanted: "redb file",
+            why: "it is a SQLite database; restore it from a backup".to_owned(),
         })),
     }
 }
 
-/// Those of `paths` that are there.
+/// Those of `paths` that exist.
 fn existing(paths: impl IntoIterator<Item = PathBuf>) -> Result<Vec<PathBuf>, InspectError> {
     let mut found = Vec::new();
     for path in paths {
@@ -193,6 +196,9 @@ fn existing(paths: impl IntoIterator<Item = PathBuf>) -> Result<Vec<PathBuf>, In
 
 /// Reads the newest migration record. A record that does not parse comes from a later release and
 /// is ignored: the database is then treated like one that no migration made.
+///
+/// An unfinished transaction is rolled back first, but only if `backend` is SQLite. For another
+/// backend, such a database is left unchanged, and the result is `None`.
 fn newest_record(path: &Path, backend: Backend) -> Result<Option<Record>, InspectError> {
     if durable::metadata(path).is_ok_and(|metadata| metadata.len() == 0) {
         return Err(OpenError::Empty(path.to_owned()).into());
@@ -208,7 +214,8 @@ fn newest_record(path: &Path, backend: Backend) -> Result<Option<Record>, Inspec
     Ok(text.and_then(|text| serde_json::from_str(&text).ok()))
 }
 
-/// Whether nothing was ever applied to the state machine `path`.
+/// Whether the state machine `path` has no rows, no metadata and no migration record. False if that
+/// is unknown: the file has length 0, or has an unfinished transaction.
 fn is_unused(path: &Path) -> Result<bool, InspectError> {
     let has_journal = hot_journal(path).is_ok_and(|journal| journal.is_some());
     if has_journal || durable::metadata(path).is_ok_and(|metadata| metadata.len() == 0) {
@@ -257,7 +264,7 @@ mod tests {
         assert!(!is_unused(&path).unwrap());
     }
 
-    /// A start made it on an empty directory, before the legacy file was put back.
+    /// A start made the database in an empty directory, before the legacy file was put back.
     #[test]
     fn an_unused_database_beside_a_legacy_state_machine_is_a_leftover() {
         let dir = tempfile::tempdir().unwrap();

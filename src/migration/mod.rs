@@ -3,17 +3,19 @@
 //! Inputs: the data directory, whose lock the caller holds, and the backend
 //! that the configuration wants. [`prepare`] does, in this order:
 //!
-//! 1. [`inspect`]: list the files. Reads only.
+//! 1. [`inspect`]: list the files. If a killed run left a source half retired, that source first
+//!    gets its name back.
 //! 2. Remove leftovers: files with reserved names, an outdated restore marker, and an unused SQLite
 //!    database beside a redb state machine.
-//! 3. [`plan`]: decide. Pure.
+//! 3. [`plan`]: decide what to do. Touches no file.
 //! 4. [`take_over_raft_log`]: check a legacy Raft log from end to end. Reads only.
-//! 5. [`convert`](mod@convert): check, back up, copy, verify, into a temporary file.
+//! 5. [`convert`](mod@convert): check the state machine, back it up, copy it into a temporary file,
+//!    and verify the copy.
 //! 6. Take the Raft log over: back up, copy, verify, rename. This rename is a separate commit
 //!    point. The new log has the same entries in the current file format, so it matches both the
 //!    old and the new state machine.
-//! 7. Publish: rename. **The commit point.** Before it the source is the data,
-//!    after it the copy is.
+//! 7. Publish: rename the copy. This is **the commit point**: before it the source holds the node's
+//!    data, after it the copy does.
 //! 8. Retire the source: only its durable backup remains.
 //! 9. Record: add a line to the history; remove old backups.
 //! 10. Rewrite the configuration.
@@ -29,8 +31,7 @@
 //! and state machine. So a start that fails or is stopped during that work has changed neither
 //! file. Between the renames of steps 6 and 7, stop requests are ignored.
 //!
-//! Storage opens only what [`Prepared`] names, so that data that should have
-//! been migrated cannot be opened by mistake.
+//! Storage opens only what [`Prepared`] names, so it cannot open unmigrated data by mistake.
 
 pub mod backup;
 pub mod backup_retention;
@@ -104,9 +105,10 @@ pub struct MigrationOptions {
 #[derive(Debug)]
 pub struct Prepared {
     storage: StorageLocation,
-    /// The migration that made the state machine, in this start or an earlier one.
+    /// The migration that made the SQLite state machine, in this start or an earlier one. `None`
+    /// for another engine, or if the database has no readable record.
     pub record: Option<Record>,
-    /// Whether this start did the migration.
+    /// Whether this start copied the state machine from redb to SQLite.
     pub migrated_now: bool,
 }
 
@@ -133,7 +135,8 @@ impl Prepared {
 ///
 /// # Errors
 /// When a step fails, the decision is to refuse, or `control` says to stop.
-/// Before the commit point everything is then as it was found.
+/// Before the commit point the state machine is then unchanged. But leftovers may have been
+/// removed, and the Raft log may have been taken over.
 pub fn prepare(
     locked: &LockedDir,
     options: &MigrationOptions,
@@ -205,14 +208,14 @@ fn execute(
         Decision::Migrate | Decision::UpgradeRedb => (log, None),
         _ => (None, log),
     };
-    let require_space = || {
+    let require_replaceable_log = || {
         standalone_log
             .as_ref()
-            .map_or(Ok(()), LegacyLog::require_space)
+            .map_or(Ok(()), LegacyLog::require_replaceable)
     };
     // Retiring the source may free the space that the log needs.
     if decision != Decision::FinishRetiring {
-        require_space()?;
+        require_replaceable_log()?;
     }
     let earlier_record = inventory.record().cloned();
     let mut prepared = Prepared {
@@ -238,7 +241,7 @@ fn execute(
         Decision::FinishRetiring => {
             let record = earlier_record.map(|record| finish::retire_source(dir, record, control));
             prepared.record = record.transpose()?;
-            require_space()?;
+            require_replaceable_log()?;
         }
     }
     if let Some(log) = standalone_log {
@@ -268,7 +271,7 @@ impl<'a> MigrationRun<'a> {
         let (_source, mut record, backup) = converted.publish(sqlite, false, &control)?;
         let backup_path = backup.as_ref().and_then(Backup::path_if_present);
         match original.retire(backup_path, || backup::free_name(redb, self.info.at)) {
-            Ok(kept) => finish::record_backup(sqlite, &mut record, kept, &control),
+            Ok(backup) => finish::record_backup(sqlite, &mut record, backup, &control),
             // There are two state machines now, and a person has to decide.
             Err(error @ MigrationError::Replaced(_)) => return Err(error),
             // The copy is published, so the node can serve. The next start tries again to retire
@@ -290,9 +293,9 @@ impl<'a> MigrationRun<'a> {
         Ok(())
     }
 
-    /// Converts the state machine `redb` into `target`, then takes `log` over. The caller only has to
-    /// publish. If a log was taken over, the returned control ignores stop requests, so that a stop
-    /// cannot come between the two renames.
+    /// Converts the state machine `redb` into `target`, then takes `log` over. The caller only has
+    /// to publish. If a log was taken over, the returned control ignores stop requests, so that a
+    /// stop cannot come between the two renames.
     fn convert_with_log(
         &self,
         redb: &Path,
@@ -312,7 +315,7 @@ impl<'a> MigrationRun<'a> {
                 Verify::Full => Verified::Full,
                 Verify::Sample => Verified::Sample,
             },
-            extra_bytes: log.as_ref().map_or(0, LegacyLog::needed),
+            extra_bytes: log.as_ref().map_or(0, LegacyLog::needed_bytes),
             retires: &retires,
             run_info: &self.info,
         };
@@ -326,8 +329,8 @@ impl<'a> MigrationRun<'a> {
         Ok((converted, control))
     }
 
-    /// Takes `log` over. Surplus backups of the log are removed now, because a later start cannot tell
-    /// which backup the log was made from.
+    /// Takes `log` over. Surplus backups of the log are removed now, because a later start cannot
+    /// tell which backup the log was made from.
     fn take_over(&self, log: LegacyLog) -> Result<(), MigrationError> {
         let done = log.take_over(self.info.at, self.control)?;
         self.control
@@ -338,16 +341,16 @@ impl<'a> MigrationRun<'a> {
     }
 }
 
-/// Checks whether a start can take over the legacy Raft log `path`, and returns how many bytes this
-/// takes at most: 0 if there is no legacy log. Writes nothing.
+/// Checks the content of the legacy Raft log `path`. Returns how many bytes of disk space a start
+/// needs at most to take the log over: 0 if there is no legacy log. Writes nothing.
 ///
 /// # Errors
-/// When the log is in use or damaged.
+/// When the log is in use, unreadable or damaged, or `control` says to stop.
 pub fn survey_log(path: &Path, control: &Control<'_>) -> Result<u64, MigrationError> {
     if !durable::exists(path) || !identify(path)?.1.is_legacy() {
         return Ok(0);
     }
-    Ok(take_over_raft_log::examine(path, BackupKind::Auto, control)?.needed())
+    Ok(take_over_raft_log::examine(path, BackupKind::Auto, control)?.needed_bytes())
 }
 
 /// Creates an empty state machine.
@@ -372,7 +375,8 @@ fn break_hard_link(path: &Path, control: &Control<'_>) -> Result<(), MigrationEr
 }
 
 /// Replaces a hard-linked file by a copy, which is first named `temporary`. Fails and changes
-/// nothing if the copy would leave fewer than `extra_bytes` bytes free.
+/// nothing if the copy would leave fewer than `extra_bytes` bytes free. A reflink needs no space,
+/// so it is always made.
 fn break_hard_link_via(
     path: &Path,
     temporary: &Path,
@@ -380,7 +384,7 @@ fn break_hard_link_via(
     control: &Control<'_>,
 ) -> Result<(), MigrationError> {
     let metadata = durable::metadata(path).ok();
-    let Some(metadata) = metadata.filter(|found| found.is_file() && found.nlink() > 1) else {
+    let Some(metadata) = metadata.filter(|file| file.is_file() && file.nlink() > 1) else {
         return Ok(());
     };
     let bytes = backup::allocated_bytes(&metadata);
@@ -422,14 +426,14 @@ fn break_database_hard_links(database: &Path, control: &Control<'_>) -> Result<(
         return Ok(());
     }
     let temporary = names::temporary(database);
-    let [log, ..] = names::sqlite_companions(database);
-    let [temporary_log, ..] = names::sqlite_companions(&temporary);
+    let [wal, ..] = names::sqlite_companions(database);
+    let [temporary_wal, ..] = names::sqlite_companions(&temporary);
     // Copy the database only if there is room to copy its write-ahead log, too. Otherwise the other
-    // links would name an old database and a log that the node still changes, and those two files
-    // would be unusable together.
-    let extra_bytes = RESERVE_BYTES + durable::metadata(&log).map_or(0, |metadata| metadata.len());
+    // links would name an old database and a write-ahead log that the node still changes, and those
+    // two files would be unusable together.
+    let extra_bytes = RESERVE_BYTES + durable::metadata(&wal).map_or(0, |metadata| metadata.len());
     let result = break_hard_link_via(database, &temporary, extra_bytes, control)
-        .and_then(|()| break_hard_link_via(&log, &temporary_log, 0, control));
+        .and_then(|()| break_hard_link_via(&wal, &temporary_wal, 0, control));
     match result {
         Err(error @ MigrationError::DiskFull { .. }) => {
             let error = &error;

@@ -63,7 +63,7 @@ impl Original {
         &self.handle
     }
 
-    /// Identifies its content, as it was when it was examined.
+    /// The fingerprint that the file had when it was examined.
     pub(super) fn fingerprint(&self) -> &str {
         &self.fingerprint
     }
@@ -89,7 +89,7 @@ impl Original {
         }
     }
 
-    /// Fails if another file has its name, or its content has changed.
+    /// Fails if its path no longer names this file, or its content has changed.
     pub(super) fn check(&self) -> Result<(), MigrationError> {
         match self.is_at_its_path()? {
             true => self.check_content(),
@@ -98,15 +98,16 @@ impl Original {
     }
 
     /// Returns [`MigrationError::Replaced`] instead of `error` if another program wrote to the
-    /// file, because that write probably caused `error`. If the file is to be `retired`, the same
-    /// applies when another file now has its name. A stop request is returned unchanged.
-    pub(super) fn explain(&self, error: MigrationError, retired: bool) -> MigrationError {
-        let checked = match retired {
+    /// file, because that write probably caused `error`. With `will_be_retired`, the same applies
+    /// when the file has lost its name. If this check itself fails, its error is returned. A stop
+    /// request is always returned unchanged.
+    pub(super) fn explain(&self, error: MigrationError, will_be_retired: bool) -> MigrationError {
+        let checked = match will_be_retired {
             true => self.check(),
             false => self.check_content(),
         };
         match checked {
-            Err(replaced) if !error.is_stop() => replaced,
+            Err(cause) if !error.is_stop() => cause,
             _ => error,
         }
     }
@@ -127,11 +128,12 @@ impl Original {
     }
 
     /// Retires the source once its copy is published. If there is a `backup`, the source is
-    /// removed; otherwise it is renamed to the backup path that `backup_name` returns. Returns the path
-    /// of the backup.
+    /// removed; otherwise it is renamed to the backup path that `backup_name` returns. Returns the
+    /// path of the backup.
     ///
     /// # Errors
-    /// When another file has the source's name (that file keeps it), or the file system refuses.
+    /// When another file has the source's name (that file keeps the name), the source's content has
+    /// changed (the source gets its name back), or the file system refuses.
     pub(super) fn retire(
         &self,
         backup: Option<&Path>,
@@ -151,29 +153,33 @@ impl Original {
             durable::rename_new(&retired, &self.path)?;
             return Err(changed);
         }
-        let kept = match backup {
+        let backup_path = match backup {
             Some(backup) => {
                 self.remove(&retired)?;
                 backup.to_owned()
             }
             None => {
                 let path = backup_name();
-                // A file of another user keeps its mode.
+                // This fails for a file of another user, which then keeps its mode.
                 let _ = self.handle.keep_private(&retired);
                 durable::rename_new(&retired, &path)?;
                 path
             }
         };
         durable::fsync_parent(&self.path)?;
-        Ok(kept)
+        Ok(backup_path)
     }
 
     /// Removes `name`, a name of this file. If the file has another hard link, that link may be its
     /// backup, so the file is first made private: legacy nodes make their files world-readable.
     fn remove(&self, name: &Path) -> Result<(), DurableError> {
         // `name` is gone already where a file system cannot exchange two names.
-        let own = u64::from(durable::exists(name));
-        if self.handle.link_count().is_ok_and(|names| names > own) {
+        let links_to_remove = u64::from(durable::exists(name));
+        if self
+            .handle
+            .link_count()
+            .is_ok_and(|links| links > links_to_remove)
+        {
             let _ = self.handle.keep_private(name);
         }
         durable::remove(name).map(|_| ())

@@ -4,10 +4,10 @@
 use super::inspect::{Inventory, RedbFile, SqliteFile};
 use crate::config::settings::Backend;
 
-/// What a start does about its storage.
+/// What a start does about its state machine. The Raft log is handled separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The state machine is in memory: no file needs work.
+    /// Nothing: the state machine is in memory.
     Memory,
     /// Make an empty SQLite state machine.
     FreshSqlite,
@@ -21,7 +21,7 @@ pub enum Decision {
     FinishRetiring,
     /// Open the redb state machine; if it is `hard_linked`, first replace it by a copy.
     OpenRedb {
-        /// The file is a hard link, so writes would also change a backup.
+        /// The file has another hard link, which may be a backup that writes must not change.
         hard_linked: bool,
     },
     /// Back redb up, convert it to the current file format, then open it.
@@ -43,7 +43,7 @@ pub enum StartRefusal {
     RollbackUnfinished,
     /// A write-ahead log, its index or a rollback journal exists without its database. SQLite would
     /// replay it into a new database.
-    OrphanedLog,
+    OrphanedCompanions,
     /// The SQLite state machine is a backup. Only a restore may use a backup.
     BackupInPlace,
     /// A restore was killed before it was done.
@@ -60,7 +60,7 @@ pub fn decide(backend: Backend, inventory: &Inventory) -> Decision {
         (Backend::Sqlite, _, Some(sqlite)) if sqlite.backup => {
             Decision::Refuse(StartRefusal::BackupInPlace)
         }
-        (Backend::Sqlite, _, None) if orphans => Decision::Refuse(StartRefusal::OrphanedLog),
+        (Backend::Sqlite, _, None) if orphans => Decision::Refuse(StartRefusal::OrphanedCompanions),
         (Backend::Sqlite, None, None) => Decision::FreshSqlite,
         (Backend::Sqlite, None, Some(_)) => Decision::OpenSqlite,
         (Backend::Sqlite, Some(_), None) => Decision::Migrate,

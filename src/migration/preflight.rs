@@ -1,5 +1,5 @@
-//! Finds the problems that would certainly make the migration fail, before a byte is written, and
-//! reports them together.
+//! Finds the problems that would make the migration fail, before the copy is begun, and reports
+//! them together.
 
 mod problem;
 #[cfg(test)]
@@ -27,17 +27,17 @@ use crate::threads;
 pub const RESERVE_BYTES: u64 = 16 << 20;
 /// Fixed part of a copy's size: schema, inner pages of small tables, index of the write-ahead log.
 const FIXED_BYTES: u64 = 1 << 20;
-/// Files that a run makes: the copy, a new Raft log, two backups, sorted rows, history, configuration.
-/// When the node starts next, it also needs 2 files beside its database and 1 beside its Raft log.
-const FILES: u64 = 10;
+/// A run makes 7 files: the copy, a new Raft log, two backups, sorted rows, history, configuration.
+/// The node then needs 2 more files beside its database and 1 beside its Raft log.
+const NEEDED_INODES: u64 = 10;
 
-/// Whether the free space is certainly enough, or the need must be measured exactly.
+/// Whether the space that the run needs must be measured exactly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FreeSpace {
-    /// The free space exceeds the upper bound of what the run writes. So the backup may be made
-    /// during the integrity check.
+    /// The free space exceeds the upper bound of what the run writes, or the file system does not
+    /// report it. So the backup may be made during the integrity check.
     Plenty,
-    /// The free space may be too small. Measure the rows with [`check_rows`] before any write.
+    /// The free space may be too small. Call [`check_rows`] before the backup is made.
     Tight,
 }
 
@@ -56,8 +56,8 @@ pub struct PlannedWrites<'a> {
     pub retires: &'a [PathBuf],
 }
 
-/// Checks everything that the run will need, except the rows. Also returns whether the space must be
-/// measured more exactly.
+/// Finds the problems that do not depend on the rows. A lack of space is not among them: if the
+/// result is [`FreeSpace::Tight`], [`check_rows`] must decide that.
 ///
 /// # Errors
 /// When the free space cannot be queried.
@@ -104,13 +104,14 @@ fn check_environment(planned: PlannedWrites<'_>) -> Vec<Problem> {
     problems
 }
 
-/// An upper bound for the copy: twice the size of the source, because SQLite stores keys twice, plus
-/// the overhead of each row, which is at most eight bytes more than in redb.
+/// An upper bound for the copy: twice the size of the source, because SQLite stores keys twice,
+/// plus the overhead of each row, which is at most eight bytes more than in redb.
 fn copy_at_most(source_bytes: u64, rows: u64) -> u64 {
     (2 * source_bytes + FIXED_BYTES).saturating_add(rows.saturating_mul(8))
 }
 
-/// An upper bound for the bytes that the backup and the copy of `source` take.
+/// An upper bound for the bytes that the backup and the copy of `source` take, without the overhead
+/// of each row. Returns 0 if the size of `source` cannot be read.
 #[must_use]
 pub fn upper_bound(source: &Path, backup: Option<BackupKind>) -> u64 {
     durable::metadata(source).map_or(0, |metadata| {
@@ -118,7 +119,7 @@ pub fn upper_bound(source: &Path, backup: Option<BackupKind>) -> u64 {
     })
 }
 
-/// Bytes that the backup of `source` will take, if it has none yet.
+/// Bytes that the backup of `source` will take; 0 if a backup with its fingerprint exists already.
 pub(super) fn backup_bytes(source: &Source, backup: Option<BackupKind>) -> u64 {
     let (path, fingerprint) = (source.path(), &source.identity().fingerprint);
     match source.file().metadata() {
@@ -138,9 +139,9 @@ pub struct Rehearsal {
     pub problems: Vec<Problem>,
 }
 
-/// Finds the problems that would prevent the migration of `redb` to `planned.target` at the next start
-/// of the node that uses `redb` now. The file is in use, so its rows come from `scan`. The migration
-/// itself verifies the file's checksums.
+/// Finds the problems that would prevent the migration of `redb` to `planned.target` at the next
+/// start of the node that uses `redb` now. The file is in use, so its rows come from `scan`, and
+/// its checksums are not verified.
 ///
 /// # Errors
 /// When `scan` fails, or the free space cannot be queried.
@@ -160,7 +161,7 @@ pub fn rehearse<E: From<DurableError>>(
     // than the file or than their own limit. See `measure` for the factor 4.
     let idempotency_bytes =
         metadata.map_or(0, |metadata| 4 * metadata.len().min(idempotency::MAX_BYTES));
-    let needed = backup + size.sqlite() + idempotency_bytes + FIXED_BYTES + RESERVE_BYTES;
+    let needed = backup + size.sqlite_bytes() + idempotency_bytes + FIXED_BYTES + RESERVE_BYTES;
     let dir = durable::parent(planned.target);
     problems.extend(check_space(dir, needed, planned.backup)?);
     Ok(Rehearsal {
@@ -169,8 +170,9 @@ pub fn rehearse<E: From<DurableError>>(
     })
 }
 
-/// Reads every row of a verified source to find how much space the copy takes and whether SQLite can
-/// hold the copy.
+/// Reads every row of a verified source, and reports a lack of space and the rows that are too
+/// large for SQLite. If space is short, `source` first gives up sorting its rows, which needs space
+/// too.
 ///
 /// # Errors
 /// When the source or the file system fails.
@@ -181,10 +183,10 @@ pub fn check_rows(
     let (needed, mut problems) = measure_with_fallback(source, planned)?;
     let dir = durable::parent(planned.target);
     let mut shortage = check_space(dir, needed, planned.backup)?;
-    let sorting = source.sorting_bytes();
-    if shortage.is_some() && sorting > 0 {
+    let sorting_bytes = source.sorting_bytes();
+    if shortage.is_some() && sorting_bytes > 0 {
         // Without sorting, the migration takes longer, but it may have enough space.
-        source.leave_to_engine(Unsortable::NoRoom(sorting));
+        source.leave_to_engine(Unsortable::NoRoom(sorting_bytes));
         shortage = check_space(dir, needed, planned.backup)?;
     }
     problems.splice(0..0, shortage);
@@ -214,7 +216,7 @@ fn measure_with_fallback(
     })
 }
 
-/// The bytes that are needed, and the rows that SQLite cannot hold.
+/// Returns the free bytes that the run needs, and a problem for each row that SQLite cannot hold.
 fn measure(
     source: &Source,
     planned: PlannedWrites<'_>,
@@ -233,7 +235,7 @@ fn measure(
         Ok(())
     })?;
     let copy = match planned.kind {
-        Kind::Sqlite => size.sqlite(),
+        Kind::Sqlite => size.sqlite_bytes(),
         _ => redb_at_most(size.rows, size.content),
     };
     let needed = backup_bytes(source, planned.backup)
@@ -325,10 +327,10 @@ fn writable_bytes(dir: &Path) -> Result<Option<(u64, bool)>, DurableError> {
 }
 
 fn check_inodes(dir: &Path) -> Option<Problem> {
-    let found = durable::free_inodes(dir).filter(|found| *found < FILES);
+    let found = durable::free_inodes(dir).filter(|found| *found < NEEDED_INODES);
     found.map(|found| Problem::Inodes {
         dir: dir.to_owned(),
-        needed: FILES,
+        needed: NEEDED_INODES,
         found,
     })
 }
@@ -356,14 +358,18 @@ const MIN_LOCAL_BYTES: u64 = (PAGE - 12) * 32 / 255 - 23;
 #[derive(Debug, Default)]
 struct CopySize {
     rows: u64,
+    /// Bytes of all keys and values.
     content: u64,
+    /// The table's leaf pages, and all overflow pages.
     pages: u64,
+    /// Bytes used in the table's last leaf page.
     used_in_page: u64,
+    /// Bytes of the index entries, without their overflow pages.
     index_bytes: u64,
 }
 
 impl CopySize {
-    /// Adds the next row in key order. Returns a problem if `kind` cannot hold the row.
+    /// Adds the next row in key order. Returns a problem if the engine `kind` cannot hold the row.
     fn add_row(&mut self, kind: Kind, key: &str, value: &str) -> Option<Problem> {
         let bytes = (key.len() + value.len()) as u64;
         self.add(key.len() as u64, bytes);
@@ -372,19 +378,21 @@ impl CopySize {
         is_huge.then_some(Problem::HugeRow { number, bytes })
     }
 
-    fn add(&mut self, key: u64, row: u64) {
+    fn add(&mut self, key_bytes: u64, row_bytes: u64) {
         self.rows += 1;
-        self.content += row;
-        let text = |bytes: u64| varint(2 * bytes + 13);
-        let columns = 1 + text(key) + text(row - key) + row;
-        let cell = self.place(columns, MAX_LOCAL_IN_TABLE) + varint(self.rows);
+        self.content += row_bytes;
+        // A payload begins with its header's length, then the type of each column. The type of a
+        // text of n bytes is 2n + 13 (https://sqlite.org/fileformat2.html#record_format).
+        let text_type = |bytes: u64| varint_len(2 * bytes + 13);
+        let payload = 1 + text_type(key_bytes) + text_type(row_bytes - key_bytes) + row_bytes;
+        let cell = self.place(payload, MAX_LOCAL_IN_TABLE) + varint_len(self.rows);
         if self.pages == 0 || self.used_in_page + cell > PAGE - 8 {
             self.pages += 1;
             self.used_in_page = 0;
         }
         self.used_in_page += cell;
-        let columns = 2 + text(key) + key + varint(self.rows);
-        self.index_bytes += self.place(columns, MAX_LOCAL_IN_INDEX);
+        let payload = 2 + text_type(key_bytes) + key_bytes + varint_len(self.rows);
+        self.index_bytes += self.place(payload, MAX_LOCAL_IN_INDEX);
     }
 
     /// Counts the overflow pages that the payload needs. Returns the bytes that stay in the B-tree
@@ -399,19 +407,19 @@ impl CopySize {
             _ => MIN_LOCAL_BYTES,
         };
         self.pages += (payload - local).div_ceil(PAGE - 4);
-        local + varint(payload) + POINTERS
+        local + varint_len(payload) + POINTERS
     }
 
     /// When rows are inserted in key order, table pages end up full and index pages 6/7 full. Inner
     /// pages add at most 1%.
-    fn sqlite(&self) -> u64 {
+    fn sqlite_bytes(&self) -> u64 {
         let bytes = self.pages * PAGE + self.index_bytes * 7 / 6;
         bytes + bytes / 100
     }
 }
 
 /// The length of `number` as a SQLite varint, which has seven bits per byte.
-fn varint(number: u64) -> u64 {
+fn varint_len(number: u64) -> u64 {
     u64::from((64 - (number | 1).leading_zeros()).div_ceil(7))
 }
 

@@ -38,7 +38,7 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// All of them, in their order.
+    /// All phases, in the order in which they begin.
     pub const ALL: [Self; 9] = [
         Self::LogCheck,
         Self::LogRead,
@@ -51,7 +51,7 @@ impl Phase {
         Self::LogVerify,
     ];
 
-    /// Its name in logs and status.
+    /// Its name in the text log and in status reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -127,12 +127,12 @@ pub enum MigrationEvent<'a> {
     Opening,
     /// The source is open, intact, and has this many rows.
     Counted(u64),
-    /// Its metadata was read.
+    /// The source's metadata was read.
     Metadata(&'a Metadata),
     /// The target is about to be made and filled.
     Creating,
-    /// The source is larger than memory, but its rows cannot be sorted. So the copy begins at the
-    /// first row and reads the source in key order, which is slower.
+    /// The source is larger than memory, but its rows cannot be sorted. So the source is read in
+    /// key order, which is slower. A copy that has begun starts again at the first row.
     ReadInKeyOrder {
         /// The source.
         source: &'a Path,
@@ -143,7 +143,8 @@ pub enum MigrationEvent<'a> {
     Verifying(bool),
     /// A part of the copy matches the source.
     PartVerified(VerifiedPart),
-    /// A backup is durable under its name. It is removed again if the migration fails.
+    /// A backup was made or found, and is durable under its name. If the migration fails, a backup
+    /// that this run made is removed again, provided that the source is unchanged.
     BackupMade {
         /// The file that was backed up.
         source: &'a Path,
@@ -171,7 +172,7 @@ pub enum MigrationEvent<'a> {
     BookkeepingRebuilt(&'a Path),
     /// A phase is done.
     Finished(Phase),
-    /// Partial files of an interrupted run were removed.
+    /// These leftovers of an earlier run were removed.
     LeftoversRemoved(&'a [PathBuf]),
     /// Companion files exist, but their SQLite database is gone. They are left in place: they
     /// matter only when a new database is to be created.
@@ -180,7 +181,7 @@ pub enum MigrationEvent<'a> {
     StaysShared {
         /// The database.
         database: &'a Path,
-        /// How much space is missing.
+        /// The error, which says how much space the copy needs.
         error: &'a (dyn Error + 'static),
     },
     /// The decision of this start.
@@ -200,7 +201,7 @@ pub enum MigrationEvent<'a> {
     BackupsRemoved(&'a [PathBuf]),
     /// Old backups could not be removed.
     PruneFailed(&'a (dyn Error + 'static)),
-    /// The data directory is empty, though the configuration file records a migration into it.
+    /// The data directory has no state machine, though this configuration file records a migration.
     DataMissing(&'a Path),
     /// The configuration file now records the migration.
     ConfigRewritten(&'a Path),
@@ -231,9 +232,10 @@ pub struct LogTakenOver {
     pub backup: PathBuf,
     /// The fingerprint of the legacy file.
     pub fingerprint: String,
-    /// How many entries it has.
+    /// How many entries the log has.
     pub entries: u64,
-    /// Time from opening the log to publishing it, without the work on the state machine in between.
+    /// Time from opening the log to publishing it, without the work on the state machine in
+    /// between.
     pub took: Duration,
 }
 
@@ -304,7 +306,7 @@ impl Control<'_> {
         }
     }
 
-    /// Whether to stop.
+    /// Whether a stop was requested.
     #[must_use]
     pub fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)

@@ -16,8 +16,8 @@ use crate::threads::{self, SetOnDrop};
 /// How often bytes read by the integrity check are reported.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Locks and opens the source. A file that was not closed cleanly is recovered, which takes as long
-/// as the check.
+/// Locks and opens the source. A file that was not closed cleanly is recovered in memory, which
+/// takes as long as the integrity check.
 pub(super) fn open(path: &Path, control: &Control<'_>) -> Result<Source, SourceError> {
     let locked = LockedSource::lock(path, Arc::clone(&control.stop))?;
     let probe = ProgressProbe {
@@ -71,11 +71,13 @@ fn bytes_to_read(identity: &Identity, file: &File) -> u64 {
 struct ProgressProbe {
     overlay: Option<Overlay>,
     interrupter: Option<rusqlite::InterruptHandle>,
+    /// The estimate of [`bytes_to_read`].
     total: u64,
 }
 
 /// Does `work` while another thread reports the bytes that redb has read, and a third thread asks
-/// the kernel to read the file ahead.
+/// the kernel to read the file ahead. For a SQLite source nothing is reported: the other thread
+/// only interrupts SQLite when a stop is requested.
 fn with_progress<T: Send>(
     probe: ProgressProbe,
     control: &Control<'_>,
@@ -153,7 +155,7 @@ mod tests {
         let work = || {
             overlay.read_at(0, &mut [0; 4096]).unwrap();
             reports.try_iter().for_each(drop);
-            // The next report may have been counted before the read, the one after it not.
+            // The next report may hold a count from before the read. The one after it cannot.
             let next = || reports.recv_timeout(Duration::from_secs(60)).unwrap();
             next();
             Ok(next())

@@ -62,7 +62,8 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
         }
         StartRefusal::RollbackUnfinished => format!(
             "storage_backend = \"redb\", and both {redb_name} and {sqlite_name}{} are there. \
-             To finish a rollback: {move_sqlite} (with what was written since the migration). \
+             To finish a rollback: {move_sqlite} (this sets aside what was written since the \
+             migration, unless you have converted it to redb with aspen-migrate). \
              To go on with SQLite: set storage_backend = \"sqlite\"",
             migrated_on(inventory),
         ),
@@ -75,10 +76,10 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
             shell::path(&names::with_suffix(dir.path(), ".restored"))
         ),
         StartRefusal::RestoreUnfinished => unfinished_restore(dir),
-        StartRefusal::OrphanedLog => format!(
-            "{}, but the database is not there ({sqlite_name}), and SQLite would replay this \
-             into a new one. If the database was moved, move it back. \
-             If it was removed, remove this too: {}",
+        StartRefusal::OrphanedCompanions => format!(
+            "{} that is not there ({sqlite_name}), and SQLite would replay such a file into a \
+             new database. If the database was moved, move it back. \
+             If it was removed, remove its remaining files too: {}",
             describe_orphans(&inventory.orphans),
             shell::remove(&inventory.orphans)
         ),
@@ -89,9 +90,9 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
     }
 }
 
-/// The backup of `redb` that the record of the migration names; if there is none, the newest
-/// backup. The record is preferred because the name of a manual backup is in local time: that
-/// backup may look newer than it is.
+/// The backup of `redb` that the record of the migration names; if that file is missing or none is
+/// named, the newest backup. The record is preferred because the name of a manual backup is in
+/// local time: that backup may look newer than it is.
 fn backup_of(redb: &Path, inventory: &Inventory) -> Option<PathBuf> {
     let recorded = inventory.record().and_then(|record| record.backup.clone());
     recorded.filter(|path| durable::exists(path)).or_else(|| {
@@ -123,6 +124,7 @@ fn describe_orphans(orphans: &[PathBuf]) -> String {
     format!("{} {verb} to a database", names.join(" and "))
 }
 
+/// Formats " (migrated on TIME)"; empty if there is no record of a migration.
 fn migrated_on(inventory: &Inventory) -> String {
     inventory.record().map_or_else(String::new, |record| {
         format!(" (migrated on {})", record.completed_at)

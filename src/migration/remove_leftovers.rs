@@ -1,4 +1,4 @@
-//! Cleans up the files that an interrupted run left under Aspen's reserved names.
+//! Cleans up after an interrupted run: removes its leftovers, and restores a half-retired source.
 
 use std::path::{Path, PathBuf};
 
@@ -22,24 +22,24 @@ pub(super) fn undo_partial_retire(dir: &DataDir) -> Result<(), MigrationError> {
     }
     match durable::exists(&path) {
         // Another file now has the original name. Keep the half-retired source as a backup.
-        true => durable::rename_new(&retired, &free_name(&path))?,
+        true => durable::rename_new(&retired, &free_backup_name(&path))?,
         false => durable::rename_new(&retired, &path)?,
     }
     Ok(durable::fsync_parent(&path)?)
 }
 
-/// Removes partial files.
+/// Removes `leftovers`. One exception: a leftover that is another program's displaced file (see
+/// [`backup::was_displaced`]) is renamed to a backup.
 ///
 /// # Errors
 /// When the file system refuses.
 pub(super) fn remove(dir: &DataDir, leftovers: &[PathBuf]) -> Result<(), MigrationError> {
     for path in leftovers {
-        let target = [dir.redb(), dir.raft_log()];
-        let target = target
+        let target = [dir.redb(), dir.raft_log()]
             .into_iter()
             .find(|target| names::temporary(target) == *path);
         match target.filter(|target| backup::was_displaced(target, path)) {
-            Some(target) => durable::rename_new(path, &free_name(&target))?,
+            Some(target) => durable::rename_new(path, &free_backup_name(&target))?,
             None => {
                 make_backup_private(path);
                 durable::remove(path)?;
@@ -52,7 +52,7 @@ pub(super) fn remove(dir: &DataDir, leftovers: &[PathBuf]) -> Result<(), Migrati
     Ok(())
 }
 
-fn free_name(path: &Path) -> PathBuf {
+fn free_backup_name(path: &Path) -> PathBuf {
     backup::free_name(path, OffsetDateTime::now_utc())
 }
 
@@ -63,7 +63,7 @@ fn free_name(path: &Path) -> PathBuf {
 fn make_backup_private(path: &Path) {
     if let Some((handle, identity)) = backup::identify_redb(path)
         && identity.is_legacy()
-        && handle.link_count().is_ok_and(|names| names > 1)
+        && handle.link_count().is_ok_and(|links| links > 1)
     {
         let _ = handle.keep_private(path);
     }

@@ -1,4 +1,5 @@
-//! Why single steps failed: the backup, taking over the Raft log, converting for the legacy release.
+//! Why single steps failed: the backup, taking over the Raft log, converting for the legacy
+//! release.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,13 +9,13 @@ use crate::format::raft_metadata::RecordError;
 use crate::fs::durable::DurableError;
 use crate::fs::names;
 
-/// Why there is no backup.
+/// Why the backup failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// A file operation failed.
     #[error(transparent)]
     Durable(#[from] DurableError),
-    /// The directory or an older backup cannot be read.
+    /// The directory or a backup cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
         /// What was read.
@@ -47,7 +48,7 @@ pub enum RaftLogError {
     Entry {
         /// The log.
         path: PathBuf,
-        /// The entry.
+        /// The index under which the entry is stored.
         index: u64,
         /// What is wrong with it.
         source: RecordError,
@@ -57,7 +58,7 @@ pub enum RaftLogError {
     NonCanonical {
         /// The log.
         path: PathBuf,
-        /// The entry.
+        /// The index under which the entry is stored.
         index: u64,
     },
     /// An entry's own index differs from the index under which it is stored.
@@ -65,7 +66,7 @@ pub enum RaftLogError {
     Misplaced {
         /// The log.
         path: PathBuf,
-        /// The entry.
+        /// The index under which the entry is stored.
         index: u64,
         /// The index in the entry itself.
         own_index: u64,
@@ -77,7 +78,7 @@ pub enum RaftLogError {
         path: PathBuf,
         /// The last entry before the gap.
         last: u64,
-        /// The first entry after it.
+        /// The first entry after the gap.
         next: u64,
     },
     /// A record of the metadata does not decode.
@@ -90,11 +91,11 @@ pub enum RaftLogError {
     },
 }
 
-/// What an operator can do about a damaged log. A node that is alone can start without the log,
-/// from its state machine.
-const REMEDY: &str = "it was left as it is. If this is the only node, move it away (mv, never rm), and \
-                       start again: the last writes may be missing. In a cluster, remove this node, \
-                       and add one with another id and an empty data directory";
+/// What an operator can do about a damaged log. The only node of a cluster can start without the
+/// log, from its state machine.
+const REMEDY: &str = "the file was left as it is. If this is the only node, move the file away \
+    (mv, never rm), and start again: the last writes may be missing. In a cluster, remove this \
+    node, and add one with another id and an empty data directory";
 
 impl RaftLogError {
     /// The log.
@@ -130,7 +131,7 @@ pub enum ForLegacyError {
     Unapplied {
         /// The log.
         log: PathBuf,
-        /// How many.
+        /// The number of writes that are not applied.
         writes: u64,
     },
     /// The log is missing, but its write-ahead log exists.
@@ -148,7 +149,7 @@ pub enum ForLegacyError {
         .0.display()
     )]
     LogExists(PathBuf),
-    /// A record or an entry of the log is damaged.
+    /// A metadata record or an entry of the log is damaged.
     #[error("the Raft log {} cannot be read", log.display())]
     Damaged {
         /// The log.

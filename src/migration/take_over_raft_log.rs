@@ -2,9 +2,8 @@
 //! that holds the same entries, byte for byte, and the same metadata.
 //!
 //! 1. `examine`: lock the log and open it read-only; verify its own
-//!    checksums; read every entry and every record. Writes nothing. It runs before
-//!    all writes, so if the log cannot be taken over, the start fails and has
-//!    changed nothing.
+//!    checksums; read every entry and every metadata record. Writes nothing. It runs before the
+//!    state machine is converted, so a damaged log fails the start before any data has changed.
 //! 2. `LegacyLog::take_over`: back the log up, copy it into a temporary file,
 //!    read that back and compare it.
 //! 3. Publish: rename over the log, sync the directory.
@@ -58,8 +57,8 @@ pub(super) struct LegacyLog {
     original: Arc<Original>,
     backup: BackupKind,
     contents: LogContents,
-    needed: u64,
-    took: Duration,
+    needed_bytes: u64,
+    examination_time: Duration,
 }
 
 /// Does step 1 for the log `path`, which is to be backed up as `backup` says.
@@ -84,12 +83,12 @@ pub(super) fn examine(
         let (contents, bytes) = read(&source, &control)?;
         let copy = preflight::redb_at_most(contents.entries.rows, bytes) + FIXED_BYTES;
         Ok(LegacyLog {
-            needed: copy + preflight::backup_bytes(&source, Some(backup)),
+            needed_bytes: copy + preflight::backup_bytes(&source, Some(backup)),
             source,
             original,
             backup,
             contents,
-            took: began.elapsed(),
+            examination_time: began.elapsed(),
         })
     })();
     examined.map_err(|error: MigrationError| error.normalize(path, 0))
@@ -189,20 +188,26 @@ fn scan(
     mut sink: impl FnMut(u64, &[u8]) -> Result<(), MigrationError>,
 ) -> Result<(), MigrationError> {
     control.observer.work(phase, 0, total);
-    let (mut failed, mut done) = (None, 0);
+    let (mut failure, mut done) = (None, 0);
     source.scan_entries(&mut |index, entry| {
         done += 1;
-        let result = sink(index, entry).and_then(|()| tick(phase, done, total, control));
+        let result = sink(index, entry).and_then(|()| report_or_stop(phase, done, total, control));
         result.map_err(|error| {
-            failed = Some(error);
+            failure = Some(error);
             StopScan
         })
     })?;
-    failed.map_or(Ok(()), Err)
+    failure.map_or(Ok(()), Err)
 }
 
-/// Reports progress now and then, and fails once `control` says to stop.
-fn tick(phase: Phase, done: u64, total: u64, control: &Control<'_>) -> Result<(), MigrationError> {
+/// After every [`ENTRIES_PER_REPORT`] entries and after the last one: reports progress, and fails
+/// if `control` says to stop.
+fn report_or_stop(
+    phase: Phase,
+    done: u64,
+    total: u64,
+    control: &Control<'_>,
+) -> Result<(), MigrationError> {
     if done.is_multiple_of(ENTRIES_PER_REPORT) || done == total {
         control.observer.work(phase, done, total);
         if control.stopped() {
@@ -214,18 +219,18 @@ fn tick(phase: Phase, done: u64, total: u64, control: &Control<'_>) -> Result<()
 
 impl LegacyLog {
     /// Bytes that backup and copy take at most.
-    pub(super) fn needed(&self) -> u64 {
-        self.needed
+    pub(super) fn needed_bytes(&self) -> u64 {
+        self.needed_bytes
     }
 
-    /// The log.
+    /// The log's path.
     pub(super) fn path(&self) -> &Path {
         self.source.path()
     }
 
     /// Fails if there is no room for the backup and the copy, or the log cannot be replaced.
-    pub(super) fn require_space(&self) -> Result<(), MigrationError> {
-        let problems = preflight::check_replaceable(self.path(), self.needed, self.backup)?;
+    pub(super) fn require_replaceable(&self) -> Result<(), MigrationError> {
+        let problems = preflight::check_replaceable(self.path(), self.needed_bytes, self.backup)?;
         fail_on_problems(problems)
     }
 
@@ -239,7 +244,7 @@ impl LegacyLog {
         at: time::OffsetDateTime,
         control: &Control<'_>,
     ) -> Result<LogTakenOver, MigrationError> {
-        let (path, needed) = (self.source.path().to_owned(), self.needed);
+        let (path, needed) = (self.source.path().to_owned(), self.needed_bytes);
         let observer_for_log = LogPhaseObserver(control.observer);
         let control = Control {
             observer: &observer_for_log,
@@ -259,7 +264,7 @@ impl LegacyLog {
         let (path, original) = (self.source.path(), &self.original);
         let never_cancelled = AtomicBool::new(false);
         let backup = backup::make(original, self.backup, at, control, &never_cancelled)?;
-        let done = |took| LogTakenOver {
+        let outcome = |took| LogTakenOver {
             path: path.to_owned(),
             backup: backup.path.clone(),
             fingerprint: original.fingerprint().to_owned(),
@@ -276,7 +281,7 @@ impl LegacyLog {
             temporary,
         };
         unpublished.publish(path, true, control)?;
-        Ok(done(self.took + began.elapsed()))
+        Ok(outcome(self.examination_time + began.elapsed()))
     }
 
     fn copy(&self, control: &Control<'_>) -> Result<Temporary, MigrationError> {
@@ -304,9 +309,10 @@ impl LegacyLog {
     fn verify(&self, temporary: &Temporary, control: &Control<'_>) -> Result<(), MigrationError> {
         let total = self.contents.entries.rows;
         control.observer.work(Phase::LogVerify, 0, total);
-        let tick =
-            |done| tick(Phase::LogVerify, done, total, control).map_err(|_| TargetError::Stopped);
-        raft_log::verify(temporary.path(), temporary.file(), &self.contents, &tick)?;
+        let report = |done| {
+            report_or_stop(Phase::LogVerify, done, total, control).map_err(|_| TargetError::Stopped)
+        };
+        raft_log::verify(temporary.path(), temporary.file(), &self.contents, &report)?;
         temporary.lock()?;
         control
             .observer

@@ -23,7 +23,8 @@ pub(super) struct Temporary {
 }
 
 impl Temporary {
-    /// Makes an empty file beside `target`. First removes the leftovers of a killed run.
+    /// Makes an empty file beside `target`. First removes the leftovers of a killed run. Fails if
+    /// another run still holds the lock on its file.
     pub(super) fn create(target: &Path) -> Result<Self, MigrationError> {
         let path = names::temporary(target);
         if let Ok(existing) = durable::open_to_write(&path) {
@@ -36,13 +37,13 @@ impl Temporary {
             }
             created => created?,
         };
-        let made = Self {
+        let temporary = Self {
             path,
             file,
             published: false,
         };
-        made.lock()?;
-        Ok(made)
+        temporary.lock()?;
+        Ok(temporary)
     }
 
     /// As [`create`](Self::create), for a copy of `source`.
@@ -52,14 +53,14 @@ impl Temporary {
     /// root owns the directory and `source` is in the same directory, the copy gets the owner of
     /// `source`.
     pub(super) fn for_copy_of(source: &Source, target: &Path) -> Result<Self, MigrationError> {
-        let made = Self::create(target)?;
-        if made.file.metadata().is_ok_and(|copy| copy.uid() == 0)
-            && durable::is_same_dir(durable::parent(source.path()), durable::parent(&made.path))
+        let copy = Self::create(target)?;
+        if copy.file.metadata().is_ok_and(|file| file.uid() == 0)
+            && durable::is_same_dir(durable::parent(source.path()), durable::parent(&copy.path))
             && let Ok(owner) = source.file().metadata()
         {
-            let _ = std::os::unix::fs::fchown(&made.file, Some(owner.uid()), Some(owner.gid()));
+            let _ = std::os::unix::fs::fchown(&copy.file, Some(owner.uid()), Some(owner.gid()));
         }
-        Ok(made)
+        Ok(copy)
     }
 
     /// Locks the file, so that other tools do not treat it as a leftover. Call this again after
@@ -78,8 +79,9 @@ impl Temporary {
         &self.file
     }
 
-    /// Renames the file, whose content must be durable. It replaces `original`, if that is given;
-    /// otherwise `target` must not exist. The rename is durable after [`durable::fsync_parent`].
+    /// Renames the file, whose content must be durable. It replaces `original`, if that is given.
+    /// Otherwise it gets the name `target`, which must not exist. The rename is durable after
+    /// [`durable::fsync_parent`].
     pub(super) fn publish(
         &mut self,
         target: &Path,
@@ -90,7 +92,7 @@ impl Temporary {
             return Err(name_in_use(self.path.clone()));
         }
         let kind = Kind::of(&self.file).map_err(SourceError::read(&self.path))?;
-        // Checked last: a companion file may have appeared while this file was made.
+        // The preflight checked this too, but a companion file may have appeared since then.
         if kind == Kind::Sqlite
             && let Some(path) = preflight::stray_companion(target)
         {

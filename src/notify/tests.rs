@@ -24,7 +24,7 @@ impl Manager {
     }
 
     fn notify(&self) -> Notify {
-        Notify::to(self.address().as_os_str(), None)
+        Notify::for_address(self.address().as_os_str(), None)
     }
 
     /// The messages that have arrived.
@@ -144,7 +144,7 @@ fn an_abstract_socket_is_reached() {
     let address = SocketAddr::from_abstract_name(&name).unwrap();
     let socket = UnixDatagram::bind_addr(&address).unwrap();
     socket.set_nonblocking(true).unwrap();
-    Notify::to(OsStr::new(&format!("@{name}")), None).ready("Serving");
+    Notify::for_address(OsStr::new(&format!("@{name}")), None).ready("Serving");
     let mut buffer = [0; 64];
     let length = socket.recv(&mut buffer).unwrap();
     assert_eq!(&buffer[..length], b"READY=1\nSTATUS=Serving\n");
@@ -154,11 +154,11 @@ fn an_abstract_socket_is_reached() {
 fn the_watchdog_is_pinged_only_where_it_is_expected() {
     let manager = Manager::new();
     let interval = Duration::from_secs(60);
-    let expected = Notify::to(manager.address().as_os_str(), Some(interval));
+    let expected = Notify::for_address(manager.address().as_os_str(), Some(interval));
     assert_eq!(expected.watchdog(), Some(interval));
     expected.ping_watchdog();
     for none in [None, Some(Duration::ZERO)] {
-        let unexpected = Notify::to(manager.address().as_os_str(), none);
+        let unexpected = Notify::for_address(manager.address().as_os_str(), none);
         assert_eq!(unexpected.watchdog(), None);
         unexpected.ping_watchdog();
     }
@@ -174,7 +174,7 @@ fn addresses_that_cannot_be_used_are_the_same_as_none() {
         &format!("/{}", "x".repeat(200)),
     ] {
         assert!(
-            Notify::to(OsStr::new(address), None).0.is_none(),
+            Notify::for_address(OsStr::new(address), None).0.is_none(),
             "{address}"
         );
     }

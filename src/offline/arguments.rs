@@ -11,7 +11,8 @@ use crate::config::visible_path;
 /// Stop the node first. The source is only ever read; the target appears under
 /// its name once it is complete (and verified, with --verify), or not at all.
 /// The source decides the direction: redb becomes SQLite, SQLite becomes redb.
-/// The redb file is for this release; with --for-legacy it is for the legacy one.
+/// A redb target is for this release. With --for-legacy, the target is always
+/// redb, and is for the legacy release.
 #[derive(Debug, Parser)]
 #[command(name = "aspen-migrate", version, after_help = EXAMPLES)]
 pub struct MigrateArguments {
@@ -28,7 +29,7 @@ pub struct MigrateArguments {
     #[arg(long)]
     pub full_verify: bool,
     /// Go back to the legacy release: write the state machine in the legacy format,
-    /// and its Raft log (raft-log.redb) beside it
+    /// and its Raft log (raft-log.redb) beside it (implies --full-verify)
     #[arg(long)]
     pub for_legacy: bool,
     /// Check the source and the disk space, and write nothing
@@ -37,7 +38,7 @@ pub struct MigrateArguments {
     /// Print one JSON object instead of text
     #[arg(long)]
     pub json: bool,
-    /// Print nothing but errors
+    /// Print only errors and warnings
     #[arg(long, short, conflicts_with = "json")]
     pub quiet: bool,
 }
@@ -61,5 +62,5 @@ Examples:
 
 Exit status:
   0 done, 64 usage, 65 wrong data, 66 no source, 73 target exists,
-  74 I/O error or disk full, 75 locked (try again), 77 not permitted,
-  78 something on this machine must be set up first";
+  74 I/O error or disk full, 75 locked or interrupted (try again),
+  77 not permitted, 78 something on this machine must be set up first";

@@ -1,7 +1,8 @@
 //! The offline tool, `aspen-migrate`: one conversion in either direction, started by an operator.
 //!
-//! The source's first bytes decide the direction. No backup is made: the source stays
-//! where it is, untouched, and the operators' guide says to copy it first.
+//! The source's first bytes decide the direction, but with `--for-legacy` the target is always
+//! redb. No backup is made: the source stays where it is, untouched, and the operators' guide says
+//! to copy it first.
 
 mod arguments;
 mod output;
@@ -166,13 +167,26 @@ fn convert_files(
     if arguments.for_legacy {
         return Ok(convert_for_legacy(&request, &control)?);
     }
-    let converted = convert(&request, &control)?;
-    let published = converted.publish(target, false, &control);
-    let (_, record, _) = published.map_err(|error| match durable::exists(target) {
-        true => MigrationError::TargetExists(target.to_owned()),
-        false => error,
-    })?;
-    Ok(record)
+    Ok(convert_and_publish(&request, &control)?)
+}
+
+/// Makes the copy and gives it the target's name. Fails with [`MigrationError::TargetExists`] if
+/// another file has taken that name meanwhile.
+fn convert_and_publish(
+    request: &Conversion<'_>,
+    control: &Control<'_>,
+) -> Result<Record, MigrationError> {
+    let target = request.target;
+    let converted = convert(request, control)?;
+    let copy = converted.handle_of_copy()?;
+    // If the sync of the directory fails, the file at `target` may be this run's own copy.
+    let is_taken_by_other_file =
+        || durable::exists(target) && matches!(durable::is_name_of(target, &copy), Ok(false));
+    match converted.publish(target, false, control) {
+        Ok((_, record, _)) => Ok(record),
+        Err(_) if is_taken_by_other_file() => Err(MigrationError::TargetExists(target.to_owned())),
+        Err(error) => Err(error),
+    }
 }
 
 /// The dry run: finds the problems that would prevent the conversion, and writes nothing.
@@ -197,7 +211,7 @@ fn check_only(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record,
     Ok(record)
 }
 
-/// Makes both files for the legacy release.
+/// Makes the state machine and the Raft log for the legacy release.
 fn convert_for_legacy(
     request: &Conversion<'_>,
     control: &Control<'_>,
@@ -253,13 +267,15 @@ fn lock_data_directories(source: &Path, target: &Path) -> Result<Vec<LockedDir>,
     Ok(locks)
 }
 
+/// Whether `path` has the name of a node's state machine, or its directory has a node's lock file,
+/// Raft log or state machine.
 fn is_in_data_directory(path: &Path) -> bool {
-    let known = [names::STATE_MACHINE_REDB, names::STATE_MACHINE_SQLITE];
+    let state_machines = [names::STATE_MACHINE_REDB, names::STATE_MACHINE_SQLITE];
     let dir = durable::parent(path);
     path.file_name()
-        .is_some_and(|name| known.iter().any(|known| name == *known))
+        .is_some_and(|name| state_machines.iter().any(|known| name == *known))
         || [names::LOCK, names::RAFT_LOG]
             .iter()
-            .chain(&known)
+            .chain(&state_machines)
             .any(|name| durable::exists(&dir.join(name)))
 }

@@ -77,6 +77,7 @@ impl<'a> Output<'a> {
         }
     }
 
+    /// Prints the heading, and remembers the engines for the later lines.
     pub(super) fn begin(&self, from: Kind, to: Kind) {
         *self.engines.lock() = (from, to);
         let (from_label, to_label) = (engine_name(from), engine_name(to));

@@ -42,8 +42,8 @@ pub(super) struct OpenedLog {
     pub(super) log: Log,
     /// The identity that an earlier start recorded in the log.
     pub(super) recorded: Option<NodeIdentity>,
-    /// Whether this node is the only one of its cluster. Then no other node has seen an entry of
-    /// this log.
+    /// Whether the applied membership and all later ones name no other node, and the last vote is
+    /// not for another node. Then this node sends its entries to no other node.
     pub(super) alone: bool,
     /// Whether neither a key nor the cluster's id was ever written.
     pub(super) is_unwritten: bool,
@@ -119,8 +119,8 @@ pub(super) fn open_log(
     }
     start::check_cluster(recorded.as_ref(), &applied, path, &restore)?;
     // A node that voted for another node is not alone, even if no entry names that node.
-    let has_followed = log.vote().is_some_and(|vote| vote.node_id != id);
-    let alone = !has_followed && is_alone(&log, &applied, id)?;
+    let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
+    let alone = !voted_for_other && is_alone(&log, &applied, id)?;
     Ok(OpenedLog {
         recovery: new_cluster::recovery(&log)?,
         is_unwritten: is_unwritten(&log, &applied, machine)?,
@@ -133,8 +133,8 @@ pub(super) fn open_log(
 
 /// Whether neither the applied membership nor a later one in the log names another node.
 fn is_alone(log: &Log, applied: &Applied, id: u64) -> Result<bool, StartError> {
-    let others = |members: &Membership| network::has_others(members.nodes.keys(), id);
-    if others(&applied.membership.membership) {
+    let has_others = |members: &Membership| network::has_others(members.nodes.keys(), id);
+    if has_others(&applied.membership.membership) {
         return Ok(false);
     }
     let mut next = applied.last_applied.map_or(0, |last| last.index + 1);
@@ -144,11 +144,11 @@ fn is_alone(log: &Log, applied: &Applied, id: u64) -> Result<bool, StartError> {
             return Ok(true);
         };
         next = last.log_id.index + 1;
-        let named = |entry: &Entry| match &entry.payload {
-            Payload::Membership(members) => others(members),
+        let names_others = |entry: &Entry| match &entry.payload {
+            Payload::Membership(members) => has_others(members),
             Payload::Blank | Payload::Normal(_) => false,
         };
-        if entries.iter().any(named) {
+        if entries.iter().any(names_others) {
             return Ok(false);
         }
     }
@@ -160,12 +160,12 @@ fn is_unwritten(
     applied: &Applied,
     machine: &dyn StateMachine,
 ) -> Result<bool, StartError> {
-    let first = Range {
+    let first_pair = Range {
         limit: 1,
         ..Range::default()
     };
     let was_purged = log.bounds().last_purged.is_some();
-    if applied.cluster.is_some() || was_purged || !machine.scan(&first)?.pairs.is_empty() {
+    if applied.cluster.is_some() || was_purged || !machine.scan(&first_pair)?.pairs.is_empty() {
         return Ok(false);
     }
     // A log without writes is short, so one read returns all of it. A longer log counts as written.
@@ -194,9 +194,9 @@ fn config(options: &NodeOptions, alone: bool) -> Result<Config, StartError> {
         // The monitor in `raft::stall` enables elections later.
         enable_elect: false,
         // Only a node that is alone may continue to lead in its old term after a restart. Any other
-        // leader may have sent entries to followers, and then lost its own copy in a crash. In the
-        // old term, it would write different entries under the same log ids, and its reads would
-        // miss the lost entries.
+        // leader may have sent entries to followers, and then lost them in a crash. In the old
+        // term, it would write different entries under the same log ids, and its reads would miss
+        // the lost entries.
         enable_leader_restore: Some(alone),
         ..Config::default()
     }
@@ -280,11 +280,11 @@ impl Startup {
             peers,
             condition,
         };
-        let joined = establish_identity(&opened, &self.path, formed, &options, &forming);
-        let leads_alone = joined.await? && lead_if_alone(&raft, options.id).await?;
+        let knows_members = establish_identity(&opened, &self.path, formed, &options, &forming);
+        let is_only_voter = knows_members.await? && lead_if_only_voter(&raft, options.id).await?;
         // Every start checks this, not only the first one. The first start may have been killed, or
         // may have found the disk full, before it wrote the cluster's id.
-        if leads_alone && opened.is_unwritten {
+        if is_only_voter && opened.is_unwritten {
             cluster_id::write(&raft, forming.peers.local()).await?;
         }
         let founded = opened.recorded.as_ref().and_then(|it| it.since);
@@ -295,13 +295,13 @@ impl Startup {
     }
 }
 
-/// Whether the log never had an entry or a vote.
+/// Whether the log has no vote, no entry, and no purged entry.
 fn has_no_history(log: &Log) -> bool {
     log.bounds().last.is_none() && log.vote().is_none()
 }
 
 /// Records the node and the cluster that own this data, and makes a new cluster elect its leader.
-/// Returns whether the data belongs to a cluster.
+/// Returns `false` if the node does not know the members yet, and must get them from a leader.
 ///
 /// No peer may reach this node before this function returns: the node does not know its cluster
 /// yet. A node that is to join a cluster forms none: it gets the cluster's id from the member that
@@ -327,14 +327,14 @@ async fn establish_identity(
             let own = options.id;
             let since = opened.recorded.as_ref().and_then(|it| it.since);
             match peers.member_of_other_cluster(&options.members).await {
-                // An operator has founded a new cluster here, without the other nodes.
+                // An operator has founded a new cluster on this node, without the other nodes.
                 Some(other) if since.is_some() => warn_of_other_cluster(own, other),
                 Some(other) => return Err(StartError::TwoClusters { own, other }),
                 None => warn_of_missing_members(&options.members, own, path),
             }
         } else if local.is_provisional() && log.bounds().last.is_some_and(|last| last.index == 0) {
             // The cluster has not been formed yet.
-            forming.contact_founders_and_elect(addresses(membership(raft).await?));
+            forming.spawn_first_election(addresses(membership(raft).await?));
         }
         return Ok(has_entries);
     }
@@ -347,7 +347,7 @@ async fn establish_identity(
                  member. HOST:PORT is this node's cluster.peer_listen, as the members reach it",
                 options.id
             );
-            local.wait_for_cluster();
+            local.set_joining();
             return Ok(false);
         }
         None => {
@@ -372,7 +372,7 @@ async fn establish_identity(
         .await
         .map_err(StartError::raft)??;
     if is_formed && members.len() > 1 {
-        forming.contact_founders_and_elect(members);
+        forming.spawn_first_election(members);
     }
     Ok(true)
 }
@@ -393,7 +393,7 @@ fn addresses(membership: Membership) -> BTreeMap<u64, String> {
 /// If this node is the only voter, makes it lead and apply its whole log before it serves. So after
 /// a restart, clients see the data that they saw before. Returns whether this node is the only
 /// voter.
-async fn lead_if_alone(raft: &Raft, id: u64) -> Result<bool, StartError> {
+async fn lead_if_only_voter(raft: &Raft, id: u64) -> Result<bool, StartError> {
     let mut changes = raft.metrics();
     let voters = loop {
         let metrics = changes.borrow_watched().clone();

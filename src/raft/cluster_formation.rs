@@ -16,7 +16,7 @@ use crate::format::raft_metadata::{LogId, Membership, NodeAddress};
 use crate::fs::durable;
 use crate::telemetry::events;
 
-/// Writes the first entry, the membership, and returns the members. Each founding node writes its
+/// Writes the first entry, the membership, and returns the members. Each initial member writes its
 /// own entry; the first leader's entry replaces the others. openraft's `initialize` is not used:
 /// the node would ask for votes without a pre-vote, and a member that starts late would depose the
 /// leader.
@@ -58,12 +58,12 @@ pub(super) struct Formation {
 }
 
 impl Formation {
-    /// Contacts the founding nodes and starts the first election. If one of them belongs to another
-    /// cluster, bars this node instead.
-    pub(super) fn contact_founders_and_elect(&self, members: BTreeMap<u64, String>) {
+    /// Spawns a task that contacts the initial members and then starts the first election. If one
+    /// of them belongs to another cluster, the task bars this node instead.
+    pub(super) fn spawn_first_election(&self, members: BTreeMap<u64, String>) {
         let (raft, peers) = (self.raft.clone(), self.peers.clone());
         let condition = Arc::clone(&self.condition);
-        // The founders compare these addresses with the addresses that they know.
+        // The other initial members compare these addresses with the addresses that they know.
         peers.local().set_members(Some(0), members.clone());
         condition.forming_cluster.store(true, Ordering::Relaxed);
         tokio::spawn(async move {
@@ -92,10 +92,10 @@ pub(super) fn warn_of_missing_members(members: &BTreeMap<u64, String>, own: u64,
     tracing::warn!(
         MESSAGE_ID = events::MEMBERS_MISSING,
         ASPEN_MEMBER = own,
-        "Node {own} is a cluster of its own, and cluster.initial_members also names {}. If its \
-         data is not needed, stop it, move the files in {} away, and start all of them again. \
-         Otherwise start the other nodes with cluster.join = true, and add them: `aspenctl \
-         members add`",
+        "Node {own} is a cluster of its own, and cluster.initial_members also names {}. If the \
+         data of node {own} is not needed, stop it, move the files in {} away, and start all \
+         nodes again. Otherwise start the other nodes with cluster.join = true, and add them: \
+         `aspenctl members add`",
         others.join(", "),
         durable::parent(log).display()
     );
@@ -108,9 +108,9 @@ pub(super) fn warn_of_other_cluster(own: u64, other: u64) {
     tracing::error!(
         MESSAGE_ID = events::MEMBERS_MISSING,
         ASPEN_MEMBER = other,
-        "Node {other} belongs to another cluster than node {own}, which was founded on restored data. \
-         Clients that reach node {other} write elsewhere. Unless its data is needed: stop node \
-         {other}, move the files in its data directory away, start it with cluster.join = true, and \
-         add it here: `aspenctl members add`"
+        "Node {other} belongs to another cluster than node {own}, which was founded on restored \
+         data. Clients that reach node {other} write to that other cluster. Unless its data is \
+         needed: stop node {other}, move the files in its data directory away, start it with \
+         cluster.join = true, and add it to the cluster of node {own}: `aspenctl members add`"
     );
 }

@@ -27,7 +27,7 @@ use crate::storage::StateMachine;
 /// How often a node checks whether the cluster has an id.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Writes the id of a new cluster into its log. This node is the only member, and leads.
+/// Writes the id of a new cluster into its log. This node must be the only voter, and lead.
 pub(super) async fn write(raft: &Raft, local: &LocalNode) -> Result<(), StartError> {
     let name = Request::Name {
         cluster: local.cluster().unwrap_or_else(new_cluster_id),
@@ -38,7 +38,7 @@ pub(super) async fn write(raft: &Raft, local: &LocalNode) -> Result<(), StartErr
 }
 
 /// Waits for the cluster's id and records it. Proposes an id if this node leads and there is none.
-/// Does nothing while the cluster has only one member.
+/// While the cluster has only one member, this function only waits for a second one.
 pub(super) async fn agree(leader: &LeaderClient, machine: &dyn StateMachine) {
     let (raft, local) = (&leader.context.raft, leader.context.peers.local());
     let mut changes = raft.server_metrics();

@@ -69,8 +69,8 @@ impl Barrier {
         let lowered = raised.wait_for(may_apply);
         if timeout(MAX_PAUSE, lowered).await.is_err() {
             // The view was not opened in time. Remove its barrier, so that later entries do not
-            // pause again. `Digests::at` then sees that the view is at another entry, and returns
-            // `None`.
+            // pause again. `Digests::compute_at` then sees that the view is at another entry, and
+            // returns `None`.
             self.0
                 .send_modify(|raised| raised.retain(|at| index <= *at));
         }
@@ -103,25 +103,25 @@ impl Digests {
     }
 
     /// The digests of the current data. Reading stops when the future is dropped.
-    pub(super) async fn now(&self) -> Result<StateDigests, StorageError> {
+    pub(super) async fn compute_now(&self) -> Result<StateDigests, StorageError> {
         Ok(self.compute(None).await?.0)
     }
 
     /// The digests of the data at the entry `index`, and how long reading took; `None` if this node
-    /// has applied more already, or does not reach that entry soon.
-    pub(super) async fn at(
+    /// has applied more already, does not reach that entry soon, or opens its view too late.
+    pub(super) async fn compute_at(
         &self,
         index: u64,
     ) -> Result<Option<(StateDigests, Duration)>, StorageError> {
         let raised = self.barrier.raise(index);
         let began = Instant::now();
-        let (mut before, mut last_progress) = (None, began);
+        let (mut previous_applied, mut last_progress) = (None, began);
         loop {
             let applied = self.last_applied().map_or(0, |id| id.index);
             if applied == index {
                 break;
             }
-            if before.replace(applied) != Some(applied) {
+            if previous_applied.replace(applied) != Some(applied) {
                 last_progress = Instant::now();
             }
             let is_late = began.elapsed() > CATCH_UP_TIME || last_progress.elapsed() > IDLE_TIME;
@@ -135,6 +135,7 @@ impl Digests {
         Ok((at == index).then_some((digests, took)))
     }
 
+    /// Reads the data on a blocking thread. Removes the barrier `raised` once the view is open.
     async fn compute(
         &self,
         mut raised: Option<BarrierGuard>,

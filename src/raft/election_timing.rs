@@ -28,7 +28,7 @@ impl Percent {
 }
 
 /// How long a voter votes for no other node after it has heard from its leader. Also how long a
-/// leader keeps leading without an answer from a majority.
+/// leader accepts writes without an answer from a majority.
 pub(super) const VOTERS_LEASE: Percent = Percent(70);
 
 /// The shortest time that a voter waits after its lease before it starts an election.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::storage::StorageError;
 
-/// Why a request is not answered.
+/// Why a request failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RequestError {
     /// There is no leader, or it is unreachable, or it has no majority: nothing was done.
@@ -13,7 +13,7 @@ pub enum RequestError {
     /// This node is no member, or takes no part in its cluster: nothing was done.
     #[error("{0}")]
     NoMember(String),
-    /// The disk is nearly full: refused before it entered the log.
+    /// The disk is full or nearly full: the request was refused, and nothing was done.
     #[error("{0}")]
     DiskFull(String),
     /// Another process's lock keeps entries from being applied: nothing was done.
@@ -34,14 +34,14 @@ pub enum RequestError {
         "another request was sent with this Idempotency-Key; give every request a key of its own"
     )]
     KeyReused,
-    /// A read was not confirmed in time.
-    #[error("the read was not confirmed in time")]
+    /// A read waited too long: for the leader, for entries to be applied, or for the disk.
+    #[error("the read did not finish in time")]
     Timeout,
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
     /// The state machine fails; the log messages have the reason.
-    #[error("the state machine failed; see the node's log")]
+    #[error("the state machine failed; see the node's log messages")]
     Storage(Arc<StorageError>),
 }
 
@@ -57,10 +57,11 @@ pub enum CommandError {
     /// The command is not complete yet. A later retry may succeed.
     #[error("{0}")]
     NotYet(String),
-    /// The leader did not answer in time: the command may or may not take effect.
-    #[error("the leader did not answer in time; it may still happen: look at /status")]
+    /// The outcome is unknown, for example after a timeout, a lost connection or a change of
+    /// leader: the command may or may not take effect.
+    #[error("the command was not confirmed; it may still take effect: look at /status")]
     Unconfirmed,
-    /// No leader, or the node is stopping.
+    /// There is no leader, this node is no member, or it is stopping.
     #[error(transparent)]
     Request(#[from] RequestError),
 }

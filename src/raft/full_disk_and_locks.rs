@@ -3,9 +3,10 @@
 //!
 //! The node waits until the condition ends. An error would stop the node, and waiting loses
 //! nothing, since the entries are durable in the log. Writes that arrive meanwhile are refused
-//! before they enter the log: at once on a full disk, and after [`LOCK_TIME`] because of a lock.
+//! before they enter the log: at once if the disk is full, or when a lock has lasted for
+//! [`LOCK_TIME`].
 //!
-//! `stall` also records here whether the disk hangs.
+//! [`ApplyCondition`] also holds whether the disk hangs; the module `stall` observes that.
 
 use std::fmt;
 use std::io;
@@ -130,9 +131,9 @@ impl ApplyCondition {
     /// Records what the monitor in `stall` has observed.
     pub(super) fn update_disk_progress(&self, change: impl FnOnce(&mut DiskProgress)) {
         self.disk_progress.send_if_modified(|disk_progress| {
-            let before = disk_progress.clone();
+            let previous = disk_progress.clone();
             change(disk_progress);
-            *disk_progress != before
+            *disk_progress != previous
         });
     }
 
@@ -224,7 +225,8 @@ impl ApplyCondition {
         }
     }
 
-    /// Does `work` until it succeeds, or fails for another reason than a full disk or a lock.
+    /// Repeats `work` while it fails because of a full disk or a lock. After [`stop`](Self::stop),
+    /// returns these errors too.
     pub(super) fn retry_while_blocked<T>(
         &self,
         mut work: impl FnMut() -> Result<T, StorageError>,
@@ -258,6 +260,7 @@ impl ApplyCondition {
     }
 }
 
+/// Logs that the wait for a lock begins, and returns the current time.
 fn log_locked(error: &StorageError) -> Instant {
     tracing::warn!(
         target: "aspen::storage",
@@ -279,7 +282,7 @@ fn log_unlocked(after: Duration, succeeded: bool) {
         ),
         false => tracing::info!(
             target: "aspen::storage",
-            "The lock is still held; the next start applies the remaining entries"
+            "The node no longer waits for the lock; the next start applies the remaining entries"
         ),
     }
 }
@@ -287,11 +290,12 @@ fn log_unlocked(after: Duration, succeeded: bool) {
 /// Progress of all work that needs the disk.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct DiskProgress {
-    /// No work completed for half of the stall timeout.
+    /// The Raft log or the state machine has pending work, and has completed none for half of the
+    /// stall timeout.
     pub(super) delayed: bool,
     /// Like `delayed`, but for the Raft log alone.
     pub(super) log_delayed: bool,
-    /// No work completed for the whole stall timeout, whatever the reason.
+    /// Like `delayed`, but for the whole stall timeout. A full disk or a lock also sets it.
     pub(super) hangs: bool,
     /// The stall that the text log and `/health` report. A wait that is caused by a full disk or a
     /// lock does not set it, because those have their own reports.
@@ -315,8 +319,8 @@ impl fmt::Display for SlowDisk {
         match *self {
             Self::Votes(took) => write!(
                 f,
-                "the disk is too slow for an election: a vote takes {} ms to sync. Repair the disk, \
-                 or set raft.election_timeout_ms = {} on all nodes and restart them",
+                "the disk is too slow for an election: a vote takes {} ms to sync. Repair the \
+                 disk, or set raft.election_timeout_ms = {} on all nodes and restart them",
                 milliseconds(took),
                 // A candidate waits for 30% of the timeout (`VOTE_TIME`). With the factor 5, it
                 // waits 1.5 times as long as the sync takes.
@@ -338,9 +342,9 @@ impl fmt::Display for SlowDisk {
 pub(super) struct Stall {
     /// The component that waits.
     pub(super) part: &'static str,
-    /// How long it has waited or, if the wait is over, its longest wait.
+    /// The longest wait since the stall began.
     pub(super) waited: Duration,
-    /// Whether it still waits.
+    /// Whether the disk hangs at the moment. A stall ends only some time after the last hang.
     pub(super) hangs: bool,
 }
 

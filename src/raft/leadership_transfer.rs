@@ -80,7 +80,9 @@ pub(super) fn is_established_leader(metrics: &RaftMetrics<Types>) -> bool {
     metrics.state == ServerState::Leader && is_own_term
 }
 
-/// How long this leader has not heard from a majority; `None` if it has a majority or is no leader.
+/// How long this leader has not heard from a majority, if that is more than
+/// `LEADER_EXPIRY_TIMEOUTS`. Otherwise `None`, and also if this node does not lead or is the only
+/// voter.
 pub(super) fn time_without_majority(
     metrics: &RaftMetrics<Types>,
     election: Duration,
@@ -89,10 +91,10 @@ pub(super) fn time_without_majority(
     if metrics.state != ServerState::Leader || voters.all(|id| id == metrics.id) {
         return None;
     }
-    let majority = metrics.last_quorum_acked.map(|at| at.elapsed());
+    let majority_silence = metrics.last_quorum_acked.map(|at| at.elapsed());
     // If no majority has answered yet, count from this node's election. openraft stores that time
     // as the leader's own heartbeat.
-    let silence = majority.or_else(|| silence(metrics, metrics.id));
+    let silence = majority_silence.or_else(|| silence(metrics, metrics.id));
     silence.filter(|silence| *silence > LEADER_EXPIRY_TIMEOUTS * election)
 }
 
@@ -118,7 +120,8 @@ pub(super) fn transfer_time(election: Duration) -> Duration {
     (TRANSFER_TIMEOUTS * election).min(MAX_TRANSFER_TIME)
 }
 
-/// How long ago the leader last heard from a member.
+/// How long ago this leader last heard from member `id`; `None` if it never has, or if this node
+/// does not lead.
 pub(super) fn silence(metrics: &RaftMetrics<Types>, id: u64) -> Option<Duration> {
     let heard = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
     heard.map(|at| at.elapsed())
@@ -149,15 +152,16 @@ pub(super) fn why_unavailable(
     (lag > MAX_LAG).then(|| format!("node {id} lacks {lag} entries"))
 }
 
-/// The successor: `to`, or else the voter with the most entries. Excludes the nodes in `silent`,
-/// which were asked and did not answer. [`Refusal::NotYet`] if no voter can lead now.
+/// The successor: `to`, or else the voter with the most entries. The nodes in `excluded` were
+/// asked, and did not answer or cannot write. Fails with [`Refusal::NotYet`] if no successor is
+/// available now.
 fn choose_successor(
     metrics: &RaftMetrics<Types>,
     to: Option<u64>,
-    silent: &BTreeSet<u64>,
+    excluded: &BTreeSet<u64>,
     election: Duration,
 ) -> Result<u64, Refusal> {
-    let why_unavailable = |id| match silent.contains(&id) {
+    let why_unavailable = |id| match excluded.contains(&id) {
         true => Some(format!(
             "node {id} does not answer, or its disk takes no writes"
         )),
@@ -191,24 +195,24 @@ fn choose_successor(
     })
 }
 
-/// Waits until a voter can be the successor, for one election timeout at most. The wait is needed
-/// because a newly elected leader has not heard from any voter yet.
+/// Waits until a voter can be the successor, and refuses after about one election timeout. The wait
+/// is needed because a newly elected leader has not heard from any voter yet.
 async fn wait_for_successor(
     context: &Context,
     to: Option<u64>,
 ) -> Result<(u64, RaftMetrics<Types>), Refusal> {
     let (raft, election) = (&context.raft, context.election);
-    let (began, mut silent) = (Instant::now(), BTreeSet::new());
+    let (began, mut excluded) = (Instant::now(), BTreeSet::new());
     loop {
         let metrics = leader_metrics(raft)?;
         if to == Some(metrics.id) {
             return Ok((metrics.id, metrics));
         }
-        match choose_successor(&metrics, to, &silent, election) {
+        match choose_successor(&metrics, to, &excluded, election) {
             // Ask the successor first: it may have died since its last answer. A transfer to a dead
             // node would leave the cluster without a leader until the next election.
             Ok(successor) if !accepts_writes(context, &metrics, successor).await => {
-                silent.insert(successor);
+                excluded.insert(successor);
             }
             Ok(successor) => return Ok((successor, metrics)),
             Err(Refusal::NotYet(why)) if began.elapsed() >= election.min(MAX_TRANSFER_TIME) => {
@@ -268,10 +272,11 @@ pub(super) async fn try_transfer(context: &Context) -> bool {
     raft.trigger().transfer_leader(successor).await.is_ok()
 }
 
-/// Hands leadership over, and returns once this node knows the new leader.
+/// Hands leadership over to node `to`, or else to the available voter with the most entries.
+/// Returns once this node knows the new leader.
 ///
-/// If the successor is unreachable or has not caught up, waits for it for one election timeout at
-/// most.
+/// If the successor is unreachable or has not caught up, waits for it for about one election
+/// timeout.
 pub(super) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leadership, Refusal> {
     let (raft, election) = (&context.raft, context.election);
     let (successor, metrics) = wait_for_successor(context, to).await?;

@@ -1,6 +1,6 @@
-//! Decides when the log is purged. The size in bytes counts, not the number of entries, because
-//! bytes fill the disk. openraft's own policy is off. openraft still checks every purge: an entry
-//! stays if no snapshot covers it, or if it is being sent to a peer.
+//! Decides when the log is purged. The decision depends on the log's size in bytes, not on the
+//! number of entries, because bytes fill the disk. openraft's own policy is off. openraft still
+//! checks every purge: an entry stays if no snapshot covers it, or if it is being sent to a peer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +31,8 @@ const SLACK: u64 = 4;
 /// snapshot, and never catch up. The factor does not apply if disk space is low.
 const KEEP_FACTOR_WHILE_SENDING: u64 = 4;
 
-/// Starts the compaction task. An in-memory state machine is rebuilt from the whole log at the next
-/// start, so its log is never purged.
+/// Starts the compaction task, which keeps the last `keep` bytes of the log. An in-memory state
+/// machine is rebuilt from the whole log at the next start, so its log is never purged.
 pub(super) fn start(
     context: &Context,
     backend: &'static str,
@@ -68,7 +68,7 @@ async fn purge_if_large(raft: &Raft, log: &Log, keep: u64) {
     let Some(upto) = log.index_for_last(keep).checked_sub(1) else {
         return;
     };
-    // A failure here is retried at the next tick, or stops the node anyway.
+    // The two calls to openraft fail only if the node is stopping.
     if snapshot_up_to(raft, Some(upto)).await.is_ok() {
         let covered = raft.metrics().borrow_watched().snapshot;
         let upto = covered.index().map_or(upto, |covered| covered.min(upto));

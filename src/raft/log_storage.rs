@@ -105,6 +105,7 @@ impl LogStore {
         entries.into_iter().map(from_entry).collect()
     }
 
+    /// Lets `submit` queue a write in the log, and waits until that write is durable.
     async fn durably(&self, submit: impl FnOnce(&Log, Done)) -> io::Result<()> {
         let (done, finished) = oneshot::channel();
         submit(
@@ -120,7 +121,7 @@ impl LogStore {
     }
 }
 
-fn bounds(range: &impl RangeBounds<u64>) -> std::ops::Range<u64> {
+fn to_half_open(range: &impl RangeBounds<u64>) -> std::ops::Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
         Bound::Excluded(start) => start.saturating_add(1),
@@ -139,7 +140,7 @@ impl RaftLogReader<Types> for LogStore {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<RaftEntry>> {
-        self.read(bounds(&range), u64::MAX).await
+        self.read(to_half_open(&range), u64::MAX).await
     }
 
     async fn limited_get_log_entries(
@@ -172,7 +173,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &VoteOf<Types>) -> io::Result<()> {
         let vote = to_vote(vote);
-        let on_durable = self.votes.saving(vote.node_id != self.id);
+        let on_durable = self.votes.begin_save(vote.node_id != self.id);
         if vote.node_id == self.id {
             self.durably(|log, done| log.save_vote(vote, done)).await?;
             on_durable();
@@ -229,7 +230,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     /// Does not wait: an entry that is still there after a crash is purged again.
     async fn purge(&mut self, upto: LogIdOf<Types>) -> io::Result<()> {
-        let failed = |result: io::Result<()>| {
+        let report_failure = |result: io::Result<()>| {
             if let Err(error) = result {
                 tracing::error!(
                     MESSAGE_ID = events::STORAGE_FAILED,
@@ -237,7 +238,7 @@ impl RaftLogStorage<Types> for LogStore {
                 );
             }
         };
-        self.log.purge(to_log_id(&upto), Box::new(failed));
+        self.log.purge(to_log_id(&upto), Box::new(report_failure));
         Ok(())
     }
 }
@@ -301,11 +302,11 @@ mod tests {
                 committed: false,
             })
         };
-        assert!(votes.durable().now_or_never().is_some());
+        assert!(votes.wait_until_durable().now_or_never().is_some());
         store.save_vote(&vote(2)).now_or_never().unwrap().unwrap();
-        assert!(votes.durable().now_or_never().is_none());
+        assert!(votes.wait_until_durable().now_or_never().is_none());
         disk.answer();
-        assert!(votes.durable().now_or_never().is_some());
+        assert!(votes.wait_until_durable().now_or_never().is_some());
         // A vote for this node itself counts at once, so saving it waits for the disk.
         assert!(store.save_vote(&vote(1)).now_or_never().is_none());
     }

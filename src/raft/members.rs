@@ -1,7 +1,7 @@
 //! Membership changes. They run on the leader, one at a time.
 //!
 //! A node begins as a learner, which gets all entries and has no vote. It becomes a voter when it
-//! has caught up, so that no write ever waits for a voter that is far behind. Voters change by
+//! has caught up, so that writes do not wait for a new voter that is far behind. Voters change by
 //! joint consensus: for a moment, a majority of the old set and a majority of the new set have to
 //! agree.
 //!
@@ -55,17 +55,18 @@ pub(super) fn changes_own_address(raft: &Raft, id: u64, peer: &str) -> bool {
     id == metrics.id && voters(&metrics).len() > 1 && known.is_some_and(|node| node.addr != peer)
 }
 
-/// The members, as the leader knows them. A leader that has lost its majority answers `NotLeader`.
+/// This leader's id, and the members as it knows them. Fails with `NotLeader` if this node does not
+/// lead, or has lost its majority.
 pub(super) fn members(context: &Context) -> Result<(u64, Vec<MemberState>), Refusal> {
     let metrics = leader_metrics(&context.raft)?;
     match leadership_transfer::time_without_majority(&metrics, context.election) {
         Some(_) => Err(Refusal::NotLeader),
-        None => Ok((metrics.id, known(&metrics))),
+        None => Ok((metrics.id, member_states(&metrics))),
     }
 }
 
-/// The members, as this node knows them: `lag` and `last_heard_ms` only on the leader.
-pub(super) fn known(metrics: &ConsensusMetrics) -> Vec<MemberState> {
+/// The members, as this node knows them. Only a leader fills in `lag` and `last_heard_ms`.
+pub(super) fn member_states(metrics: &ConsensusMetrics) -> Vec<MemberState> {
     let voters = voters(metrics);
     let members = metrics.membership_config.nodes();
     let members = members.map(|(id, node)| {
@@ -87,7 +88,8 @@ pub(super) fn known(metrics: &ConsensusMetrics) -> Vec<MemberState> {
     members.collect()
 }
 
-/// Adds to each member whether it is reachable. Only the leader knows that.
+/// Adds to each member whether it is reachable, if the list is `from_leader`: only the leader knows
+/// that.
 pub(super) fn with_reachable(
     members: Vec<MemberState>,
     from_leader: bool,
@@ -155,8 +157,8 @@ async fn wait_for_quorum(
     }
 }
 
-/// Why node `id` must not restart now; none if it may.
-pub(super) fn may_restart(context: &Context, id: u64) -> Result<Option<String>, Refusal> {
+/// Why node `id` must not restart now; `None` if it may.
+pub(super) fn why_no_restart(context: &Context, id: u64) -> Result<Option<String>, Refusal> {
     let metrics = leader_metrics(&context.raft)?;
     require_member(&metrics, id)?;
     if metrics.membership_config.get_joint_config().len() > 1 {
@@ -175,7 +177,7 @@ pub(super) fn may_restart(context: &Context, id: u64) -> Result<Option<String>, 
     Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
 }
 
-/// Makes node `id` a learner or a voter at `peer`.
+/// Makes node `id` a learner or a voter, with the address `peer`.
 pub(super) async fn set_member(
     context: &Context,
     id: u64,
@@ -243,7 +245,7 @@ fn check_member(
     Ok(())
 }
 
-/// Waits until the learner is reachable and has caught up.
+/// Waits until the learner is reachable and has caught up, but at most for `CATCH_UP_TIME`.
 async fn wait_for_catch_up(raft: &Raft, id: u64, election: Duration) -> Result<(), Refusal> {
     let began = Instant::now();
     loop {
@@ -290,6 +292,7 @@ pub(super) async fn complete_change(raft: &Raft) -> Result<(), Refusal> {
     let metrics = leader_metrics(raft)?;
     match metrics.membership_config.get_joint_config().len() {
         0 | 1 => Ok(()),
+        // An empty change only makes openraft leave the joint membership.
         _ => change(raft, ChangeMembers::AddVoterIds(BTreeSet::new())).await,
     }
 }
@@ -299,12 +302,12 @@ async fn change(raft: &Raft, change: ChangeMembers<u64, BasicNode>) -> Result<()
     let changed = timeout(REQUEST_TIME, raft.change_membership(change, false)).await;
     let error = match changed {
         Ok(Ok(done)) => {
-            let known = |metrics: &ConsensusMetrics| {
+            let shows_change = |metrics: &ConsensusMetrics| {
                 *metrics.membership_config.log_id() >= Some(done.log_id)
             };
             let outcome = raft
                 .wait(Some(REQUEST_TIME))
-                .metrics(known, "a membership")
+                .metrics(shows_change, "a membership")
                 .await;
             return outcome.map(drop).map_err(|_| Refusal::Unconfirmed);
         }

@@ -47,8 +47,8 @@ async fn watch_membership(leader: &LeaderClient) {
     let mut handshakes = JoinSet::new();
     loop {
         let metrics = changes.borrow_watched().clone();
-        let stored = &metrics.membership_config;
-        let members = addresses(stored);
+        let membership = &metrics.membership_config;
+        let members = addresses(membership);
         let is_member = members.contains_key(&metrics.id);
         if was_member && !is_member {
             tracing::warn!(
@@ -58,7 +58,7 @@ async fn watch_membership(leader: &LeaderClient) {
             );
         }
         was_member = is_member;
-        let at = stored.log_id().as_ref().map(|id| id.index());
+        let membership_index = membership.log_id().as_ref().map(|id| id.index());
         if members != previous_members {
             previous_members.clone_from(&members);
             handshakes.abort_all();
@@ -67,14 +67,14 @@ async fn watch_membership(leader: &LeaderClient) {
         }
         // While the log has no membership, the network layer keeps the members from the
         // configuration.
-        if at.is_some() {
-            peers.local().set_members(at, members);
+        if membership_index.is_some() {
+            peers.local().set_members(membership_index, members);
         }
         if metrics.state == ServerState::Leader {
             // A node with peers never resumes its leadership after a restart (`begin_consensus`).
-            // So a majority has elected this very process.
+            // So a majority has elected this process, which is therefore admitted.
             peers.local().leader_contact.record_own_leadership();
-            let is_joint = stored.get_joint_config().len() > 1;
+            let is_joint = membership.get_joint_config().len() > 1;
             if is_joint && metrics.committed_membership_config == metrics.membership_config {
                 leader.complete_change().await;
                 // The attempt fails until a majority has answered the new leader. That answer may
@@ -91,10 +91,10 @@ async fn watch_membership(leader: &LeaderClient) {
     }
 }
 
-/// Does a handshake with each member that this process has not met yet, so that it learns the
-/// member's identity. Only a node that knows this identity can notice later that the member has
-/// lost its data, runs on an older copy, or belongs to another cluster with the same members.
-/// Followers have no other reason to connect to each other.
+/// Does a handshake with each member whose identity is not known yet, and retries until all are
+/// known or this node is barred. Only a node that knows a member's identity can notice later that
+/// the member has lost its data, runs on an older copy, or belongs to another cluster with the same
+/// members. Without this task, two followers might never connect to each other.
 async fn handshake_with_all(peers: Peers, mut members: BTreeMap<u64, String>) {
     let local = peers.local();
     loop {

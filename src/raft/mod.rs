@@ -1,6 +1,6 @@
 //! The Raft node: it replicates the log and applies its entries. Only this module names openraft.
 //!
-//! - `types`: the types of consensus, and how they map to records.
+//! - `types`: openraft's types, and their conversion to and from those of `format`.
 //! - `log_storage`, `state_machine`, `network_factory`: openraft's views of the log, the state
 //!   machine and the peers.
 //! - `client`: sends requests to the leader, which may be this node. `reads`: groups reads.
@@ -106,8 +106,8 @@ pub use crate::format::peer::{MemberCondition, MigrationProgress};
 /// openraft's handle, with this node's types.
 type Raft = openraft::Raft<types::Types, state_machine::Machine>;
 
-/// How long a request may wait for its confirmation. This is enough for several elections, even
-/// with a long election timeout, and it ends before a typical client gives up.
+/// How long a request may wait for its result. This is enough for several elections at the default
+/// timeouts, and it ends before a typical client gives up.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
 
 /// How long a request waits for a leader: two elections at the default timeouts.
@@ -123,9 +123,9 @@ pub enum Consistency {
     /// last third of an election timeout. The module comment of `client` says how far this relies
     /// on clocks.
     Lease,
-    /// It sees every write that was committed at least this long before the read began.
+    /// The read sees every write that was committed at least this long before the read began.
     Bounded(Duration),
-    /// It sees what this node has applied.
+    /// The read sees what this node has applied.
     Stale,
 }
 
@@ -142,7 +142,8 @@ pub struct AppliedWrite {
 }
 
 impl AppliedWrite {
-    /// The result of the entry at `index`, from its outcome.
+    /// The result of the entry at `index`, from its outcome. Fails if the write reused the
+    /// idempotency key of a different request.
     fn of(index: u64, outcome: Outcome) -> Result<Self, RequestError> {
         let (index, outcome, replayed) = match outcome {
             Outcome::ReplayedDone { index, deleted } => (index, Outcome::Done { deleted }, true),
@@ -164,9 +165,9 @@ impl AppliedWrite {
 /// A leader and its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
-    /// Its id.
+    /// The leader's node id.
     pub leader: u64,
-    /// Its term.
+    /// The term in which it leads.
     pub term: u64,
 }
 
@@ -282,7 +283,7 @@ pub enum MemberReport {
 pub struct RaftStatus {
     /// This node's id.
     pub node_id: u64,
-    /// The cluster's id; empty while it is not known.
+    /// The cluster's id; empty until this node knows the id on which the cluster has agreed.
     pub cluster_id: String,
     /// The cluster's feature level, as far as this node has applied its log.
     pub feature_level: u32,
@@ -299,9 +300,10 @@ pub struct RaftStatus {
     pub role: &'static str,
     /// The current term.
     pub term: u64,
-    /// Who leads, if known.
+    /// The leader's id. `None` if none is known, if the leader has been silent for two election
+    /// timeouts, or if this node leads and has not heard from a majority for as long.
     pub leader: Option<u64>,
-    /// The members, by id.
+    /// The members, ordered by id.
     pub members: Vec<Member>,
     /// The last entry in the log.
     pub last_log_index: Option<u64>,
@@ -309,7 +311,7 @@ pub struct RaftStatus {
     /// openraft allows two successive leaders in one term. Of two logs, the one with the greater
     /// pair is more up-to-date. If the pairs are equal, the longer log is more up-to-date.
     pub last_log_origin: Option<(u64, u64)>,
-    /// The last entry known to be on a majority.
+    /// The last entry that this node knows to be committed.
     pub committed: Option<u64>,
     /// The last applied entry.
     pub last_applied: Option<LogId>,
@@ -317,13 +319,14 @@ pub struct RaftStatus {
     pub last_purged: Option<u64>,
     /// The last entry in a snapshot.
     pub snapshot: Option<u64>,
-    /// Milliseconds since a majority last confirmed the leader; only on the leader.
+    /// Milliseconds since a majority last answered this leader. `None` if this node does not lead,
+    /// or if no majority has answered yet.
     pub quorum_age_ms: Option<u64>,
     /// The engine.
     pub backend: &'static str,
     /// The sizes of the state machine.
     pub sizes: Sizes,
-    /// The size of the log, in bytes.
+    /// The size of the Raft log, in bytes.
     pub log_bytes: u64,
     /// Free space in the data directory; `None` if it cannot be determined.
     pub disk: Option<Free>,
@@ -336,7 +339,7 @@ pub struct RaftStatus {
     pub stalled: Option<String>,
     /// Which members hold different data, as far as they have been compared.
     pub difference: Option<String>,
-    /// Why other nodes could not be reached when it was last tried.
+    /// One error for each member to which the last connection attempt failed.
     pub peer_errors: Vec<String>,
     /// How this node's cluster was founded, if it was founded on the data of another cluster.
     pub recovery: Option<RecoveryRecord>,

@@ -23,7 +23,8 @@ use super::state_machine::{RaftSnapshot, SnapshotData};
 use super::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::format::peer::{Answer, Call, Candidacy, Transferred};
 
-/// The minimum timeout for connecting to a peer: a heartbeat's own timeout may be shorter.
+/// The minimum timeout for connecting to a peer, and for opening a stream of appends. A heartbeat's
+/// own timeout may be too short for that.
 const MIN_CONNECT_TIME: Duration = Duration::from_millis(500);
 
 /// Creates openraft's clients for peers.
@@ -83,8 +84,8 @@ impl Peer {
                 last_log_id.map(from_log_id),
                 granted,
             )),
-            Answer::NoMember(at) => {
-                self.peers.local().record_removal(at);
+            Answer::NoMember(membership_index) => {
+                self.peers.local().record_removal(membership_index);
                 Err(RPCError::Network(NetworkError::from_string(
                     "this node is not a member",
                 )))
@@ -166,31 +167,31 @@ impl RaftNetworkV2<Types> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let sending = async {
+        let transfer = async {
             // Connect first: otherwise a copy would be made again and again for an unreachable
             // member.
             self.link(&option).await.map_err(StreamingError::from)?;
-            let (sending, began) = (self.snapshot_files.sending(), Instant::now());
+            let (sending, began) = (self.snapshot_files.count_as_sending(), Instant::now());
             let copy = self.snapshot_files.make().await;
             let copy = copy.map_err(|error| {
-                let error = super::reads::failed(error);
+                let error = super::reads::report_storage_failure(error);
                 StreamingError::Unreachable(openraft::errors::Unreachable::new(&error))
             })?;
             let vote = to_vote(&vote);
             let sent = snapshot::send(&self.peers, self.id, &self.address, vote, copy).await;
-            let answered = sent.map_err(|error| StreamingError::from(rpc_error(error)))?;
+            let peer_vote = sent.map_err(|error| StreamingError::from(rpc_error(error)))?;
             // The member now needs the entries that were written during the transfer.
-            // `log_compaction` keeps more entries while `sending` exists. So hold `sending` for as
-            // long again as the transfer took.
+            // `log_compaction` keeps more entries while `sending` exists. So keep `sending` after
+            // the transfer, for the same time that the transfer took.
             tokio::spawn(async move {
                 sleep(began.elapsed()).await;
                 drop(sending);
             });
-            let vote = from_vote(adoptable_vote(answered, vote));
+            let vote = from_vote(adoptable_vote(peer_vote, vote));
             Ok(SnapshotResponse::new(vote))
         };
         tokio::select! {
-            sent = sending => sent,
+            sent = transfer => sent,
             closed = cancel => Err(closed.into()),
         }
     }

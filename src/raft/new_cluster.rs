@@ -1,8 +1,8 @@
-//! Founding a cluster of one node on data that another cluster wrote, offline.
+//! Founds a cluster of one node on data that another cluster wrote. The node must not be running.
 //!
 //! The log gets two more entries: this node as the only member, and the new cluster's id. The
 //! directory gets another identity, so that nodes of the old cluster are refused from then on.
-//! Members are added as to any cluster.
+//! Further members are added in the usual way.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -62,13 +62,13 @@ pub enum NewClusterError {
     /// The log cannot be made, opened or written.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The records in the log's metadata are damaged.
+    /// The node's identity in the log's metadata is damaged, or cannot be read or written.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The record cannot be encoded.
+    /// The [`RecoveryRecord`] cannot be encoded.
     #[error("the record of the recovery cannot be encoded")]
     Record(#[from] serde_json::Error),
-    /// The log did not accept the entry.
+    /// The log did not store the purge, the vote or the entries.
     #[error("the Raft log cannot be written")]
     Write(#[source] std::io::Error),
 }
@@ -93,18 +93,21 @@ pub struct NewCluster {
     pub cluster_id: String,
     /// The id of its only member.
     pub node_id: u64,
-    /// The entry that founded it.
+    /// The first entry of the new cluster: its membership.
     pub at: LogId,
 }
 
 /// The node that a log belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Owner {
-    /// The node and its cluster, once they are recorded.
+    /// The node's id and its cluster's id; `None` if they are not recorded yet.
     pub node: Option<(u64, String)>,
     /// Whether the log holds only what [`found_cluster`] wrote, even if that was interrupted, and
     /// no node has run on it since.
     pub only_founded: bool,
+    /// The last entry of a snapshot that the node began to install, if the log ends before that
+    /// entry. Only the state machine shows whether the snapshot was installed.
+    pub installing: Option<LogId>,
 }
 
 /// Reads which node a log belongs to.
@@ -115,28 +118,40 @@ pub fn owner(log: &Path) -> Result<Owner, NewClusterError> {
     let opened = Log::open(log, None)?;
     let identity = identity_records::recorded(&opened, log)?;
     let bounds = opened.bounds();
-    let index = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-    let entries = index(bounds.last) - index(bounds.last_purged);
+    let next_index = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
+    let entries = next_index(bounds.last) - next_index(bounds.last_purged);
     let is_founding = match opened.meta(FOUNDED)? {
         Some(_) => entries <= FOUNDING_ENTRIES,
-        // The process that created the log was killed before it wrote the mark.
+        // The process that created the log was killed before it wrote `FOUNDED`.
         None => entries == 0 && identity.is_none(),
     };
     // `found_cluster` saves an uncommitted vote. A committed vote shows that a node has run since.
     let has_run = opened.vote().is_some_and(|vote| vote.committed);
+    let installing = identity_records::installing(&opened)?;
+    let installing = installing.filter(|snapshot| ends_before(&opened, *snapshot));
     opened.close()?;
     Ok(Owner {
         node: identity.map(|identity| (identity.node_id, identity.cluster_id)),
         only_founded: is_founding && !has_run,
+        installing,
     })
 }
 
+/// Whether the last index of `log` is below the index of `entry`.
+fn ends_before(log: &Log, entry: LogId) -> bool {
+    let last = log.bounds().last;
+    last.is_none_or(|last| last.index < entry.index)
+}
+
 /// Makes node `node_id`, which its peers reach at `address`, the only member of the new cluster
-/// that `recovery` describes. An existing log keeps its entries, and all of them will be applied. A
-/// new one begins after `applied`, the last entry of the state machine.
+/// that `recovery` describes. An existing log keeps its entries, and all of them will be applied.
+///
+/// `applied` is the last entry of the state machine. A log that is new, or ends before that entry,
+/// continues after it. `None` is enough if the log is known to reach that entry.
 ///
 /// # Errors
-/// When the log cannot be opened or written. Its earlier contents are then still there.
+/// When the log cannot be opened or written. Its unapplied entries are then still there, but it may
+/// already have the new cluster's identity.
 pub fn found_cluster(
     log: &Path,
     applied: Option<LogId>,
@@ -147,24 +162,29 @@ pub fn found_cluster(
     let is_new = !durable::exists(log);
     let opened = Log::open(log, applied)?;
     if is_new {
-        // Write the mark first. It tells a repeated `restore` that no node's data was in this log,
+        // Write `FOUNDED` first. It tells a repeated `restore` that no node's data was in this log,
         // so the log may be removed (see `owner`).
         opened.set_meta(FOUNDED, b"")?;
     }
-    let last = opened.bounds().last.max(applied);
-    let voted = opened.vote().map_or(0, |vote| vote.term);
-    let term = last.map_or(0, |last| last.term).max(voted) + 1;
+    if let Some(applied) = applied.filter(|applied| ends_before(&opened, *applied)) {
+        // The node stopped after it installed a snapshot, and before it purged the log. The state
+        // machine would never apply new entries whose indexes the snapshot covers.
+        wait_until_durable(|done| opened.purge(applied, done))?;
+    }
+    let last = opened.bounds().last;
+    let voted_term = opened.vote().map_or(0, |vote| vote.term);
+    let term = last.map_or(0, |last| last.term).max(voted_term) + 1;
     let at = LogId {
         term,
         node_id,
         index: last.map_or(0, |last| last.index + 1),
     };
-    let name_index = at.index + 1;
+    let cluster_id_index = at.index + 1;
     let identity = NodeIdentity {
         node_id,
         cluster_id: recovery.cluster_id.clone(),
         provisional: false,
-        since: Some(name_index),
+        since: Some(cluster_id_index),
     };
     identity_records::record(&opened, &identity, log)?;
     identity_records::forget_others(&opened, log)?;
@@ -176,11 +196,14 @@ pub fn found_cluster(
         committed: false,
     };
     wait_until_durable(|done| opened.save_vote(vote, done))?;
-    let name = Request::Name {
+    let set_cluster_id = Request::Name {
         cluster: identity.cluster_id.clone(),
         anew: true,
     };
-    let payloads = [Payload::Membership(membership), Payload::Normal(name)];
+    let payloads = [
+        Payload::Membership(membership),
+        Payload::Normal(set_cluster_id),
+    ];
     let entries = (at.index..).zip(payloads).map(|(index, payload)| Entry {
         log_id: LogId { index, ..at },
         payload,
@@ -194,7 +217,7 @@ pub fn found_cluster(
     })
 }
 
-/// Waits until an operation of the log is durable.
+/// Starts an operation of the log, and waits until it is durable.
 fn wait_until_durable(operation: impl FnOnce(Done)) -> Result<(), NewClusterError> {
     let (sender, receiver) = mpsc::channel();
     operation(Box::new(move |done| {

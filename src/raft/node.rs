@@ -22,7 +22,7 @@ use super::network::{self, Receiver};
 use super::network_factory::Network;
 use super::options::NodeOptions;
 use super::periodic_comparison::ComparisonState;
-use super::reads::{Reads, failed};
+use super::reads::{Reads, report_storage_failure};
 use super::server::{self, Service};
 use super::snapshot_files::SnapshotFiles;
 use super::stall::{self, StallMonitor};
@@ -79,7 +79,7 @@ impl Node {
     /// A node that is its cluster's only voter leads when this returns.
     ///
     /// # Errors
-    /// When log, state machine and configuration do not belong together, or the disk fails.
+    /// When log, state machine and configuration do not match, or a file or the peer port fails.
     pub async fn start(
         dir: &DataDir,
         state_machine: Arc<dyn StateMachine>,
@@ -130,7 +130,7 @@ impl Node {
             receiver: Arc::new(receiver),
             vote_lease,
             votes: votes.clone(),
-            leaving: watch::Sender::new(false),
+            stopping: watch::Sender::new(false),
         });
         let stall_monitor = stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
@@ -156,7 +156,7 @@ impl Node {
         })))
     }
 
-    /// Executes a write. Returns once the write is durable on a majority and applied.
+    /// Executes a write. Returns once it is durable on a majority and applied on the leader.
     ///
     /// # Errors
     /// See [`RequestError`], which says for each error whether nothing was done.
@@ -192,10 +192,10 @@ impl Node {
             .await
     }
 
-    /// Truncates the write-ahead log; `None` on an engine without one.
+    /// Checkpoints and truncates SQLite's write-ahead log; `None` on the other engines.
     ///
     /// # Errors
-    /// When the state machine fails.
+    /// When a reader blocks the checkpoint, the disk is full, or the state machine fails.
     pub async fn checkpoint(&self) -> Result<Option<Checkpoint>, RequestError> {
         self.run_on(&OPERATORS, |machine| machine.checkpoint())
             .await
@@ -205,7 +205,7 @@ impl Node {
     /// they may be purged from the log.
     ///
     /// # Errors
-    /// When the state machine fails or the node stops.
+    /// When the node stops, or a lock or a stalled disk blocks the state machine for long.
     pub async fn snapshot(&self) -> Result<SnapshotDone, RequestError> {
         let raft = &self.0.context.raft;
         let applied = self.last_applied();
@@ -221,8 +221,8 @@ impl Node {
         })
     }
 
-    /// Makes a consistent copy while serving. It takes as much space in the data
-    /// directory as the state machine until it is dropped.
+    /// Makes a consistent copy of the state machine while serving. Until the copy is dropped, it
+    /// takes about as much space in the data directory as the state machine.
     ///
     /// # Errors
     /// When this node is no member, the state machine fails or the disk is full.
@@ -246,7 +246,7 @@ impl Node {
     /// # Errors
     /// When the state machine fails.
     pub async fn digest(&self) -> Result<StateDigests, RequestError> {
-        let computed = self.0.service.comparison.digests().now().await;
+        let computed = self.0.service.comparison.digests().compute_now().await;
         computed.map_err(request_error)
     }
 
@@ -256,14 +256,14 @@ impl Node {
     /// # Errors
     /// When the state machine fails.
     pub async fn digest_at(&self, index: u64) -> Result<Option<StateDigests>, RequestError> {
-        let computed = self.0.service.comparison.digests().at(index).await;
+        let computed = self.0.service.comparison.digests().compute_at(index).await;
         Ok(computed.map_err(request_error)?.map(|(digests, _)| digests))
     }
 
-    /// Whether linearizable requests are served now.
+    /// Checks that this node can serve a linearizable read now, and that its disk keeps up.
     ///
     /// # Errors
-    /// The reason why they are not served.
+    /// When the disk has stalled or is slow, or a read cannot be confirmed.
     pub async fn ready(&self) -> Result<(), RequestError> {
         if let Some(why) = self.0.context.gate.stalled() {
             return Err(RequestError::Stalled(why));
@@ -313,11 +313,11 @@ impl Node {
             term: metrics.current_term,
             leader: leadership_transfer::known_leader(&metrics, local, election),
             members: {
-                let known = members::known(&metrics);
+                let known = members::member_states(&metrics);
                 let mut members = members::with_reachable(known, leads, election);
                 for member in &mut members {
-                    let open = node.context.peers.open(member.id);
-                    member.protocol = open.map(|link| link.protocol());
+                    let link = node.context.peers.existing_link(member.id);
+                    member.protocol = link.map(|link| link.protocol());
                 }
                 members
             },
@@ -361,6 +361,12 @@ impl Node {
     pub(super) fn has_met(&self, id: u64, other: &Self) -> bool {
         let local = self.0.context.peers.local();
         local.is_recorded(id) && local.session(id) == Some(other.process().session)
+    }
+
+    /// What a comparison of the members' data needs.
+    #[cfg(test)]
+    pub(super) fn comparison(&self) -> (&Context, &ComparisonState) {
+        (&self.0.context, &self.0.service.comparison)
     }
 
     /// openraft's handle.
@@ -435,7 +441,7 @@ async fn write_gate(
     }))
 }
 
-/// The state machine as consensus sees it, with the thread that applies entries.
+/// Wraps the state machine for openraft, and starts the thread that applies entries.
 fn machine(
     dir: &DataDir,
     state_machine: &Arc<dyn StateMachine>,
@@ -476,7 +482,7 @@ fn request_error(error: StorageError) -> RequestError {
     match error {
         full if full.is_full() => RequestError::DiskFull(full.to_string()),
         StorageError::Pinned { .. } => RequestError::CheckpointBusy(error.to_string()),
-        error => failed(error),
+        error => report_storage_failure(error),
     }
 }
 

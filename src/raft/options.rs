@@ -13,9 +13,10 @@ use crate::storage::log::Disk;
 /// The options with which a node starts.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    /// Its id.
+    /// This node's id.
     pub id: u64,
     /// The members that form a new cluster and their addresses; this node alone if empty.
+    /// On every start, these addresses take precedence over those in the stored membership.
     pub members: BTreeMap<u64, String>,
     /// Whether a node without data waits to be added to a cluster instead of forming one.
     pub join: bool,
@@ -37,7 +38,7 @@ pub struct NodeOptions {
     pub readers: usize,
     /// How other nodes are reached.
     pub transport: Arc<dyn Transport>,
-    /// Where the node reports a lock of another process.
+    /// Where the node reports that it waits for a lock that another process holds.
     pub lock_report: LockReport,
     /// The disk that the log uses in place of its file, in a simulation.
     pub disk: Option<Arc<dyn Disk>>,

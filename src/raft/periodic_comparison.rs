@@ -2,11 +2,12 @@
 //!
 //! All members apply the same entries. So at one entry they hold the same data, unless a disk, a
 //! program or a person has changed it on one of them. The leader has all members compute their
-//! [digests](super::digests) at one entry, at most once an interval, and sends them the result.
+//! [digests](super::digests) at one entry, at most once per interval, and sends them the result.
 //!
-//! For a comparison, every member reads all of its data once, on a separate thread. To limit this
-//! load, the leader then pauses at least [`PAUSE_FACTOR`] times as long as its own read took, even
-//! if the configured interval is shorter.
+//! In each attempt (at most [`ATTEMPTS`]), every member starts to read all of its data, on a
+//! separate thread. A new attempt cancels the reads of the previous one. To limit this load, the
+//! leader then pauses at least [`PAUSE_FACTOR`] times as long as its own last complete read took,
+//! even if the configured interval is shorter.
 //!
 //! [`ComparisonTask`] is the leader's part. [`ComparisonState`] is the part of every member.
 
@@ -24,7 +25,7 @@ use super::context::Context;
 use super::digests::Digests;
 use super::leadership_transfer::is_leader;
 use super::types::addresses;
-use crate::format::peer::{Answer, Call, Comparison, HeldData};
+use crate::format::peer::{Answer, Call, Comparison, DigestReply};
 use crate::storage::{StateMachine, StorageError};
 use crate::telemetry::{Chain, counters, events};
 
@@ -35,10 +36,10 @@ const PAUSE_FACTOR: u32 = 20;
 /// often than that would never be compared.
 const FIRST_DELAY: Duration = Duration::from_secs(60 * 60);
 /// How often a node that does not lead checks whether it has become the leader.
-const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// The leader asks for the digests at the entry that it expects to apply this far in the future. So
-/// the request can reach every member before the member applies that entry.
-const LEAD_TIME: Duration = Duration::from_millis(250);
+const LEADERSHIP_POLL: Duration = Duration::from_secs(60);
+/// The leader estimates which entry it will apply `LOOKAHEAD` from now, and asks for the digests at
+/// that entry. So the request can reach every member before the member applies that entry.
+const LOOKAHEAD: Duration = Duration::from_millis(250);
 /// The first and the longest interval at which members are polled for their digests.
 const DIGEST_POLL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
 /// How long a member may take to answer a poll. The answer does not wait for the digests: a member
@@ -49,7 +50,7 @@ const CALL_TIME: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 5;
 /// The longest gap between two polls of the same comparison. After a longer gap, a member treats
 /// the poll as a new comparison, and reads its data again.
-const MAX_POLL_INTERVAL: Duration = Duration::from_secs(15);
+const DIGEST_TASK_EXPIRY: Duration = Duration::from_secs(15);
 
 /// Starts a task that compares the members at most once per `interval`, whenever this node leads.
 pub(super) fn start(
@@ -57,21 +58,25 @@ pub(super) fn start(
     comparison: &ComparisonState,
     interval: Duration,
 ) -> AbortHandle {
-    let comparing = ComparisonTask {
-        context: context.clone(),
-        comparison: comparison.clone(),
-        interval,
-    };
+    let comparing = ComparisonTask::new(context, comparison, interval);
     tokio::spawn(comparing.run()).abort_handle()
 }
 
-struct ComparisonTask {
+pub(super) struct ComparisonTask {
     context: Context,
     comparison: ComparisonState,
     interval: Duration,
 }
 
 impl ComparisonTask {
+    pub(super) fn new(context: &Context, comparison: &ComparisonState, interval: Duration) -> Self {
+        Self {
+            context: context.clone(),
+            comparison: comparison.clone(),
+            interval,
+        }
+    }
+
     async fn run(self) {
         if self.interval.is_zero() {
             return;
@@ -86,11 +91,11 @@ impl ComparisonTask {
                 continue;
             }
             if !is_leader(&self.context.raft) {
-                sleep(POLL_INTERVAL.min(self.interval)).await;
+                sleep(LEADERSHIP_POLL.min(self.interval)).await;
                 continue;
             }
-            if let Some(found) = self.compare().await {
-                self.broadcast(found).await;
+            if let Some(result) = self.compare().await {
+                self.broadcast(result).await;
             }
             self.comparison.restart_interval();
             let shortest_pause = PAUSE_FACTOR * self.comparison.digest_duration();
@@ -106,28 +111,32 @@ impl ComparisonTask {
         members.into_iter().collect()
     }
 
-    /// Groups the members by their data. Returns `None` if the result is inconclusive. That
-    /// includes equal data with one member missing, because the missing member may be the one that
-    /// differs.
-    async fn compare(&self) -> Option<Comparison> {
+    /// Groups the members by their data. Returns `None` if this node is alone or no longer leads,
+    /// or if the result is inconclusive: all compared members agree, but at least one member was
+    /// not compared. That member may be the one that differs.
+    pub(super) async fn compare(&self) -> Option<Comparison> {
         if self.others().is_empty() {
             return None;
         }
         for attempt in 1..=ATTEMPTS {
-            let before = self.last_applied();
-            sleep(LEAD_TIME).await;
-            let now = self.last_applied();
-            let at = now + (now - before);
-            // The last attempt compares only the members that reach the entry. Otherwise a member
-            // that is always far behind would prevent every comparison.
-            if let Some(held) = self.collect_digests(at, attempt < ATTEMPTS).await {
-                let groups = groups(held);
+            let applied_before = self.last_applied();
+            sleep(LOOKAHEAD).await;
+            // Members do not check who asks. They would read their data for a former leader, too.
+            if !is_leader(&self.context.raft) {
+                return None;
+            }
+            let applied = self.last_applied();
+            let at = applied + (applied - applied_before);
+            // The last attempt compares only the members that reach the entry. It can then find a
+            // difference, but cannot show that all agree. Otherwise a member that is always far
+            // behind would hide every difference.
+            if let Some(replies) = self.collect_digests(at, attempt < ATTEMPTS).await {
+                let groups = groups(replies);
                 let compared = groups.iter().map(Vec::len).sum::<usize>();
-                let is_known = groups.len() > 1 || compared > self.others().len();
-                return is_known.then_some(Comparison { at, groups });
+                let is_conclusive = groups.len() > 1 || compared > self.others().len();
+                return is_conclusive.then_some(Comparison { at, groups });
             }
         }
-        tracing::debug!("The members could not be compared: they never reached the same entry");
         None
     }
 
@@ -136,32 +145,36 @@ impl ComparisonTask {
         applied.map_or(0, |id| id.index)
     }
 
-    /// The digests of each member at entry `at`, this node included. With `require_all`, returns
-    /// `None` if a member is not at that entry.
-    async fn collect_digests(&self, at: u64, require_all: bool) -> Option<Vec<(u64, HeldData)>> {
+    /// The digests of each member at entry `at`, this node included. Members that do not answer are
+    /// left out. Returns `None` if this node no longer leads, or, with `fail_if_entry_missed`, if a
+    /// member answers [`DigestReply::NotThere`].
+    async fn collect_digests(
+        &self,
+        at: u64,
+        fail_if_entry_missed: bool,
+    ) -> Option<Vec<(u64, DigestReply)>> {
         let own = self.context.peers.local().id();
         let mut pending = self.others();
         pending.push((own, String::new()));
-        let mut held = Vec::new();
+        let mut replies = Vec::new();
         let mut pause = DIGEST_POLL.0;
         loop {
             let asked = pending.iter().map(|(id, address)| async move {
                 if *id == own {
-                    return Some(self.comparison.at(at));
+                    return Some(self.comparison.poll_digests(at));
                 }
-                match self.ask(*id, address, &Call::Hold(at)).await? {
-                    Answer::Held(held) => Some(held),
+                match self.ask(*id, address, &Call::DigestsAt(at)).await? {
+                    Answer::Digests(reply) => Some(reply),
                     _ => None,
                 }
             });
             let answers = join_all(asked).await;
-            // A member that does not answer is left out. A member that has sent its digests is not
-            // asked again, because it would read all its data again.
+            // A member that has sent its digests is not asked again: it would read its data again.
             for (member, answer) in std::mem::take(&mut pending).into_iter().zip(answers) {
                 match answer {
-                    Some(HeldData::Reading) => pending.push(member),
-                    Some(HeldData::NotThere) if require_all => return None,
-                    Some(reply) => held.push((member.0, reply)),
+                    Some(DigestReply::Reading) => pending.push(member),
+                    Some(DigestReply::NotThere) if fail_if_entry_missed => return None,
+                    Some(reply) => replies.push((member.0, reply)),
                     None => {}
                 }
             }
@@ -169,7 +182,7 @@ impl ComparisonTask {
                 return None;
             }
             if pending.is_empty() {
-                return Some(held);
+                return Some(replies);
             }
             sleep(pause).await;
             pause = (2 * pause).min(DIGEST_POLL.1);
@@ -182,8 +195,8 @@ impl ComparisonTask {
     }
 
     /// Sends the result to all members, this node included.
-    async fn broadcast(&self, found: Comparison) {
-        let call = &Call::Compared(found.clone());
+    async fn broadcast(&self, result: Comparison) {
+        let call = &Call::Compared(result.clone());
         let others = self.others();
         let reply = others
             .iter()
@@ -191,15 +204,15 @@ impl ComparisonTask {
         // Failures are ignored: a member that misses this result gets the result of the next
         // comparison.
         drop(join_all(reply).await);
-        self.comparison.record_result(found);
+        self.comparison.record_result(result);
     }
 }
 
 /// Groups the nodes that hold the same data, the largest group last.
-fn groups(held: Vec<(u64, HeldData)>) -> Vec<Vec<u64>> {
+fn groups(replies: Vec<(u64, DigestReply)>) -> Vec<Vec<u64>> {
     let mut by_content = BTreeMap::<_, Vec<u64>>::new();
-    for (id, held) in held {
-        if let HeldData::Digests(digests) = held {
+    for (id, reply) in replies {
+        if let DigestReply::Digests(digests) = reply {
             by_content.entry(digests).or_default().push(id);
         }
     }
@@ -227,7 +240,7 @@ struct DigestTask {
     at: u64,
     last_polled: Instant,
     /// The digests, and how long it took to compute them.
-    data: Arc<OnceLock<(HeldData, Duration)>>,
+    data: Arc<OnceLock<(DigestReply, Duration)>>,
     task: AbortHandle,
 }
 
@@ -253,7 +266,7 @@ impl ComparisonState {
     }
 
     /// When this node last took part in a comparison or heard of one.
-    fn last_compared(&self) -> Option<Instant> {
+    pub(super) fn last_compared(&self) -> Option<Instant> {
         *self.0.last_compared.lock()
     }
 
@@ -262,19 +275,20 @@ impl ComparisonState {
         *self.0.last_compared.lock() = Some(Instant::now());
     }
 
-    /// The digests of this node's data at index `at`. The first call starts to compute them, and
-    /// cancels a task for another index. A result is returned once and not cached: a faulty disk
-    /// can change the data while the index stays the same.
-    pub(super) fn at(&self, at: u64) -> HeldData {
+    /// Polls for the digests of this node's data at index `at`. The first call starts to compute
+    /// them, and cancels a task for another index. A result is returned once and not cached: a
+    /// faulty disk can change the data while the index stays the same. Each call postpones this
+    /// node's next comparison.
+    pub(super) fn poll_digests(&self, at: u64) -> DigestReply {
         self.restart_interval();
         let mut digest_task = self.0.digest_task.lock();
         let is_same_request = |digest_task: &&mut DigestTask| {
-            digest_task.at == at && digest_task.last_polled.elapsed() < MAX_POLL_INTERVAL
+            digest_task.at == at && digest_task.last_polled.elapsed() < DIGEST_TASK_EXPIRY
         };
         if let Some(running) = digest_task.as_mut().filter(is_same_request) {
             running.last_polled = Instant::now();
             let Some((data, digest_duration)) = running.data.get().copied() else {
-                return HeldData::Reading;
+                return DigestReply::Reading;
             };
             *digest_task = None;
             *self.0.digest_duration.lock() = digest_duration;
@@ -283,22 +297,22 @@ impl ComparisonState {
         let data = Arc::new(OnceLock::new());
         let (digests, slot) = (self.0.digests.clone(), Arc::clone(&data));
         let task = tokio::spawn(async move {
-            let result = match digests.at(at).await {
+            let result = match digests.compute_at(at).await {
                 Ok(Some((contents, digest_duration))) => {
                     let both = [contents.pairs, contents.idempotency];
-                    let data = HeldData::Digests(both.map(|digest| (digest.rows, digest.hash)));
+                    let data = DigestReply::Digests(both.map(|digest| (digest.rows, digest.hash)));
                     counters::COMPARISONS.observe(digest_duration);
                     (data, digest_duration)
                 }
                 // `Closed` means that the node is stopping.
-                Ok(None) | Err(StorageError::Closed) => (HeldData::NotThere, Duration::ZERO),
+                Ok(None) | Err(StorageError::Closed) => (DigestReply::NotThere, Duration::ZERO),
                 Err(error) => {
                     tracing::error!(
                         MESSAGE_ID = events::STORAGE_FAILED,
                         "Cannot read this node's data to compare it with other members: {}",
                         Chain(&error)
                     );
-                    (HeldData::NotThere, Duration::ZERO)
+                    (DigestReply::NotThere, Duration::ZERO)
                 }
             };
             // Only this task sets the slot.
@@ -311,7 +325,7 @@ impl ComparisonState {
             data,
             task,
         });
-        HeldData::Reading
+        DigestReply::Reading
     }
 
     /// How long this node took to read its data the last time.
@@ -339,7 +353,8 @@ impl ComparisonState {
         }
     }
 
-    /// Which of these members hold different data, as far as they were compared.
+    /// Describes the difference that the last comparison found, if any. Ignores the nodes for which
+    /// `is_member` is false.
     pub(super) fn difference(&self, is_member: impl Fn(u64) -> bool) -> Option<String> {
         let mut comparison = self.0.last_result.lock().clone();
         for group in &mut comparison.groups {
@@ -358,7 +373,11 @@ fn describe(comparison: &Comparison) -> String {
         format!("{nodes} {}", ids.join(", "))
     });
     let groups: Vec<_> = groups.collect();
-    format!("{} differ at entry {}", groups.join(" and "), comparison.at)
+    format!(
+        "{} differ after applying entry {}",
+        groups.join(" and "),
+        comparison.at
+    )
 }
 
 #[cfg(test)]
@@ -367,10 +386,10 @@ mod tests {
 
     #[test]
     fn nodes_with_equal_data_form_one_group_and_the_outlier_comes_first() {
-        let held = |keys| HeldData::Digests([(keys, 7), (0, 0)]);
-        let found = groups(vec![(3, held(5)), (1, held(5)), (2, held(6))]);
+        let reply = |keys| DigestReply::Digests([(keys, 7), (0, 0)]);
+        let found = groups(vec![(3, reply(5)), (1, reply(5)), (2, reply(6))]);
         assert_eq!(found, [vec![2], vec![1, 3]]);
-        assert_eq!(groups(vec![(1, held(5)), (2, held(5))]).len(), 1);
+        assert_eq!(groups(vec![(1, reply(5)), (2, reply(5))]).len(), 1);
     }
 
     #[test]
@@ -379,7 +398,7 @@ mod tests {
         let comparison = Comparison { at: 9, groups };
         assert_eq!(
             describe(&comparison),
-            "node 2 and nodes 1, 3 differ at entry 9"
+            "node 2 and nodes 1, 3 differ after applying entry 9"
         );
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn waits_for(local: &LocalNode, members: &RaftMembers) -> Vec<u64> {
         return Vec::new();
     }
     let levels = local.feature_levels(members.nodes().map(|(id, _)| *id));
-    let behind = levels.into_iter().filter(|(_, reads)| *reads < Some(next));
+    let behind = levels.into_iter().filter(|(_, level)| *level < Some(next));
     behind.map(|(id, _)| id).collect()
 }
 
@@ -44,11 +44,11 @@ pub(super) fn waits_for(local: &LocalNode, members: &RaftMembers) -> Vec<u64> {
 /// once the cluster uses the highest level that this release supports.
 pub(super) async fn raise(leader: &LeaderClient, machine: &dyn StateMachine) {
     let (raft, local) = (&leader.context.raft, leader.context.peers.local());
-    let mut before = None;
+    let mut previous_level = None;
     let mut waiting = LaggingMembers::default();
     loop {
         let level = machine.applied().feature_level;
-        if before.is_some_and(|before| level > before) {
+        if previous_level.is_some_and(|previous| level > previous) {
             tracing::info!(
                 MESSAGE_ID = events::FEATURE_LEVEL_RAISED,
                 ASPEN_FEATURE_LEVEL = level,
@@ -56,7 +56,7 @@ pub(super) async fn raise(leader: &LeaderClient, machine: &dyn StateMachine) {
                  its data any more"
             );
         }
-        before = Some(level);
+        previous_level = Some(level);
         local.set_feature_level(level);
         if level >= versions::feature_level() {
             return;
@@ -68,8 +68,8 @@ pub(super) async fn raise(leader: &LeaderClient, machine: &dyn StateMachine) {
             if let Some(common) = levels.into_values().min().flatten()
                 && common > level
             {
-                let level = Request::Level { level: common };
-                leader.propose_as_leader(level).await;
+                let request = Request::Level { level: common };
+                leader.propose_as_leader(request).await;
             }
             waiting.log_once(waits_for(local, members));
         }
@@ -77,11 +77,11 @@ pub(super) async fn raise(leader: &LeaderClient, machine: &dyn StateMachine) {
     }
 }
 
-/// The members that do not support the next feature level.
+/// The members that are not known to support the next feature level.
 #[derive(Default)]
 struct LaggingMembers {
     members: Vec<u64>,
-    /// `None` once the members were logged.
+    /// When `members` last changed; `None` once these members were logged.
     since: Option<Instant>,
 }
 

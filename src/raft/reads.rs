@@ -34,7 +34,7 @@ struct Store {
     condition: Arc<ApplyCondition>,
 }
 
-/// Where reads queue, one queue for each way to confirm them.
+/// The queues of waiting reads: one for each way to confirm a read, and one for stale reads.
 #[derive(Clone)]
 pub(super) struct Reads {
     linearizable: mpsc::UnboundedSender<PendingRead>,
@@ -136,11 +136,11 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
             let read = state_machine.get(&keys);
             (keys, read)
         });
-        let Ok((asked, read)) = reading.await else {
+        let Ok((returned_keys, read)) = reading.await else {
             // The thread ended unexpectedly, which the clients notice by the dropped answers.
             return;
         };
-        keys = asked;
+        keys = returned_keys;
         // `send` fails only if the client has gone away, so its result is ignored.
         match read {
             Ok(values) => {
@@ -150,7 +150,7 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
                 }
             }
             Err(error) => {
-                let error = failed(error);
+                let error = report_storage_failure(error);
                 for answer in answers.drain(..) {
                     let _ = answer.send(Err(error.clone()));
                 }
@@ -159,8 +159,9 @@ async fn answer(store: &Store, waiting: Vec<PendingRead>) {
     }
 }
 
-/// Logs why the state machine failed, and returns the error for the client.
-pub(super) fn failed(error: StorageError) -> RequestError {
+/// Logs why the state machine failed, and returns the error for the client. A closed state machine
+/// is not logged: it only means that the node stops.
+pub(super) fn report_storage_failure(error: StorageError) -> RequestError {
     if matches!(error, StorageError::Closed) {
         return RequestError::Stopping;
     }

@@ -44,10 +44,11 @@ async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
                 target: "aspen::raft",
                 MESSAGE_ID = events::MAJORITY_LOST,
                 ASPEN_TERM = term,
-                "This node, {id}, was elected in term {term} and leads nobody: it has not heard from a majority for {:.1} s",
+                "This node, {id}, was elected in term {term} and leads nobody: it has not heard \
+                 from a majority for {:.1} s",
                 silence.as_secs_f64()
             ),
-            // If another node leads now, `LastLogged::leader` logs that.
+            // If another node leads now, `LastLogged::log_leader` logs that.
             None if had_no_majority && leads => tracing::info!(
                 target: "aspen::raft",
                 MESSAGE_ID = events::MAJORITY_REGAINED,
@@ -64,7 +65,7 @@ async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
 /// node hears from that leader again.
 async fn watch_leader(raft: &Raft, local: &LocalNode, election: Duration) {
     let metrics = raft.metrics();
-    let mut silent = None;
+    let mut silent_leader = None;
     loop {
         sleep(election).await;
         let (leader, is_known, term) = {
@@ -74,13 +75,13 @@ async fn watch_leader(raft: &Raft, local: &LocalNode, election: Duration) {
             (leader, known.is_some(), now.current_term)
         };
         match leader {
-            Some(leader) if !is_known && silent != Some(leader) => tracing::warn!(
+            Some(leader) if !is_known && silent_leader != Some(leader) => tracing::warn!(
                 target: "aspen::raft",
                 MESSAGE_ID = events::LEADER_UNKNOWN,
                 ASPEN_TERM = term,
                 "Node {leader}, which led in term {term}, is silent: no leader is known"
             ),
-            Some(leader) if is_known && silent == Some(leader) => tracing::info!(
+            Some(leader) if is_known && silent_leader == Some(leader) => tracing::info!(
                 target: "aspen::raft",
                 MESSAGE_ID = events::LEADER_CHANGED,
                 ASPEN_LEADER = leader,
@@ -89,7 +90,7 @@ async fn watch_leader(raft: &Raft, local: &LocalNode, election: Duration) {
             ),
             _ => {}
         }
-        silent = leader.filter(|_| !is_known);
+        silent_leader = leader.filter(|_| !is_known);
     }
 }
 
@@ -99,7 +100,7 @@ pub(super) fn start(context: &Context) -> AbortHandle {
     let (raft, local) = (context.raft.clone(), Arc::clone(context.peers.local()));
     let (id, election) = (local.id(), context.election);
     let mut metrics = raft.server_metrics();
-    let leaders = async move {
+    let log_changes = async move {
         let mut logged = LastLogged {
             members: members(&metrics.borrow_watched().membership_config).unwrap_or_default(),
             ..LastLogged::default()
@@ -110,9 +111,9 @@ pub(super) fn start(context: &Context) -> AbortHandle {
                 let members = members(&now.membership_config);
                 (now.vote.leader_id.term, now.current_leader, members)
             };
-            logged.leader(id, term, leader);
+            logged.log_leader(id, term, leader);
             if let Some(members) = members {
-                logged.members(members);
+                logged.log_members(members);
             }
             if metrics.changed().await.is_err() {
                 return;
@@ -121,7 +122,7 @@ pub(super) fn start(context: &Context) -> AbortHandle {
     };
     let watching = tokio::spawn(async move {
         tokio::select! {
-            () = leaders => {}
+            () = log_changes => {}
             () = watch_majority(&raft, id, election) => {}
             () = watch_leader(&raft, &local, election) => {}
         }
@@ -144,7 +145,7 @@ fn members(membership: &RaftStoredMembers) -> Option<BTreeMap<u64, AddressAndRol
 
 impl LastLogged {
     /// Logs who leads, if the leader or the leader's term has changed.
-    fn leader(&mut self, id: u64, term: u64, leader: Option<u64>) {
+    fn log_leader(&mut self, id: u64, term: u64, leader: Option<u64>) {
         let has_changed = leader != self.leader || (leader.is_some() && term != self.term);
         if !has_changed {
             return;
@@ -187,10 +188,10 @@ impl LastLogged {
     }
 
     /// Logs each member that was added, changed or removed.
-    fn members(&mut self, members: BTreeMap<u64, AddressAndRole>) {
+    fn log_members(&mut self, members: BTreeMap<u64, AddressAndRole>) {
         for (id, role) in &members {
             match self.members.get(id) {
-                Some(before) if before == role => {}
+                Some(logged) if logged == role => {}
                 Some(_) => log_member(events::MEMBER_CHANGED, "is now", *id, role),
                 None => log_member(events::MEMBER_ADDED, "was added as", *id, role),
             }
@@ -238,7 +239,7 @@ mod tests {
                 (4, Some(3)),
                 (5, None),
             ] {
-                logged.leader(1, term, leader);
+                logged.log_leader(1, term, leader);
             }
         });
         assert_eq!(
@@ -261,11 +262,11 @@ mod tests {
         let lines = text_of("info", || {
             let mut logged = LastLogged::default();
             let one = (1, role("a:1", true));
-            logged.members(BTreeMap::from([one.clone()]));
-            logged.members(BTreeMap::from([one.clone()]));
-            logged.members(BTreeMap::from([one.clone(), (2, role("b:1", false))]));
-            logged.members(BTreeMap::from([one.clone(), (2, role("b:1", true))]));
-            logged.members(BTreeMap::from([one]));
+            logged.log_members(BTreeMap::from([one.clone()]));
+            logged.log_members(BTreeMap::from([one.clone()]));
+            logged.log_members(BTreeMap::from([one.clone(), (2, role("b:1", false))]));
+            logged.log_members(BTreeMap::from([one.clone(), (2, role("b:1", true))]));
+            logged.log_members(BTreeMap::from([one]));
         });
         assert_eq!(
             lines,

@@ -40,11 +40,12 @@ impl SnapshotFiles {
     }
 
     /// Counts a snapshot as on its way to a peer, until the returned handle is dropped.
-    pub(super) fn sending(&self) -> Arc<()> {
+    pub(super) fn count_as_sending(&self) -> Arc<()> {
         Arc::clone(&self.transfers)
     }
 
-    /// Whether a snapshot is being sent to a peer.
+    /// Whether a handle from [`Self::count_as_sending`] exists: a peer is receiving a snapshot, or
+    /// is catching up after one.
     pub(super) fn is_sending(&self) -> bool {
         Arc::strong_count(&self.transfers) > 1
     }
@@ -81,13 +82,13 @@ fn copy(
     let copied = machine.write_snapshot(path).and_then(|applied| {
         // Detect write errors now: a page that the disk failed to store may have been evicted from
         // the page cache, and reading it would return wrong data.
-        let marked = mark(&file).and_then(|()| durable::write_back(&file, 0, 0));
-        let marked = marked.and_then(|()| file.metadata());
-        let marked = marked.map_err(|source| StorageError::File {
+        let written = mark(&file).and_then(|()| durable::write_back(&file, 0, 0));
+        let metadata = written.and_then(|()| file.metadata());
+        let metadata = metadata.map_err(|source| StorageError::File {
             path: path.to_owned(),
             source,
         });
-        marked.map(|metadata| (applied, metadata.len()))
+        metadata.map(|metadata| (applied, metadata.len()))
     });
     // An unlinked file is gone when its last handle is closed.
     durable::remove(path)?;

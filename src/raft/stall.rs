@@ -16,9 +16,9 @@
 //!   [`RECOVERY_TIMEOUTS`] stall timeouts. So a series of slow syncs is logged as one stall. Full
 //!   disks and locks are logged where they are detected (`full_disk_and_locks`).
 //! - Two other problems are only reported: syncs that are too slow for an election
-//!   (`vote_durability`), and slow reads. The node keeps its leadership and still accepts writes.
-//!   Slow reads do not prove a fault: even a healthy disk may need seconds to read many keys that
-//!   are not cached.
+//!   (`vote_durability`), and slow reads. The node counts as not ready, but it keeps its leadership
+//!   and still accepts writes. Slow reads do not prove a fault: even a healthy disk may need
+//!   seconds to read many keys that are not cached.
 
 use std::cmp::max_by_key;
 use std::sync::Arc;
@@ -52,6 +52,7 @@ const SLOW_READ: Duration = Duration::from_secs(5);
 /// Tracks how long one part of the node has had pending work without completing any.
 struct ProgressTracker {
     name: &'static str,
+    /// The number of completed operations at the previous poll.
     done: u64,
     waited: Duration,
 }
@@ -87,6 +88,7 @@ struct Monitor {
 /// What one poll has found.
 #[derive(Clone, Copy, Default)]
 struct Observation {
+    /// Whether the log or the state machine has made no progress for the stall timeout.
     hangs: bool,
     /// Whether an operation hangs, or hung within the last [`RECOVERY_TIMEOUTS`] stall timeouts.
     is_stalled: bool,
@@ -113,7 +115,8 @@ impl StallMonitor {
     }
 }
 
-/// Starts the monitor. The monitor also enables elections, but not before `vote_lease` has expired.
+/// Starts the monitor. The monitor also enables elections, but not before `vote_lease` has expired,
+/// and not while the cluster is being formed.
 pub(super) fn watch(context: &Context, vote_lease: VoteLease, votes: Votes) -> StallMonitor {
     let monitor = Arc::new(Monitor {
         context: context.clone(),
@@ -195,16 +198,16 @@ impl Monitor {
     fn report_slow_disk(&self, reads_waited: Duration) {
         let Context { raft, gate, .. } = &self.context;
         let (condition, dir) = (&gate.condition, gate.space.dir().display());
-        let before = condition.disk_progress();
+        let previous = condition.disk_progress();
         // A stall or a full disk explains slow votes and reads, and has its own message.
-        if before.stall.is_some() || gate.waits_for_space().is_some() {
+        if previous.stall.is_some() || gate.waits_for_space().is_some() {
             return;
         }
         let leader = raft.server_metrics().borrow_watched().current_leader;
-        let votes = self.votes.too_slow(self.context.election);
+        let votes = self.votes.slow_sync_time(self.context.election);
         let votes = votes.filter(|_| leader.is_none()).map(SlowDisk::Votes);
         let slow = votes.or((reads_waited >= SLOW_READ).then_some(SlowDisk::Reads(reads_waited)));
-        match (before.slow, slow) {
+        match (previous.slow, slow) {
             (None, Some(slow)) => tracing::warn!(
                 target: "aspen::storage",
                 MESSAGE_ID = events::DISK_STALLED,
@@ -226,8 +229,8 @@ impl Monitor {
     fn report_stall(&self, part: &'static str, waited: Duration, hangs: bool, is_over: bool) {
         let gate = &self.context.gate;
         let (condition, dir) = (&gate.condition, gate.space.dir().display());
-        let before = condition.disk_progress().stall;
-        let stall = match (&before, hangs) {
+        let previous = condition.disk_progress().stall;
+        let stall = match (&previous, hangs) {
             (None, false) => return,
             // A full disk and a lock are logged where they are detected.
             (None, true) if gate.waits_for_space().is_some() || condition.lock().is_some() => {
@@ -249,7 +252,7 @@ impl Monitor {
                 hangs,
             }),
         };
-        match (&before, &stall) {
+        match (&previous, &stall) {
             (None, Some(stall)) => tracing::warn!(
                 target: "aspen::storage",
                 MESSAGE_ID = events::DISK_STALLED,

@@ -1,6 +1,8 @@
 //! Checks before consensus starts: the data must belong to this node, and log and state machine
-//! must belong together. `identity_records`: what the log records about its node.
-//! `state_matches_log`: whether the state machine contains the last writes of the log.
+//! must belong together.
+//!
+//! - `identity_records`: what the log records about its node.
+//! - `state_matches_log`: whether the state machine contains the last writes of the log.
 
 pub(super) mod identity_records;
 pub(super) mod state_matches_log;
@@ -102,9 +104,9 @@ pub enum StartError {
          true, and add them. To keep their data, do the same with this node"
     )]
     TwoClusters {
-        /// This node.
+        /// This node's id.
         own: u64,
-        /// The other one.
+        /// The id of the node that belongs to the other cluster.
         other: u64,
     },
     /// The initial members exceed the maximum number of voters.
@@ -117,7 +119,8 @@ pub enum StartError {
         /// How many there are.
         found: usize,
     },
-    /// The Raft log is missing, and this node is not alone in its cluster.
+    /// The Raft log is missing, the state machine has a cluster id, and this node has peers or is
+    /// configured to join a cluster.
     #[error("{0}")]
     NoLog(String),
     /// The state machine and the log belong to different clusters.
@@ -125,7 +128,7 @@ pub enum StartError {
         "the state machine belongs to cluster {found}, but the Raft log {} belongs to cluster \
          {recorded}: a backup can only begin a new cluster, and cannot join an existing one. Put \
          this node's own state machine back. Only if no other node is left, begin a new cluster \
-         with this one: {restore}",
+         with this state machine: {restore}",
         log.display()
     )]
     OtherCluster {
@@ -138,7 +141,7 @@ pub enum StartError {
         /// The commands that begin a new cluster with this state machine.
         restore: String,
     },
-    /// The recorded identity does not decode.
+    /// The recorded identity of this node, or of its peers, does not decode.
     #[error("the identity recorded in {} is damaged; restore the file from a backup", path.display())]
     Identity {
         /// The log.
@@ -172,7 +175,7 @@ pub enum StartError {
     /// The thread that applies entries cannot be started.
     #[error(transparent)]
     Thread(#[from] NoThread),
-    /// openraft refuses to start.
+    /// openraft refuses to start, the replay of the log fails, or a task of the start fails.
     #[error("consensus does not start: {0}")]
     Raft(String),
 }
@@ -241,7 +244,8 @@ pub(super) fn check_member(
 }
 
 /// Returns why a state machine without its log cannot take part in a cluster: the log held the
-/// votes and entries that this node has confirmed to other nodes. `None` if the node is alone.
+/// votes that this node gave and the entries that it acknowledged. `None` if the node is alone,
+/// both in `membership` and in its configuration, and is not configured to join a cluster.
 pub(super) fn orphan_reason(
     membership: &Membership,
     options: &NodeOptions,
@@ -268,6 +272,8 @@ pub(super) fn orphan_reason(
 }
 
 /// Refuses a state machine that belongs to a different cluster than the log, such as a backup.
+/// Accepts it if either id is still unknown, or if the state machine has yet to apply the entry
+/// that renames its cluster (see `NodeIdentity::since`).
 pub(super) fn check_cluster(
     recorded: Option<&NodeIdentity>,
     applied: &Applied,
@@ -278,8 +284,8 @@ pub(super) fn check_cluster(
     let (Some(identity), Some(found)) = (definitive, &applied.cluster) else {
         return Ok(());
     };
-    let reached = applied.last_applied.map(|last| last.index);
-    if *found == identity.cluster_id || reached < identity.since {
+    let applied_index = applied.last_applied.map(|last| last.index);
+    if *found == identity.cluster_id || applied_index < identity.since {
         return Ok(());
     }
     Err(StartError::OtherCluster {
@@ -341,16 +347,16 @@ pub(super) fn cluster_id(members: &BTreeMap<u64, String>) -> String {
 pub(super) struct LogAndState<'a> {
     /// The state machine's engine.
     pub(super) backend: &'static str,
-    /// The state machine.
+    /// What the state machine has applied.
     pub(super) applied: &'a Applied,
-    /// What the log holds.
+    /// The last purged entry and the last entry of the log.
     pub(super) bounds: Bounds,
     /// The id of the log entry at the state machine's last applied index, if the log has that
     /// entry.
     pub(super) at_applied: Option<LogId>,
     /// The last entry of the snapshot that was installed last, or was about to be installed.
     pub(super) installing: Option<LogId>,
-    /// The log, for the message.
+    /// The path of the log, for the message.
     pub(super) log: &'a Path,
     /// The commands by which a new cluster begins with the state machine.
     pub(super) restore: &'a dyn Fn() -> String,
@@ -361,7 +367,7 @@ pub(super) struct LogAndState<'a> {
 pub(super) fn check(input: &LogAndState<'_>) -> Result<(), StartError> {
     let Bounds { last_purged, last } = input.bounds;
     let log = input.log.display();
-    let at = |id: Option<LogId>| id.map_or("nothing".to_owned(), |id| id.to_string());
+    let describe = |id: Option<LogId>| id.map_or("nothing".to_owned(), |id| id.to_string());
     let applied = input.applied.last_applied;
     if let Some(applied) = applied {
         // The log may end before the state machine in one case: the node installed a snapshot, and
@@ -373,13 +379,13 @@ pub(super) fn check(input: &LogAndState<'_>) -> Result<(), StartError> {
                  the log is an older copy, or belongs to another node. Put the newer log back. \
                  {NEW_MEMBER}. Only if no other node is left, begin a new cluster with this state \
                  machine, which has more entries: {}",
-                at(last),
+                describe(last),
                 (input.restore)()
             )));
         }
-        if let Some(there) = input.at_applied.filter(|there| *there != applied) {
+        if let Some(in_log) = input.at_applied.filter(|in_log| *in_log != applied) {
             return Err(StartError::Inconsistent(format!(
-                "the state machine has applied {applied}, but the log {log} holds {there} at \
+                "the state machine has applied {applied}, but the log {log} holds {in_log} at \
                  that index; the two come from different nodes or times: restore both from one \
                  backup"
             )));
@@ -391,7 +397,7 @@ pub(super) fn check(input: &LogAndState<'_>) -> Result<(), StartError> {
         return Err(StartError::Inconsistent(format!(
             "the state machine has applied up to {}, but the log {log} was purged up to {purged}: \
              the entries between are gone. {}",
-            at(applied),
+            describe(applied),
             advice_for_older_state(input)
         )));
     }

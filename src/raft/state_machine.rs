@@ -1,10 +1,10 @@
 //! openraft's view of the state machine.
 //!
 //! Snapshots: a persistent state machine is its own snapshot. "Building" a snapshot makes the
-//! applied entries durable, so that the log may be purged up to there. A copy is made only when one
-//! is needed, and it contains the state at that moment ([`SnapshotData::Live`]). Copying a database
-//! of gigabytes at regular intervals, only to be allowed to shorten the log, would cost more than
-//! all writes together.
+//! applied entries durable, so that the log may be purged up to the last of them. The data is
+//! copied only when a peer needs it, and the copy contains the state at that moment
+//! ([`SnapshotData::Live`]). Copying a database of gigabytes at regular intervals, only to be
+//! allowed to shorten the log, would cost more than all writes together.
 //!
 //! An entry is applied only when it is also durable in this node's own log: the majority that
 //! committed it may consist of other nodes. Without this rule, the state machine could be ahead of
@@ -63,8 +63,8 @@ pub(super) type RaftSnapshot = Snapshot<RaftLeaderId, u64, openraft::BasicNode, 
 pub(super) struct Machine {
     pub(super) state_machine: Arc<dyn StateMachine>,
     pub(super) condition: Arc<ApplyCondition>,
-    /// This node's log, and how far it is durable.
     pub(super) log: Log,
+    /// How far `log` is durable.
     pub(super) durable: watch::Receiver<Durable>,
     /// Applies entries.
     pub(super) worker: Worker,
@@ -86,7 +86,8 @@ impl Machine {
             .map_err(io::Error::other)?
     }
 
-    /// Returns once the entry at `index` is durable in this node's own log.
+    /// Returns once the entry at `index` is durable in this node's own log. Fails if the log has
+    /// failed, or if the node stops meanwhile.
     async fn wait_until_durable(&mut self, index: u64) -> io::Result<()> {
         let reached = |durable: &Durable| durable.is_none_or(|next| next > index);
         loop {
@@ -114,9 +115,9 @@ impl Machine {
             if next >= end {
                 return Ok(());
             }
-            let upto = end.min(next + MAX_BATCH_ENTRIES as u64);
+            let batch_end = end.min(next + MAX_BATCH_ENTRIES as u64);
             let log = self.log.clone();
-            let entries = blocking(move || log.read(next..upto, MAX_BATCH_BYTES as u64)).await;
+            let entries = blocking(move || log.read(next..batch_end, MAX_BATCH_BYTES as u64)).await;
             let entries = entries
                 .map_err(io::Error::other)?
                 .map_err(io::Error::other)?;
@@ -154,18 +155,19 @@ impl Machine {
             sleep(pause).await;
         }
         let (machine, condition) = (Arc::clone(&self.state_machine), Arc::clone(&self.condition));
-        let applied_to = Arc::clone(&machine);
+        let machine_to_finish = Arc::clone(&machine);
         // From here on, only the disk, a lock or the worker thread can delay the entries.
         let _under_way = condition.applying.begin();
         let applying = self.worker.run(
             move || condition.retry_while_blocked(|| machine.apply(&entries)),
-            move || applied_to.finish_apply(),
+            move || machine_to_finish.finish_apply(),
         );
         applying.await.map_err(io::Error::other)?
     }
 }
 
-/// Persists `machine`, and returns its snapshot metadata for openraft; `None` while it is empty.
+/// Persists `machine`, and returns its snapshot metadata for openraft; `None` if nothing was
+/// applied. The memory engine persists nothing.
 fn persist(
     machine: &dyn StateMachine,
     condition: &ApplyCondition,
@@ -216,12 +218,12 @@ impl RaftStateMachine<Types> for Machine {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
-            let is_last = self.barrier.is_at(entry.log_id.index);
+            let is_at_barrier = self.barrier.is_at(entry.log_id.index);
             if let EntryPayload::Normal(request) = &entry.payload {
                 bytes += request.bytes();
             }
             batch.push((entry, responder));
-            if batch.len() == MAX_BATCH_ENTRIES || bytes >= MAX_BATCH_BYTES || is_last {
+            if batch.len() == MAX_BATCH_ENTRIES || bytes >= MAX_BATCH_BYTES || is_at_barrier {
                 bytes = 0;
                 self.apply_batch(std::mem::take(&mut batch)).await?;
             }
@@ -282,7 +284,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 }
 
-/// Makes the applied entries durable, on a thread of its own.
+/// Makes the applied entries durable. It works in the blocking pool, so applying continues.
 pub(super) struct Builder {
     state_machine: Arc<dyn StateMachine>,
     condition: Arc<ApplyCondition>,

@@ -30,7 +30,7 @@ pub trait Transport: Debug + Send + Sync {
     /// When none can be reached.
     fn connect(&self, to: Vec<SocketAddr>) -> BoxFuture<'_, io::Result<Box<dyn Connection>>>;
 
-    /// Listens.
+    /// Listens on the address `on`.
     ///
     /// # Errors
     /// When the address cannot be bound.
@@ -45,7 +45,8 @@ const LOOK_UP_TIME: Duration = Duration::from_millis(500);
 /// server answers. An outdated address is safe: the handshake checks which node answers there.
 static LAST_KNOWN: Mutex<BTreeMap<String, Vec<SocketAddr>>> = Mutex::new(BTreeMap::new());
 
-/// Resolves `host`, which has the form `HOST:PORT`. An IP address needs no lookup.
+/// Resolves `host`, which has the form `HOST:PORT`. An IP address needs no lookup. If the lookup
+/// of a name fails or is slow, returns the name's last known addresses, if it has any.
 pub(super) async fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse() {
         return Ok(vec![address]);
@@ -58,12 +59,12 @@ async fn resolve_with(
     resolver: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
 ) -> io::Result<Vec<SocketAddr>> {
     let cached = LAST_KNOWN.lock().get(host).cloned();
-    let found = look_up(host, resolver);
+    let lookup = look_up(host, resolver);
     let Some(cached) = cached else {
-        return found.await;
+        return lookup.await;
     };
-    match timeout(LOOK_UP_TIME, found).await {
-        Ok(Ok(now)) => Ok(now),
+    match timeout(LOOK_UP_TIME, lookup).await {
+        Ok(Ok(addresses)) => Ok(addresses),
         _ => Ok(cached),
     }
 }
@@ -82,25 +83,25 @@ async fn look_up(
     host: &str,
     resolver: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
 ) -> io::Result<Vec<SocketAddr>> {
-    let mut found = {
+    let mut state = {
         let mut lookups = LOOKUPS.lock();
         // If the sender is gone, the runtime of that lookup has ended.
         let running = lookups
             .get(host)
-            .filter(|found| found.has_changed().is_ok());
+            .filter(|state| state.has_changed().is_ok());
         match running {
-            Some(found) => found.clone(),
+            Some(state) => state.clone(),
             None => {
-                let (sender, found) = watch::channel(None);
-                lookups.insert(host.to_owned(), found.clone());
+                let (sender, state) = watch::channel(None);
+                lookups.insert(host.to_owned(), state.clone());
                 tokio::spawn(run_lookup(host.to_owned(), resolver, sender));
-                found
+                state
             }
         }
     };
-    let found = found.wait_for(Option::is_some).await;
-    let found = found.map_err(io::Error::other)?.clone();
-    found
+    let finished = state.wait_for(Option::is_some).await;
+    let result = finished.map_err(io::Error::other)?.clone();
+    result
         .unwrap_or_else(|| Ok(Vec::new()))
         .map_err(|error| io::Error::new(error.kind(), error))
 }
@@ -111,14 +112,14 @@ async fn run_lookup(
     sender: watch::Sender<LookupState>,
 ) {
     let name = host.clone();
-    let asked = NAMES.run(move || resolver(&name)).await;
-    let found = asked.unwrap_or_else(|error| Err(io::Error::other(error)));
-    if let Ok(found) = &found {
+    let joined = NAMES.run(move || resolver(&name)).await;
+    let result = joined.unwrap_or_else(|error| Err(io::Error::other(error)));
+    if let Ok(addresses) = &result {
         // Cache the result even if no caller waits for it any more.
-        LAST_KNOWN.lock().insert(host.clone(), found.clone());
+        LAST_KNOWN.lock().insert(host.clone(), addresses.clone());
     }
     LOOKUPS.lock().remove(&host);
-    sender.send_replace(Some(found.map_err(Arc::new)));
+    sender.send_replace(Some(result.map_err(Arc::new)));
 }
 
 /// Accepts connections.

@@ -1,4 +1,5 @@
-//! The types that consensus runs on, and how they map to the records on disk.
+//! The types that consensus runs on, and how they map to the records on disk. The `to_*`
+//! functions convert from openraft's types to ours, and the `from_*` functions convert back.
 //!
 //! Legacy nodes used openraft's defaults for ids, votes and leader ids (`leader_id_adv`), so
 //! openraft's types and the records have the same fields. The golden bytes in

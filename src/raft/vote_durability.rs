@@ -19,18 +19,19 @@ const MAX_AGE_TIMEOUTS: u32 = 5;
 /// Counts the pending votes, and keeps the sync times of the last two votes. Clones share the
 /// state.
 #[derive(Clone, Default)]
-pub(super) struct Votes(Arc<watch::Sender<Saving>>);
+pub(super) struct Votes(Arc<watch::Sender<VoteSyncs>>);
 
 #[derive(Default)]
-struct Saving {
+struct VoteSyncs {
     /// Votes for other nodes that are not durable yet.
     pending: usize,
     /// The last two votes that became durable, the later one last.
-    last: [Option<Saved>; 2],
+    last: [Option<SavedVote>; 2],
 }
 
 #[derive(Clone, Copy)]
-struct Saved {
+struct SavedVote {
+    /// When the vote became durable.
     at: Instant,
     /// The sync time, excluding the wait for the previous vote.
     took: Duration,
@@ -38,22 +39,22 @@ struct Saved {
 
 impl Votes {
     /// Records that a vote is being saved. Call the returned function once the vote is durable.
-    pub(super) fn saving(&self, is_for_other: bool) -> impl FnOnce() + Send + use<> {
-        let (saving, began) = (Arc::clone(&self.0), Instant::now());
-        saving.send_modify(|saving| saving.pending += usize::from(is_for_other));
+    pub(super) fn begin_save(&self, is_for_other: bool) -> impl FnOnce() + Send + use<> {
+        let (syncs, began) = (Arc::clone(&self.0), Instant::now());
+        syncs.send_modify(|syncs| syncs.pending += usize::from(is_for_other));
         move || {
-            saving.send_modify(|saving| {
-                saving.pending -= usize::from(is_for_other);
-                let (at, before) = (Instant::now(), saving.last[1]);
-                let took = at - before.map_or(began, |before| began.max(before.at));
-                saving.last = [before, Some(Saved { at, took })];
+            syncs.send_modify(|syncs| {
+                syncs.pending -= usize::from(is_for_other);
+                let (at, previous) = (Instant::now(), syncs.last[1]);
+                let took = at - previous.map_or(began, |previous| began.max(previous.at));
+                syncs.last = [previous, Some(SavedVote { at, took })];
             });
         }
     }
 
     /// Returns once all votes for other nodes are durable. If the log fails to save one of them,
     /// this never returns. Answers to other nodes wait for this.
-    pub(super) async fn durable(&self) {
+    pub(super) async fn wait_until_durable(&self) {
         if self.0.borrow().pending > 0 {
             // This cannot fail, because `self` holds the sender.
             let _ = self.0.subscribe().wait_for(|it| it.pending == 0).await;
@@ -62,7 +63,7 @@ impl Votes {
 
     /// The shorter sync time of the last two votes, if both are recent and both took longer than a
     /// candidate waits. Two votes are required, so that a single slow sync is not reported.
-    pub(super) fn too_slow(&self, election: Duration) -> Option<Duration> {
+    pub(super) fn slow_sync_time(&self, election: Duration) -> Option<Duration> {
         let [Some(first), Some(second)] = self.0.borrow().last else {
             return None;
         };

@@ -19,8 +19,8 @@ use crate::storage::log::Log;
 pub(super) struct VoteLease(Option<Instant>);
 
 impl VoteLease {
-    /// The lease that a node with this log may have granted before this start. A node that is alone
-    /// has granted none.
+    /// The lease that a node with this log may have granted before this start. A node that is
+    /// alone, or has never voted, has granted none.
     pub(super) fn of(log: &Log, alone: bool, election: Duration) -> Self {
         let has_voted = log.vote().is_some() && !alone;
         Self(has_voted.then(|| Instant::now() + VOTERS_LEASE.of(election)))
@@ -31,8 +31,8 @@ impl VoteLease {
         self.0.is_some_and(|end| Instant::now() < end)
     }
 
-    /// The earliest time at which the node stands for election; `None` (at once) if it is not
-    /// bound.
+    /// The earliest time at which the node stands for election; `None` (at once) if it cannot have
+    /// granted a lease. Each call adds a new random delay.
     pub(super) fn earliest_election(self, election: Duration) -> Option<Instant> {
         // Nodes that were started together must not all ask for votes at once.
         let pause = SHORTEST_WAIT.of(election).mul_f64(rand::random());

@@ -21,8 +21,9 @@ pub(super) fn handle_sigbus() {
     let _ = unsafe { sigaction(Signal::SIGBUS, &action) };
 }
 
-/// Makes SIGTERM end a wait for space in a mapped file, ten seconds later. The caller must handle
-/// SIGTERM itself: after this call, the signal no longer ends the process by default.
+/// After SIGTERM, a thread waits at most ten seconds for space in a mapped file, and then ends the
+/// process. The caller must handle SIGTERM itself: after this call, the signal no longer ends the
+/// process by default.
 pub fn end_waits_on_sigterm() {
     // If the registration fails, SIGKILL ends the wait.
     let _ = signal_hook::flag::register(SIGTERM, Arc::clone(&TERMINATED));
@@ -38,7 +39,7 @@ pub fn waiting_for_space() -> Option<String> {
     })
 }
 
-/// Threads that wait in [`wait_for_page`].
+/// The number of threads that wait in [`wait_for_page`].
 static WAITING: AtomicU32 = AtomicU32::new(0);
 /// Whether SIGTERM has come.
 static TERMINATED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
@@ -51,9 +52,11 @@ const SMALLEST_PAGE: usize = 4096;
 /// write-ahead log as a mapped file. A copy-on-write file system, such as btrfs, may need space
 /// whenever a page of that file is rewritten, long after the file got its length. No operation can
 /// return this error. So the thread retries until there is space, and only work that depends on
-/// this thread waits with it. After SIGTERM, the thread retries for ten more seconds.
+/// this thread waits with it. After SIGTERM, the thread retries for ten more seconds, and then the
+/// process exits.
 ///
-/// If the page cannot even be read, the process exits: the file was truncated, or the disk fails.
+/// If the page cannot even be read, the process exits at once: the file was truncated, or the disk
+/// fails.
 extern "C" fn wait_for_page(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
     static PAUSE: libc::timespec = libc::timespec {
         tv_sec: 0,

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 /// Bytes of memory available to this process and the files that it reads, together: the machine's
-/// memory, or the lowest limit of a control group above the process.
+/// memory, or the limit of the process's control group or of an ancestor, whichever is lowest.
 #[must_use]
 pub fn total() -> u64 {
     #[cfg(debug_assertions)]
@@ -47,8 +47,8 @@ fn limit(mounted: &Path, groups: &str) -> Option<u64> {
             _ => return None,
         };
         let group = root.join(path.trim_start_matches('/'));
-        let above = group.ancestors().take_while(|dir| dir.starts_with(&root));
-        above
+        let ancestors = group.ancestors().take_while(|dir| dir.starts_with(&root));
+        ancestors
             .flat_map(|dir| files.iter().map(move |file| dir.join(file)))
             .filter_map(|file: PathBuf| read(&file)?.trim().parse().ok())
             .min()

@@ -1,4 +1,4 @@
-//! Why a node ended without a request to stop.
+//! Why a node ends with an error: while it starts, serves or stops.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::storage::StorageError;
 use crate::telemetry::events;
 use crate::threads::NoThread;
 
-/// Why a node ended without a request to stop.
+/// Why a node ends with an error: while it starts, serves or stops.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NodeError {
     #[error(transparent)]
@@ -62,7 +62,7 @@ pub(super) enum NodeError {
     CloseTimeout,
     #[error("the node cannot continue: {0}")]
     Failed(String),
-    #[error("a thread of the node ended unexpectedly; please report this with the log")]
+    #[error("a thread of the node ended unexpectedly; please report this with the log messages")]
     Bug,
 }
 

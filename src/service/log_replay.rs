@@ -19,11 +19,12 @@ pub(super) struct ReplayProgress<'a> {
     state_machine: Arc<dyn StateMachine>,
     lock: LockReport,
     was_locked: bool,
-    seen: Option<u64>,
+    /// The index of the last applied entry, at the previous check.
+    last_applied: Option<u64>,
 }
 
 impl<'a> ReplayProgress<'a> {
-    /// For a node that starts with `options`.
+    /// Tells the start's watchdog that the replay begins, for a node that starts with `options`.
     pub(super) fn new(
         service: &'a Lifecycle,
         state_machine: Arc<dyn StateMachine>,
@@ -32,14 +33,14 @@ impl<'a> ReplayProgress<'a> {
         service.watchdog.step("replay");
         Self {
             service,
-            seen: applied(state_machine.as_ref()),
+            last_applied: applied_index(state_machine.as_ref()),
             state_machine,
             lock: options.lock_report.clone(),
             was_locked: false,
         }
     }
 
-    /// Called every [`INTERVAL`].
+    /// Reports newly applied entries, or a wait for a lock. Call it every [`INTERVAL`].
     pub(super) fn report_progress(&mut self) {
         let service = self.service;
         if let Some(lock) = self.lock.current() {
@@ -54,9 +55,9 @@ impl<'a> ReplayProgress<'a> {
             service.watchdog.step("replay");
             service.app_state.set(NodePhase::Starting);
         }
-        let now = applied(self.state_machine.as_ref());
-        if let Some(index) = now
-            && std::mem::replace(&mut self.seen, now) != now
+        let current = applied_index(self.state_machine.as_ref());
+        if let Some(index) = current
+            && std::mem::replace(&mut self.last_applied, current) != current
         {
             service
                 .notify
@@ -66,6 +67,6 @@ impl<'a> ReplayProgress<'a> {
     }
 }
 
-fn applied(state_machine: &dyn StateMachine) -> Option<u64> {
+fn applied_index(state_machine: &dyn StateMachine) -> Option<u64> {
     state_machine.applied().last_applied.map(|id| id.index)
 }

@@ -15,6 +15,7 @@ use crate::fs::names::DataDir;
 const STATE: &str = "/var/lib";
 
 /// Fails if this node would start empty although the service with the same configuration has data.
+/// Never fails if `node.data_dir` is set explicitly.
 pub(super) fn require_data_of_service(loaded: &Loaded) -> Result<(), NodeError> {
     let file = loaded.file.as_deref();
     let service = file.and_then(|file| {
@@ -36,7 +37,8 @@ pub(super) fn require_data_of_service(loaded: &Loaded) -> Result<(), NodeError> 
     }
 }
 
-/// The unit whose configuration `file` is, and its data directory.
+/// The unit that uses `file` as its configuration, and that unit's data directory. `None` if `file`
+/// is not in the directory of the default configuration file.
 fn service_of(file: &Path) -> Option<(String, PathBuf)> {
     let (default, state) = (Path::new(config::DEFAULT_FILE), Path::new(STATE));
     if file == default {

@@ -17,8 +17,9 @@ use crate::raft::{self, MigrationProgress};
 use crate::threads;
 
 impl Lifecycle {
-    /// Migrates on a thread of its own; `None` if a stop was requested.
-    pub(super) async fn prepare(
+    /// Prepares the data directory, and migrates it if necessary. Returns `None` if a stop was
+    /// requested.
+    pub(super) async fn migrate(
         &mut self,
         locked: &Arc<LockedDir>,
         signals: &mut Signals,
@@ -66,7 +67,7 @@ impl Lifecycle {
                 result = &mut finished => break result,
                 never = &mut announcing => match never {},
                 signal = signals.next() => match signal {
-                    Signal::Stop(cause) => self.stop_requested(cause),
+                    Signal::Stop(cause) => self.begin_stop(cause),
                     Signal::Reload => self.reload(),
                 },
             }

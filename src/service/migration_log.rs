@@ -8,7 +8,7 @@ use crate::migration::progress::{LogTakenOver, MigrationEvent, suggests_a_fault}
 use crate::statefile::reader::Unsortable;
 use crate::telemetry::{Chain, events, milliseconds};
 
-fn companions_left(paths: &[PathBuf], dir: &Path) {
+fn warn_companions_left(paths: &[PathBuf], dir: &Path) {
     tracing::warn!(
         target: "aspen::migration",
         MESSAGE_ID = events::COMPANIONS_LEFT,
@@ -20,7 +20,7 @@ fn companions_left(paths: &[PathBuf], dir: &Path) {
     );
 }
 
-fn data_missing(config: &Path, dir: &Path) {
+fn warn_data_missing(config: &Path, dir: &Path) {
     let config = config.display();
     tracing::warn!(
         target: "aspen::migration",
@@ -43,7 +43,7 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
             "Removed {} partial files of an interrupted migration",
             paths.len()
         ),
-        MigrationEvent::CompanionsLeft(paths) => companions_left(paths, dir),
+        MigrationEvent::CompanionsLeft(paths) => warn_companions_left(paths, dir),
         MigrationEvent::BackedUp { source, backup } => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::MIGRATION_BACKUP,
@@ -53,9 +53,9 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
             "The backup is {}",
             backup.display()
         ),
-        MigrationEvent::StaysShared { database, error } => stays_shared(database, *error),
-        MigrationEvent::LogTakenOver(done) => taken_over(done),
-        MigrationEvent::ReadInKeyOrder { source, why } => read_in_key_order(source, why),
+        MigrationEvent::StaysShared { database, error } => warn_stays_shared(database, *error),
+        MigrationEvent::LogTakenOver(done) => log_takeover(done),
+        MigrationEvent::ReadInKeyOrder { source, why } => log_read_in_key_order(source, why),
         MigrationEvent::BookkeepingRebuilt(path) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::SOURCE_REBUILT,
@@ -63,7 +63,7 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
             "{} has a damaged allocator state, which was rebuilt in memory; every row passes its checksum",
             path.display()
         ),
-        MigrationEvent::NotRetired { source, error } => not_retired(source, *error),
+        MigrationEvent::NotRetired { source, error } => warn_not_retired(source, *error),
         MigrationEvent::HistoryFailed(error) => tracing::warn!(
             target: "aspen::migration",
             MESSAGE_ID = events::RECORD_NOT_WRITTEN,
@@ -90,10 +90,10 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
             target: "aspen::migration",
             MESSAGE_ID = events::BACKUPS_NOT_REMOVED,
             ASPEN_DATA_DIR = %dir.display(),
-            "Old backups were not removed: {}",
+            "The removal of old backups failed: {}",
             Chain(*error)
         ),
-        MigrationEvent::DataMissing(config) => data_missing(config, dir),
+        MigrationEvent::DataMissing(config) => warn_data_missing(config, dir),
         MigrationEvent::ConfigRewritten(path) => tracing::info!(
             target: "aspen::migration",
             MESSAGE_ID = events::CONFIG_REWRITTEN,
@@ -113,9 +113,9 @@ pub(super) fn log(event: &MigrationEvent<'_>, dir: &Path) {
     }
 }
 
-fn read_in_key_order(source: &Path, why: &Unsortable) {
+fn log_read_in_key_order(source: &Path, why: &Unsortable) {
     if suggests_a_fault(why) {
-        return sorting_failed(source, why);
+        return warn_sorting_failed(source, why);
     }
     let (source, why) = (source.display(), Chain(why));
     tracing::info!(
@@ -125,7 +125,7 @@ fn read_in_key_order(source: &Path, why: &Unsortable) {
     );
 }
 
-fn sorting_failed(source: &Path, why: &Unsortable) {
+fn warn_sorting_failed(source: &Path, why: &Unsortable) {
     let (source, why) = (source.display(), Chain(why));
     tracing::warn!(
         target: "aspen::migration",
@@ -135,7 +135,7 @@ fn sorting_failed(source: &Path, why: &Unsortable) {
     );
 }
 
-fn not_retired(source: &Path, error: &(dyn Error + 'static)) {
+fn warn_not_retired(source: &Path, error: &(dyn Error + 'static)) {
     tracing::warn!(
         target: "aspen::migration",
         MESSAGE_ID = events::SOURCE_NOT_RETIRED,
@@ -147,7 +147,7 @@ fn not_retired(source: &Path, error: &(dyn Error + 'static)) {
     );
 }
 
-fn stays_shared(database: &Path, error: &(dyn Error + 'static)) {
+fn warn_stays_shared(database: &Path, error: &(dyn Error + 'static)) {
     tracing::warn!(
         target: "aspen::migration",
         MESSAGE_ID = events::DATABASE_SHARED,
@@ -159,7 +159,7 @@ fn stays_shared(database: &Path, error: &(dyn Error + 'static)) {
     );
 }
 
-fn taken_over(done: &LogTakenOver) {
+fn log_takeover(done: &LogTakenOver) {
     let milliseconds = milliseconds(done.took);
     tracing::info!(
         target: "aspen::migration",

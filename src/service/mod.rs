@@ -1,19 +1,21 @@
 //! The node's lifecycle: start order, signals, stop order.
 //!
-//! 1. Load the configuration; set up the log.
+//! 1. Load the configuration; set up the text log.
 //! 2. Take the data-directory lock.
-//! 3. Bind the HTTP listener; from here on health answers 503 with progress.
+//! 3. Bind the HTTP listener; until the node is ready, `/health` answers 503 with progress.
 //! 4. Migrate what has to be migrated.
 //! 5. Open storage.
 //! 6. Start consensus, which replays the Raft log; send `READY=1`.
 //! 7. Until a signal to stop: reload on SIGHUP, ping the watchdog.
 //! 8. `STOPPING=1`, hand leadership over, finish requests, close storage, exit 0.
 //!
-//! A signal to stop during step 4 stops the migration; the data is then unchanged and the exit is
-//! clean. Until the node is ready, a signal to stop ends the process within 2 s, whatever it is
-//! waiting for. The event loop never blocks: migration and storage work happen on other threads, so
-//! that the watchdog can distinguish a hang from work. From step 1 to 6 the start's own watchdog
-//! checks for progress (`start_watchdog`).
+//! A signal to stop during step 4 stops the migration, and the exit is clean. The data is then
+//! unchanged, unless the migration had passed its commit point. Until the node is ready, a signal
+//! to stop ends the process within 2 s, whatever it is waiting for.
+//!
+//! The event loop never blocks: migration and storage work happen on other threads, so that the
+//! service manager's watchdog can distinguish a hang from work. From step 1 to 6 the start's own
+//! watchdog checks for progress (`start_watchdog`).
 
 mod arguments;
 mod error;
@@ -64,14 +66,14 @@ use crate::threads;
 /// disk. A migration needs the same number.
 const OTHER_THREADS: usize = 9;
 
-/// Name and version, for records.
+/// Name and version, for the record of a migration.
 const PROGRAM: &str = concat!("aspen-node ", env!("CARGO_PKG_VERSION"));
 
 /// Runs a node until a stop is requested, and returns the exit code.
 #[must_use]
 pub fn run(arguments: &NodeArguments) -> Exit {
     let notify = Notify::from_env();
-    // Flushes the log even if this thread panics.
+    // Flushes the text log even if this thread panics.
     let _flush = telemetry::FlushOnDrop;
     let exit = start(arguments, &notify).unwrap_or_else(|(error, exit)| {
         // Logging is not set up yet, so print to standard error.
@@ -147,11 +149,13 @@ fn early_failure<E: std::error::Error + 'static>(
     }
 }
 
+/// The state that steps 2 to 8 share.
 struct Lifecycle {
     configuration: Arc<Configuration>,
     notify: Notify,
     watchdog: StartWatchdog,
     app_state: AppState,
+    /// Set when a stop is requested. The migration polls it.
     stop: Arc<AtomicBool>,
     began: Instant,
     /// The phase in which a migration failed.
@@ -228,9 +232,9 @@ impl Lifecycle {
         mut signals: Signals,
     ) -> Result<(), NodeError> {
         let address = self.settings().http.listen;
-        let listen = |source| NodeError::Listen { address, source };
-        let listener = TcpListener::bind(address).await.map_err(listen)?;
-        let address = listener.local_addr().map_err(listen)?;
+        let listen_error = |source| NodeError::Listen { address, source };
+        let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+        let address = listener.local_addr().map_err(listen_error)?;
         let (drain, draining) = oneshot::channel::<()>();
         let mut server = tokio::spawn(http::serve(
             listener,
@@ -264,7 +268,7 @@ impl Lifecycle {
         Ok(())
     }
 
-    /// Steps 4 to 7. Returns the node to stop; none after a signal to stop during the start.
+    /// Steps 4 to 7. Returns the node to stop; `None` after a signal to stop during the start.
     async fn start_and_serve(
         &mut self,
         locked: &Arc<LockedDir>,
@@ -272,7 +276,7 @@ impl Lifecycle {
         signals: &mut Signals,
         server: &mut tokio::task::JoinHandle<std::io::Result<()>>,
     ) -> Result<Option<Node>, NodeError> {
-        let Some(prepared) = self.prepare(locked, signals).await? else {
+        let Some(prepared) = self.migrate(locked, signals).await? else {
             return Ok(None);
         };
         if let Some(record) = &prepared.record {
@@ -307,7 +311,7 @@ impl Lifecycle {
         else {
             return Ok(None);
         };
-        signals.serving();
+        signals.mark_serving();
         self.watchdog.end();
         self.app_state.set(NodePhase::Serving(node.clone()));
         let milliseconds = telemetry::milliseconds(self.began.elapsed());
@@ -320,7 +324,7 @@ impl Lifecycle {
             "Ready after {milliseconds} ms: {backend} on {scheme}://{address}"
         );
         let ready = format!("Ready: {backend} on {scheme}://{address}");
-        // Write the log before `READY=1`. An error here is a panic, which is logged already.
+        // Flush the text log before `READY=1`. An error here is a panic, which is logged already.
         let _ = blocking(telemetry::flush_unless_stuck).await;
         self.notify.ready(&ready);
         // Log rotation sends SIGHUP only to nodes that are ready. This start may have taken hours
@@ -350,7 +354,7 @@ impl Lifecycle {
                 _ = polls.tick() => progress.report_progress(),
                 signal = signals.next() => match signal {
                     Signal::Stop(cause) => {
-                        self.stop_requested(cause);
+                        self.begin_stop(cause);
                         break Ok(None);
                     }
                     Signal::Reload => self.reload(),
@@ -389,7 +393,8 @@ impl Lifecycle {
         }
     }
 
-    fn stop_requested(&self, cause: &'static str) {
+    /// Sets the stop flag, and tells the journal and the service manager that the node stops.
+    fn begin_stop(&self, cause: &'static str) {
         self.stop.store(true, Ordering::Relaxed);
         tracing::info!(
             MESSAGE_ID = events::NODE_STOPPING,
@@ -399,7 +404,7 @@ impl Lifecycle {
         self.notify.stopping("Stopping");
     }
 
-    /// Reloads the configuration in the background.
+    /// Reloads the configuration in the background, while the node is still starting.
     fn reload(&self) {
         let configuration = Arc::clone(&self.configuration);
         tokio::spawn(blocking(move || configuration.reload(None)));
@@ -410,8 +415,9 @@ fn system_error(operation: &'static str) -> impl Fn(std::io::Error) -> NodeError
     move |source| NodeError::System { operation, source }
 }
 
-/// Threads of the event loop: half the processors. The log, the state machine and the kernel's
-/// network stack need the other half, and idle threads that poll for work take time from busy ones.
+/// The number of threads of the event loop: half the processors. The Raft log, the state machine
+/// and the kernel's network stack need the other half, and idle threads that poll for work take
+/// time from busy ones.
 fn workers() -> usize {
     std::thread::available_parallelism().map_or(1, |processors| processors.get().div_ceil(2))
 }

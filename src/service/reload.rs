@@ -27,7 +27,8 @@ pub(super) struct Configuration {
 
 impl Configuration {
     /// Applies the settings that can change while the node runs, and logs those that need a
-    /// restart. Errors are logged and returned.
+    /// restart. `node` is `None` during the start. Errors are logged and returned, except a failure
+    /// to reopen the log file, which is only logged.
     pub(super) fn reload(&self, node: Option<&Node>) -> Vec<String> {
         let mut file_had_values = self.file_had_values.lock();
         let is_log_reopened = self.reopen_log();
@@ -55,7 +56,10 @@ impl Configuration {
         }
         let http = self.reload_tls_and_auth(&loaded.settings.http);
         let peers = self.reload_peer_credentials(node, &loaded.settings.cluster);
-        let log_file = if is_log_reopened { ", log file" } else { "" };
+        let log_file = match self.loaded.settings.log.file {
+            Some(_) if is_log_reopened => ", log file",
+            _ => "",
+        };
         let has_peer_credentials = self.loaded.settings.cluster.protection().is_some();
         let credentials = match (&http, &peers) {
             (Ok(true), Ok(true)) => ", secrets and certificates",
@@ -106,7 +110,7 @@ impl Configuration {
         }
     }
 
-    /// Reopens the log file by its name, after a rotation. Returns false if that failed.
+    /// Reopens the log file, if there is one, after a rotation. Returns false if that failed.
     pub(super) fn reopen_log(&self) -> bool {
         let reopened = self.log.reopen_file();
         if let Err(error) = &reopened {
@@ -121,8 +125,8 @@ impl Configuration {
         reopened.is_ok()
     }
 
-    /// Applies the new certificate, tokens and limits, if nothing else in `[http]` has changed.
-    /// Returns whether they were applied, or the error message.
+    /// Applies the new certificate, tokens and limits, unless another change in `[http]` needs a
+    /// restart. Returns whether they were applied, or the error message.
     fn reload_tls_and_auth(&self, newer: &HttpSettings) -> Result<bool, String> {
         if self.loaded.settings.http.needs_a_restart_for(newer) {
             return Ok(false);
@@ -151,10 +155,10 @@ impl Configuration {
         node: Option<&Node>,
         newer: &ClusterSettings,
     ) -> Result<bool, String> {
-        let own = self.loaded.settings.cluster.protection();
-        let (node, newer) = match (node, own, newer.protection()) {
+        let old = self.loaded.settings.cluster.protection();
+        let (node, newer) = match (node, old, newer.protection()) {
             (_, None, None) => return Ok(true),
-            (Some(node), Some(own), Some(newer)) if discriminant(&own) == discriminant(&newer) => {
+            (Some(node), Some(old), Some(newer)) if discriminant(&old) == discriminant(&newer) => {
                 (node, newer)
             }
             _ => return Ok(false),
@@ -182,10 +186,11 @@ impl Configuration {
 /// Warns about certificates in use that have come close to expiry while the node ran.
 pub(super) fn warn_of_expiry(settings: &Settings) {
     let (http, peers) = (settings.http.tls(), settings.cluster.tls());
-    let own = http.map(|(path, _)| (path.to_owned(), counters::CERTIFICATE_EXPIRY.get()));
+    let http_certificate =
+        http.map(|(path, _)| (path.to_owned(), counters::CERTIFICATE_EXPIRY.get()));
     let peer_certificate =
         peers.map(|files| (files.certificate, counters::PEER_CERTIFICATE_EXPIRY.get()));
-    for (path, expiry) in own.into_iter().chain(peer_certificate) {
+    for (path, expiry) in http_certificate.into_iter().chain(peer_certificate) {
         let warning = certificate::expiry_warning(&path, expiry, SystemTime::now());
         if let Some(warning) = warning.filter(|_| expiry > 0) {
             tracing::warn!(

@@ -16,15 +16,15 @@ use crate::storage::StateMachine;
 use crate::telemetry::{self, events};
 
 /// How often the node checks whether the data directory still exists. Writes to removed files can
-/// continue for at most this long.
+/// continue until the next check.
 const DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often to resend messages that did not fit into the service manager's queue, and to check
 /// whether the status has changed.
-const RETRY: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the node checks whether certificates expire soon.
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Lifecycle {
     pub(super) async fn serve_until_stopped(
@@ -46,19 +46,22 @@ impl Lifecycle {
         }
         // Without a watchdog a ping does nothing, so the interval of one hour is arbitrary.
         let mut watchdog_pings = interval(watchdog.unwrap_or(Duration::from_secs(3600)));
-        let mut expiry_checks = interval_at(Instant::now() + DAY, DAY);
-        let mut retries = interval(RETRY);
+        let mut expiry_checks = interval_at(
+            Instant::now() + EXPIRY_CHECK_INTERVAL,
+            EXPIRY_CHECK_INTERVAL,
+        );
+        let mut status_checks = interval(STATUS_INTERVAL);
         // After the process was suspended, these timers must not fire once for every missed tick.
-        for ticks in [&mut watchdog_pings, &mut retries] {
+        for ticks in [&mut watchdog_pings, &mut status_checks] {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
         let mut status = ready_line.to_owned();
-        let mut lost = std::pin::pin!(wait_for_data_loss(locked, state_machine));
+        let mut data_loss = std::pin::pin!(wait_for_data_loss(locked, state_machine));
         let mut failed = std::pin::pin!(node.failed());
         loop {
             tokio::select! {
                 _ = watchdog_pings.tick() => self.notify.ping_watchdog(),
-                _ = retries.tick() => {
+                _ = status_checks.tick() => {
                     self.notify.retry();
                     let new_status = status_line(ready_line, node);
                     if new_status != status {
@@ -66,17 +69,17 @@ impl Lifecycle {
                         status = new_status;
                     }
                 }
-                error = &mut lost => return Err(error),
+                error = &mut data_loss => return Err(error),
                 _ = expiry_checks.tick() => reload::warn_of_expiry(self.settings()),
                 signal = signals.next() => match signal {
                     Signal::Stop(cause) => {
-                        self.stop_requested(cause);
+                        self.begin_stop(cause);
                         return Ok(());
                     }
                     Signal::Reload => self.reload_serving(node, ready_line),
                 },
                 () = self.app_state.stop_requested() => {
-                    self.stop_requested("POST /admin/shutdown");
+                    self.begin_stop("POST /admin/shutdown");
                     return Ok(());
                 }
                 reason = &mut failed => return Err(cause_of_failure(reason, state_machine).await),
@@ -91,7 +94,8 @@ impl Lifecycle {
     }
 
     /// Like [`reload`](Self::reload), and also notifies the service manager. Errors stay in the
-    /// status until a reload succeeds, because operators look for them there.
+    /// status, because operators look for them there. The next reload, or a change of
+    /// [`status_line`], replaces them.
     fn reload_serving(&self, node: &Node, ready_line: &str) {
         self.notify.reloading("Reloading");
         let (configuration, node) = (Arc::clone(&self.configuration), node.clone());
@@ -117,7 +121,7 @@ impl Lifecycle {
 }
 
 /// The line that `systemctl status` shows. It says if the node is barred or removed. The other
-/// members report such a node only as unreachable, so the operator looks here for the reason.
+/// members report such a node only as unreachable, so the operator needs this line for the reason.
 fn status_line(ready_line: &str, node: &Node) -> String {
     let status = node.status();
     match (status.barred, status.membership) {

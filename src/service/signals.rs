@@ -15,7 +15,7 @@ use crate::threads;
 /// The request that a signal makes of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Signal {
-    /// Stop cleanly; the name of the signal.
+    /// Stop cleanly. Holds the name of the signal.
     Stop(&'static str),
     /// Reload the configuration.
     Reload,
@@ -47,7 +47,7 @@ impl Signals {
         let mut signals = Listener::new([SIGTERM, SIGINT, SIGHUP])?;
         let (sender, received) = unbounded_channel();
         let serving = Arc::new(AtomicBool::new(false));
-        let serves = Arc::clone(&serving);
+        let is_serving = Arc::clone(&serving);
         // A SIGHUP that has been pending since `hold_signals` is delivered to this thread.
         threads::start_for_signals("signals", move || {
             for signal in signals.forever() {
@@ -58,20 +58,20 @@ impl Signals {
                 };
                 // If the receiver is gone, the process is about to end.
                 let _ = sender.send(signal);
-                if matches!(signal, Signal::Stop(_)) && !serves.load(Ordering::Relaxed) {
-                    threads::end_process_unless(&serves, Exit::Ok);
+                if matches!(signal, Signal::Stop(_)) && !is_serving.load(Ordering::Relaxed) {
+                    threads::end_process_unless(&is_serving, Exit::Ok);
                 }
             }
         })?;
         Ok(Self { received, serving })
     }
 
-    /// Marks the node as serving: from now on a stop takes as long as the requests need.
-    pub(super) fn serving(&self) {
+    /// Marks the node as serving: from now on [`threads::STOP_WITHIN`] does not limit a stop.
+    pub(super) fn mark_serving(&self) {
         self.serving.store(true, Ordering::Relaxed);
     }
 
-    /// The next signal, whenever it comes.
+    /// Waits for the next signal.
     pub(super) async fn next(&mut self) -> Signal {
         match self.received.recv().await {
             Some(signal) => signal,

@@ -1,8 +1,8 @@
 //! The start's own watchdog: a start that makes no progress aborts, and names the step.
 //!
 //! systemd has a start timeout, but `systemctl daemon-reload` discards its extensions, and systemd
-//! then kills a healthy migration. So the unit sets no timeout, and a thread here detects a hang.
-//! That thread depends only on counters, not on the event loop, the disk or the log.
+//! then kills a healthy migration. So the unit sets no timeout, and a thread of the node detects a
+//! hang. That thread depends only on counters, not on the event loop, the disk or the text log.
 //!
 //! Both a report from a step and disk I/O of the process count as progress: redb may read a whole
 //! file, for longer than the limit, before it reports anything.
@@ -23,7 +23,7 @@ use crate::threads::{self, NoThread};
 const LIMIT: Duration = Duration::from_secs(5 * 60);
 /// The number of checks within [`LIMIT`]. The watchdog counts checks instead of measuring time. So
 /// time in which the process or the machine was suspended is not mistaken for a hang.
-const POLLS_PER_TIMEOUT: u32 = 300;
+const POLLS_PER_LIMIT: u32 = 300;
 /// After each progress report, the service manager is asked to extend its timeout, if any, by this
 /// much. It is longer than the slowest step that cannot report progress: an fsync of much cached
 /// data to a slow disk.
@@ -31,12 +31,13 @@ const EXTENSION: Duration = Duration::from_secs(120);
 
 /// A handle to the start's watchdog. All clones report to the same thread.
 #[derive(Clone)]
-pub(super) struct StartWatchdog(Arc<Start>);
+pub(super) struct StartWatchdog(Arc<StartProgress>);
 
-struct Start {
+struct StartProgress {
     notify: Notify,
+    /// The number of reports so far.
     progress: AtomicU64,
-    /// Held only while it is read or replaced.
+    /// The name of the current step. The lock is held only to read or replace the name.
     step: Mutex<&'static str>,
     is_over: AtomicBool,
 }
@@ -59,7 +60,7 @@ impl StartWatchdog {
     /// # Errors
     /// When the thread cannot be started.
     pub(super) fn start(notify: &Notify) -> Result<Self, NoThread> {
-        let start = Arc::new(Start {
+        let start = Arc::new(StartProgress {
             notify: notify.clone(),
             progress: AtomicU64::new(0),
             step: Mutex::new("configuration"),
@@ -88,17 +89,21 @@ impl StartWatchdog {
     }
 }
 
-impl Start {
+impl StartProgress {
     fn watch(&self, limit: Duration) {
-        let (mut seen, mut polls) = ((0, 0), 0);
-        while polls < POLLS_PER_TIMEOUT {
-            std::thread::sleep(limit / POLLS_PER_TIMEOUT);
+        let (mut previous, mut idle_polls) = ((0, 0), 0);
+        while idle_polls < POLLS_PER_LIMIT {
+            std::thread::sleep(limit / POLLS_PER_LIMIT);
             if self.is_over.load(Ordering::Relaxed) {
                 return;
             }
             let progress = (self.progress.load(Ordering::Relaxed), megabytes_of_io());
-            polls = if progress == seen { polls + 1 } else { 0 };
-            seen = progress;
+            idle_polls = if progress == previous {
+                idle_polls + 1
+            } else {
+                0
+            };
+            previous = progress;
         }
         // Use `try_lock`: a thread that hangs while it holds the lock must not block the watchdog.
         let step = self.step.try_lock().map_or("unknown", |step| *step);

@@ -1,5 +1,5 @@
-//! Where a migration's progress goes: the service manager's status and
-//! timeout, `/health`, and the log.
+//! Reports a migration's progress to the service manager, the start's watchdog, `/health` and
+//! `/metrics`, and the journal or the text log.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,6 +23,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The progress, in percent, from which the remaining time is reported. Earlier estimates are
 /// unreliable.
 const MIN_ESTIMATE_PERCENT: f64 = 5.0;
+/// The name that is reported as the phase until the first [`Phase`] begins.
+const INSPECT: &str = "inspect";
 
 #[derive(Clone, Copy)]
 struct PhaseProgress {
@@ -35,21 +37,23 @@ struct PhaseProgress {
 #[derive(Default)]
 struct ReporterState {
     work: BTreeMap<Phase, PhaseProgress>,
-    reported: Option<Instant>,
-    /// The sizes in bytes of the redb file and of the Raft log; 0 if that file is not being migrated.
+    reported_at: Option<Instant>,
+    /// The size of the state machine's redb file; 0 if that file is not being migrated.
     redb_bytes: u64,
+    /// The size of the Raft log; 0 if the Raft log is not being migrated.
     log_bytes: u64,
-    /// The same files, as shown to operators.
+    /// The files that are being migrated, as shown to operators.
     files: Vec<http::KeptFile>,
 }
 
 impl ReporterState {
-    /// The current phase: the earliest that is not finished.
+    /// The name of the earliest phase that has begun and is not finished. It is [`INSPECT`] if none
+    /// has begun, and "publish" if all that have begun are finished, even if more will follow.
     fn phase(&self) -> &'static str {
         let unfinished = self.work.iter().find(|(_, work)| work.ended.is_none());
         match unfinished {
             Some((phase, _)) => phase.name(),
-            None if self.work.is_empty() => "inspect",
+            None if self.work.is_empty() => INSPECT,
             None => "publish",
         }
     }
@@ -67,7 +71,7 @@ impl ReporterState {
     /// Notes a file that is kept as a backup.
     fn add_file(&mut self, file: &Path, bytes: u64) {
         self.files.push(http::KeptFile {
-            name: name(file),
+            name: file_name(file),
             bytes,
             backup: None,
         });
@@ -75,10 +79,10 @@ impl ReporterState {
 
     /// Notes under which name a file is kept.
     fn set_backup(&mut self, file: &Path, backup: &Path) {
-        let file = name(file);
+        let file = file_name(file);
         let mut files = self.files.iter_mut();
         if let Some(kept) = files.find(|kept| kept.name == file) {
-            kept.backup = Some(name(backup));
+            kept.backup = Some(file_name(backup));
         }
     }
 
@@ -145,7 +149,7 @@ impl Reporter {
         app_state: AppState,
         dir: &DataDir,
     ) -> Self {
-        watchdog.step("inspect");
+        watchdog.step(INSPECT);
         Self {
             notify,
             watchdog,
@@ -180,7 +184,7 @@ impl Reporter {
         );
     }
 
-    /// Logs the migration, if this start completed one. Storage may be opened now.
+    /// Logs the migration to SQLite, if this start completed one.
     pub(super) fn completed(&self, prepared: &Prepared) {
         let Some(record) = prepared.record.as_ref().filter(|_| prepared.migrated_now) else {
             return;
@@ -242,11 +246,12 @@ impl Reporter {
     fn report_inspecting(&self) {
         self.app_state
             .set(http::NodePhase::Migrating(http::Progress {
+                phase: INSPECT,
                 files: self.state.lock().files.clone(),
                 ..http::Progress::default()
             }));
         self.notify.status("Migrating: inspecting the data");
-        self.watchdog.progress("inspect");
+        self.watchdog.progress(INSPECT);
     }
 
     /// Reports the progress to `/health`, the service manager and the watchdog.
@@ -281,7 +286,7 @@ impl Reporter {
         self.watchdog.progress(state.phase());
     }
 
-    fn finished(&self, phase: Phase, work: &PhaseProgress) {
+    fn log_finished(phase: Phase, work: &PhaseProgress) {
         let milliseconds = milliseconds(work.since.elapsed());
         let (keys, bytes, amount) = match phase.unit() {
             Unit::Keys => (Some(work.total), None, format!("{} keys", work.total)),
@@ -302,7 +307,7 @@ impl Reporter {
 }
 
 /// The last part of a path.
-fn name(path: &Path) -> String {
+fn file_name(path: &Path) -> String {
     let name = path.file_name().unwrap_or(path.as_os_str());
     name.to_string_lossy().into_owned()
 }
@@ -324,7 +329,7 @@ fn fraction(work: &PhaseProgress) -> f64 {
     }
 }
 
-/// `copy, 1234567 of 4000000 keys, 1900000 keys/s`.
+/// Describes the progress of a phase, such as `copy, 1234567 of 4000000 keys, 1900000 keys/s`.
 fn describe(phase: Phase, work: &PhaseProgress) -> String {
     let (unit, size): (_, u64) = match phase.unit() {
         Unit::Keys => ("keys", 1),
@@ -349,9 +354,9 @@ impl Observer for Reporter {
                 let mut state = self.state.lock();
                 let work = state.begin_phase(*phase, 0);
                 work.ended = Some(Instant::now());
-                self.finished(*phase, work);
+                Self::log_finished(*phase, work);
                 // The Raft log is usually small, so its phases end too quickly to report each one.
-                let just_reported = state.reported.is_some_and(|last| last.elapsed() < INTERVAL);
+                let just_reported = state.reported_at.is_some_and(|at| at.elapsed() < INTERVAL);
                 if !(phase.is_log_phase() && just_reported) {
                     self.report_progress(&state);
                 }
@@ -376,8 +381,8 @@ impl Observer for Reporter {
         // Only an increase counts as progress: a hang must not look alive.
         let advanced = done > work.done;
         (work.done, work.total) = (work.done.max(done), total);
-        if advanced && state.reported.is_none_or(|last| now - last >= INTERVAL) {
-            state.reported = Some(now);
+        if advanced && state.reported_at.is_none_or(|last| now - last >= INTERVAL) {
+            state.reported_at = Some(now);
             self.report_progress(&state);
         }
     }
@@ -385,6 +390,7 @@ impl Observer for Reporter {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
@@ -396,5 +402,31 @@ mod tests {
         assert_eq!(seconds_left(took, 100.0), Some(0));
         // The sum of the fractions can be slightly above 100.
         assert_eq!(seconds_left(took, 100.1), None);
+    }
+
+    /// Regression test: until the first progress report, `/health` and `/metrics` showed an empty
+    /// name.
+    #[test]
+    fn a_migration_reports_the_phase_inspect_until_its_first_progress() {
+        let dir = tempfile::tempdir().unwrap();
+        for first_event in [
+            MigrationEvent::Decided(&Decision::Migrate),
+            MigrationEvent::LogFound { bytes: 1 },
+        ] {
+            let (notify, app_state) = (Notify::default(), AppState::default());
+            let watchdog = StartWatchdog::start(&notify).unwrap();
+            // A running watchdog would end the test program after its time limit.
+            watchdog.end();
+            let data_dir = DataDir::new(dir.path());
+            let reporter = Reporter::new(notify, watchdog, app_state.clone(), &data_dir);
+            let reported_phase = || match app_state.phase() {
+                http::NodePhase::Migrating(progress) => Some(progress.phase),
+                _ => None,
+            };
+            reporter.event(&first_event);
+            assert_eq!(reported_phase(), Some("inspect"));
+            reporter.work(Phase::LogCheck, 1, 2);
+            assert_eq!(reported_phase(), Some("log-check"));
+        }
     }
 }

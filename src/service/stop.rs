@@ -9,7 +9,7 @@ use super::NodeError;
 use crate::raft::Node;
 use crate::telemetry::events;
 
-/// How long requests under way may take once the node stops.
+/// How long requests that are under way may still take after the server stops accepting new ones.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
 
 /// How long closing the files may take, including the last checkpoint. The whole stop must take

@@ -10,7 +10,7 @@ use crate::format::digest::RowsDigest;
 pub enum VerifiedPart {
     /// The number of rows.
     Count(u64),
-    /// Rows were compared.
+    /// The keys and values: all rows, or a sample.
     Rows {
         /// The size of the sample; `None` if all rows were compared.
         sampled: Option<u64>,
@@ -23,13 +23,13 @@ pub enum VerifiedPart {
     Digest(RowsDigest),
 }
 
-/// Listens while a copy is made and verified, from several threads.
+/// Receives reports while a copy is made and verified. Several threads call it.
 pub trait CopyObserver: Sync {
-    /// `done` of `total` rows are copied; called often.
+    /// `done` of `total` rows are read from the source for the copy; called often.
     fn copying(&self, done: u64, total: u64);
     /// `done` of `total` rows of the copy are read back; called often.
     fn verifying(&self, done: u64, total: u64);
-    /// This part of the copy agrees with the source.
+    /// `part` of the copy agrees with the source.
     fn verified(&self, part: VerifiedPart);
 }
 

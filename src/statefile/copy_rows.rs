@@ -1,9 +1,9 @@
 //! Streams rows from a source to a consumer: first the pairs, then the idempotent writes.
 //!
 //! One thread reads, and the caller's thread writes. The number of batches between the threads is
-//! bounded, so that memory does not grow with the data. Used batches return to the reader, so that the
-//! copy allocates nothing as it runs. The digest covers the data as it was read, before the target sees
-//! the data.
+//! bounded, so that memory does not grow with the data. Used batches return to the reader, so that
+//! copying a pair normally allocates nothing. The digests cover the data as it was read, before the
+//! target sees the data.
 
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 
@@ -13,11 +13,11 @@ use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
 use crate::threads;
 
-/// A batch is sent when it holds this many bytes: large enough that passing it between threads costs
-/// almost nothing, small enough to stay in the processor's cache.
+/// A batch is sent when it holds this many bytes: large enough that passing it between threads
+/// costs almost nothing, small enough to stay in the processor's cache.
 const BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of full batches that wait for the writer.
-const BATCHES: usize = 4;
+const MAX_WAITING_BATCHES: usize = 4;
 /// Maximum number of keys that a sampled verification compares (the guide's number).
 pub const SAMPLE_KEYS: u64 = 100;
 
@@ -26,16 +26,16 @@ pub const SAMPLE_KEYS: u64 = 100;
 enum BatchContents {
     /// Keys and values.
     Pairs,
-    /// Idempotent writes: the client's key, then the index of the entry (u64,
-    /// little-endian) and the record.
+    /// Idempotent writes. A row's key is the client's key. Its value is the index of the entry
+    /// (u64, little-endian), followed by the record.
     Idempotency,
 }
 
-/// Bytes of the index before a record.
+/// Bytes of the entry's index, which precedes the record of an idempotent write.
 const INDEX_BYTES: usize = size_of::<u64>();
 
 /// The receiving end: rows in key order, until the source is exhausted or
-/// fails; then idempotent writes in the order of the log.
+/// fails; then idempotent writes in the order of the Raft log.
 pub struct Feed {
     full: Receiver<(BatchContents, RowBatch)>,
     empty: Sender<RowBatch>,
@@ -74,8 +74,8 @@ impl Feed {
         self.batch.get(self.row)
     }
 
-    /// After the last row, moves to the next idempotent write: the index of its
-    /// entry, the client's key in UTF-8, its record.
+    /// Moves to the next idempotent write, and returns the index of its entry, the client's key in
+    /// UTF-8, and its record. Call it only after [`advance`](Self::advance) has returned false.
     pub fn next_idempotent(&mut self) -> Option<(u64, &[u8], &[u8])> {
         self.table = BatchContents::Idempotency;
         if !self.advance() {
@@ -107,14 +107,15 @@ pub struct SampledRow {
     pub number: u64,
     /// Its key.
     pub key: String,
-    /// The value that the source has for the key now.
+    /// The value that a lookup of the key finds in the source; `None` if it finds no such key.
     pub value: Option<String>,
 }
 
-/// Streams all rows of `source` into `write`, and returns a summary of what was read.
+/// Streams all rows of `source` into `write`, and returns a summary of what was read. `rows` is the
+/// expected number of pairs. It is used only to report progress and to spread the sample.
 ///
 /// # Errors
-/// The source's error if it failed, else that of `write`.
+/// The source's error if reading failed or a stop was requested, else the error of `write`.
 pub fn stream<T, E: From<SourceError> + Send>(
     source: &mut Source,
     rows: u64,
@@ -137,14 +138,14 @@ pub fn stream<T, E: From<SourceError> + Send>(
 }
 
 /// Streams the output of `scan` into `write`: all rows in key order, then all idempotent writes in
-/// the order of the log.
+/// the order of the Raft log. `rows` is as in [`stream`]; with 0, no sample is taken.
 pub(crate) fn stream_rows<T, E: From<SourceError> + Send>(
     scan: impl FnOnce(&mut RowSender<'_>) -> Result<(), E> + Send,
     rows: u64,
     control: &CopyControl<'_>,
     write: impl FnOnce(Feed) -> Result<T, E>,
 ) -> Result<(T, ReadSummary), E> {
-    let (full_sender, full) = sync_channel(BATCHES);
+    let (full_sender, full) = sync_channel(MAX_WAITING_BATCHES);
     let (empty, empty_receiver) = channel();
     let feed = Feed {
         full,
@@ -199,7 +200,7 @@ pub(crate) struct RowSender<'a> {
 }
 
 impl RowSender<'_> {
-    /// The next row in key order.
+    /// Adds the next row in key order. May fail once the writer has ended or a stop is requested.
     pub(crate) fn row(&mut self, key: &str, value: &str) -> Result<(), StopScan> {
         let (sampled, wanted) = (self.sample.len() as u64, SAMPLE_KEYS.min(self.rows));
         if sampled < wanted && self.done * wanted >= sampled.saturating_mul(self.rows) {
@@ -207,14 +208,14 @@ impl RowSender<'_> {
         }
         self.batch.push(key.as_bytes(), value.as_bytes());
         self.key_batch.push(key.as_bytes(), b"");
-        self.keys.drain(&mut self.key_batch);
+        self.keys.drain_if_full(&mut self.key_batch);
         self.done += 1;
         #[cfg(debug_assertions)]
         test_delay(self.done, self.rows, self.control);
         self.send_if_full()
     }
 
-    /// The next idempotent write, after all rows.
+    /// Adds the next idempotent write. Call it only after the last row.
     pub(crate) fn idempotent(
         &mut self,
         index: u64,
@@ -270,8 +271,8 @@ impl RowSender<'_> {
     }
 }
 
-/// Sleeps if a test asked for a delay (`ASPEN_TEST_SLOW_MS_PER_STEP`), so that the test can act during
-/// the copy; compiled into debug builds only.
+/// Sleeps if a test asked for a delay (`ASPEN_TEST_SLOW_MS_PER_STEP`), so that the test can act
+/// during the copy; compiled into debug builds only.
 #[cfg(debug_assertions)]
 pub(crate) fn test_delay(done: u64, rows: u64, control: &CopyControl<'_>) {
     const ROWS_PER_STEP: u64 = 20;

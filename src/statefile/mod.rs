@@ -1,5 +1,6 @@
 //! Reads and writes files that no node has open for serving: a state machine of any engine, or a
-//! legacy Raft log.
+//! Raft log. As an exception, a running node computes the digest of its SQLite database with the
+//! SQLite reader of this module.
 //!
 //! - [`reader`]: reads redb (format 2 and 3) and SQLite, and changes nothing. redb reads through an
 //!   [`overlay`], which keeps in memory what redb writes.

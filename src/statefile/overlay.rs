@@ -53,7 +53,9 @@ struct SharedOverlay {
 
 #[derive(Debug)]
 struct WrittenPages {
+    /// The length that redb sees.
     length: u64,
+    /// The shortest `length` so far. Only bytes before this offset are read from the source.
     base: u64,
     pages: BTreeMap<u64, Box<PageBytes>>,
 }
@@ -99,7 +101,7 @@ impl Overlay {
         self.0.written.read().length
     }
 
-    /// Reads what redb would read.
+    /// Reads the bytes that redb sees: those of the source, with the written pages laid over them.
     ///
     /// # Errors
     /// When a stop was requested, the range is out of bounds, or the source cannot be read.
@@ -117,14 +119,14 @@ impl Overlay {
         let end = end.ok_or(io::ErrorKind::UnexpectedEof)?;
 
         let from_source = written.base.saturating_sub(offset).min(wanted);
-        let (below, beyond) = out.split_at_mut(index(from_source)?);
+        let (below, beyond) = out.split_at_mut(to_usize(from_source)?);
         self.0.source.read_exact_at(below, offset)?;
         beyond.fill(0);
         for (&number, page) in written.pages.range(offset / PAGE..end.div_ceil(PAGE)) {
             let start = number * PAGE;
             let (first, last) = (start.max(offset), (start + PAGE).min(end));
-            let (to, from) = (index(first - offset)?, index(first - start)?);
-            let length = index(last - first)?;
+            let (to, from) = (to_usize(first - offset)?, to_usize(first - start)?);
+            let length = to_usize(last - first)?;
             out[to..to + length].copy_from_slice(&page[from..from + length]);
         }
         Ok(())
@@ -166,17 +168,19 @@ impl Overlay {
         Ok(())
     }
 
-    /// Makes the kernel read the whole source sequentially into its cache, until `enough` is set.
-    /// redb visits pages in key order, which is random order on disk: with a cold cache, reading
-    /// ahead makes the check many times faster. Skipped if the source does not fit into memory,
-    /// because its later pages would evict the earlier ones.
-    pub fn read_ahead(&self, enough: &AtomicBool) {
+    /// Makes the kernel read the whole source sequentially into its cache, until `finished` or the
+    /// stop flag is set. redb visits pages in key order, which is random order on disk: with a cold
+    /// cache, reading ahead makes the integrity check many times faster. Does nothing if the source
+    /// does not fit into memory, because its later pages would evict the earlier ones.
+    pub fn read_ahead(&self, finished: &AtomicBool) {
         let length = self.length();
         if !self.fits_into_memory() {
             return;
         }
         let mut at = 0;
-        while at < length && !enough.load(Ordering::Relaxed) && !self.0.stop.load(Ordering::Relaxed)
+        while at < length
+            && !finished.load(Ordering::Relaxed)
+            && !self.0.stop.load(Ordering::Relaxed)
         {
             durable::read_ahead(&self.0.source, at, READ_AHEAD_BYTES);
             at += READ_AHEAD_BYTES;
@@ -194,7 +198,11 @@ impl Overlay {
             let (number, start) = (at / PAGE, at / PAGE * PAGE);
             let last = (start + PAGE).min(end);
             let page = written.page(&self.0.source, number)?;
-            let (to, from, length) = (index(at - start)?, index(at - offset)?, index(last - at)?);
+            let (to, from, length) = (
+                to_usize(at - start)?,
+                to_usize(at - offset)?,
+                to_usize(last - at)?,
+            );
             page[to..to + length].copy_from_slice(&data[from..from + length]);
             at = last;
         }
@@ -209,7 +217,7 @@ impl Overlay {
             // If the new end is inside a page, the rest of that page must read as zeros when the
             // file grows again.
             if let Some(cut) = written.pages.get_mut(&(length / PAGE)) {
-                cut[index(length % PAGE).unwrap_or(0)..].fill(0);
+                cut[to_usize(length % PAGE).unwrap_or(0)..].fill(0);
             }
             written.base = written.base.min(length);
         }
@@ -230,7 +238,7 @@ impl WrittenPages {
             Entry::Vacant(free) => {
                 let mut page = Box::new([0; 4096]);
                 let start = number * PAGE;
-                let present = index(self.base.saturating_sub(start).min(PAGE))?;
+                let present = to_usize(self.base.saturating_sub(start).min(PAGE))?;
                 source.read_exact_at(&mut page[..present], start)?;
                 Ok(free.insert(page))
             }
@@ -258,7 +266,7 @@ fn read_ahead_ranges(places: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)
     ranges
 }
 
-fn index(n: u64) -> io::Result<usize> {
+fn to_usize(n: u64) -> io::Result<usize> {
     usize::try_from(n).map_err(io::Error::other)
 }
 

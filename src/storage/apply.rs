@@ -12,15 +12,15 @@ pub(super) trait Rows {
     type Error;
     fn get(&mut self, key: &str) -> Result<Option<String>, Self::Error>;
     fn set(&mut self, key: &str, value: &str) -> Result<(), Self::Error>;
-    /// Whether the key was there.
+    /// Deletes the key. Returns whether it existed.
     fn delete(&mut self, key: &str) -> Result<bool, Self::Error>;
 
     /// Looks up an idempotency key. Returns the index of the entry that first used the key, and the
     /// record of that entry's outcome.
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
-    /// The first record in the order of the log.
+    /// The idempotency record with the lowest log index, and that index.
     fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
-    /// The last record in the order of the log.
+    /// The idempotency record with the highest log index, and that index.
     fn newest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error>;
     fn insert_record(
         &mut self,
@@ -31,7 +31,7 @@ pub(super) trait Rows {
     fn remove_record(&mut self, index: u64) -> Result<(), Self::Error>;
 }
 
-/// Applies entries in their order.
+/// Applies entries in their order, and returns one outcome for each.
 pub(super) fn apply<R: Rows>(rows: &mut R, entries: &[Entry]) -> Result<Vec<Outcome>, R::Error> {
     let outcomes = entries.iter().map(|entry| match &entry.payload {
         Payload::Blank | Payload::Membership(_) => Ok(Outcome::Done { deleted: 0 }),
@@ -42,27 +42,28 @@ pub(super) fn apply<R: Rows>(rows: &mut R, entries: &[Entry]) -> Result<Vec<Outc
     outcomes.collect()
 }
 
-/// Applies an idempotent request, unless its idempotency key already has a record: a repeated
-/// request changes nothing.
+/// Applies an idempotent request, unless its idempotency key already has a record. Then nothing
+/// changes: the same request gets the recorded outcome, and a different one gets `KeyReused`.
 fn apply_once<R: Rows>(
     rows: &mut R,
     index: u64,
     request: &Idempotent,
 ) -> Result<Outcome, R::Error> {
-    if let Some((first, record)) = rows.find_record(&request.key)? {
+    if let Some((first_index, record)) = rows.find_record(&request.key)? {
         return match record.fingerprint == request.fingerprint {
-            true => Ok(replayed(first, record.result)),
+            true => Ok(replayed(first_index, record.result)),
             false => Ok(Outcome::KeyReused),
         };
     }
+    // The wrapped change cannot be idempotent itself, so the closure is never called.
     let outcome = apply_change(rows, &request.change, |_, never| match *never {})?;
     let newest = rows.newest()?.map(|(_, newest)| newest);
     let (key, fingerprint) = (&request.key, request.fingerprint);
     let record = IdempotencyRecord::after(newest.as_ref(), key, fingerprint, (&outcome).into());
-    while let Some((oldest, old)) = rows.oldest()?
-        && record.evicts(&old)
+    while let Some((oldest_index, oldest)) = rows.oldest()?
+        && record.evicts(&oldest)
     {
-        rows.remove_record(oldest)?;
+        rows.remove_record(oldest_index)?;
     }
     rows.insert_record(index, key, record)?;
     Ok(outcome)
@@ -114,7 +115,8 @@ fn set_all<R: Rows>(rows: &mut R, pairs: &[(String, String)]) -> Result<(), R::E
         .try_for_each(|(key, value)| rows.set(key, value))
 }
 
-/// The changes that a batch of entries makes to a state machine's metadata.
+/// The changes that a batch of entries makes to a state machine's metadata. A field that is `None`
+/// keeps its value.
 pub(super) struct MetadataChange {
     last: LogId,
     membership: Option<StoredMembership>,
@@ -123,7 +125,7 @@ pub(super) struct MetadataChange {
 }
 
 impl MetadataChange {
-    /// The changes that `entries` make to a state machine that is at `applied`; `None` without entries.
+    /// The changes that `entries` make to the metadata `applied`; `None` if `entries` is empty.
     pub(super) fn of(entries: &[Entry], applied: &Applied) -> Option<Self> {
         let membership = entries.iter().rev().find_map(|entry| match &entry.payload {
             Payload::Membership(membership) => Some(StoredMembership {

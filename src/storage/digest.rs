@@ -15,6 +15,7 @@ const ROWS_PER_STOP_CHECK: u64 = 1000;
 /// Digests the rows of one consistent view of a state machine: all pairs in key order, and all
 /// idempotent writes in the order of the log.
 pub(super) struct Digesting<'a> {
+    /// The stop flags of the caller and of the engine. Either one ends the scan.
     stops: [&'a AtomicBool; 2],
     rows: u64,
     batch: RowBatch,
@@ -33,14 +34,14 @@ impl<'a> Digesting<'a> {
         }
     }
 
-    /// The next pair.
+    /// Adds the next pair. An error means that a stop flag is set.
     pub(super) fn pair(&mut self, key: &str, value: &str) -> Result<(), StopScan> {
         self.batch.push(key.as_bytes(), value.as_bytes());
-        self.pairs.drain(&mut self.batch);
-        self.check_stop()
+        self.pairs.drain_if_full(&mut self.batch);
+        self.count_row_and_check_stop()
     }
 
-    /// The next idempotent write.
+    /// Adds the next idempotent write. An error means that a stop flag is set.
     pub(super) fn idempotent(
         &mut self,
         index: u64,
@@ -48,10 +49,10 @@ impl<'a> Digesting<'a> {
         record: &[u8],
     ) -> Result<(), StopScan> {
         idempotency::digest(&mut self.idempotency, index, key, record);
-        self.check_stop()
+        self.count_row_and_check_stop()
     }
 
-    fn check_stop(&mut self) -> Result<(), StopScan> {
+    fn count_row_and_check_stop(&mut self) -> Result<(), StopScan> {
         self.rows += 1;
         StopScan::when(self.rows.is_multiple_of(ROWS_PER_STOP_CHECK) && self.stopped())
     }

@@ -5,8 +5,8 @@
 //! space. A node that accepted writes until the last block was used could do none of it. So a part
 //! of the disk is reserved.
 //!
-//! A query for free space blocks if the file system hangs. So one thread makes the queries, and all
-//! other threads use its last result.
+//! A query for free space blocks if the file system hangs. So a background thread repeats the
+//! query, and the checks before a write use its last result.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::threads::{self, NoThread};
 /// and the state machine, which is more than the requests in flight can write.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 /// On a small file system, the reserve is its size divided by this: 5 %, as in ext4.
-pub const RESERVE_PART: u64 = 20;
+pub const RESERVE_DIVISOR: u64 = 20;
 /// How often free space is checked. The writes between two polls use a small part of the reserve.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Shortest time between two messages that writes are refused, or accepted again.
@@ -60,12 +60,12 @@ pub struct Free {
 #[derive(Debug)]
 pub struct Space {
     dir: PathBuf,
-    /// The last result; `None` if the file system cannot be queried.
+    /// The last result; `None` if the file system cannot be queried or does not know its size.
     latest: Mutex<Option<Free>>,
     messages: Mutex<FullDiskLogState>,
 }
 
-/// What was logged about writes.
+/// Decides when to report that writes are refused, or accepted again.
 #[derive(Debug)]
 struct FullDiskLogState {
     limit: RateLimit,
@@ -99,12 +99,12 @@ impl Space {
     }
 
     fn refresh(&self) {
-        let found = free(&self.dir);
-        *self.latest.lock() = found;
+        let space = free(&self.dir);
+        *self.latest.lock() = space;
         self.log_change(self.check().as_ref().err());
     }
 
-    /// Whether a write may enter the log.
+    /// Checks whether a write may enter the Raft log.
     ///
     /// # Errors
     /// When the file system has less than its reserve free.
@@ -112,10 +112,10 @@ impl Space {
         // If the free space is unknown, the write is allowed. If the file system is broken, the
         // write then fails with a more precise error.
         match self.free() {
-            Some(found) if found.free < found.reserved => Err(NoSpace {
+            Some(space) if space.free < space.reserved => Err(NoSpace {
                 dir: self.dir.clone(),
-                free: found.free,
-                needed: found.reserved,
+                free: space.free,
+                needed: space.reserved,
             }),
             _ => Ok(()),
         }
@@ -127,15 +127,17 @@ impl Space {
         &self.dir
     }
 
-    /// Whether at least twice the reserve is free. A node needs this margin to take over as leader:
-    /// with less, it would soon have to refuse writes, too.
+    /// Whether at least twice the reserve is free; also true if the free space is unknown. A node
+    /// needs this margin to take over as leader, or to keep a longer Raft log while it sends a
+    /// snapshot. With less, it would soon have to refuse writes.
     #[must_use]
     pub fn is_ample(&self) -> bool {
         self.free()
-            .is_none_or(|found| found.free >= 2 * found.reserved)
+            .is_none_or(|space| space.free >= 2 * space.reserved)
     }
 
-    /// The space as it was last seen; `None` where the file system cannot be asked.
+    /// The result of the last query; `None` if the query failed, or the file system does not know
+    /// its size.
     #[must_use]
     pub fn free(&self) -> Option<Free> {
         *self.latest.lock()
@@ -179,7 +181,7 @@ pub(super) fn free(dir: &Path) -> Option<Free> {
 
 /// What must stay free of a file system of `total` bytes.
 fn reserve(total: u64) -> u64 {
-    RESERVE_BYTES.min(total / RESERVE_PART)
+    RESERVE_BYTES.min(total / RESERVE_DIVISOR)
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 //! After one failed write, redb refuses every operation until it is closed and repaired, and a full
 //! disk has no space for the repair. So the Raft log retries in the storage backend that redb
 //! writes to. redb never sees the error. Only the threads that write to the file or extend it wait,
-//! and reads continue. There is one exception: while a quota keeps the file from growing, redb also
-//! blocks reads.
+//! and reads continue. There is one exception: while the file cannot be extended, for example
+//! because of a quota, redb also blocks reads.
 //!
 //! Applying entries also retries: an error would end the node, and nothing is lost by waiting.
 //!
@@ -27,9 +27,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// State shared by the threads that wait for space and the threads that ask why they wait.
 #[derive(Debug)]
 pub(crate) struct EnospcRetry {
-    /// Log text: the work that stops while there is no space.
+    /// For the journal: says which work stops while there is no space.
     stalled_text: &'static str,
-    /// Log text: the work that resumes when there is space again.
+    /// For the journal: says which work resumes when there is space again.
     resumed_text: &'static str,
     state: Mutex<RetryState>,
     changed: Condvar,
@@ -37,7 +37,7 @@ pub(crate) struct EnospcRetry {
 
 #[derive(Debug, Default)]
 struct RetryState {
-    /// The threads that wait for space; all other threads get the error. `None` if all threads wait.
+    /// The threads that may wait for space; the others get the error. `None` if every thread may.
     threads: Option<Vec<ThreadId>>,
     /// Waiting has ended: no thread waits any more.
     ended: bool,
@@ -46,7 +46,8 @@ struct RetryState {
 }
 
 impl EnospcRetry {
-    /// For the Raft log. A thread waits only once it has called [`begin`](Self::begin).
+    /// For the Raft log. Only threads that have called
+    /// [`register_thread`](Self::register_thread) wait.
     pub(super) fn of_log() -> Self {
         let (stalled_text, resumed_text) =
             ("No write is confirmed", "the Raft log goes on writing");
@@ -75,8 +76,8 @@ impl EnospcRetry {
         }
     }
 
-    /// From now on, the calling thread waits for space.
-    pub(super) fn begin(&self) {
+    /// From now on, the calling thread waits for space when the disk is full.
+    pub(super) fn register_thread(&self) {
         let mut state = self.state.lock();
         let threads = state.threads.get_or_insert_default();
         threads.push(std::thread::current().id());
@@ -93,8 +94,9 @@ impl EnospcRetry {
         self.state.lock().reason.clone()
     }
 
-    /// Repeats `work` until it succeeds, or fails for a reason other than space. `exhausted` returns
-    /// the kind of space that an error reports as exhausted.
+    /// Repeats `work` while it fails for lack of space. `exhausted` returns the kind of space that
+    /// an error lacks, or `None` for any other error. A lack of space is returned like any other
+    /// error after [`end`](Self::end), and to a thread that may not wait.
     pub(crate) fn retry<T, E: Error + 'static>(
         &self,
         mut work: impl FnMut() -> Result<T, E>,
@@ -123,7 +125,8 @@ impl EnospcRetry {
         result
     }
 
-    /// Waits for up to `PAUSE`. Returns false at once if this thread must not wait for space.
+    /// Records the reason, logs it on the first call, and waits for up to `PAUSE`. Returns false at
+    /// once if this thread must not wait for space.
     fn pause(&self, why: Exhausted, error: &(dyn Error + 'static), has_waited: bool) -> bool {
         let mut state = self.state.lock();
         let waits = |threads: &Vec<ThreadId>| threads.contains(&std::thread::current().id());

@@ -15,7 +15,7 @@ use crate::statefile::writer::TargetError;
 /// Why the state machine cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// SQLite does not open.
+    /// The SQLite database cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// SQLite fails.
@@ -28,7 +28,7 @@ pub enum StorageError {
         /// SQLite's reason.
         source: rusqlite::Error,
     },
-    /// Another process writes to the database, or has begun to.
+    /// Another process holds the database's write lock.
     #[error(
         "{holder} holds the write lock of {}; end its transaction, or the process",
         path.display()
@@ -39,8 +39,8 @@ pub enum StorageError {
         /// The process that holds the lock, as far as this process can find out.
         holder: String,
     },
-    /// The write-ahead log cannot be emptied, or the file cannot be replaced, because something is
-    /// using the database.
+    /// SQLite's write-ahead log cannot be emptied, or the file cannot be replaced, because
+    /// something is using the database.
     #[error(
         "{} cannot be checkpointed or exchanged while {holder} reads an old state of it, writes to it, or \
          has just opened it: wait for that to end, or end it, then try again",
@@ -52,7 +52,7 @@ pub enum StorageError {
         /// The user of the database, as far as this process can find out.
         holder: String,
     },
-    /// redb does not open.
+    /// The redb database cannot be opened.
     #[error("Failed to open redb database {}; if it is damaged, restore it from a backup", path.display())]
     OpenRedb {
         /// The database.
@@ -95,8 +95,8 @@ pub enum StorageError {
     Overwritten(PathBuf),
     /// The file is a mount point: a container has mounted this single file, not its directory.
     #[error(
-        "{} is mounted as a single file. The newest writes are in files beside it, and would be lost \
-         with its directory; mount the whole data directory",
+        "{} is mounted as a single file. The newest writes are in files beside it, which are not \
+         mounted and would be lost; mount the whole data directory",
         .0.display()
     )]
     Mounted(PathBuf),
@@ -116,8 +116,9 @@ pub enum StorageError {
     Source(#[from] SourceError),
     /// A snapshot that holds more than a state machine.
     #[error(
-        "the snapshot holds {found}, which no release of Aspen wrote; stop the node that it comes \
-         from, and start it with this release: that node then prints the command that removes this"
+        "the snapshot holds {found}, which no release of Aspen wrote; stop the node that made \
+         the snapshot, and start it with this release: that node then prints the command that \
+         removes the addition"
     )]
     ForeignSnapshot {
         /// What it holds besides a state machine.
@@ -156,7 +157,8 @@ impl StorageError {
         }
     }
 
-    /// The operating system's error behind this one. SQLite's errors have none.
+    /// The operating system's error behind this one, if it is known. It is `None` for SQLite's
+    /// errors and for every `SourceError`.
     fn io(&self) -> Option<&io::Error> {
         match self {
             Self::OpenRedb { source, .. }

@@ -48,10 +48,11 @@ struct Data {
 pub(super) struct Memory {
     /// The path of the snapshot that was installed last.
     snapshot: PathBuf,
-    /// That file, if there is one.
+    /// The file at `snapshot`; `None` if no snapshot was ever installed.
     file: Mutex<Option<ExaminedFile>>,
     state: RwLock<MemoryState>,
-    /// A copy of `state.applied`, updated a moment later, so that its readers do not wait for an apply.
+    /// A duplicate of `state.applied`, so that its readers do not wait for an apply. It is updated
+    /// a moment later.
     applied: RwLock<Applied>,
     stop: Arc<AtomicBool>,
 }
@@ -63,7 +64,7 @@ struct MemoryState {
 }
 
 impl Memory {
-    /// Begins with the snapshot at `snapshot`, if it is there.
+    /// Loads the file at `snapshot`, or starts empty if that file does not exist.
     pub(super) fn open(snapshot: &Path) -> Result<Self, StorageError> {
         let stop = Arc::default();
         let file = match open_examined(snapshot) {
@@ -102,8 +103,8 @@ impl Rows for Data {
 
     fn find_record(&mut self, key: &str) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {
         let index = self.index_by_key.get(key);
-        let found = index.and_then(|index| self.idempotency.get_key_value(index));
-        Ok(found.map(index_and_record))
+        let row = index.and_then(|index| self.idempotency.get_key_value(index));
+        Ok(row.map(index_and_record))
     }
 
     fn oldest(&mut self) -> Result<Option<(u64, IdempotencyRecord)>, Self::Error> {

@@ -9,11 +9,10 @@
 //! - The log is durable before an entry counts as appended. The state machine on disk may lag
 //!   behind, but is never torn: rows and `last_applied` change in one transaction. Changes that a
 //!   crash undoes are applied again from the log.
-//! - So the log may be purged only up to what [`StateMachine::persist`] has
-//!   returned.
+//! - So the log may be purged only up to the entry that [`StateMachine::persist`] has returned.
 //! - Applying never fails because of a request's content: limits were enforced before the request
-//!   entered the log. Applying fails only because of the disk or another process's lock, and then
-//!   nothing of the batch was applied.
+//!   entered the log. Applying fails only because of the disk, a damaged file or another process,
+//!   and then no part of the batch is visible.
 
 pub mod disk_reserve;
 pub mod log;
@@ -57,7 +56,7 @@ pub struct Applied {
     pub feature_level: u32,
 }
 
-/// Which pairs a page shall hold.
+/// Selects the pairs of a page.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Range {
     /// The prefix of the keys; empty for all keys.
@@ -67,7 +66,8 @@ pub struct Range {
     /// The maximum number of pairs. A page may have more if it would otherwise end with a key that
     /// is too long for a client to send as `after`.
     pub limit: usize,
-    /// The maximum bytes of keys and values together; a page holds at least one pair.
+    /// The maximum bytes of keys and values together. A page may have more for the same reason as
+    /// with `limit`, or if its first pair alone is larger.
     pub max_bytes: usize,
 }
 
@@ -92,20 +92,20 @@ pub struct PairPage {
     pub more: bool,
 }
 
-/// What a checkpoint of a write-ahead log did.
+/// What a checkpoint of SQLite's write-ahead log did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Bytes of the write-ahead log before.
+    /// Bytes of the write-ahead log before the checkpoint.
     pub wal_bytes_before: u64,
-    /// Bytes of the write-ahead log after.
+    /// Bytes of the write-ahead log after the checkpoint.
     pub wal_bytes_after: u64,
-    /// Pages that it held.
+    /// Pages that the write-ahead log held.
     pub wal_pages: u64,
-    /// Pages of it that were copied into the database.
+    /// How many of these pages were copied into the database.
     pub checkpointed_pages: u64,
-    /// Bytes of the database before.
+    /// Bytes of the database before the checkpoint.
     pub database_bytes_before: u64,
-    /// Bytes of the database after.
+    /// Bytes of the database after the checkpoint.
     pub database_bytes_after: u64,
 }
 
@@ -127,8 +127,8 @@ pub struct Work {
     pub done: u64,
 }
 
-/// A state machine. All methods block on the disk and may be called from many
-/// threads at once, but `apply` and `install_snapshot` only from one at a time.
+/// A state machine. Its methods may block on the disk, unless they say otherwise. Many threads may
+/// call them at once, but only one thread at a time may call `apply` or `install_snapshot`.
 pub trait StateMachine: Send + Sync {
     /// The engine's name, as in the configuration.
     fn backend(&self) -> &'static str;
@@ -177,18 +177,19 @@ pub trait StateMachine: Send + Sync {
     }
 
     /// Makes the entries that were applied before the call durable, and returns the last entry that
-    /// is certainly durable. Applying continues meanwhile.
+    /// is certainly durable. Applying continues meanwhile. Returns `None` if no entry is known to
+    /// be durable; the memory engine always does.
     ///
     /// # Errors
     /// When the disk fails or is full.
     fn persist(&self) -> Result<Option<LogId>, StorageError>;
 
-    /// Writes a consistent copy into the empty file at `to`, as a closed SQLite database, whatever
-    /// the engine. Reading and applying continue meanwhile. The file is not fsynced. Returns the
-    /// applied state of the copy.
+    /// Writes a snapshot into the empty file at `to`, as a closed SQLite database, whatever the
+    /// engine. Reading and applying continue meanwhile. The file is not fsynced. Returns the
+    /// applied state of the snapshot.
     ///
     /// # Errors
-    /// When the disk fails or is full; the file is then to be removed.
+    /// When the disk fails or is full; the caller must then remove the file.
     fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError>;
 
     /// Computes the digests of one consistent view, in bounded memory, and holds that view only as
@@ -197,16 +198,17 @@ pub trait StateMachine: Send + Sync {
     /// do not change the digests.
     ///
     /// # Errors
-    /// When the file cannot be read; [`StorageError::Closed`] once `stop` is true.
+    /// When the file cannot be read; [`StorageError::Closed`] once `stop` is true or the state
+    /// machine is closed.
     fn digest(
         &self,
         stop: &AtomicBool,
         on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError>;
 
-    /// Replaces everything by the copy at `from`, which is consumed: afterwards
-    /// the file is gone, and its content durable in its new place. A crash
-    /// leaves the old content or the new one. The record of the migration stays.
+    /// Replaces the content of the state machine with the snapshot at `from`. Afterwards that file
+    /// is gone, and the new content is durable. A crash leaves the old content or the new one. The
+    /// SQLite engine keeps its own records of migrations.
     ///
     /// # Errors
     /// When `from` is no state machine, or the disk fails. The old content stays, unless the disk
@@ -225,8 +227,8 @@ pub trait StateMachine: Send + Sync {
     /// The current sizes of its files.
     fn sizes(&self) -> Sizes;
 
-    /// Writes data that is only in memory or in a write-ahead log to its final place, and closes
-    /// the file. Reads fail afterwards.
+    /// Moves the write-ahead log, if there is one, into the database, and closes the file. Reads
+    /// fail afterwards. The memory engine saves nothing, and still answers `get` and `scan`.
     ///
     /// # Errors
     /// When the file cannot be written; nothing durable is lost by it.
@@ -236,7 +238,7 @@ pub trait StateMachine: Send + Sync {
 /// Opens the state machine. The SQLite engine keeps at most `pool_size` read connections.
 ///
 /// # Errors
-/// When the file cannot be opened, is no state machine, or is mounted without its directory.
+/// When the file cannot be opened, is no state machine, or is itself a mount point.
 pub fn open(prepared: &Prepared, pool_size: u32) -> Result<Arc<dyn StateMachine>, StorageError> {
     let (StorageLocation::Sqlite(path)
     | StorageLocation::Redb(path)
@@ -256,8 +258,8 @@ pub fn open(prepared: &Prepared, pool_size: u32) -> Result<Arc<dyn StateMachine>
 ///
 /// # Errors
 /// When a file cannot be removed.
-pub fn discard_snapshot(at: &Path) -> Result<(), DurableError> {
-    names::with_companions(at)
+pub fn discard_snapshot(snapshot: &Path) -> Result<(), DurableError> {
+    names::with_companions(snapshot)
         .iter()
         .try_for_each(|path| durable::remove(path).map(|_| ()))
 }

@@ -1,13 +1,13 @@
-//! How many rows and values are read at once, decided once for all engines.
+//! Limits how many pairs or values one read returns. All engines use this code.
 
 use std::ops::Bound;
 
 use super::{PairPage, Range};
 use crate::format::limits::MAX_KEY_BYTES;
 
-/// A hard limit: a page ends once it exceeds this size, even if its last key is too long for a
-/// client to send as `after`.
-const MAX_BYTES: usize = 8 << 20;
+/// A page ends once it exceeds this size, even if its last key is too long for a client to send as
+/// `after`.
+const HARD_LIMIT_BYTES: usize = 8 << 20;
 
 /// A read stops after this many bytes of values; the other keys need another call.
 pub(super) const VALUES_BYTES: usize = 1 << 20;
@@ -61,13 +61,13 @@ impl<'a> Collector<'a> {
             return false;
         }
         let bytes = self.bytes + key.len() + value.len();
-        // To get the next page, a client names the last key of this one in the head of a request. A
-        // key of legacy data may be too long for that: then the page goes on.
+        // To get the next page, a client sends the last key of this page in a URL. A key of legacy
+        // data may be too long for that, so a page does not end at such a key.
         let last = self.page.pairs.last();
         let may_end = last.is_none_or(|(key, _)| key.len() <= MAX_KEY_BYTES);
         let is_full = self.page.pairs.len() >= self.range.limit
             || last.is_some() && bytes > self.range.max_bytes;
-        if may_end && is_full || self.bytes > MAX_BYTES {
+        if may_end && is_full || self.bytes > HARD_LIMIT_BYTES {
             self.page.more = true;
             return false;
         }

@@ -39,8 +39,8 @@ pub(super) fn check(
     Ok((source, metadata))
 }
 
-/// Opens a snapshot. If its schema is wrong, the error must ask for a correction on the node that
-/// sent the snapshot, not on this node.
+/// Opens a snapshot. A wrong schema gets its own error, because the operator must correct it on the
+/// node that sent the snapshot, not on this node.
 fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, StorageError> {
     Source::open(from, Arc::clone(stop)).map_err(|error| match error {
         SourceError::SqliteOpen(OpenError::Foreign { found, .. }) => {
@@ -54,7 +54,7 @@ fn open(from: &Path, stop: &Arc<AtomicBool>) -> Result<Source, StorageError> {
 /// when it is installed.
 ///
 /// # Errors
-/// When it is no state machine, or cannot be read.
+/// When the file is no state machine, or cannot be read.
 pub fn inspect_snapshot(from: &Path) -> Result<Applied, StorageError> {
     let source = open(from, &Arc::default())?;
     Ok(Applied::from(&source.metadata()?))
@@ -78,7 +78,7 @@ pub(super) fn write(
 /// creating files beside it, for example in a read-only directory.
 pub(super) fn disable_wal(path: &Path) -> Result<(), StorageError> {
     let failed = |source| StorageError::sqlite("finish the snapshot", path, source);
-    // Without locks, shared memory or syncs: the file has no other user.
+    // The file has no other user. With an exclusive lock, SQLite needs no `-shm` file.
     let connection = open_exclusive(path).map_err(failed)?;
     let switched = connection.pragma_update(None, "journal_mode", "DELETE");
     switched.map_err(failed)?;

@@ -1,18 +1,18 @@
 //! What the process has done, counted and timed, for `/metrics`.
 //!
-//! These metrics are global to the process, like the log. The code that does something also counts it,
-//! and needs no handle for that. The cost is one or two atomic additions.
+//! These metrics are global to the process, like the text log. The code that does something also
+//! counts it, and needs no handle for that. The cost is one or two atomic additions.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Writes to the Raft log: the time to write one batch of changes, including its sync.
 pub static LOG_WRITES: DurationHistogram = DurationHistogram::new();
-/// `fdatasync` of the Raft log, which takes most of a transaction's time.
+/// `fdatasync` of the Raft log, which takes most of the time of a write.
 pub static LOG_SYNCS: DurationHistogram = DurationHistogram::new();
-/// Checkpoints of SQLite's write-ahead log that emptied it.
+/// Checkpoints of SQLite's write-ahead log that found pages in it and reset it.
 pub static CHECKPOINTS: DurationHistogram = DurationHistogram::new();
-/// Snapshots made: what was applied became durable, so that the log may be shortened.
+/// Snapshots made: what was applied became durable, so that the Raft log may be shortened.
 pub static SNAPSHOTS_MADE: DurationHistogram = DurationHistogram::new();
 /// Snapshots that another node got and installed.
 pub static SNAPSHOTS_SENT: DurationHistogram = DurationHistogram::new();
@@ -28,15 +28,15 @@ pub static BACKUPS_FAILED: Count = Count::new();
 pub static LAST_BACKUP: Count = Count::new();
 /// How often this node learnt of a new leader, itself included.
 pub static LEADER_CHANGES: Count = Count::new();
-/// Log lines that an output did not accept.
+/// Lines of the text log that an output refused, or that were dropped from its full queue.
 pub static LOG_LINES_LOST: Count = Count::new();
 /// Connections to the API that are open.
 pub static CONNECTIONS: Count = Count::new();
 /// The maximum number of connections to the API.
 pub static CONNECTION_LIMIT: Count = Count::new();
-/// Handshakes of TLS with clients that failed.
+/// TLS handshakes with clients that failed or timed out.
 pub static HANDSHAKES_FAILED: Count = Count::new();
-/// When the certificate that clients see expires, in seconds since 1970; 0 if there is no certificate.
+/// When the certificate that clients see expires, in seconds since 1970; 0 without TLS.
 pub static CERTIFICATE_EXPIRY: Count = Count::new();
 /// When the certificate that other nodes see expires, in the same form.
 pub static PEER_CERTIFICATE_EXPIRY: Count = Count::new();
@@ -63,18 +63,18 @@ const BOUNDS: [u64; 17] = [
     30_000_000_000,
 ];
 
-/// A number that goes up, or that is set.
+/// A counter or a gauge.
 #[derive(Debug, Default)]
 pub struct Count(AtomicU64);
 
 impl Count {
-    /// Zero.
+    /// Creates a count of zero.
     #[must_use]
     pub const fn new() -> Self {
         Self(AtomicU64::new(0))
     }
 
-    /// One more.
+    /// Adds one.
     pub fn inc(&self) {
         self.0.fetch_add(1, Relaxed);
     }
@@ -98,7 +98,7 @@ impl Count {
     }
 }
 
-/// A guard that adds one to a count until the guard is dropped.
+/// Subtracts one from its count when it is dropped; see [`Count::inc_guard`].
 #[derive(Debug)]
 pub struct CountGuard(&'static Count);
 

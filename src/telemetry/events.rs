@@ -42,7 +42,7 @@ macro_rules! events {
         $(#[doc = concat!("Fields: `", stringify!($first), "`" $(, ", `", stringify!($field), "`")*, ".")])?
         pub const $name: &str = $id;)*
 
-        /// Every event in this module, in the order in which they occur during a start.
+        /// Every event in this module, roughly in order from the start of a node to its stop.
         pub const ALL: &[JournalEvent] = &[$(JournalEvent {
             name: stringify!($name),
             id: $id,
@@ -54,11 +54,12 @@ macro_rules! events {
 events! {
     /// The daemon has its settings and begins to start.
     NODE_STARTING = "f01604491e4247c6bc0832d1c2df1732" [ASPEN_VERSION, ASPEN_NODE_ID, ASPEN_DATA_DIR];
-    /// The configuration file and the environment or command line disagree; says which takes effect.
+    /// The configuration file and the environment or command line disagree. The message says which
+    /// value takes effect.
     CONFIG_CONTRADICTION = "5013be15716e4e74b0f00b5323f79060" [ASPEN_SETTING, ASPEN_CONFIG];
     /// The log file cannot be opened or written.
     LOG_FILE_UNAVAILABLE = "66253629e5ca4e0f9aac63e69b4d4b93" [ASPEN_LOG_FILE];
-    /// An output accepted no log lines for so long that some were lost.
+    /// Lines of the text log were lost, because an output refused them or was too slow.
     LOG_LINES_LOST = "8fedf93cf6b4452392bc676482451c11" [ASPEN_COUNT];
     /// The certificate has expired or soon will, or its key is not well protected.
     CERTIFICATE_DOUBTFUL = "7efd73bf94e641beb3fc6fc97455ccc1" [ASPEN_CERTIFICATE];
@@ -79,7 +80,7 @@ events! {
     MIGRATION_BACKUP = "8f8decaa1f1b4c1c9194f2ebfcaf2ba3" [ASPEN_SOURCE, ASPEN_BACKUP, ASPEN_BYTES];
     /// Damage to the source that affects no row was repaired in memory.
     SOURCE_REBUILT = "840f927ed7c547b78616c66525f801a9" [ASPEN_SOURCE];
-    /// The sorted rows of a source are damaged or unreadable, so they are not used.
+    /// The sorted rows of a source are damaged or unreadable, so the source is read in key order.
     SORTING_FAILED = "38f45ffcdd724fd1868ee4dc51f7978d" [ASPEN_SOURCE];
     /// The source of a migration is damaged.
     SOURCE_DAMAGED = "f6c616980dad4fbea332c4172ce46d8a" [ASPEN_SOURCE];
@@ -128,7 +129,7 @@ events! {
     LEADERSHIP_LOST = "f93c6b27f5cd4bf7bd272558e6a1b554" [ASPEN_LEADER, ASPEN_TERM];
     /// A stopping leader could not transfer leadership in time; the others elect a new leader.
     LEADERSHIP_NOT_HANDED_OVER = "2fc67c89d9114f0a9a4216a60521c874" [ASPEN_TERM];
-    /// Another node leads.
+    /// Another node has become the leader, or the leader is reachable again.
     LEADER_CHANGED = "41598a18c3d94d1681a6fcf268550a5a" [ASPEN_LEADER, ASPEN_TERM];
     /// There was a leader and none is known any more.
     LEADER_UNKNOWN = "a8c9d2c8cb6d43fcbe0418355070ef10" [ASPEN_TERM];
@@ -138,20 +139,20 @@ events! {
     MAJORITY_REGAINED = "a7ce9756d7c64dae91d4cf5a09f327c8" [ASPEN_TERM];
     /// A member was added to the cluster.
     MEMBER_ADDED = "6ed13e0749a84e4086d8ce0242d24316" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS, ASPEN_VOTER];
-    /// A member votes now, votes no more, or has another address.
+    /// A member has become a voter or a learner, or has another address.
     MEMBER_CHANGED = "c96913fa8d2b418b99f04dc7e6f88abe" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS, ASPEN_VOTER];
     /// A member has left the cluster.
     MEMBER_REMOVED = "1deb9519c8424b5ab43585df39f5d7f5" [ASPEN_MEMBER];
     /// The cluster now writes entries that older releases cannot read.
     FEATURE_LEVEL_RAISED = "0c5d2f8e8f3b4f0f9ad47b7f4be1c6a2" [ASPEN_FEATURE_LEVEL];
-    /// This node is a member of its cluster no more.
+    /// This node is no longer a member of its cluster.
     NODE_REMOVED = "ef01b85ad54249e384781dc204d50caf" [ASPEN_MEMBER];
     /// This node is barred, because its data is lost or is an older copy, or because it runs twice.
     /// It takes no part in the cluster.
     NODE_BARRED = "3f04b424ac964df08a13e04d04ecf6f9" [ASPEN_MEMBER];
     /// The configuration names nodes that are not members of this node's cluster.
     MEMBERS_MISSING = "8c59440b26cf4f0ba91f4100f4ec3fa3" [ASPEN_MEMBER];
-    /// A member lacks entries that it has confirmed to this leader; nothing more is sent to it.
+    /// A member lacks entries that it has acknowledged to this leader; nothing more is sent to it.
     MEMBER_FORGOT = "f146021f22c443d09aa08a4b1c04143e" [ASPEN_MEMBER];
     /// Another node is reachable, for the first time or again.
     PEER_CONNECTED = "74a571d8c84c487c93bcc57c68f654c1" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS];
@@ -163,13 +164,13 @@ events! {
     PEER_MISUNDERSTOOD = "49af2173851a49268cf139d75f614568" [ASPEN_MEMBER];
     /// This node cannot listen on its peer address.
     PEER_LISTENER_FAILED = "8451a43e765443d28ec71f99069b4fa5" [ASPEN_PEER_ADDRESS];
-    /// A snapshot was sent to another node, because the log no longer has the entries that it needs.
+    /// A snapshot was sent to a node that needs entries which the Raft log no longer has.
     SNAPSHOT_SENT = "b44f4aa190764dfb986197fcca56bf47" [ASPEN_MEMBER, ASPEN_BYTES, ASPEN_DURATION_MS];
     /// This node has installed a snapshot from its leader.
     SNAPSHOT_INSTALLED = "32944e9a77aa4f49ab6b5c2e9c6c908f" [ASPEN_MEMBER, ASPEN_BYTES, ASPEN_DURATION_MS];
     /// A snapshot could not be sent or received.
     SNAPSHOT_FAILED = "c53ca6cd691b47a48bb0097d29209b08" [ASPEN_MEMBER];
-    /// Members hold different data at one entry of the log.
+    /// Members hold different data after they have applied the same entry.
     MEMBERS_DIFFER = "9206e631a8654472bca6632885d4ec07" [ASPEN_INDEX];
     /// Members whose data differed hold the same data again.
     MEMBERS_AGREE = "877dc1250aaf4c7c84fc21baa2a41990" [ASPEN_INDEX];
@@ -181,9 +182,9 @@ events! {
     DISK_STALLED = "06febe6ed0acbd1327e2e4d31c4d71f3" [ASPEN_DATA_DIR];
     /// The disk responds normally again.
     DISK_ANSWERS = "d9f73b15991bbd0a4c1894e19e865503" [ASPEN_DATA_DIR];
-    /// The write-ahead log was checkpointed; routine checkpoints are reported as totals.
+    /// SQLite's write-ahead log was checkpointed; routine checkpoints are reported as totals.
     WAL_CHECKPOINT = "e8d50e25128147e495f54a9ee757d080" [ASPEN_PAGES, ASPEN_WAL_BYTES, ASPEN_DURATION_MS];
-    /// The write-ahead log grows, because something reads an old state, or cannot be checkpointed.
+    /// SQLite's write-ahead log grows, because something reads an old state or checkpoints fail.
     WAL_LARGE = "fefce159299040448f1b24ef1de781d5" [ASPEN_PATH, ASPEN_WAL_BYTES];
     /// The database in use holds a table that is not Aspen's: the next start will refuse it.
     DATABASE_ALTERED = "bb99cd0458114506ada3fcdaaf6e6db1" [ASPEN_PATH];
@@ -195,17 +196,17 @@ events! {
     DATABASE_FREE = "936f15801df94db08891629f6f6f22de" [ASPEN_DURATION_MS];
     /// A backup was sent completely.
     BACKUP_SENT = "20d64adb0cf24001bd855b2bea0329f2" [ASPEN_BYTES, ASPEN_LAST_APPLIED, ASPEN_DURATION_MS];
-    /// A backup broke off, or could not be made.
+    /// A backup could not be made, or its download was interrupted.
     BACKUP_FAILED = "b0f6255d25fe4f2eac93600bd6292436" [];
     /// Clients open more connections than the node accepts.
     CONNECTIONS_EXHAUSTED = "03bd4cf4adbf45c0917d86d52acc7495" [ASPEN_CONNECTIONS];
-    /// The system lets the node accept no connection.
+    /// The node cannot accept a connection, usually because it has no free file descriptor.
     DESCRIPTORS_EXHAUSTED = "47c17823400e46418ae468b593021541" [];
-    /// A newer certificate could not be put into use.
+    /// A newer certificate could not be put into use; the old one stays.
     CERTIFICATE_KEPT = "6dcbb9c0cd4f4927b60281e307d4eeba" [ASPEN_CERTIFICATE];
     /// The reloadable settings were reloaded; the message names those that need a restart.
     RELOADED = "99249c65a6d649959c5ef097fd54c85b" [ASPEN_CONFIG];
-    /// A reload failed, because the configuration is invalid.
+    /// A reload failed, for example because the configuration is invalid.
     NOT_RELOADED = "37107dc11bf84280a9af98e5019689a4" [ASPEN_CONFIG];
     /// A thread panicked: a bug.
     PANICKED = "2e99d02aa3c0428a8a62cd49301fa734" [];
@@ -230,11 +231,11 @@ pub fn storage_initialized(backend: &str) {
     );
 }
 
-/// Emits the line by which operators see that the data is there:
+/// Emits the line by which operators see that the state machine is loaded:
 /// `INFO aspen::raft: State machine loaded: last_applied=1234`.
 ///
 /// `last_applied` is the index of the last entry applied. A node that has
-/// applied none says `last_applied=none`: index 0 is an entry like any other.
+/// applied no entry logs `last_applied=none`: index 0 is an entry like any other.
 pub fn state_machine_loaded(last_applied: Option<u64>) {
     let shown = last_applied.map_or_else(|| "none".to_owned(), |index| index.to_string());
     tracing::info!(

@@ -1,9 +1,9 @@
 //! The optional log file, which gets the log in addition to the main output. Lines are appended,
 //! the file is reopened after rotation, and it never blocks the node.
 //!
-//! A line that cannot be written is lost, and counted: a disk that is full must
-//! stop neither the node nor its main log. When writing works again the file
-//! says how many lines it lacks.
+//! A line that cannot be written is lost, and counted: a full disk must stop neither the node nor
+//! its main output. When writing works again, the file says how many lines it lacks. Until the file
+//! has been opened once, lines are dropped and not counted.
 
 use super::{counters, events, text};
 use crate::fs::durable;
@@ -26,7 +26,7 @@ pub(super) struct TextLogFile {
 
 #[derive(Debug, Default)]
 struct LogFileState {
-    /// Absent until it could be opened for the first time.
+    /// `None` until the file has been opened once.
     file: Option<File>,
     /// Lines that were lost since the last successful write.
     lost: u64,
@@ -35,7 +35,7 @@ struct LogFileState {
 }
 
 impl TextLogFile {
-    /// Names the file; [`reopen`](Self::reopen) opens it.
+    /// Only stores the path; [`reopen`](Self::reopen) opens the file.
     pub(super) fn new(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
@@ -80,12 +80,12 @@ impl TextLogFile {
         if let Some(last) = written.checked_sub(1) {
             *torn = buffer[last] != b'\n';
         }
-        let first = *lost == 0;
+        let is_first_failure = *lost == 0;
         if result.is_err() {
             counters::LOG_LINES_LOST.inc();
         }
         *lost = if result.is_ok() { 0 } else { *lost + 1 };
-        if first { result } else { Ok(()) }
+        if is_first_failure { result } else { Ok(()) }
     }
 
     /// Appends one line, or logs a warning if that fails.
@@ -110,7 +110,7 @@ fn inode(file: &File) -> Option<(u64, u64)> {
     Some((metadata.dev(), metadata.ino()))
 }
 
-/// Writes as many bytes as possible, and returns their number.
+/// Writes as many bytes as possible. Returns their number, and the error that stopped the write.
 fn write_all(file: &mut File, bytes: &[u8]) -> (usize, io::Result<()>) {
     let mut written = 0;
     while written < bytes.len() {

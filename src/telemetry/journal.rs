@@ -2,7 +2,7 @@
 //!
 //! `tracing-journald` builds the entries. It sends them on the thread that emits the event, and
 //! sending blocks while the journal's queue is full: a stalled `systemd-journald` would stop the
-//! node. So each event is captured, and the journal's output thread passes it to that layer.
+//! node. So each event is captured, and an output thread passes it to `tracing-journald`.
 
 use std::fmt;
 use std::io;
@@ -19,7 +19,7 @@ use super::queue::Queue;
 
 /// Where the journal listens.
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// The maximum number of fields in an event.
+/// The maximum number of fields of an event that are sent; further fields are dropped.
 const MAX_FIELDS: usize = 32;
 
 /// Whether standard error is the stream that systemd connected to the journal.
@@ -34,7 +34,7 @@ pub(super) fn is_stderr() -> bool {
         .is_ok_and(|stream| is_same_file(&stream, stderr.st_dev, stderr.st_ino))
 }
 
-/// Whether `stream`, `DEVICE:INODE` in decimal, names this file.
+/// Whether `stream`, which is `DEVICE:INODE` in decimal, has this device and this inode.
 fn is_same_file(stream: &str, device: u64, inode: u64) -> bool {
     stream
         .split_once(':')

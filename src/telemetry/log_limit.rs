@@ -1,7 +1,7 @@
 //! Keeps repeated messages from filling the text log.
 //!
-//! [`RateLimit`] is for one message that comes again and again. [`ReasonLimit`] is for messages about
-//! many subjects, such as peers, that come with a reason each.
+//! [`RateLimit`] is for one message that comes again and again. [`ReasonLimit`] is for messages
+//! that each give a reason and are about one of many subjects, such as peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +31,8 @@ impl RateLimit {
         }
     }
 
-    /// Whether the next line may be logged now. If so, returns how many were suppressed before it.
+    /// Returns `None` if the line must be suppressed. Otherwise begins a new interval, and returns
+    /// how many lines were suppressed in the previous one.
     pub(crate) fn allow(&mut self) -> Option<u64> {
         if self.last.is_some_and(|at| at.elapsed() < self.interval) {
             self.suppressed += 1;
@@ -44,16 +45,16 @@ impl RateLimit {
 
 /// The decision whether to log a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Line {
-    /// It says something new: log it.
+pub(crate) enum LogDecision {
+    /// The reason is new for this subject: log the line.
     New,
-    /// The same was logged before.
+    /// The reason was already logged for this subject in this interval. Digits are not compared.
     Known,
-    /// The line is new, but the limit of lines for its subject, or the limit of subjects, is reached.
+    /// The reason is new, but [`MAX_LINES_PER_SUBJECT`] or [`MAX_SUBJECTS`] is reached.
     TooMany,
 }
 
-/// Allows [`MAX_LINES_PER_SUBJECT`] lines about each subject in one interval, and no line twice.
+/// Allows [`MAX_LINES_PER_SUBJECT`] lines about each subject in one interval, each reason once.
 /// The limit is needed because a subject, such as an unknown host, can cause any number of messages
 /// and can choose a part of their text.
 #[derive(Debug)]
@@ -62,7 +63,7 @@ pub(crate) struct ReasonLimit {
     subjects: BTreeMap<String, Logged>,
 }
 
-/// What was logged about a subject.
+/// What was logged about a subject in its current interval.
 #[derive(Debug)]
 struct Logged {
     began: Instant,
@@ -78,13 +79,13 @@ impl ReasonLimit {
         }
     }
 
-    /// Decides whether to log a line with this reason. [`Line::New`] counts as logged.
-    pub(crate) fn check(&mut self, subject: &str, why: &str) -> Line {
+    /// Decides whether to log a line with this reason. [`LogDecision::New`] counts as logged.
+    pub(crate) fn check(&mut self, subject: &str, why: &str) -> LogDecision {
         let interval = self.interval;
         self.subjects
             .retain(|_, logged| logged.began.elapsed() < interval);
         if self.subjects.len() >= MAX_SUBJECTS && !self.subjects.contains_key(subject) {
-            return Line::TooMany;
+            return LogDecision::TooMany;
         }
         let logged = self.subjects.entry(subject.to_owned());
         let logged = logged.or_insert_with(|| Logged {
@@ -94,17 +95,18 @@ impl ReasonLimit {
         });
         let reason = without_digits(why);
         if logged.reasons.contains(&reason) {
-            return Line::Known;
+            return LogDecision::Known;
         }
         if logged.lines >= MAX_LINES_PER_SUBJECT {
-            return Line::TooMany;
+            return LogDecision::TooMany;
         }
         logged.lines += 1;
         logged.reasons.insert(reason);
-        Line::New
+        LogDecision::New
     }
 
-    /// Forgets the reasons that were logged about `subject`, so that they count as new again.
+    /// Forgets the reasons that were logged about `subject`, so that they count as new again. The
+    /// lines still count towards [`MAX_LINES_PER_SUBJECT`].
     pub(crate) fn forget(&mut self, subject: &str) {
         if let Some(logged) = self.subjects.get_mut(subject) {
             logged.reasons.clear();
@@ -112,8 +114,8 @@ impl ReasonLimit {
     }
 }
 
-/// Removes the digits from a reason. Two reasons then count as the same if they differ only in times,
-/// counts, or a number that an unknown host chose.
+/// Removes the digits from a reason. Two reasons then count as the same if they differ only in
+/// times, counts, or a number that an unknown host chose.
 pub(crate) fn without_digits(text: &str) -> String {
     text.chars().filter(|c| !c.is_ascii_digit()).collect()
 }
@@ -135,16 +137,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn no_reason_comes_twice_and_few_come_in_all() {
         let mut limit = ReasonLimit::new(Duration::from_secs(60));
-        assert_eq!(limit.check("a", "at 17"), Line::New);
-        assert_eq!(limit.check("a", "at 18"), Line::Known);
-        assert_eq!(limit.check("b", "at 18"), Line::New);
+        assert_eq!(limit.check("a", "at 17"), LogDecision::New);
+        assert_eq!(limit.check("a", "at 18"), LogDecision::Known);
+        assert_eq!(limit.check("b", "at 18"), LogDecision::New);
         limit.forget("a");
-        assert_eq!(limit.check("a", "at 19"), Line::New);
+        assert_eq!(limit.check("a", "at 19"), LogDecision::New);
         for n in 2..MAX_LINES_PER_SUBJECT {
-            assert_eq!(limit.check("a", &"x".repeat(n)), Line::New);
+            assert_eq!(limit.check("a", &"x".repeat(n)), LogDecision::New);
         }
-        assert_eq!(limit.check("a", "another"), Line::TooMany);
+        assert_eq!(limit.check("a", "another"), LogDecision::TooMany);
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(limit.check("a", "another"), Line::New);
+        assert_eq!(limit.check("a", "another"), LogDecision::New);
     }
 }

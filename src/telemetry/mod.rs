@@ -6,8 +6,8 @@
 //!
 //! Logging never fails, never waits and never stops the node: each output has its own queue and
 //! thread, and only that thread blocks when the output is slow (`queue`). A line that cannot be
-//! written is lost and counted, and another output, if there is one, gets a warning. Call [`flush`]
-//! before the process ends.
+//! written is lost and counted. A warning reports the count once the output accepts lines again.
+//! Call [`flush`] before the process ends.
 
 pub mod counters;
 pub mod events;
@@ -55,7 +55,7 @@ pub enum TelemetryError {
     /// The filter is invalid.
     #[error(transparent)]
     Filter(#[from] FilterError),
-    /// The log file could not be opened again.
+    /// The log file could not be opened.
     #[error("Cannot open the log file {path}; create its directory, or let the node write to it")]
     File {
         /// The log file.
@@ -66,7 +66,7 @@ pub enum TelemetryError {
     /// The process has a log already: [`init`] was called twice.
     #[error("Cannot set up the log; please report this as a bug")]
     Init(#[source] TryInitError),
-    /// The log needs threads of its own.
+    /// The thread of an output could not be started.
     #[error(transparent)]
     Thread(#[from] NoThread),
     /// The subscriber that holds the filter no longer exists.
@@ -75,7 +75,7 @@ pub enum TelemetryError {
 }
 
 impl TelemetryError {
-    /// The exit code that fits.
+    /// The exit code for this error.
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
@@ -129,7 +129,8 @@ impl LoggingHandle {
     ///
     /// # Errors
     ///
-    /// When it cannot be opened; the file that was open stays in use.
+    /// When the file cannot be opened; the file that was open stays in use. Also when the second
+    /// has passed; the file may then still be opened later.
     pub fn reopen_file(&self) -> Result<(), TelemetryError> {
         let Some((file, queue)) = &self.file else {
             return Ok(());
@@ -151,7 +152,7 @@ impl LoggingHandle {
     }
 }
 
-/// Whether this process has a log.
+/// Whether [`init`] has succeeded in this process.
 #[must_use]
 pub fn is_set_up() -> bool {
     OUTPUTS.get().is_some()
@@ -186,8 +187,9 @@ impl Drop for FlushOnDrop {
     }
 }
 
-/// Prints the fatal error of a process that has no log to standard error, and does not wait long for a
-/// reader. In the journal each line has its priority, as in `sd-daemon(3)`. Control characters are
+/// Prints a fatal error to standard error, for a process that has not set up its log. Waits a
+/// second at most for a slow reader, unless no thread can be started. If standard error goes to the
+/// journal, each line begins with its priority, as in `sd-daemon(3)`. Control characters are
 /// escaped: the error may hold text from elsewhere, such as a node that `aspenctl` asked.
 pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
     let priority = if journal::is_stderr() { "<3>" } else { "" };
@@ -222,9 +224,9 @@ pub fn print_failure(program: &str, error: &(dyn Error + 'static)) {
 /// When the filter is invalid, the process has a log already, or the system cannot start a thread.
 pub fn init(settings: &LogSettings) -> Result<LoggingHandle, TelemetryError> {
     let filter = log_filter::parse(&settings.filter)?;
-    let (main, unreachable) =
+    let (main, journal_error) =
         main_output(settings.format, journal::is_stderr, journal::check_socket);
-    let (main, main_queue) = start(main)?;
+    let (main, main_queue) = start_main_output(main)?;
     let (subscriber, handle) = assemble(filter, main, settings.file.as_deref())?;
     let opened = handle.reopen_file();
     subscriber.try_init().map_err(TelemetryError::Init)?;
@@ -235,7 +237,7 @@ pub fn init(settings: &LogSettings) -> Result<LoggingHandle, TelemetryError> {
     let _ = OUTPUTS.set(outputs);
     panics::report_with(log_panic);
 
-    if let Some(error) = unreachable {
+    if let Some(error) = journal_error {
         tracing::warn!(
             target: "aspen::telemetry",
             "Cannot reach the journal: {error}; logging to standard error instead",
@@ -274,7 +276,7 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 type Filtered = Layered<reload::Layer<Targets, Registry>, Registry>;
 type OutputLayer = Box<dyn Layer<Filtered> + Send + Sync>;
 
-/// Puts the subscriber together; the file is named in the handle and not open yet.
+/// Builds the subscriber, and starts the thread of the log file. The file is not opened yet.
 fn assemble(
     filter: Targets,
     main: OutputLayer,
@@ -327,12 +329,12 @@ fn main_output(
     };
     match wants_journal.then(check_journal) {
         Some(Ok(())) => (MainOutput::Journal, None),
-        refused => (MainOutput::Text, refused.and_then(Result::err)),
+        checked => (MainOutput::Text, checked.and_then(Result::err)),
     }
 }
 
 /// Starts the thread of the main output.
-fn start(main: MainOutput) -> Result<(OutputLayer, Queue), NoThread> {
+fn start_main_output(main: MainOutput) -> Result<(OutputLayer, Queue), NoThread> {
     let to_stderr = || {
         // If the reader has closed the pipe, the line counts as lost and the node keeps running.
         Queue::start("standard error", "log", |line| {
@@ -381,7 +383,7 @@ where
         .boxed()
 }
 
-/// One JSON object a line. Errors of the writer are dropped, as for text.
+/// One JSON object per line. Errors of the writer are dropped, as for text.
 fn json_output<W>(writer: W) -> OutputLayer
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,

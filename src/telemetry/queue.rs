@@ -1,12 +1,12 @@
-//! Lines on their way to an output, and the thread that takes them there.
+//! The queue of log lines for one output, and the thread that writes them.
 //!
 //! The code that logs puts a line into memory and continues. Only the output's thread waits: for a
-//! reader that does not read, a blocked journal, or a disk that hangs. Each output has its own queue,
-//! so that one output cannot delay the lines of another.
+//! reader that does not read, a blocked journal, or a disk that hangs. Each output has its own
+//! queue, so that one output cannot delay the lines of another.
 //!
-//! A full queue drops its oldest line, because the newest lines say why a process ends. An output may
-//! also refuse a line, for example when the journal has gone. Lost lines are counted. The count is
-//! logged when the output accepts lines again and the queue is empty.
+//! A full queue drops its oldest line, because the newest lines say why a process ends. An output
+//! may also refuse a line, for example when the journal has gone. Lost lines are counted. The count
+//! is logged when the output accepts lines again and the queue is empty.
 
 use std::collections::VecDeque;
 use std::io;
@@ -40,10 +40,11 @@ struct OutputQueueState {
     waiting: VecDeque<Item>,
     /// The total size of all queued lines.
     bytes: usize,
-    /// Lines that were lost since the last message about that.
+    /// Lines that were lost since the last warning about lost lines.
     lost: u64,
     /// The output has refused the last line that it got.
     last_write_failed: bool,
+    /// The thread works on an item that it has taken from `waiting`.
     is_busy: bool,
     /// A [`flush`](Queue::flush) has timed out on the line that is being written.
     is_stuck: bool,
@@ -55,7 +56,7 @@ struct Item {
     work: OutputJob,
 }
 
-/// Work for the thread. Writing a line returns whether the output has accepted the line.
+/// Work for the thread: see [`Queue::push`], [`Queue::push_work`] and [`Queue::run`].
 enum OutputJob {
     Write(Vec<u8>),
     WriteWith(Box<dyn FnOnce() -> bool + Send>),
@@ -63,8 +64,8 @@ enum OutputJob {
 }
 
 impl Queue {
-    /// Starts the thread `name`, which passes each line to `write`. `write` returns whether the output
-    /// accepted the line. `output` is the name of the output in messages.
+    /// Starts the thread `name`, which passes each line to `write`. `write` returns whether the
+    /// output accepted the line. `output` is the name of the output in messages.
     ///
     /// # Errors
     /// When the system cannot start a thread.
@@ -97,8 +98,8 @@ impl Queue {
         self.add(Some(line.len()), OutputJob::Write(line));
     }
 
-    /// Queues `work`, which writes a line of `bytes` bytes. The thread calls `work` after all earlier
-    /// items. `work` returns whether the output has accepted the line.
+    /// Queues `work`, which writes a line of `bytes` bytes. The thread calls `work` after all
+    /// earlier items. `work` returns whether the output has accepted the line.
     pub(super) fn push_work(&self, bytes: usize, work: impl FnOnce() -> bool + Send + 'static) {
         self.add(Some(bytes), OutputJob::WriteWith(Box::new(work)));
     }
@@ -127,7 +128,7 @@ impl Queue {
         }
     }
 
-    /// Returns once the output has accepted everything, or at `end`.
+    /// Returns once the output has accepted or refused all queued lines, or at `end`.
     pub(super) fn flush(&self, end: Instant) {
         let mut state = self.0.state.lock();
         while state.is_busy || !state.waiting.is_empty() {
@@ -157,7 +158,7 @@ impl OutputQueueState {
     /// Returns false if the queue holds no line.
     fn drop_oldest_line(&mut self) -> bool {
         let oldest = self.waiting.iter().position(|item| item.bytes.is_some());
-        let Some(lost) = oldest.and_then(|at| self.waiting.remove(at)) else {
+        let Some(lost) = oldest.and_then(|position| self.waiting.remove(position)) else {
             return false;
         };
         self.bytes -= lost.bytes.unwrap_or(0);

@@ -18,7 +18,7 @@ static RECENT: Mutex<VecDeque<RecentEvent>> = Mutex::new(VecDeque::new());
 /// An event as it was logged.
 #[derive(Clone, Debug)]
 pub struct RecentEvent {
-    /// When.
+    /// When the event was logged.
     pub at: SystemTime,
     /// Its severity.
     pub level: Level,

@@ -72,12 +72,12 @@ impl<'writer> FormatFields<'writer> for TextFormatter {
 
 /// Formats a line as [`TextFormatter`] would format one of Aspen's events, for code that cannot
 /// emit an event.
-pub(super) fn line(at: Level, target: &str, message: &str) -> String {
+pub(super) fn line(severity: Level, target: &str, message: &str) -> String {
     let mut text = String::new();
     let mut writer = Writer::new(&mut text);
     // Writing to a String does not fail.
     let _ = timestamp(&mut writer);
-    let _ = level(&mut writer, at);
+    let _ = level(&mut writer, severity);
     let _ = writeln!(writer, " {target}: {message}");
     text
 }
@@ -155,8 +155,9 @@ impl Visit for EventText {
 
     fn record_str(&mut self, field: &Field, value: &str) {
         let is_prose = matches!(field.name(), "message" | "log.target");
-        let is_word = |c: char| !(c.is_whitespace() || c.is_control() || matches!(c, '"' | '='));
-        if is_prose || (!value.is_empty() && value.chars().all(is_word)) {
+        let needs_no_quotes =
+            |c: char| !(c.is_whitespace() || c.is_control() || matches!(c, '"' | '='));
+        if is_prose || (!value.is_empty() && value.chars().all(needs_no_quotes)) {
             self.record(field, format_args!("{value}"));
         } else {
             self.record(field, format_args!("{value:?}"));

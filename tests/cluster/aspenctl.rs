@@ -2,6 +2,7 @@
 
 mod backups;
 mod closed_output;
+mod elections;
 mod invalid_input;
 mod members;
 mod retry;

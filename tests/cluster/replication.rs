@@ -200,7 +200,7 @@ fn a_node_of_another_cluster_is_refused_and_both_logs_say_so_once() {
     let count_logged = |id: u64, what: &str| cluster.logged(id, what);
     let (refused, refuses) = (
         "takes no part in the cluster: node ",
-        "was refused: this is cluster",
+        "was refused: node 1 belongs to cluster",
     );
     wait_for_line(&cluster, 3, refused);
     wait_for_line(&cluster, 1, refuses);

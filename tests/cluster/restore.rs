@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use aspen::format::raft_metadata::encode_position;
+use aspen::storage::log::Log;
 use common::client::{Client, ask, put, until, value};
 use common::cluster::Cluster;
 use common::disk::is_root;
@@ -246,6 +248,10 @@ fn a_legacy_state_machine_can_be_restored_like_a_backup() {
         verified.1.contains("Migrated by   aspenctl "),
         "{verified:?}"
     );
+    // It is not a backup, so it has no summary of its data to compare with.
+    let verdict = "Structure and indexes are valid. The file has no checksums";
+    assert!(verified.1.contains(verdict), "{verified:?}");
+    assert!(!verified.1.contains("the file is intact"), "{verified:?}");
     let mut node = node_on(&new).arguments(["--node-id", "4"]).start();
     let address = node.ready();
     put(address, "after", "the restore");
@@ -288,7 +294,7 @@ fn a_restored_node_stays_out_of_a_running_cluster_and_the_other_members_keep_ser
     assert_eq!(code, Some(1), "{message}");
     assert!(message.contains("nodes of different clusters"), "{message}");
     assert!(!message.contains("was removed"), "{message}");
-    while cluster.logged(2, "If its own cluster serves, leave its data alone") == 0 {
+    while cluster.logged(2, "serves clients, keep the data of that node") == 0 {
         assert!(since.elapsed() < TIMEOUT, "node 2 never says whose it is");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -390,4 +396,58 @@ fn an_interrupted_new_cluster_command_succeeds_when_it_is_run_again() {
         node.stop().with(0);
     }
     assert!(kills > 1, "{kills}");
+}
+
+/// Regression: the node was killed after it installed a snapshot, and before it purged its log. The
+/// first entries of the new cluster got indexes that the snapshot covers, and were never applied.
+#[test]
+fn a_new_cluster_begins_after_a_snapshot_only_if_that_snapshot_was_installed() {
+    for (backend, file, is_installed) in [
+        ("sqlite", "state-machine.db", true),
+        ("redb", "state-machine.redb", true),
+        ("sqlite", "state-machine.db", false),
+    ] {
+        let start = |dir: &Path| node_on(dir).env("ASPEN_STORAGE_BACKEND", backend).start();
+        let write = |dir: &Path, new_value: &str| {
+            let mut node = start(dir);
+            let address = node.ready();
+            for _ in 0..5 {
+                put(address, "key", new_value);
+            }
+            node.stop().with(0);
+            let log = Log::open(&dir.join("raft-log.redb"), None).unwrap();
+            log.bounds().last.unwrap()
+        };
+        // The snapshot is the state machine of a copy that went on without the survivor.
+        let (survivor, ahead) = (scratch(), scratch());
+        let end_of_log = write(&survivor, "old");
+        for name in listing(&survivor) {
+            std::fs::copy(survivor.join(&name), ahead.join(&name)).unwrap();
+        }
+        let snapshot = write(&ahead, "new");
+        let log = Log::open(&survivor.join("raft-log.redb"), None).unwrap();
+        let record = encode_position("installing_snapshot", snapshot).unwrap();
+        log.set_meta("installing_snapshot", &record).unwrap();
+        log.close().unwrap();
+        let (last, expected) = match is_installed {
+            true => {
+                std::fs::copy(ahead.join(file), survivor.join(file)).unwrap();
+                (snapshot, "new")
+            }
+            false => (end_of_log, "old"),
+        };
+
+        let mut command = ctl(&["new-cluster", "--yes", "--json", "--data-dir"]);
+        let output = command.arg(survivor.to_str().unwrap()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let founded: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(founded["index"], last.index + 1, "{backend} {is_installed}");
+        let mut node = start(&survivor);
+        let address = node.ready();
+        assert_eq!(value(address, "key").as_deref(), Some(expected));
+        put(address, "after", "the loss");
+        let status = ask(address, "GET", "/status", None).json();
+        assert_eq!(status["cluster_id"], founded["cluster_id"]);
+        node.stop().with(0);
+    }
 }

@@ -230,10 +230,10 @@ fn a_peer_cannot_act_as_a_node_without_the_certificate_of_that_node() {
         let Verdict::Refused(why) = answer else {
             panic!("{host}: {answer:?}");
         };
-        assert!(why.contains("not that of node 3"), "{host}: {why}");
+        assert!(why.contains("certificate of node 3 must"), "{host}: {why}");
     }
-    until_logged(&cluster, 1, "not that of node 3");
-    assert_eq!(cluster.logged(1, "not that of node 3"), 1);
+    until_logged(&cluster, 1, "certificate of node 3 must");
+    assert_eq!(cluster.logged(1, "certificate of node 3 must"), 1);
     assert_eq!(cluster.status(1)["term"], term);
     put(cluster.address(2), "late", "value");
     assert_admitted(&mut cluster);

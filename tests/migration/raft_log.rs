@@ -270,7 +270,10 @@ fn a_damaged_entry_is_named_and_nothing_is_changed() {
     ] {
         let message = refused(&dir, Backend::Memory);
         assert!(message.contains(expected_text), "{message}");
-        assert!(message.contains("move it away (mv, never rm)"), "{message}");
+        assert!(
+            message.contains("move the file away (mv, never rm)"),
+            "{message}"
+        );
     }
 }
 

@@ -356,6 +356,7 @@ fn sighup_during_a_migration_neither_ends_it_nor_declares_the_node_ready() {
     node.ready();
     let ended = node.stop().with(0);
     assert!(ended.log.contains("Reloaded: "), "{ended:?}");
+    assert!(!ended.log.contains(", log file"), "none is set: {ended:?}");
     assert!(
         !ended
             .notifications

@@ -1,9 +1,9 @@
 //! Writes the result of a migration into the text of the configuration file: sets
-//! `cluster.storage_backend` and the table `[cluster.migrated]`. A pure function.
+//! `cluster.storage_backend` and the table `[cluster.migrated]`. This module touches no file.
 //!
-//! `toml_edit` parses the text and gives the position of every item; the change is then spliced into
-//! the text at those positions. The printer of `toml_edit` is not used: it groups dotted keys that the
-//! operator wrote apart, and turns CRLF into LF. Splicing keeps every other byte by construction.
+//! `toml_edit` parses the text and gives the position of every item; the change is then spliced
+//! into the text at those positions. The printer of `toml_edit` is not used: it groups dotted keys
+//! that the operator wrote apart, and turns CRLF into LF. Splicing changes no other byte.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,8 +17,9 @@ const BACKEND: &str = "storage_backend";
 const MIGRATED: &str = "migrated";
 /// The key that a record has only if something was ever applied.
 const LAST_APPLIED: &str = "last_applied";
-/// The first lines of `cluster` and of the record, for when these tables have to be created.
+/// The first line of `[cluster]`, if that table has to be created.
 const CLUSTER_HEADER: &[&str] = &["[cluster]"];
+/// The first lines of the record, if its table has to be created.
 const RECORD_HEADER: &[&str] = &[
     "# Written by aspen-node after it migrated this node's data.",
     "[cluster.migrated]",
@@ -27,7 +28,7 @@ const RECORD_HEADER: &[&str] = &[
 /// A key and the value that it should have.
 type KeyAndValue = (&'static str, Value);
 
-fn record(migrated: &Migrated) -> Vec<KeyAndValue> {
+fn record_rows(migrated: &Migrated) -> Vec<KeyAndValue> {
     // TOML's integers end at `i64::MAX`. No real count of keys or index of an entry reaches that.
     let number = |n: u64| Value::from(i64::try_from(n).unwrap_or(i64::MAX));
     let mut rows = vec![
@@ -47,7 +48,7 @@ fn record(migrated: &Migrated) -> Vec<KeyAndValue> {
     rows
 }
 
-fn backend(migrated: &Migrated) -> KeyAndValue {
+fn backend_row(migrated: &Migrated) -> KeyAndValue {
     (BACKEND, migrated.to.name().into())
 }
 
@@ -59,11 +60,11 @@ fn line((key, value): &KeyAndValue) -> String {
 pub(super) fn by_hand(migrated: &Migrated) -> String {
     let mut lines = vec![
         format!("[{CLUSTER}]"),
-        line(&backend(migrated)),
+        line(&backend_row(migrated)),
         String::new(),
     ];
     lines.push(format!("[{CLUSTER}.{MIGRATED}]"));
-    lines.extend(record(migrated).iter().map(line));
+    lines.extend(record_rows(migrated).iter().map(line));
     lines.join("\n")
 }
 
@@ -84,20 +85,20 @@ pub(super) fn edit(text: &str, migrated: &Migrated) -> Result<String, RewriteFai
     let old_record = Form::of(old_record, "cluster.migrated")?;
 
     let mut edits = Edits::new(text);
-    let mut rows = vec![backend(migrated)];
+    let mut rows = vec![backend_row(migrated)];
     // An inline table (`cluster = { ... }`) cannot be extended by a table with a header.
     let is_inline = matches!(
         (&cluster, &old_record),
         (_, Form::Inline(..)) | (Form::Inline(..), Form::Absent)
     );
     if is_inline {
-        let table: InlineTable = record(migrated).into_iter().collect();
+        let table: InlineTable = record_rows(migrated).into_iter().collect();
         rows.push((MIGRATED, table.into()));
     }
     edits.set(&cluster, CLUSTER_HEADER, &rows)?;
     if !is_inline {
-        edits.drop_stale(&old_record, migrated);
-        edits.set(&old_record, RECORD_HEADER, &record(migrated))?;
+        edits.remove_stale_last_applied(&old_record, migrated);
+        edits.set(&old_record, RECORD_HEADER, &record_rows(migrated))?;
     }
     let new = edits.apply();
     check(text, &new, migrated)?;
@@ -120,11 +121,11 @@ enum Form<'a> {
     /// Without a header of its own: only the tables inside it have headers, such as
     /// `[cluster.sqlite]`.
     Implicit(&'a Table),
-    /// With a header, which ends at the offset.
+    /// With a header; the number is the byte offset of the header's end.
     Header(&'a Table, usize),
     /// As the prefix of dotted keys.
     Dotted(&'a Table),
-    /// Between braces, the first of which is at the offset.
+    /// Between braces; the number is the byte offset of the opening brace.
     Inline(&'a InlineTable, usize),
 }
 
@@ -183,7 +184,7 @@ impl<'a> Edits<'a> {
         for row in rows {
             match form.table().and_then(|table| table.get(row.0)) {
                 None => missing.push(line(row)),
-                Some(Item::Value(old)) if same(old, &row.1) => {}
+                Some(Item::Value(old)) if is_same_value(old, &row.1) => {}
                 Some(item @ Item::Value(_)) => {
                     let span = item.span().ok_or(RewriteFailure::Form { key: row.0 })?;
                     self.splices.push((span, row.1.to_string()));
@@ -255,7 +256,7 @@ impl<'a> Edits<'a> {
 
     /// Removes the line of `last_applied` if the old record has this key and the new record does
     /// not.
-    fn drop_stale(&mut self, old_record: &Form<'_>, migrated: &Migrated) {
+    fn remove_stale_last_applied(&mut self, old_record: &Form<'_>, migrated: &Migrated) {
         let Some(table) = old_record.table() else {
             return;
         };
@@ -308,15 +309,15 @@ impl<'a> Edits<'a> {
     }
 }
 
-/// Whether two values are equal. Handles only the types that a record holds.
-fn same(a: &Value, b: &Value) -> bool {
+/// Whether two values are equal. Always false for types that a record does not hold.
+fn is_same_value(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::String(a), Value::String(b)) => a.value() == b.value(),
         (Value::Integer(a), Value::Integer(b)) => a.value() == b.value(),
         (Value::InlineTable(a), Value::InlineTable(b)) => {
             a.len() == b.len()
                 && a.iter()
-                    .all(|(key, a)| b.get(key).is_some_and(|b| same(a, b)))
+                    .all(|(key, a)| b.get(key).is_some_and(|b| is_same_value(a, b)))
         }
         _ => false,
     }
@@ -325,50 +326,50 @@ fn same(a: &Value, b: &Value) -> bool {
 /// The last check before the file is replaced: the new text has the backend and the record, and all
 /// other values are exactly as in the old text.
 pub(super) fn check(old: &str, new: &str, migrated: &Migrated) -> Result<(), RewriteFailure> {
-    let form = |key| RewriteFailure::Form { key };
-    let (old_document, new_document) = (parse(old)?, parse(new).map_err(|_| form(CLUSTER))?);
-    if leaves(old, &old_document) != leaves(new, &new_document) {
-        return Err(form(CLUSTER));
+    let form_error = |key| RewriteFailure::Form { key };
+    let (old_document, new_document) = (parse(old)?, parse(new).map_err(|_| form_error(CLUSTER))?);
+    if other_values(old, &old_document) != other_values(new, &new_document) {
+        return Err(form_error(CLUSTER));
     }
     let cluster = new_document.get(CLUSTER).and_then(Item::as_table_like);
-    let cluster = cluster.ok_or(form(CLUSTER))?;
+    let cluster = cluster.ok_or(form_error(CLUSTER))?;
     let has_row = |table: &dyn TableLike, row: &KeyAndValue| {
         let value = table.get(row.0).and_then(Item::as_value);
-        value.is_some_and(|value| same(value, &row.1))
+        value.is_some_and(|value| is_same_value(value, &row.1))
     };
-    if !has_row(cluster, &backend(migrated)) {
-        return Err(form("cluster.storage_backend"));
+    if !has_row(cluster, &backend_row(migrated)) {
+        return Err(form_error("cluster.storage_backend"));
     }
     let table = cluster.get(MIGRATED).and_then(Item::as_table_like);
-    let table = table.ok_or(form("cluster.migrated"))?;
-    let complete = record(migrated).iter().all(|row| has_row(table, row));
+    let table = table.ok_or(form_error("cluster.migrated"))?;
+    let complete = record_rows(migrated).iter().all(|row| has_row(table, row));
     let stale = migrated.last_applied.is_none() && table.contains_key(LAST_APPLIED);
     if complete && !stale {
         Ok(())
     } else {
-        Err(form("cluster.migrated"))
+        Err(form_error("cluster.migrated"))
     }
 }
 
-/// The text of every value by its path, except the values that a rewrite changes.
-fn leaves<'a>(text: &'a str, document: &Document<&str>) -> BTreeMap<Vec<String>, &'a str> {
-    let mut found = BTreeMap::new();
-    collect(text, document.as_item(), &mut Vec::new(), &mut found);
-    found.retain(|path, _| {
+/// The text of every value by its path, except `cluster.storage_backend` and `cluster.migrated`.
+fn other_values<'a>(text: &'a str, document: &Document<&str>) -> BTreeMap<Vec<String>, &'a str> {
+    let mut values = BTreeMap::new();
+    collect_values(text, document.as_item(), &mut Vec::new(), &mut values);
+    values.retain(|path, _| {
         let path: Vec<_> = path.iter().map(String::as_str).collect();
         !matches!(
             path[..],
             [] | [CLUSTER] | [CLUSTER, BACKEND] | [CLUSTER, MIGRATED, ..]
         )
     });
-    found
+    values
 }
 
-fn collect<'a>(
+fn collect_values<'a>(
     text: &'a str,
     item: &Item,
     path: &mut Vec<String>,
-    found: &mut BTreeMap<Vec<String>, &'a str>,
+    values: &mut BTreeMap<Vec<String>, &'a str>,
 ) {
     let mut children: Vec<(String, &Item)> = Vec::new();
     if let Some(table) = item.as_table_like() {
@@ -383,11 +384,11 @@ fn collect<'a>(
     }
     if children.is_empty() {
         let value = item.as_value().and_then(|_| text.get(item.span()?));
-        found.insert(path.clone(), value.unwrap_or_default());
+        values.insert(path.clone(), value.unwrap_or_default());
     }
     for (key, item) in children {
         path.push(key);
-        collect(text, item, path, found);
+        collect_values(text, item, path, values);
         path.pop();
     }
 }

@@ -226,7 +226,7 @@ fn members_must_be_complete_and_distinct() {
             "file FILE line 5 column 14: cluster.initial_members.x.http: found the member id \"x\", expected an integer of at least 1",
             "file FILE line 6 column 14: cluster.initial_members.0.http: found the member id \"0\", expected an integer of at least 1",
             "file FILE line 7 column 1: cluster.initial_members.3: found a member without addresses, expected peer and http",
-            "file FILE line 2: cluster.initial_members.1.peer: found member 1 with this address only, expected cluster.initial_members.1.http as well",
+            "file FILE line 2: cluster.initial_members.1.peer: found cluster.initial_members.1.peer without cluster.initial_members.1.http; set both",
             "file FILE line 4: cluster.initial_members.2.peer: found \"a:1\", which is also cluster.initial_members.1.peer; expected an address of its own",
         ]
     );

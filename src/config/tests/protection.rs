@@ -40,7 +40,7 @@ fn a_non_loopback_address_is_protected_only_by_both_tls_and_a_token() {
         (format!("{tls}{admin}"), "; set http.token, or"),
         (
             token.to_owned(),
-            "; set http.tls_certificate and http.tls_key, or",
+            "unencrypted; set http.tls_certificate and http.tls_key, or",
         ),
     ] {
         let problems = wrong(&format!("{open}{given}"));
@@ -54,7 +54,7 @@ fn a_non_loopback_address_is_protected_only_by_both_tls_and_a_token() {
     assert_eq!(
         wrong("http.tls_key = \"k\"\n"),
         [
-            "file FILE line 1: http.tls_key: found this file only, expected http.tls_certificate as well"
+            "file FILE line 1: http.tls_key: found http.tls_key without http.tls_certificate; set both"
         ]
     );
 }
@@ -187,7 +187,7 @@ fn a_second_token_or_secret_needs_a_first() {
         let problems = wrong(&format!("{key} = \"{secret}\""));
         assert_eq!(problems.len(), 1, "{problems:?}");
         let first = key.replace("second_", "");
-        let expected = format!("{key}: found this alone, expected {first} as well");
+        let expected = format!("{key}: found {key} without {first}; set both");
         assert!(problems[0].ends_with(&expected), "{problems:?}");
     }
 }
@@ -199,7 +199,7 @@ fn an_address_that_other_nodes_reach_needs_the_secret_or_all_of_tls() {
         wrong(open),
         [
             "file FILE line 2: cluster.peer_listen: found \"0.0.0.0:7000\", which other machines can reach, so \
-             anyone there could pose as a node; set cluster.secret to the same value on all nodes, or \
+             anyone there could pose as a node; set cluster.secret to the same value on all nodes, or set all of \
              cluster.tls_certificate, cluster.tls_key, cluster.tls_ca, or listen on a loopback address such as \
              \"127.0.0.1:7000\""
         ]

@@ -75,7 +75,7 @@ pub(crate) struct BatchDone {
     pub(crate) deleted: u64,
 }
 
-/// A log message that an operator may want to find.
+/// A message of the text log or the journal that has a `MESSAGE_ID`.
 #[derive(Serialize, Deserialize, ToSchema)]
 pub(crate) struct Event {
     /// RFC 3339, UTC.
@@ -91,15 +91,16 @@ pub(crate) struct Status {
     pub(crate) version: String,
     pub(crate) uptime_seconds: f64,
     pub(crate) node_id: u64,
-    /// Null while the node waits to be added to a cluster.
+    /// Null until this node knows the id on which its cluster has agreed.
     #[schema(required)]
     pub(crate) cluster_id: Option<String>,
     /// Which formats the cluster may write: see docs/compatibility.md.
     #[serde(default)]
     #[schema(required)]
     pub(crate) feature_level: u32,
-    /// Members that block the next feature level that this node supports. Each runs an older
-    /// release, or has not answered since this node started.
+    /// Members that keep the cluster from rising to the next feature level. Each runs an older
+    /// release, or has not answered since this node started. Empty if this node supports no higher
+    /// level.
     #[serde(default)]
     #[schema(required)]
     pub(crate) feature_level_waits_for: Vec<u64>,
@@ -134,8 +135,8 @@ pub(crate) struct Status {
     /// Index of the last applied entry.
     #[schema(required)]
     pub(crate) last_applied: Option<u64>,
-    /// Number of entries that are committed and not yet applied on this node. The replication lag is
-    /// `lag` in `members`.
+    /// Number of entries that are committed and not yet applied on this node. This is not the
+    /// replication lag; for that, see `members[].lag`.
     pub(crate) lag: u64,
     /// Index of the last entry that was purged from the Raft log.
     #[schema(required)]
@@ -143,7 +144,7 @@ pub(crate) struct Status {
     /// Index of the last entry in the latest snapshot.
     #[schema(required)]
     pub(crate) snapshot: Option<u64>,
-    /// On the leader: milliseconds since a majority last confirmed it.
+    /// On the leader: milliseconds since a majority last acknowledged this node as the leader.
     #[schema(required)]
     pub(crate) quorum_age_ms: Option<u64>,
     pub(crate) storage: Storage,
@@ -167,10 +168,11 @@ pub(crate) struct Status {
     /// The migration that made the state machine; null if none did.
     #[schema(required)]
     pub(crate) migration: Option<Migration>,
-    /// How this cluster began, if it has the data of another one; else null.
+    /// Set on the node on which `aspenctl restore` or `aspenctl new-cluster` created this cluster;
+    /// else null.
     #[schema(required)]
     pub(crate) recovery: Option<Recovery>,
-    /// The latest log messages with a `MESSAGE_ID`, the newest first.
+    /// The latest messages with a `MESSAGE_ID` in the text log or the journal, the newest first.
     #[serde(default)]
     #[schema(required)]
     pub(crate) events: Vec<Event>,
@@ -196,8 +198,9 @@ pub(crate) struct Recovery {
     pub(crate) command: String,
     /// Program and version that did it.
     pub(crate) program: String,
-    /// The user and the host that it ran on.
+    /// Id of the user who ran the program.
     pub(crate) uid: u32,
+    /// The host on which the program ran.
     pub(crate) host: String,
     /// RFC 3339, UTC.
     pub(crate) at: String,
@@ -260,7 +263,8 @@ fn is_voter<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
 }
 
 impl Status {
-    /// A sort key for Raft logs: a more up-to-date log has a greater key.
+    /// A sort key for Raft logs: a more up-to-date log has a greater key. openraft allows several
+    /// leaders in one term and orders them by node id, so that id comes before the index.
     pub(crate) fn last_log(&self) -> impl Ord + use<> {
         (
             self.last_log_term,
@@ -282,7 +286,7 @@ impl Member {
 pub(crate) struct Storage {
     /// The engine: `sqlite`, `redb` or `memory`.
     pub(crate) backend: String,
-    /// Size of the state machine; 0 in memory.
+    /// Size of the state machine; 0 with the `memory` engine.
     pub(crate) database_bytes: u64,
     /// Size of the state machine's write-ahead log; null on an engine without one.
     #[schema(required)]
@@ -299,18 +303,22 @@ pub(crate) struct Migration {
     pub(crate) program: String,
     /// RFC 3339, UTC.
     pub(crate) started_at: String,
+    /// RFC 3339, UTC.
     pub(crate) completed_at: String,
-    /// The engine before and after.
+    /// The engine before the migration.
     pub(crate) from: String,
+    /// The engine after the migration.
     pub(crate) to: String,
+    /// Path of the file that was read.
     pub(crate) source: String,
+    /// Path of the file that was written.
     pub(crate) target: String,
     /// Path of the backup of the source; null if there is none.
     #[schema(required)]
     pub(crate) backup: Option<String>,
     /// Number of keys that were copied.
     pub(crate) keys: u64,
-    /// xxh3-128 of all keys and values.
+    /// The digest (xxh3-128) of all keys and values.
     pub(crate) checksum: String,
     /// Index of the last entry that the copy holds; null if nothing was ever applied.
     #[schema(required)]
@@ -322,7 +330,8 @@ pub(crate) struct Migration {
 /// The members of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Members {
-    /// Id of the leader, which supplied this list; null if none is known and this node supplied it.
+    /// Id of the leader that supplied this list. Null if no leader supplied it; the list is then
+    /// this node's own.
     #[schema(required)]
     pub leader: Option<u64>,
     /// In the order of their ids.
@@ -341,7 +350,8 @@ pub(crate) struct Condition {
     /// Free space on its disk; null if the file system does not report it.
     #[schema(required)]
     pub(crate) disk_free_bytes: Option<u64>,
-    /// When a backup of it was last verified and kept, in seconds since 1970; null if none was.
+    /// Time of this member's latest verified and stored backup, in seconds since 1970; null if
+    /// there is none.
     #[schema(required)]
     pub(crate) last_backup: Option<u64>,
 }
@@ -372,7 +382,7 @@ pub(crate) struct Checks {
     /// Whether the cluster stays available while this node restarts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restart: Option<Check>,
-    /// The size of the write-ahead log.
+    /// The size of SQLite's write-ahead log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) wal: Option<Check>,
     /// Whether entries can be applied. They cannot while another process locks the database.
@@ -395,7 +405,7 @@ pub(crate) struct Check {
     /// A message that says what is wrong.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) message: Option<String>,
-    /// Size of the write-ahead log.
+    /// Size of SQLite's write-ahead log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) bytes: Option<u64>,
     /// The current step of a migration.
@@ -423,8 +433,8 @@ pub(crate) struct MigrationCheck {
 /// The header in which a node that answers with a [`Digest`] gives its id.
 pub(crate) const NODE_ID_HEADER: &str = "aspen-node-id";
 
-/// Checksums of all data of this node. Nodes that have applied the same entries have the same
-/// checksums, whatever their engine.
+/// Digests of all data of this node; the fields call them `checksum`. Nodes that have applied the
+/// same entries have the same digests, whatever their engine.
 #[derive(PartialEq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Digest {
     /// Number of keys.
@@ -465,7 +475,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_read_as_release_0_1_0_described_it() {
+    fn a_member_in_the_format_of_release_0_1_0_is_parsed() {
         let old = r#"{"id":3,"peer":"h:1","role":"voter","lag":1,"silent_ms":7}"#;
         let member: Member = serde_json::from_str(old).unwrap();
         assert_eq!((&*member.address, member.last_heard_ms), ("h:1", Some(7)));

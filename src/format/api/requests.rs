@@ -83,7 +83,8 @@ pub(crate) struct Pair {
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Lead {
-    /// A voter's id; without it, the voter with the most complete Raft log.
+    /// A voter's id. Without it, the leader chooses among the other available voters the one with
+    /// the most complete Raft log.
     #[serde(default)]
     pub(crate) id: Option<u64>,
 }
@@ -181,7 +182,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// `null` would have the write happen only where there is no such key.
+    /// `"expect": null` would mean that the key must not exist.
     #[test]
     fn a_write_on_no_condition_is_sent_without_one() {
         let (value, expect) = ("v".to_owned(), None);

@@ -117,7 +117,7 @@ fn calls() -> Vec<Call> {
         Call::Command(Command::Members),
         Call::LeaseRead,
         Call::Disk,
-        Call::Hold(7),
+        Call::DigestsAt(7),
         Call::Compared(Comparison {
             at: 7,
             groups: vec![vec![1, 2], vec![3]],
@@ -158,7 +158,7 @@ fn answers() -> Vec<Answer> {
             writes: true,
             leads: false,
         },
-        Answer::Held(HeldData::Reading),
+        Answer::Digests(DigestReply::Reading),
         Answer::Noted,
         Answer::Condition(MemberCondition {
             version: "v".into(),
@@ -263,10 +263,10 @@ fn the_encoding_of_every_message_is_stable() {
             payload: super::super::entry::Payload::Blank,
         }],
     };
-    let held = [
-        HeldData::Reading,
-        HeldData::NotThere,
-        HeldData::Digests([(1, 2), (3, 4)]),
+    let digest_replies = [
+        DigestReply::Reading,
+        DigestReply::NotThere,
+        DigestReply::Digests([(1, 2), (3, 4)]),
     ];
     let transferred = [
         Transferred::Accepted,
@@ -315,7 +315,8 @@ fn the_encoding_of_every_message_is_stable() {
         all("Refusal", &refusals()),
         all("WriteResult", &results()),
         all("Outcome", &outcomes()),
-        all("HeldData", &held),
+        // The fixture has an earlier name of `DigestReply`.
+        all("HeldData", &digest_replies),
         all("Transferred", &transferred),
         lines("Append", &[append]),
         all("Appended", &appended),

@@ -19,13 +19,14 @@ use serde::{Deserialize, Serialize};
 
 use super::OpenError;
 
-/// The application id of a backup, and its offset in a database file.
+/// The application id of a backup.
 const APPLICATION_ID: [u8; 4] = *b"AspB";
+/// The offset of the application id in a database file.
 const APPLICATION_ID_OFFSET: u64 = 68;
 /// Key of the [`Contents`] in the metadata table.
 const CONTENTS_KEY: &str = "backup_contents";
 
-/// Marks the database in `file`. No connection may have it open.
+/// Marks the database in `file` as a backup. No connection may have it open.
 ///
 /// # Errors
 /// When it cannot be written.
@@ -53,14 +54,14 @@ pub struct Contents {
     pub made_at: String,
     /// How many keys.
     pub keys: u64,
-    /// XXH3-128 of all rows.
+    /// XXH3-128 of all pairs.
     pub checksum: String,
     /// XXH3-128 of the records of idempotent writes.
     pub idempotency_checksum: String,
-    /// XXH3-128 of the metadata, without this record.
+    /// XXH3-128 of the metadata, without this summary.
     pub metadata_checksum: String,
-    /// The cluster's id, as the node reported it. A single node that runs on data of an older release
-    /// does not have the id in its state machine.
+    /// The cluster's id, as the node reported it; `None` if the node reported none. The id is saved
+    /// because a single node that runs on data of an older release lacks it in its state machine.
     #[serde(default)]
     pub cluster_id: Option<String>,
 }

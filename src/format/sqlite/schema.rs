@@ -35,8 +35,8 @@ struct SchemaObject {
     kind: String,
     name: String,
     table: String,
-    /// The statement that made it, or a little more than [`MAX_CHARACTERS`] of it; none for the index
-    /// of a constraint.
+    /// The statement that made it, cut after [`MAX_CHARACTERS`] + 1 characters. `None` for the
+    /// index of a constraint.
     sql: Option<String>,
 }
 
@@ -90,7 +90,7 @@ impl SchemaObject {
 
 /// The tokens of a statement, in lower case, since SQLite ignores case. The quotes that SQLite puts
 /// around the name of a renamed table are dropped. `IF NOT EXISTS` needs no handling, because
-/// SQLite does not store it. Nor do SQL comments, because no release wrote any.
+/// SQLite does not store it. SQL comments are not skipped, because no release wrote any.
 fn tokens(sql: &str) -> Vec<String> {
     let mut tokens = Vec::new();
     let mut token = String::new();
@@ -119,7 +119,7 @@ fn tokens(sql: &str) -> Vec<String> {
     tokens
 }
 
-/// The statements of all tables that may be there.
+/// The statements of all tables that a state machine may have, as tokens.
 fn known_statements() -> Vec<Vec<String>> {
     [SCHEMA, MIGRATIONS_SCHEMA, IDEMPOTENCY_SCHEMA, SQLITE_TABLES]
         .iter()
@@ -133,7 +133,8 @@ fn known_statements() -> Vec<Vec<String>> {
 /// this release or an older one writes them, and nothing else.
 ///
 /// # Errors
-/// When one is missing, something else is there, or the schema cannot be read.
+/// When a required table is missing, the database has another object, its text is not UTF-8, or the
+/// schema cannot be read.
 pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     let failed = OpenError::sqlite(path);
     super::require_tables(connection, path)?;
@@ -165,8 +166,8 @@ pub fn check(connection: &Connection, path: &Path) -> Result<(), OpenError> {
     foreign(found, removal_advice(&unknown, path))
 }
 
-/// Drops the objects that no release wrote, where that is possible. Only for a copy that belongs to
-/// this process.
+/// Drops the objects that no release wrote, where that is possible. Call this only on a copy that
+/// this process has made: the data in those objects is lost.
 ///
 /// # Errors
 /// When SQLite fails.

@@ -1,4 +1,5 @@
-//! Copies a file's content, and makes the kernel write it back during the copy.
+//! Copies a file's content. Also tells the kernel what to read ahead, to write back, and to drop
+//! from the page cache.
 
 use std::fs::File;
 use std::io;
@@ -33,8 +34,9 @@ pub enum Copied {
 }
 
 /// Copies all of `from` into the empty file `to`: by reflink where the file system has it, else by
-/// copying its data and keeping its holes. `on_progress` gets the number of bytes since its last
-/// call, and can stop the copy with an error. Not durable before [`fsync`](super::fsync).
+/// copying its data and keeping its holes. `path` is the name of `to`. `on_progress` gets the
+/// number of bytes since its last call, and can stop the copy with an error. Not durable before
+/// [`fsync`](super::fsync).
 ///
 /// # Errors
 /// When reading or writing fails, or `on_progress` says to stop.
@@ -228,8 +230,8 @@ pub fn read_ahead(file: impl AsFd, offset: u64, length: u64) {
 }
 
 /// Asks the kernel to drop a range from the page cache, because the range is not read again soon.
-/// This is only a hint.
-pub fn forget(file: &File, offset: u64, length: u64) {
+/// A `length` of 0 means up to the end of the file. This is only a hint.
+pub fn drop_cached_range(file: &File, offset: u64, length: u64) {
     advise(
         file,
         offset,
@@ -238,19 +240,20 @@ pub fn forget(file: &File, offset: u64, length: u64) {
     );
 }
 
-/// Makes the kernel read the whole file `path` from the disk again. After a failed sync, the page cache
-/// still holds data that has not reached the disk.
+/// Asks the kernel to drop the file `path` from the page cache, so that later reads come from the
+/// disk. After a failed sync, the page cache still holds data that has not reached the disk. Does
+/// nothing if the file cannot be opened.
 pub fn drop_page_cache(path: &Path) {
     if let Ok(file) = super::open(path) {
-        forget(&file, 0, 0);
+        drop_cached_range(&file, 0, 0);
     }
 }
 
 /// Like `drop_page_cache`, for a file that is about to be read and fits into memory. Also reads the
 /// file ahead in sequence, which is faster than reading it page by page.
-pub fn read_again(path: &Path) {
+pub fn reload_page_cache(path: &Path) {
     if let Ok(file) = super::open(path) {
-        forget(&file, 0, 0);
+        drop_cached_range(&file, 0, 0);
         let (mut at, length) = (0, file.metadata().map_or(0, |metadata| metadata.len()));
         // Skip the holes: reading them would fill the page cache with zeros.
         while let Ok((start, end)) = reported_data(&file, at, length)
@@ -367,7 +370,7 @@ mod tests {
         found & 1 != 0
     }
 
-    /// After a failed sync, memory has what the disk lacks.
+    /// After a failed sync, the page cache holds data that has not reached the disk.
     #[test]
     fn a_file_whose_cache_is_dropped_is_read_from_the_disk_again() {
         let file = tempfile::NamedTempFile::new().unwrap();

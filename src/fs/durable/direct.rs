@@ -16,6 +16,7 @@ const ALIGNMENT: usize = 4096;
 /// Writes to a file with direct I/O, until this value is dropped.
 pub(super) struct Direct<'a> {
     to: &'a File,
+    /// The flags of `to` before `O_DIRECT` was set.
     flags: OFlag,
     buffer: Vec<u8>,
     /// Where the aligned part of the buffer begins.
@@ -37,8 +38,8 @@ impl<'a> Direct<'a> {
         })
     }
 
-    /// Copies a range of at most one chunk. Does nothing and returns false if direct I/O cannot copy
-    /// the range, for example the incomplete last block of a file.
+    /// Copies a range of at most one chunk. Returns false if direct I/O cannot copy the range, for
+    /// example the incomplete last block of a file. The caller must then copy it another way.
     pub(super) fn copy(&mut self, from: &File, at: u64, length: u64) -> io::Result<bool> {
         let block = ALIGNMENT as u64;
         if !at.is_multiple_of(block) || !length.is_multiple_of(block) {

@@ -24,15 +24,16 @@ pub fn open(path: &Path) -> io::Result<File> {
 /// Opens a regular file for reading and writing, which must exist.
 ///
 /// # Errors
-/// As [`open`].
+/// As [`open`]. Root also refuses a file that has several hard links and does not belong to the
+/// directory's owner.
 pub fn open_to_write(path: &Path) -> io::Result<File> {
     DirectoryEntry::of(path)?.open(OFlag::O_RDWR)
 }
 
-/// Opens a regular file for appending, made with `mode` when absent.
+/// Opens a regular file for appending. Creates it with `mode` if it does not exist.
 ///
 /// # Errors
-/// As [`open`], or when it cannot be made.
+/// As [`open_to_write`], or when it cannot be made.
 pub fn open_to_append(path: &Path, mode: u32) -> io::Result<File> {
     DirectoryEntry::of(path)?.open_or_create(OFlag::O_WRONLY | OFlag::O_APPEND, mode)
 }
@@ -58,11 +59,11 @@ pub fn require_file(path: &Path) -> io::Result<Metadata> {
 /// root must not use. SQLite's own error would blame the database.
 ///
 /// # Errors
-/// That file, and what is wrong with it.
+/// The path of the first such file, and what is wrong with it.
 pub fn require_plain_companions(database: &Path) -> Result<(), (PathBuf, io::Error)> {
     for companion in names::sqlite_companions(database) {
         let entry = DirectoryEntry::of(&companion);
-        match entry.and_then(|entry| entry.refuse_planted(&entry.require_file()?)) {
+        match entry.and_then(|entry| entry.refuse_foreign_hard_link(&entry.require_file()?)) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 return Err((companion, error));
             }
@@ -108,12 +109,13 @@ pub fn resolved_dir(dir: &Path) -> io::Result<PathBuf> {
     dir.canonicalize()
 }
 
-/// Follows the links of a path from the command line or the configuration. Root follows only links that
-/// belong to root: others may have been put there to make root read or change another file. The file
-/// need not exist.
+/// Follows symbolic links in the last part of a path from the command line or the configuration.
+/// Root follows only links that belong to root: others may have been put there to make root read or
+/// change another file. Links among the path's directories are not checked. The file need not
+/// exist, but its directory must.
 ///
 /// # Errors
-/// When a link is another user's, or there are too many.
+/// When root meets another user's link, there are too many links, or a directory cannot be opened.
 pub fn follow(path: &Path) -> io::Result<PathBuf> {
     const MAX_LINKS: u32 = 40;
     let mut path = path.to_owned();
@@ -134,7 +136,7 @@ pub fn follow(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::from_raw_os_error(libc::ELOOP))
 }
 
-/// Whether it is a link to an open descriptor, which only the kernel can follow.
+/// Whether `path` may name an open descriptor. Only the kernel can follow such a link.
 fn is_descriptor(path: &Path) -> bool {
     path.starts_with("/proc") || path.starts_with("/dev/fd")
 }
@@ -183,8 +185,9 @@ fn read(file: File, max_bytes: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Opens the log file that an operator named, for appending; made with `mode` when absent. It may
-/// be a device or a pipe. It is opened with `O_NONBLOCK`, so a pipe never blocks the caller.
+/// Opens the file of the text log for appending. Creates it with `mode` if it does not exist. It
+/// may be a device or a named pipe, but not a link to a descriptor, such as `/dev/stderr`. It is
+/// opened with `O_NONBLOCK`, so a pipe never blocks the caller.
 ///
 /// # Errors
 /// As [`follow`], or when it can neither be opened nor made.
@@ -197,7 +200,7 @@ pub fn open_log(path: &Path, mode: u32) -> io::Result<File> {
     }
 }
 
-/// Whether `path` exists. A dangling link counts, too.
+/// Whether `path` exists. A dangling link counts, too. False if the metadata cannot be read.
 #[must_use]
 pub fn exists(path: &Path) -> bool {
     metadata(path).is_ok()

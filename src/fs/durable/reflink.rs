@@ -3,9 +3,9 @@
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
 
-/// Clones the content of `from` into the empty file `to`, without moving any data. Does nothing and
-/// returns false if the file system cannot do that (btrfs, XFS and bcachefs can). Not durable before
-/// [`super::fsync`].
+/// Clones the content of `from` into the empty file `to`, without moving any data. Returns false
+/// on any error, usually because the file system cannot clone (btrfs, XFS and bcachefs can). Not
+/// durable before [`super::fsync`].
 #[must_use]
 pub fn reflink(from: &File, to: &File) -> bool {
     nix::ioctl_write_int!(ficlone, 0x94, 9);

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-use super::copy::{COPY_CHUNK, forget, start_writeback, write_back};
+use super::copy::{COPY_CHUNK, drop_cached_range, start_writeback, write_back};
 use crate::threads;
 
 /// Writes the finished parts of one growing file to the disk, until this value is dropped.
@@ -19,15 +19,19 @@ use crate::threads;
 pub struct WriteBehind {
     /// `None` if the thread could not be started. The kernel then writes the file when it sees fit.
     thread: Option<(SyncSender<u64>, JoinHandle<()>)>,
+    /// The end of the last piece that was sent to the thread.
     reached: u64,
 }
 
 impl WriteBehind {
-    /// For an empty file whose first `kept` bytes may stay in memory.
+    /// Starts the thread for `file`, which is still empty. The first `cached_bytes` of the file may
+    /// stay in the page cache.
     #[must_use]
-    pub fn new(file: File, kept: u64) -> Self {
+    pub fn new(file: File, cached_bytes: u64) -> Self {
         let (sender, ends) = sync_channel(1);
-        let thread = threads::start("write-behind", move || follow(&file, kept, &ends));
+        let thread = threads::start("write-behind", move || {
+            write_pieces(&file, cached_bytes, &ends)
+        });
         Self {
             thread: thread.ok().map(|thread| (sender, thread)),
             reached: 0,
@@ -59,16 +63,16 @@ impl Drop for WriteBehind {
 
 /// Starts the writeback of each piece, then waits until the previous piece is written, and drops
 /// that piece from the page cache.
-fn follow(file: &File, kept: u64, ends: &Receiver<u64>) {
-    let (mut gone, mut begun) = (kept, 0);
+fn write_pieces(file: &File, cached_bytes: u64, ends: &Receiver<u64>) {
+    let (mut dropped_end, mut started_end) = (cached_bytes, 0);
     for end in ends {
-        start_writeback(file, begun, end - begun);
-        if gone < begun {
-            let _ = write_back(file, gone, begun - gone);
-            forget(file, gone, begun - gone);
-            gone = begun;
+        start_writeback(file, started_end, end - started_end);
+        if dropped_end < started_end {
+            let _ = write_back(file, dropped_end, started_end - dropped_end);
+            drop_cached_range(file, dropped_end, started_end - dropped_end);
+            dropped_end = started_end;
         }
-        begun = end;
+        started_end = end;
     }
 }
 

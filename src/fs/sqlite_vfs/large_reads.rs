@@ -1,8 +1,9 @@
-//! Gives SQLite its pages from pieces of 1 MiB that are read at once.
+//! Reads a database in pieces of 1 MiB, and serves SQLite's page reads from the current piece.
 //!
-//! SQLite reads page by page, and its own check goes through a tree from the last page to the first. No
-//! kernel reads ahead in that direction, so that a database that is not in memory would be read many
-//! times slower than the disk allows. A database that is in memory is read in two thirds of the time.
+//! SQLite reads page by page, and its integrity check walks a tree from the last page to the first.
+//! The kernel does not read ahead in that direction. Without pieces, a database that is not in the
+//! page cache is therefore read many times slower than the disk allows. If the database is in the
+//! page cache, pieces still save a third of the time.
 
 use std::cell::RefCell;
 use std::ffi::c_int;
@@ -17,17 +18,18 @@ use crate::fs::durable;
 const PIECE_BYTES: usize = 1 << 20;
 /// How many pieces a backward scan asks for in advance, so that the disk has several to read.
 const READ_AHEAD_PIECES: i64 = 8;
-/// Maximum distance between two reads that count as a scan, in either direction. A thread that reads
-/// only scattered pages needs no pieces.
-const DENSE_BYTES: i64 = 64 << 10;
+/// Maximum distance between two reads that count as a scan, in either direction. A thread that
+/// reads only scattered pages needs no pieces.
+const MAX_SCAN_GAP_BYTES: i64 = 64 << 10;
 
 thread_local! {
     static PIECE: RefCell<Option<Piece>> = const { RefCell::new(None) };
 }
 
-/// Runs `work`, and makes SQLite read databases in large pieces meanwhile. No page that SQLite reads
-/// may change: either there is no other writer, or all of `work` lies within a read transaction that
-/// has already begun.
+/// Runs `work`. Meanwhile SQLite reads databases in large pieces, on the current thread only.
+///
+/// No other thread or process may change a page that SQLite reads: either there is no other writer,
+/// or all of `work` lies within a read transaction that has already begun.
 pub fn with_large_reads<T>(work: impl FnOnce() -> T) -> T {
     /// Drops the piece also after a panic: later work on this thread must not get its old pages.
     struct End;
@@ -68,30 +70,31 @@ pub(super) fn read(file: c_int, out: &mut [MaybeUninit<u8>], at: i64) -> bool {
 /// A part of a file, read at once.
 #[derive(Default)]
 struct Piece {
-    /// `None` before the first piece is read, and once this thread has written to the file, or has
-    /// opened another one with the same descriptor.
+    /// The descriptor from which `bytes` were read. `None` before the first read, and once this
+    /// thread has written to the file, or has opened another file with the same descriptor.
     file: Option<c_int>,
     start: i64,
     bytes: Vec<u8>,
-    /// The offset of SQLite's last read.
-    last: i64,
+    /// The offset of SQLite's last aligned read.
+    last_offset: i64,
 }
 
 impl Piece {
     /// The `length` bytes at `at`, or `None` if the caller must read them directly from the file.
     fn get(&mut self, file: c_int, length: usize, at: i64) -> Option<&[u8]> {
-        // Pages in a write-ahead log are not aligned. They must not displace the database's piece.
+        // A database's pages start at a multiple of their length; those of a write-ahead log rarely
+        // do. Reads of the write-ahead log should not displace the database's piece.
         if at.checked_rem(i64::try_from(length).ok()?)? != 0 {
             return None;
         }
-        let moved = at - std::mem::replace(&mut self.last, at);
+        let distance = at - std::mem::replace(&mut self.last_offset, at);
         let range = |piece: &Self| {
             let start = usize::try_from(at - piece.start).ok()?;
             let end = start.checked_add(length)?;
             (piece.file == Some(file) && end <= piece.bytes.len()).then_some(start..end)
         };
         let found = match range(self) {
-            None if moved.abs() <= DENSE_BYTES => {
+            None if distance.abs() <= MAX_SCAN_GAP_BYTES => {
                 self.read(file, at);
                 range(self)
             }
@@ -104,7 +107,7 @@ impl Piece {
     /// earlier piece ahead.
     fn read(&mut self, file: c_int, at: i64) {
         let length = PIECE_BYTES as i64;
-        let before = std::mem::replace(&mut self.start, at - at % length);
+        let previous_start = std::mem::replace(&mut self.start, at - at % length);
         self.bytes.resize(PIECE_BYTES, 0);
         // SAFETY: the buffer has `PIECE_BYTES` bytes.
         let read = unsafe {
@@ -113,7 +116,7 @@ impl Piece {
         };
         self.bytes.truncate(usize::try_from(read).unwrap_or(0));
         self.file = Some(file);
-        if self.start < before
+        if self.start < previous_start
             && let Ok(next) = u64::try_from(self.start - READ_AHEAD_PIECES * length)
         {
             // SAFETY: SQLite has the file open.

@@ -8,8 +8,8 @@
 //! - Only bytes beyond the end of the file wait in memory. So the zeros that fill a gap between two
 //!   pages never replace data, and a write to an earlier page goes directly to the file.
 //! - SQLite reads what it wrote: the waiting bytes are written before SQLite reads any of them.
-//! - Nothing waits when [`with_large_writes`] returns. SQLite commits only afterwards, so it never
-//!   takes data for committed that the kernel does not have.
+//! - Nothing waits when [`with_large_writes`] returns. SQLite commits only afterwards, so the
+//!   kernel has all data by the time of the commit.
 
 use std::cell::RefCell;
 use std::ffi::c_int;
@@ -23,7 +23,7 @@ use rusqlite::ffi;
 
 use super::is_lack_of_space;
 
-/// Bytes that are written at once. Each piece ends at a multiple of this.
+/// Bytes that are written at once. A full piece ends at an offset that is a multiple of this size.
 const PIECE_BYTES: u64 = 1 << 20;
 
 thread_local! {
@@ -31,7 +31,8 @@ thread_local! {
     static TAIL: RefCell<Option<FileTail>> = const { RefCell::new(None) };
 }
 
-/// Runs `work`, and joins what SQLite appends meanwhile to the first file that it writes to.
+/// Runs `work`. Meanwhile the pages that SQLite appends are joined into large writes. That applies
+/// only to the current thread, and only to the first file that SQLite writes to.
 ///
 /// That file must be a new database without a journal, which nothing else uses, and which is thrown
 /// away after an error. `work` must lie within a transaction and must not commit it: a commit asks
@@ -50,7 +51,8 @@ pub fn with_large_writes<T>(work: impl FnOnce() -> rusqlite::Result<T>) -> rusql
     let _end = End;
     TAIL.set(Some(FileTail::default()));
     let done = work();
-    // This error comes first: SQLite may have seen it as a failed read, and blame the database.
+    // A failed write takes precedence over the error of `work`. If a read triggered the write,
+    // SQLite saw a failed read, and may report a damaged database.
     if let Some(code) = with_tail(FileTail::finish).flatten() {
         let what = Some("a write at the end of the file failed".to_owned());
         return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), what));
@@ -58,7 +60,8 @@ pub fn with_large_writes<T>(work: impl FnOnce() -> rusqlite::Result<T>) -> rusql
     done
 }
 
-/// Takes `bytes` for the offset `at` of `file`. Returns false if the caller must write them.
+/// Buffers `bytes` for the offset `at` of `file`. Returns false if it does not buffer them: the
+/// caller must then write them.
 pub(super) fn append(file: c_int, bytes: &[u8], at: u64) -> io::Result<bool> {
     with_tail(|tail| tail.append(file, bytes, at)).unwrap_or(Ok(false))
 }
@@ -107,7 +110,8 @@ impl FileTail {
         Ok(true)
     }
 
-    /// Adds zeros until the waiting bytes reach the file's offset `end`. Returns its index in them.
+    /// Adds zeros until the waiting bytes reach the file's offset `end`. Returns the index in
+    /// `self.bytes` that corresponds to `end`.
     fn extend_to(&mut self, end: u64) -> io::Result<usize> {
         let length = usize::try_from(end - self.start).map_err(io::Error::other)?;
         self.bytes.resize(length.max(self.bytes.len()), 0);
@@ -135,7 +139,7 @@ impl FileTail {
         Ok(())
     }
 
-    /// Writes what waits. Returns the first failure of all writes, if there was one.
+    /// Writes the waiting bytes. Returns SQLite's code for the first write that failed, if any did.
     fn finish(&mut self) -> Option<c_int> {
         let _ = self.flush();
         self.failure
@@ -192,7 +196,8 @@ mod tests {
         }
     }
 
-    /// Rows in random order and a small cache make SQLite read and change pages that it has written.
+    /// Rows in random order and a small cache make SQLite read and change pages that it has
+    /// written.
     #[test]
     fn sqlite_makes_the_same_database_with_large_writes_as_without() {
         const FILL: &str =

@@ -11,6 +11,7 @@ use crate::http::openapi::{CommonErrors, RemoveMemberErrors, SetMemberErrors};
 use crate::http::{AppState, answer, input};
 use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
 
+/// Asks the members for their state, and answers with `members`, their states and HTTP addresses.
 async fn members_answer(app: &AppState, node: Node, mut members: Members) -> Response {
     let mut reports = node.reports(&members).await;
     for member in &mut members.members {
@@ -66,7 +67,7 @@ pub(crate) async fn set(
     Ok(members_answer(&app, node, members).await)
 }
 
-/// Removes a member. A leader first transfers leadership.
+/// Removes a member. If that member is the leader, it first transfers leadership.
 #[utoipa::path(delete, path = "/admin/members/{id}", tag = "members", operation_id = "remove_member",
     params(("id" = u64, Path, description = "The member's id")),
     responses((status = 200, description = "The member is removed", body = answers::Members), RemoveMemberErrors))]

@@ -10,7 +10,8 @@ use crate::http::openapi::StorageErrors;
 use crate::http::{AppState, answer};
 
 /// Checks whether the next start of this node could migrate its data to SQLite. Reads every row,
-/// writes nothing, and reports all problems.
+/// writes nothing, and reports all problems. If the engine is not redb, there is nothing to
+/// migrate: the answer then has 0 keys and no problems.
 #[utoipa::path(get, path = "/admin/migration", tag = "storage",
     responses((status = 200, description = "The result of the dry run", body = MigrationCheck), StorageErrors))]
 pub(in crate::http) async fn check(
@@ -21,10 +22,10 @@ pub(in crate::http) async fn check(
     if method == Method::HEAD {
         return Ok(answer::without_body(answer::JSON));
     }
-    let _slot = app.limits().digest()?;
+    let _slot = app.limits().digest_slot()?;
     let backend = node.status().backend.to_owned();
-    let found = node.rehearse_migration(app.backup_kind()).await?;
-    let (keys, problems) = found.map_or((0, Vec::new()), |found| (found.rows, found.problems));
+    let dry_run = node.rehearse_migration(app.backup_kind()).await?;
+    let (keys, problems) = dry_run.map_or((0, Vec::new()), |run| (run.rows, run.problems));
     let check = MigrationCheck {
         backend,
         keys,

@@ -23,17 +23,17 @@ pub(super) struct Stopping {
     status: &'static str,
 }
 
-/// The result of a checkpoint. If the engine has no write-ahead log, all fields except
-/// `checkpointed` are null.
+/// The result of a checkpoint. If the engine is not SQLite, `checkpointed` is false and all other
+/// fields are null.
 #[derive(Default, Serialize, ToSchema)]
 #[schema(as = Checkpoint)]
 pub(super) struct CheckpointDone {
-    /// Whether there is a write-ahead log, which is now empty.
+    /// Whether SQLite's write-ahead log was emptied.
     checkpointed: bool,
     /// Pages that the write-ahead log held.
     #[schema(required)]
     wal_pages: Option<u64>,
-    /// Pages of it that were copied into the database.
+    /// Pages that were copied from the write-ahead log into the database.
     #[schema(required)]
     checkpointed_pages: Option<u64>,
     #[schema(required)]
@@ -69,7 +69,7 @@ pub(super) struct Snapshot {
     /// Term of that entry.
     #[schema(required)]
     term: Option<u64>,
-    /// Index of the last entry that was purged from the log.
+    /// Index of the last entry that was purged from the Raft log; null if none was purged.
     #[schema(required)]
     last_purged_index: Option<u64>,
 }
@@ -91,11 +91,12 @@ pub(super) async fn digest(
     if method == Method::HEAD {
         return Ok(answer::without_body(answer::JSON));
     }
-    let _slot = app.limits().digest()?;
+    let _slot = app.limits().digest_slot()?;
     let digests = match at {
         None => node.digest().await?,
         Some(at) => node.digest_at(at).await?.ok_or_else(|| {
-            let message = "this node is not at that entry; ask about a later one";
+            let message = "this node is not at that entry: it has applied later entries, or does \
+                           not reach the entry soon; ask about one that it is about to apply";
             ApiError::new(Code::NotThere, message)
         })?,
     };
@@ -122,7 +123,7 @@ pub(super) async fn shutdown(State(app): State<AppState>) -> Result<Response, Ap
     Ok(answer::json(StatusCode::ACCEPTED, &Stopping { status }))
 }
 
-/// Moves the write-ahead log into the database and truncates it.
+/// Copies SQLite's write-ahead log into the database, and truncates the write-ahead log.
 #[utoipa::path(post, path = "/admin/checkpoint", tag = "storage",
     responses((status = 200, description = "Done", body = CheckpointDone), CheckpointErrors))]
 pub(super) async fn checkpoint(State(app): State<AppState>) -> Result<Response, ApiError> {
@@ -138,7 +139,8 @@ pub(super) async fn checkpoint_wal(app: State<AppState>) -> Result<Response, Api
     checkpoint(app).await
 }
 
-/// Makes a Raft snapshot now, so that the log may be shortened.
+/// Makes a Raft snapshot now: the applied entries become durable in the state machine, so that the
+/// Raft log may be shortened. No copy of the data is made.
 #[utoipa::path(post, path = "/admin/snapshot", tag = "storage",
     responses((status = 200, description = "Done", body = Snapshot), StorageErrors))]
 pub(super) async fn snapshot(State(app): State<AppState>) -> Result<Response, ApiError> {

@@ -42,9 +42,9 @@ pub(super) struct Activity {
     pub(super) body_expired: bool,
     /// When the client stopped reading, if it has stopped.
     blocked_since: Option<Instant>,
-    /// The deadline for the client to read all answers that wait for it in memory.
-    read_deadline: Option<Instant>,
-    /// Part of a request has not been read.
+    /// The deadline for the client to read the large answers that wait for it in memory.
+    delivery_deadline: Option<Instant>,
+    /// A request has begun to arrive, and the node has not read its end.
     pub(super) has_unread_input: bool,
 }
 
@@ -56,7 +56,7 @@ impl Activity {
             body_awaited_since: None,
             body_expired: false,
             blocked_since: None,
-            read_deadline: None,
+            delivery_deadline: None,
             has_unread_input: false,
         }
     }
@@ -76,7 +76,7 @@ impl Activity {
     }
 
     /// Records that the head of a request is complete.
-    pub(super) fn begin(&mut self, has_no_body: bool) {
+    pub(super) fn begin_request(&mut self, has_no_body: bool) {
         self.enter(Stage::Answering);
         self.body_awaited_since = None;
         self.body_expired = false;
@@ -93,20 +93,20 @@ impl Activity {
         }
     }
 
-    /// Extends the deadline, because `bytes` more bytes wait for the client in memory.
-    pub(super) fn extend_read_deadline(&mut self, bytes: usize, timeouts: &Timeouts) {
+    /// Starts or extends the delivery deadline, because `bytes` more bytes wait in memory.
+    pub(super) fn extend_delivery_deadline(&mut self, bytes: usize, timeouts: &Timeouts) {
         let mebibytes = u32::try_from(bytes.div_ceil(1 << 20)).unwrap_or(u32::MAX);
         let start = self
-            .read_deadline
+            .delivery_deadline
             .unwrap_or_else(|| Instant::now() + timeouts.stall);
-        self.read_deadline = Some(start + timeouts.mebibyte.saturating_mul(mebibytes));
+        self.delivery_deadline = Some(start + timeouts.mebibyte.saturating_mul(mebibytes));
     }
 
     /// Records the result of a flush. hyper flushes when it has no bytes left.
     pub(super) fn record_flush<T>(&mut self, polled: &Poll<T>) {
         self.record_progress(polled);
         if polled.is_ready() {
-            self.read_deadline = None;
+            self.delivery_deadline = None;
         }
     }
 
@@ -125,7 +125,7 @@ impl Activity {
         self.stage == Stage::Head && self.has_unread_input
     }
 
-    /// The next deadline and its kind.
+    /// The earliest deadline and its kind; `None` if no deadline applies to the client now.
     pub(super) fn deadline(
         &self,
         timeouts: &Timeouts,
@@ -147,7 +147,7 @@ impl Activity {
                 self.blocked_since.map(|since| since + stall),
                 MissedDeadline::Other,
             ),
-            (self.read_deadline, MissedDeadline::Other),
+            (self.delivery_deadline, MissedDeadline::Other),
             (stage.map(|limit| self.since + limit), MissedDeadline::Other),
         ];
         let all = all

@@ -14,7 +14,7 @@ pub(super) fn registry() -> Registry {
     let aspen = registry.sub_registry_with_prefix("aspen");
     http(aspen.sub_registry_with_prefix("http"));
     certificates(aspen);
-    let times: [(&str, &str, &'static DurationHistogram); 8] = [
+    let durations: [(&str, &str, &'static DurationHistogram); 8] = [
         (
             "log_write_duration",
             "Time that writing to the Raft log or its write-ahead log took",
@@ -27,12 +27,13 @@ pub(super) fn registry() -> Registry {
         ),
         (
             "storage_checkpoint_duration",
-            "Time that it took to empty the write-ahead log",
+            "Time that it took to empty SQLite's write-ahead log",
             &counters::CHECKPOINTS,
         ),
         (
             "raft_snapshot_duration",
-            "Time that it took to make the applied entries durable, so that the log may be shortened",
+            "Time that it took to make the applied entries durable, so that the Raft log may be \
+             shortened",
             &counters::SNAPSHOTS_MADE,
         ),
         (
@@ -42,7 +43,7 @@ pub(super) fn registry() -> Registry {
         ),
         (
             "raft_snapshot_install_duration",
-            "Time that it took to install a snapshot of the leader here",
+            "Time that this node took to install a snapshot from the leader",
             &counters::SNAPSHOTS_INSTALLED,
         ),
         (
@@ -56,8 +57,8 @@ pub(super) fn registry() -> Registry {
             &counters::BACKUPS,
         ),
     ];
-    for (name, help, times) in times {
-        aspen.register_with_unit(name, help, Unit::Seconds, HistogramMetric(times));
+    for (name, help, histogram) in durations {
+        aspen.register_with_unit(name, help, Unit::Seconds, HistogramMetric(histogram));
     }
     let counters: [(&str, &str, &Count); 3] = [
         (
@@ -98,7 +99,7 @@ fn http(http: &mut Registry) {
     let failed = ConstCounter::new(counters::HANDSHAKES_FAILED.get());
     let help = "TLS handshakes with clients that failed";
     http.register("tls_handshake_failures", help, failed);
-    // Codes may share name and status: then their counts are added.
+    // Several error codes may have the same name and status. Their counts are then added.
     let errors = Family::<[(&str, String); 2], Counter>::default();
     for code in Code::ALL {
         let status = code.status().as_u16().to_string();

@@ -13,8 +13,9 @@ use crate::http::{AppState, NodePhase, Progress};
 use crate::migration::history::Record;
 use crate::raft::RaftStatus;
 
-/// The phases and the Raft roles of a node.
+/// The values of the label `phase`.
 const PHASES: [&str; 4] = ["starting", "migrating", "serving", "stopping"];
+/// The values of the label `role`.
 const ROLES: [&str; 5] = ["leader", "follower", "candidate", "learner", "stopped"];
 
 /// Gauges that differ in one label.
@@ -100,8 +101,12 @@ fn raft(raft: &mut Registry, status: &RaftStatus) {
         ("is_leader", "Whether this node leads", Some(is_leader)),
         ("has_leader", "Whether a leader is known", Some(has_leader)),
         ("last_log_index", "The last entry in the Raft log", log),
-        ("committed_index", "The last entry on a majority", committed),
-        ("applied_index", "The last entry applied here", applied),
+        (
+            "committed_index",
+            "The last entry that this node knows to be committed",
+            committed,
+        ),
+        ("applied_index", "The last applied entry", applied),
         ("purged_index", "The last purged entry", status.last_purged),
         (
             "snapshot_index",
@@ -118,7 +123,7 @@ fn raft(raft: &mut Registry, status: &RaftStatus) {
     if let Some(milliseconds) = status.quorum_age_ms {
         #[allow(clippy::cast_precision_loss)] // f64 is precise enough for seconds
         let seconds = ConstGauge::new(milliseconds as f64 / 1000.0);
-        let help = "Time since a majority last confirmed this leader";
+        let help = "Time since a majority last answered this leader";
         raft.register_with_unit("quorum_age", help, Unit::Seconds, seconds);
     }
     members(raft, status);
@@ -170,7 +175,7 @@ fn storage(aspen: &mut Registry, status: &RaftStatus) {
     let disk = status.disk;
     for (name, help, bytes) in [
         ("storage_database", "Size of the state machine", database),
-        ("storage_wal", "Size of its write-ahead log", wal),
+        ("storage_wal", "Size of SQLite's write-ahead log", wal),
         ("log", "Size of the Raft log with its write-ahead log", log),
         (
             "disk_free",

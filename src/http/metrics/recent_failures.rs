@@ -20,6 +20,7 @@ pub(super) struct RequestWindow {
 
 #[derive(Default)]
 struct TimeSlot {
+    /// The number of slot lengths from `began` to the start of this slot.
     number: AtomicU64,
     total: AtomicU64,
     failed: AtomicU64,
@@ -37,16 +38,16 @@ impl Default for RequestWindow {
 impl RequestWindow {
     /// Counts an answer.
     pub(super) fn count(&self, failed: bool) {
-        self.count_at(self.now(), failed);
+        self.count_at(self.current_slot(), failed);
     }
 
     /// The totals of all slots in the window.
     pub(super) fn totals(&self) -> RecentRequests {
-        self.totals_at(self.now())
+        self.totals_at(self.current_slot())
     }
 
     /// The number of the current time slot.
-    fn now(&self) -> u64 {
+    fn current_slot(&self) -> u64 {
         self.began.elapsed().as_secs() / SLOT_SECONDS
     }
 

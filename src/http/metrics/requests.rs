@@ -71,7 +71,8 @@ impl RequestMetrics {
         http.register_with_unit(name, help, Unit::Seconds, seconds.clone());
         let help = "Requests under way";
         http.register("requests_in_flight", help, in_flight.clone());
-        let help = "Time until a write was durable on a majority and applied, or refused";
+        let help = "Time until a write was durable on a majority and applied, or until it failed \
+                    or timed out";
         let name = "write_duration";
         aspen.register_with_unit(name, help, Unit::Seconds, write_seconds.clone());
         Self {
@@ -84,7 +85,7 @@ impl RequestMetrics {
         }
     }
 
-    /// The series of a route, by its template.
+    /// Makes the series of the route whose path template is `template`.
     pub(in crate::http) fn route(&self, template: &str) -> Series {
         let route = Arc::<str>::from(template);
         let methods = METHODS.map(|method| MethodSeries {
@@ -101,12 +102,12 @@ impl RequestMetrics {
         Series { methods, recent }
     }
 
-    /// The reads and writes of the last minutes, and how many of them failed.
+    /// The requests to routes under [`KEYS`] in the last minutes, and how many got a 5xx status.
     pub(in crate::http) fn recent(&self) -> RecentRequests {
         self.recent.totals()
     }
 
-    /// Counts a write.
+    /// Records how long a write took, whatever its outcome.
     pub(in crate::http) fn record_write(&self, time: Duration) {
         self.write_seconds.0.observe(time);
     }
@@ -115,13 +116,17 @@ impl RequestMetrics {
 /// The series of one route.
 pub(in crate::http) struct Series {
     methods: [MethodSeries; METHODS.len()],
+    /// `None` for a route that is not under [`KEYS`].
     recent: Option<Arc<RequestWindow>>,
 }
 
+/// The series of one method of a route. Each is looked up in its family at its first use, and then
+/// cached.
 struct MethodSeries {
     labels: RequestLabels,
     requests: Family<AnswerLabels, Counter>,
     seconds_family: DurationsByRequest,
+    /// One counter for each status in [`STATUSES`].
     counters: Box<[OnceLock<Counter>]>,
     seconds: OnceLock<DurationMetric>,
 }
@@ -155,7 +160,7 @@ impl Series {
     }
 }
 
-/// The index of a method's series.
+/// The index of `method` in [`METHODS`].
 pub(in crate::http) fn method_index(method: &Method) -> usize {
     match *method {
         Method::GET => 0,

@@ -109,6 +109,17 @@ fn a_key_of_another_certificate_is_refused() {
     assert_eq!(exit, Exit::Config);
 }
 
+/// Regression: any permission of "others" was reported as the permission to read.
+#[test]
+fn the_warning_about_a_key_says_what_every_user_can_do() {
+    let files = Files::of(2020, 4000);
+    files.set_mode(0o601);
+    assert_eq!(files.load().unwrap(), [""; 0]);
+    files.set_mode(0o602);
+    let warning = files.load().unwrap().concat();
+    assert!(warning.contains("can be changed by every"), "{warning}");
+}
+
 #[test]
 fn a_certificate_that_clients_refuse_and_a_key_that_all_can_read_are_warned_of() {
     let one = |files: &Files| {

@@ -8,7 +8,7 @@ use crate::format::sqlite::MAX_ROW_BYTES;
 use crate::fs::attributes_and_quota::Obstacle;
 use crate::fs::shell;
 
-/// Problems that must be solved first.
+/// Problems that must be solved before a migration can succeed.
 #[derive(Debug)]
 pub struct Problems(pub Vec<Problem>);
 
@@ -36,11 +36,11 @@ pub enum Problem {
         }
     )]
     Space {
-        /// Where.
+        /// The directory.
         dir: PathBuf,
         /// Bytes needed, the reserve included.
         needed: u64,
-        /// Bytes free.
+        /// Bytes free on the disk, or left of the quota.
         found: u64,
         /// Whether this user's quota sets the limit, not the disk.
         by_quota: bool,
@@ -53,7 +53,7 @@ pub enum Problem {
         dir.display()
     )]
     Inodes {
-        /// Where.
+        /// The directory.
         dir: PathBuf,
         /// Files that are going to be made.
         needed: u64,
@@ -70,7 +70,8 @@ pub enum Problem {
         .0.display()
     )]
     ReadOnly(PathBuf),
-    /// A file cannot be renamed or removed as planned, because of the file itself or of its directory.
+    /// A file cannot be renamed or removed as planned, because of the file itself or of its
+    /// directory.
     #[error("{} can be neither renamed nor removed: {}", path.display(), reason(*why))]
     Immovable {
         /// The file or directory.
@@ -97,9 +98,9 @@ pub enum Problem {
         .0.display()
     )]
     NoSharedMemory(PathBuf),
-    /// The process may start no more threads.
+    /// The process cannot start as many threads as a migration needs.
     #[error(
-        "this process may start too few threads; raise TasksMax= and LimitNPROC= of the \
+        "this process cannot start enough threads; raise TasksMax= and LimitNPROC= of the \
          service (systemctl edit), or `ulimit -u` of the shell"
     )]
     NoThread,
@@ -146,12 +147,13 @@ fn reason(why: Obstacle) -> &'static str {
 impl std::error::Error for Problems {}
 
 impl Problems {
-    /// The exit code of the first problem that a restart cannot solve, or else of the first problem.
+    /// The exit code of the first problem that a restart cannot solve, or else of the first
+    /// problem.
     #[must_use]
     pub fn exit(&self) -> Exit {
-        let mut all = self.0.iter().map(Problem::exit);
-        let first = all.clone().next().unwrap_or(Exit::Data);
-        all.find(|exit| *exit != Exit::Io).unwrap_or(first)
+        let mut codes = self.0.iter().map(Problem::exit);
+        let first = codes.clone().next().unwrap_or(Exit::Data);
+        codes.find(|exit| *exit != Exit::Io).unwrap_or(first)
     }
 }
 
@@ -179,10 +181,10 @@ mod tests {
         assert_eq!(both.to_string(), one_after_another);
         assert!(one_after_another.starts_with("this user"), "{both}");
 
-        let space = || Problem::NoThread;
-        assert_eq!(Problems(vec![space()]).exit(), Exit::Io);
+        let temporary = || Problem::NoThread;
+        assert_eq!(Problems(vec![temporary()]).exit(), Exit::Io);
         let forbidden = Problem::ReadOnly("/a".into());
-        let problems = vec![space(), forbidden, Problem::InTheWay("/b".into())];
+        let problems = vec![temporary(), forbidden, Problem::InTheWay("/b".into())];
         assert_eq!(Problems(problems).exit(), Exit::Permission);
     }
 

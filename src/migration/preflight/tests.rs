@@ -44,7 +44,7 @@ fn the_size_of_a_copy_is_close_to_the_estimate_for_any_rows() {
         let mut size = CopySize::default();
         let of_row = (key + value) as u64;
         (0..rows).for_each(|_| size.add(key as u64, of_row));
-        let percent = size.sqlite() * 100 / written(rows, key, value);
+        let percent = size.sqlite_bytes() * 100 / written(rows, key, value);
         let shape = format!("{rows} rows of {key} and {value} bytes: {percent} %");
         assert!((99..130).contains(&percent), "{shape}");
         assert!(redb_at_most(rows, size.content) >= size.content, "{shape}");

@@ -10,7 +10,8 @@ use crate::format::peer::{Answer, Call, Command, CommandOutcome, Refusal};
 use crate::raft::{CommandError, Leadership, leadership_transfer, members};
 use crate::telemetry::Chain;
 
-/// Timeout for a forwarded command: longer than any command takes on the leader.
+/// Timeout for a forwarded command. A command can have several steps on the leader, each with its
+/// own timeout. If they take longer than this together, the command is unconfirmed.
 const COMMAND_TIME: Duration = Duration::from_secs(25);
 
 impl LeaderClient {
@@ -23,15 +24,15 @@ impl LeaderClient {
         let began = Instant::now();
         let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         loop {
-            let done = match self.known_leader() {
+            let result = match self.known_leader() {
                 KnownLeader::Unknown => Err(Refusal::NotLeader),
                 KnownLeader::Me => self.execute(command.clone()).await,
                 KnownLeader::Other { id, address } => {
                     self.forward_command(id, &address, command.clone()).await
                 }
             };
-            match done {
-                Ok(done) => return Ok(done),
+            match result {
+                Ok(outcome) => return Ok(outcome),
                 Err(Refusal::NoMember(why)) => return Err(CommandError::NoMember(why)),
                 Err(Refusal::Refused(why)) => return Err(CommandError::Refused(why)),
                 Err(Refusal::NotYet(why)) => return Err(CommandError::NotYet(why)),
@@ -72,7 +73,7 @@ impl LeaderClient {
                 self.members()
             }
             Command::MayRestart(id) => {
-                let why_not = members::may_restart(&self.context, id)?;
+                let why_not = members::why_no_restart(&self.context, id)?;
                 Ok(CommandOutcome::Restart(why_not))
             }
         }
@@ -132,7 +133,7 @@ impl LeaderClient {
     ) -> Result<CommandOutcome, Refusal> {
         let call = Call::Command(command);
         match self.forward(id, address, call, COMMAND_TIME).await {
-            Ok(Some(Answer::Commanded(done))) => done,
+            Ok(Some(Answer::Commanded(result))) => result,
             Ok(Some(_)) => Err(Refusal::Unconfirmed),
             Ok(None) => Err(Refusal::NotLeader),
             Err(error) => {

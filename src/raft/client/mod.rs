@@ -19,8 +19,8 @@
 //!
 //! A read with bounded staleness needs no leader if the local data is recent enough. A *round* is
 //! one request for a read index that a majority confirms. Once the node has applied that index, it
-//! remembers when the round *began*: every entry that was committed before that time is applied
-//! here. The age of the local data is measured from that time, with this node's monotonic clock
+//! remembers when the round *began*: it has applied every entry that was committed before that
+//! time. The age of the local data is measured from that time, with this node's monotonic clock
 //! only.
 
 mod forward_command;
@@ -88,7 +88,7 @@ enum KnownLeader {
 impl LeaderClient {
     pub(super) fn new(context: Context) -> Self {
         let (queue, waiting) = mpsc::unbounded_channel();
-        let leader = Self {
+        let client = Self {
             context,
             queue,
             forwarded_writes: Arc::default(),
@@ -100,10 +100,10 @@ impl LeaderClient {
         // the batcher's own copy gets a dummy sender, which does not keep the queue open.
         let batcher = Self {
             queue: mpsc::unbounded_channel().0,
-            ..leader.clone()
+            ..client.clone()
         };
         tokio::spawn(batcher.run_batches(waiting));
-        leader
+        client
     }
 
     /// Writes on the leader. If there is no leader, waits up to `time_limit` for one. An
@@ -141,7 +141,7 @@ impl LeaderClient {
                 }
             };
             unconfirmed |= result == WriteResult::Unconfirmed;
-            let rest = match result {
+            let time_left = match result {
                 WriteResult::Written { index, outcome } => return AppliedWrite::of(index, outcome),
                 WriteResult::DiskFull(why) if !unconfirmed => {
                     return Err(RequestError::DiskFull(why));
@@ -153,7 +153,7 @@ impl LeaderClient {
                 WriteResult::NotLeader if !unconfirmed => match remaining(time_limit) {
                     _ if self.why_not_member().is_some() => return Err(self.no_leader_error()),
                     Duration::ZERO => return Err(self.no_leader_error()),
-                    rest => rest,
+                    time_left => time_left,
                 },
                 WriteResult::Unconfirmed
                 | WriteResult::NotLeader
@@ -162,10 +162,10 @@ impl LeaderClient {
                 | WriteResult::Stalled(_) => match remaining(REQUEST_TIME) {
                     Duration::ZERO => return Err(RequestError::Unconfirmed),
                     _ if !idempotent => return Err(RequestError::Unconfirmed),
-                    rest => rest,
+                    time_left => time_left,
                 },
             };
-            match self.wait_for_leader_change(rest).await {
+            match self.wait_for_leader_change(time_left).await {
                 Err(_) if unconfirmed => return Err(RequestError::Unconfirmed),
                 changed => changed?,
             }
@@ -215,7 +215,7 @@ impl LeaderClient {
         let began = Instant::now();
         let remaining = |limit: Duration| limit.saturating_sub(began.elapsed());
         loop {
-            let asked = Instant::now();
+            let round_began = Instant::now();
             let confirmed = timeout(remaining(REQUEST_TIME), async {
                 match self.known_leader() {
                     KnownLeader::Unknown => Ok(None),
@@ -232,7 +232,7 @@ impl LeaderClient {
                     // A lease read does not count as a round: it relies on the clocks of other
                     // nodes, and reads with bounded staleness must rely only on the local clock.
                     if confirmation == Confirmation::Majority {
-                        self.record_confirmed_round(asked);
+                        self.record_confirmed_round(round_began);
                     }
                     return Ok(());
                 }
@@ -295,20 +295,21 @@ impl LeaderClient {
         }
     }
 
-    /// Why this node is not an active member, so that waiting for a leader is useless; `None` if it is.
+    /// Why this node is not an active member; `None` for an active member. Only an active member
+    /// has a reason to wait for a leader.
     pub(in crate::raft) fn why_not_member(&self) -> Option<String> {
         let local = self.context.peers.local();
         if let Some(why) = local.barred() {
             return Some(format!("this node takes no part in the cluster: {why}"));
         }
-        let (joined, known) = {
+        let (has_membership, is_listed) = {
             let metrics = self.context.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             let stored = &metrics.membership_config;
-            let known = stored.get_node(&metrics.id).is_some();
-            (stored.log_id().is_some(), known)
+            let is_listed = stored.get_node(&metrics.id).is_some();
+            (stored.log_id().is_some(), is_listed)
         };
-        let why = match (joined, known && !local.is_removed()) {
+        let why = match (has_membership, is_listed && !local.is_removed()) {
             // This node has no membership yet, but it does not wait to be added: it belongs to a
             // cluster already, and the leader will send it the first entry.
             (false, _) if !local.joins() => return None,
@@ -319,13 +320,14 @@ impl LeaderClient {
         Some(why.to_owned())
     }
 
-    /// The error for a request that found no leader: the cluster has none, or this node is no member.
+    /// The error for a request that found no leader: none is reachable, or this node is no member.
     fn no_leader_error(&self) -> RequestError {
         self.why_not_member()
             .map_or(RequestError::NoLeader, RequestError::NoMember)
     }
 
-    /// Returns once node `id` does not lead any more, as far as this node knows.
+    /// Returns once node `id` does not lead any more, as far as this node knows, or once openraft
+    /// has stopped.
     async fn until_deposed(&self, id: u64) {
         let mut metrics = self.context.raft.server_metrics();
         while metrics.borrow_watched().current_leader == Some(id) {
@@ -335,8 +337,8 @@ impl LeaderClient {
         }
     }
 
-    /// Sends a call to node `id`, the leader. Returns `None` if the call certainly had no effect, so
-    /// that the next leader can be asked. After an error, the call may have taken effect.
+    /// Sends a call to node `id`, the leader. Returns `None` if the call certainly had no effect,
+    /// so that the next leader can be asked. After an error, the call may have taken effect.
     async fn forward(
         &self,
         id: u64,
@@ -366,13 +368,15 @@ impl LeaderClient {
         // Changes from before this call do not count.
         let _ = metrics.changed().now_or_never();
         // Wait only briefly. The node that refused the request may have been wrong about the
-        // leader, and then no change will ever show here.
+        // leader, and then this node's metrics never change.
         match timeout(PAUSE.min(time_limit), metrics.changed()).await {
             Ok(Err(_)) => Err(RequestError::Stopping),
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }
 
+    /// Waits until this node has applied `upto`. Fails before `time_limit` if a lock or a hanging
+    /// disk blocks applying for long.
     async fn wait_until_applied(
         &self,
         upto: LogId,

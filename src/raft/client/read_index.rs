@@ -61,14 +61,15 @@ impl LeaderView {
 
     /// Whether a node's last `vote` is for this leader or an earlier one, or the node has not
     /// voted.
-    fn is_latest_for(&self, vote: Option<Vote>) -> bool {
+    fn is_not_superseded_by(&self, vote: Option<Vote>) -> bool {
         let leader = (self.upto.term, self.upto.node_id);
         vote.is_none_or(|vote| (vote.term, vote.node_id) <= leader)
     }
 }
 
 impl LeaderClient {
-    /// The entry that has to be applied before a read; `None` when this node does not lead.
+    /// The entry that has to be applied before a read; `None` if this node does not lead, or no
+    /// majority confirms that it leads.
     pub(in crate::raft) async fn read_index(
         &self,
         confirmation: Confirmation,
@@ -102,7 +103,7 @@ impl LeaderClient {
         vote: Option<Vote>,
     ) -> Result<Option<LogId>, RequestError> {
         if let Some(leader_view) = self.leader_view().await
-            && leader_view.is_latest_for(vote)
+            && leader_view.is_not_superseded_by(vote)
             && leader_view.is_majority(&BTreeSet::from([self.context.gate.id, from]))
         {
             return Ok(Some(leader_view.upto));
@@ -117,9 +118,9 @@ impl LeaderClient {
 
     async fn confirm_by_heartbeats(
         &self,
-        by: LinearizerOption,
+        policy: LinearizerOption,
     ) -> Result<Option<LogId>, RequestError> {
-        match self.context.raft.get_read_linearizer(by).await {
+        match self.context.raft.get_read_linearizer(policy).await {
             Ok(linearizer) => Ok(Some(to_log_id(linearizer.read_log_id().log_id()))),
             Err(error) if error.fatal().is_some() => Err(RequestError::Stopping),
             Err(_) => Ok(None),
@@ -127,7 +128,7 @@ impl LeaderClient {
     }
 
     /// The read index, once a majority has reported votes for no later leader. `None` if too few
-    /// voters report that.
+    /// voters report that, or if `leader_view` returns `None`.
     async fn confirm_by_votes(&self) -> Option<LogId> {
         let was_fast = *self.round_trip.lock() < HEAD_START;
         if was_fast {
@@ -137,14 +138,14 @@ impl LeaderClient {
         let mut voters: BTreeSet<u64> = leader_view.voters.iter().flatten().copied().collect();
         voters.remove(&self.context.gate.id);
         let peers = &self.context.peers;
-        let links = voters.into_iter().filter_map(|id| peers.open(id));
+        let links = voters.into_iter().filter_map(|id| peers.existing_link(id));
         let mut answers: FuturesUnordered<_> = links.filter_map(ask_vote).collect();
-        let mut agree = BTreeSet::from([self.context.gate.id]);
-        while !leader_view.is_majority(&agree) {
+        let mut agreeing = BTreeSet::from([self.context.gate.id]);
+        while !leader_view.is_majority(&agreeing) {
             if let Ok(Some((id, vote))) = answers.next().await?
-                && leader_view.is_latest_for(vote)
+                && leader_view.is_not_superseded_by(vote)
             {
-                agree.insert(id);
+                agreeing.insert(id);
             }
         }
         Some(leader_view.upto)
@@ -170,7 +171,8 @@ impl LeaderClient {
         is_same.then_some(LeaderView { upto, voters })
     }
 
-    /// Asks node `id`, the leader, for the read index.
+    /// Asks node `id`, the leader, for the read index. `None` if the request fails, or that node
+    /// gives no index or is deposed meanwhile.
     pub(super) async fn ask_read_index(
         &self,
         id: u64,
@@ -276,10 +278,10 @@ mod tests {
                 node_id,
                 committed: false,
             };
-            leader_view(&[&[1, 2, 3]]).is_latest_for(Some(vote))
+            leader_view(&[&[1, 2, 3]]).is_not_superseded_by(Some(vote))
         };
         assert!(agrees(5, 2) && agrees(5, 1) && agrees(4, 3));
         assert!(!agrees(5, 3) && !agrees(6, 1));
-        assert!(leader_view(&[&[1, 2, 3]]).is_latest_for(None));
+        assert!(leader_view(&[&[1, 2, 3]]).is_not_superseded_by(None));
     }
 }

@@ -1,5 +1,5 @@
-//! Groups writes: all waiting writes go to the leader in one message. Writes that arrive meanwhile
-//! go in the next message.
+//! Groups writes: the waiting writes go to the leader in one message, up to its size limits. Writes
+//! that arrive meanwhile go in the next message.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -67,7 +67,8 @@ impl LeaderClient {
         self.propose_all(vec![request]).await;
     }
 
-    /// Writes on this node, if it leads; never forwarded.
+    /// Proposes writes on this node, if it leads, and never forwards them. Returns one result for
+    /// each request.
     async fn propose_all(&self, requests: Vec<Request>) -> Vec<WriteResult> {
         let count = requests.len();
         // If another process has locked the database, wait briefly for that lock to end: these
@@ -84,8 +85,8 @@ impl LeaderClient {
         let mut results = Vec::with_capacity(count);
         let proposed = async {
             let mut written = self.context.raft.client_write_many(requests).await.ok()?;
-            while let Some(one) = written.next().await {
-                results.push(match one.ok()? {
+            while let Some(reply) = written.next().await {
+                results.push(match reply.ok()? {
                     Ok(written) => WriteResult::Written {
                         index: written.log_id.index(),
                         outcome: written.response,
@@ -134,30 +135,30 @@ impl LeaderClient {
                 }
             }
             // Drop writes whose callers have given up and reported them as unconfirmed.
-            queued.retain(|waiting| !waiting.result.is_closed());
+            queued.retain(|write| !write.result.is_closed());
             if queued.is_empty() {
                 continue;
             }
             let mut bytes = 0;
-            let fits = |waiting: &PendingWrite| {
+            let fits = |write: &PendingWrite| {
                 let is_below_limit = bytes < BATCH_BYTES;
-                bytes += waiting.request.bytes();
+                bytes += write.request.bytes();
                 is_below_limit
             };
             let count = queued.iter().map(fits).take_while(|fits| *fits).count();
             let batch: Vec<_> = queued.drain(..count).collect();
-            let leader = self.clone();
-            tokio::spawn(async move { leader.send(batch, permit).await });
+            let client = self.clone();
+            tokio::spawn(async move { client.send(batch, permit).await });
         }
     }
 
     async fn send(&self, batch: Vec<PendingWrite>, permit: OwnedSemaphorePermit) {
         let (requests, mut responders): (Vec<_>, Vec<_>) = batch
             .into_iter()
-            .map(|waiting| {
-                let idempotent = matches!(waiting.request, Request::Idempotent(_));
-                let result = Some(waiting.result);
-                (waiting.request, Responder { result, idempotent })
+            .map(|write| {
+                let idempotent = matches!(write.request, Request::Idempotent(_));
+                let result = Some(write.result);
+                (write.request, Responder { result, idempotent })
             })
             .unzip();
         let results = match self.known_leader() {

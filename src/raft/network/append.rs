@@ -64,6 +64,7 @@ impl AppendAnswers {
 struct Pending {
     vote: Vote,
     prev: Option<LogId>,
+    /// The last entry of the append, or `prev` if it has no entries.
     last: Option<LogId>,
     bytes: usize,
 }
@@ -76,12 +77,13 @@ struct AppendSender<S> {
     input: Option<(S, mpsc::Sender<Bytes>)>,
     answers: AppendAnswers,
     pending: VecDeque<Pending>,
-    bytes: usize,
+    pending_bytes: usize,
     /// The time of the last answer, or the last time at which no append was pending.
     last_progress: Instant,
 }
 
-/// Streams `input` to a peer, which may take `time_limit` to begin its answer.
+/// Sends the appends of `input` to a peer, which must accept the stream within `time_limit`. The
+/// results end after the first append that fails or is refused.
 pub(in crate::raft) fn stream<'s, S>(
     peers: Peers,
     link: Link,
@@ -101,7 +103,7 @@ where
         link,
         input: Some((input, sender)),
         pending: VecDeque::new(),
-        bytes: 0,
+        pending_bytes: 0,
         last_progress: Instant::now(),
     };
     stream::unfold(Some(sending), |sending| async {
@@ -114,16 +116,17 @@ where
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
-    /// Waits for the next answer, and sends further appends while it waits.
+    /// Waits for the next answer, and sends further appends while it waits. Returns `None` when all
+    /// appends are answered and the peer has ended the stream.
     async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, PeerError>> {
         loop {
             let deadline = self.last_progress + APPEND_TIME;
             let waiting = !self.pending.is_empty();
-            let window_open = !waiting || self.bytes < WINDOW_BYTES;
+            let window_open = !waiting || self.pending_bytes < WINDOW_BYTES;
             tokio::select! {
                 biased;
                 answer = self.answers.next(&self.link) => match self.handle_answer(answer).transpose() {
-                    Some(Ok(Ok(upto))) if self.is_repeated(upto.as_ref()) => {}
+                    Some(Ok(Ok(upto))) if self.next_also_ends_at(upto.as_ref()) => {}
                     reply => return reply,
                 },
                 next = next_append(&mut self.input), if window_open && self.input.is_some() => {
@@ -155,7 +158,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         if self.pending.is_empty() {
             self.last_progress = Instant::now();
         }
-        self.bytes += message.len();
+        self.pending_bytes += message.len();
         self.pending.push_back(Pending {
             vote: append.vote,
             prev: append.prev,
@@ -173,7 +176,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
     /// that entry, and starts the leader's lease when the last of them was sent. But the follower
     /// may have received only the first. Its vote lease then ends earlier than the leader assumes,
     /// and it may elect another leader while this one still serves lease reads.
-    fn is_repeated(&self, upto: Option<&Id>) -> bool {
+    fn next_also_ends_at(&self, upto: Option<&Id>) -> bool {
         let next = self.pending.front();
         next.is_some_and(|next| next.last == upto.map(to_log_id))
     }
@@ -193,19 +196,19 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
         let Some(pending) = self.pending.pop_front() else {
             return Err(self.link.invalid_answer(&"no append is pending"));
         };
-        self.bytes -= pending.bytes;
+        self.pending_bytes -= pending.bytes;
         self.last_progress = Instant::now();
         let id = self.link.id();
         Ok(Some(match answer {
             Appended::Upto(upto) if upto == pending.last => {
                 if let Some(upto) = upto {
-                    self.peers.record_confirmed(id, pending.vote, upto);
+                    self.peers.record_acknowledged(id, pending.vote, upto);
                 }
                 Ok(upto.map(from_log_id))
             }
             Appended::Conflict(at) if Some(at) == pending.prev => {
-                // openraft assumes that a follower never loses confirmed entries, and would keep
-                // sending the entries after the lost ones for ever.
+                // openraft assumes that a follower never loses acknowledged entries, and would
+                // keep sending the entries after the lost ones for ever.
                 self.peers.check_conflict(id, pending.vote, at)?;
                 Err(StreamAppendError::Conflict(from_log_id(at)))
             }
@@ -261,7 +264,7 @@ pub(in crate::raft) fn receive(
             }
         }
     });
-    let answers = raft.stream_append(appends).map(answer);
+    let answers = raft.stream_append(appends).map(encode_answer);
     let refusal = stream::poll_fn(move |_| {
         let why = refusal_reason.lock().take();
         std::task::Poll::Ready(why.map(|why| Err(Status::invalid_argument(why))))
@@ -269,7 +272,7 @@ pub(in crate::raft) fn receive(
     answers.chain(refusal).boxed()
 }
 
-fn answer(result: Result<StreamAppendResult<Types>, Fatal<Types>>) -> Result<Bytes, Status> {
+fn encode_answer(result: Result<StreamAppendResult<Types>, Fatal<Types>>) -> Result<Bytes, Status> {
     let appended = match result {
         Ok(Ok(upto)) => Appended::Upto(upto.as_ref().map(to_log_id)),
         Ok(Err(StreamAppendError::Conflict(at))) => Appended::Conflict(to_log_id(&at)),
@@ -280,6 +283,8 @@ fn answer(result: Result<StreamAppendResult<Types>, Fatal<Types>>) -> Result<Byt
     Ok(bytes.into())
 }
 
+/// Decodes an append from node `from`, or says why it is refused. Also bars this node if the append
+/// shows that the leader has lost entries that this node has.
 fn decode_and_check(
     raft: &Raft,
     local: &LocalNode,
@@ -291,11 +296,12 @@ fn decode_and_check(
     if let Some(what) = implausible(raft, &append.vote, append.prev) {
         return Err(what.to_owned());
     }
+    let id = local.id();
     if let Some(applied) = reverted_entry(raft, &append) {
         local.bar(&format!(
-            "node {from} leads without entry {applied}, which this node has applied: a member has lost \
-             confirmed writes, for example because it was restored from an older copy. {}",
-            lost_writes_advice(local.id())
+            "node {from} leads without entry {applied}, which node {id} has applied: a member has \
+             lost confirmed writes, for example because it was restored from an older copy. {}",
+            lost_writes_advice(id)
         ));
         return Err("it would revert an applied entry".to_owned());
     }
@@ -305,7 +311,7 @@ fn decode_and_check(
         local.bar(&format!(
             "node {from} leads and has written entry {entry} a second time: it was rolled back while it \
              ran, for example as a virtual machine with its memory, and has lost confirmed writes. {}",
-            lost_writes_advice(local.id())
+            lost_writes_advice(id)
         ));
         return Err("it has a different entry under an existing log id".to_owned());
     }
@@ -320,12 +326,13 @@ fn decode_and_check(
     })
 }
 
-/// The advice for the operator of node `id`, which has confirmed writes that the leader lacks.
+/// The advice for the operator if node `id` holds confirmed writes that the leader lacks. It names
+/// the node, because a barred node sends its reason to peers, which print it, too.
 fn lost_writes_advice(id: u64) -> String {
     format!(
-        "This node still has those writes: keep this data directory. To continue with it, stop the \
-         other nodes and run aspenctl new-cluster. To discard the writes, run \
-         aspenctl members remove {id}"
+        "The data directory of node {id} still has those writes: keep this data directory. To \
+         continue with it, stop the other nodes and run aspenctl new-cluster on it. To discard \
+         the writes, run aspenctl members remove {id}"
     )
 }
 
@@ -336,20 +343,20 @@ fn check(append: &Append, from: u64) -> Result<(), &'static str> {
     }
     let leader = (append.vote.term, append.vote.node_id);
     let leader_of = |id: &LogId| (id.term, id.node_id);
-    let mut before = append.prev;
+    let mut previous = append.prev;
     for id in append.entries.iter().map(|entry| entry.log_id) {
-        let expected = match before {
-            Some(before) => before.index.checked_add(1),
+        let expected = match previous {
+            Some(previous) => previous.index.checked_add(1),
             None => Some(0),
         };
         if Some(id.index) != expected
-            || before.is_some_and(|before| leader_of(&before) > leader_of(&id))
+            || previous.is_some_and(|previous| leader_of(&previous) > leader_of(&id))
         {
             return Err("its entries are not consecutive");
         }
-        before = Some(id);
+        previous = Some(id);
     }
-    if before.is_some_and(|last| leader_of(&last) > leader) {
+    if previous.is_some_and(|last| leader_of(&last) > leader) {
         return Err("its entries are of a later term than its leader");
     }
     Ok(())

@@ -17,12 +17,13 @@ use crate::config::settings::Secret;
 /// The purpose of the key that is derived from the secret (RFC 5869, `info`).
 const AUTHORITY_OF_SECRET: &[u8] = b"aspen: authority for the certificates of nodes";
 /// An Ed25519 private key in PKCS #8 is this prefix, followed by the key's 32 bytes (RFC 8410, 7).
-const ED25519_KEY: [u8; 16] = [
+const ED25519_KEY_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
 /// Makes a certificate with `name` for node `id`, signed by the authority of `secret`. Adds the
-/// authorities of `secret` and `second` to the trusted `authorities`.
+/// authorities of `secret` and `second` to the trusted `authorities`. `second` is the other secret
+/// during a rotation.
 pub(super) fn make(
     name: &str,
     id: u64,
@@ -57,9 +58,9 @@ fn authority(
     secret: &Secret,
     authorities: &mut RootCertStore,
 ) -> Result<Issuer<'static, KeyPair>, rcgen::Error> {
-    let mut pkcs8 = [0; ED25519_KEY.len() + 32];
-    let (head, seed) = pkcs8.split_at_mut(ED25519_KEY.len());
-    head.copy_from_slice(&ED25519_KEY);
+    let mut pkcs8 = [0; ED25519_KEY_PREFIX.len() + 32];
+    let (head, seed) = pkcs8.split_at_mut(ED25519_KEY_PREFIX.len());
+    head.copy_from_slice(&ED25519_KEY_PREFIX);
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(secret.reveal().as_bytes());
     let expanded = extracted.expand(&[AUTHORITY_OF_SECRET], hkdf::HKDF_SHA256);
     let filled = expanded.and_then(|key| key.fill(seed));

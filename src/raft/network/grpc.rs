@@ -22,8 +22,9 @@ pub(in crate::raft) const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// The flow-control window of HTTP/2, per stream and per connection.
 pub(in crate::raft) const FLOW_WINDOW_BYTES: u32 = 4 << 20;
 
-/// The interval and the timeout of keep-alive pings on an idle connection.
+/// A keep-alive ping is sent when nothing has arrived on a connection for this long.
 pub(in crate::raft) const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// A connection is closed if a ping gets no answer in this time.
 pub(in crate::raft) const PING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Requests with one answer.
@@ -98,7 +99,7 @@ impl Http2 {
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    /// One message, one answer.
+    /// Sends one message, and returns its answer.
     pub(in crate::raft) async fn unary(
         &self,
         path: &'static str,
@@ -112,7 +113,7 @@ impl Http2 {
         Ok(answer.into_inner())
     }
 
-    /// A stream of messages, and the stream of answers.
+    /// Sends a stream of messages, and returns the stream of answers.
     pub(in crate::raft) async fn stream<S>(
         &self,
         path: &'static str,
@@ -135,19 +136,19 @@ impl Http2 {
 /// 6.8 and 8.7).
 pub(in crate::raft) fn was_not_processed(status: &Status) -> bool {
     let mut error: Option<&dyn Error> = Some(status);
-    while let Some(at) = error {
-        if at
+    while let Some(cause) = error {
+        if cause
             .downcast_ref::<hyper::Error>()
             .is_some_and(|hyper| hyper.is_closed() || hyper.is_canceled())
         {
             return true;
         }
-        if let Some(h2) = at.downcast_ref::<h2::Error>() {
-            let left = h2.is_go_away() && h2.reason() == Some(h2::Reason::NO_ERROR);
+        if let Some(h2) = cause.downcast_ref::<h2::Error>() {
+            let went_away = h2.is_go_away() && h2.reason() == Some(h2::Reason::NO_ERROR);
             let refused = h2.is_reset() && h2.reason() == Some(h2::Reason::REFUSED_STREAM);
-            return h2.is_remote() && (left || refused);
+            return h2.is_remote() && (went_away || refused);
         }
-        error = at.source();
+        error = cause.source();
     }
     false
 }

@@ -9,7 +9,8 @@
 //! second process runs on a copy of its data directory. To find out which, the listening node
 //! connects to the peer's address and asks which process answers there. It also has the new process
 //! repeat its hello, to prove that this process still runs. If two different processes answer, both
-//! are barred. If only the new process answers, but its data is an older copy, it is barred.
+//! are barred. If only the new process answers, but its data is an older copy, it is barred, unless
+//! it is admitted (`leader_contact`).
 //!
 //! Each message is JSON, preceded by its length as a little-endian `u16`.
 
@@ -33,7 +34,7 @@ use crate::raft::transport::Connection;
 const MAX_BYTES: u16 = 4096;
 /// The maximum number of characters that [`sanitize`] keeps of a text from a peer. Every
 /// reason that a node sends must fit, with any node id.
-const MAX_REASON: usize = 500;
+const MAX_REASON_CHARS: usize = 500;
 /// The timeout for the TCP connection. It is a little shorter than `CONNECT_TIME`: see [`connect`].
 const TCP_CONNECT_TIME: Duration = Duration::from_millis(1800);
 
@@ -52,16 +53,17 @@ pub(in crate::raft) enum HandshakeError {
         why: &'static str,
         source: io::Error,
     },
-    /// A message that cannot be read.
+    /// A message is not the expected JSON.
     #[error("the other end is no Aspen node of this release")]
     Message(#[from] serde_json::Error),
-    /// The other end refuses.
+    /// The other end refuses this node.
     #[error("refused: {0}")]
     Refused(String),
     /// The other end refuses because it belongs to another cluster.
     #[error("refused: {0}")]
     OtherCluster(String),
-    /// The other end is not up yet. This text is logged, so it omits the remaining time.
+    /// The other end still migrates its data. The text omits the remaining time: a text that keeps
+    /// changing would be logged again and again.
     #[error("it migrates its data ({} %)", .0.percent)]
     Migrating(MigrationProgress),
     /// This node refuses the other end.
@@ -84,7 +86,7 @@ impl HandshakeError {
 
 /// The result of a handshake: the peer's process and the protocol version.
 #[derive(Debug)]
-pub(in crate::raft) struct Agreed {
+pub(in crate::raft) struct HandshakeResult {
     pub(in crate::raft) process: Process,
     /// The version of the peer protocol that both speak.
     pub(in crate::raft) protocol: u32,
@@ -104,13 +106,15 @@ pub(in crate::raft) async fn connect(
     connected.map_err(HandshakeError::Connect)
 }
 
-/// The connecting side of the handshake. Returns the listening process and the protocol version.
+/// The connecting side of the handshake with node `to`. Returns the listening process and the
+/// protocol version. Bars this node if the peer says so. For [`Purpose::Requests`], also checks and
+/// records the peer's identity and the cluster id.
 pub(in crate::raft) async fn ask<S>(
     stream: &mut S,
     local: &LocalNode,
     to: u64,
     purpose: Purpose,
-) -> Result<Agreed, HandshakeError>
+) -> Result<HandshakeResult, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -120,8 +124,8 @@ where
     let Some(cluster) = local.cluster() else {
         return Err(rejected("this node belongs to no cluster yet"));
     };
-    let requests = purpose == Purpose::Requests;
-    let before = local.session(to);
+    let is_for_requests = purpose == Purpose::Requests;
+    let session_before = local.session(to);
     let hello = Hello {
         protocols: versions::protocols(),
         cluster,
@@ -130,7 +134,7 @@ where
         process: local.process(),
         purpose,
         provisional: local.is_provisional(),
-        members_at: local.members_at(),
+        members_at: local.membership_index(),
         addresses: [local.address_of(local.id()), local.address_of(to)],
         feature_level: local.feature_level(),
         admitted: local.leader_contact.is_admitted(),
@@ -163,25 +167,25 @@ where
         let why = "it answers with a version of the peer protocol that this node does not speak";
         return Err(rejected(why));
     }
-    if requests {
+    if is_for_requests {
         match local.classify(to, process, &history) {
             ProcessClass::Known | ProcessClass::Restarted => {}
             ProcessClass::OtherData => return Err(rejected(other_data_message(to))),
             ProcessClass::OlderCopy => return Err(rejected(older_copy_message(to))),
             ProcessClass::Duplicate => return Err(rejected(duplicate_message(to))),
             ProcessClass::Replaced => {
-                let why = format!("a later process of node {to} has replaced it");
+                let why = format!("a later process of node {to} has replaced the one that answers");
                 return Err(rejected(why));
             }
         }
-        let accepted = local.accept_process(to, process, before).await;
+        let accepted = local.accept_process(to, process, session_before).await;
         accepted.map_err(rejected)?;
         local
             .record_cluster(&cluster, agreed)
             .await
             .map_err(rejected)?;
     }
-    Ok(Agreed { process, protocol })
+    Ok(HandshakeResult { process, protocol })
 }
 
 pub(in crate::raft) fn rejected(reason: impl Into<String>) -> HandshakeError {
@@ -195,7 +199,7 @@ fn refused(reason: &str) -> HandshakeError {
 /// Sanitizes a peer's text for the text log: removes control characters, and truncates it.
 pub(in crate::raft) fn sanitize(text: &str) -> String {
     let visible = text.chars().filter(|c| !c.is_control());
-    visible.take(MAX_REASON).collect()
+    visible.take(MAX_REASON_CHARS).collect()
 }
 
 pub(in crate::raft) async fn read<T: DeserializeOwned>(

@@ -32,18 +32,22 @@ impl Peers {
     ) -> Option<String> {
         let others = members.keys().filter(|id| **id != self.local().id());
         let handshakes = others.map(|id| async move {
-            let met = timeout(CONNECT_TIME, self.handshake_only(*id, Purpose::Requests)).await;
-            let Ok(Err(HandshakeError::OtherCluster(why))) = met else {
+            let reply = timeout(CONNECT_TIME, self.handshake_only(*id, Purpose::Requests)).await;
+            // The peer's reason is left out. Its advice is for a node that has a cluster already,
+            // and contradicts the advice below.
+            let Ok(Err(HandshakeError::OtherCluster(_))) = reply else {
                 return None;
             };
             let own = self.local().id();
             Some(format!(
-                "node {id}, an initial member, already belongs to a cluster, or has different \
-                 cluster.initial_members ({why}). To add this node to the cluster of node {id}: move the \
-                 files in the data directory of node {own} away, start it with cluster.join = true, then \
-                 aspenctl members add {own} {}. If none of these nodes serves yet: make \
-                 cluster.initial_members the same everywhere, move the files in the data directories \
-                 away (one may hold the only copy of your data), and start all again",
+                "node {id}, an initial member, already belongs to another cluster, or has \
+                 different cluster.initial_members. Delete no data directory: it may hold the \
+                 only copy of your data. To add node {own} to the cluster of node {id}: (1) stop \
+                 node {own} and move its data directory's files away, (2) start it with \
+                 cluster.join = true, (3) run aspenctl members add {own} {}. To form a new \
+                 cluster instead, if none of these nodes serves clients yet: (1) stop all nodes \
+                 and move their data directories' files away, (2) give all the same \
+                 cluster.initial_members, (3) start them again",
                 self.address(own, "HOST:PORT")
             ))
         });

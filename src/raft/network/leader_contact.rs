@@ -1,7 +1,8 @@
 //! This process's contact with a leader: when it last heard one, and whether it is admitted.
 //!
-//! A node on an older copy of its data is barred, unless its process is *admitted*. Then the
-//! cluster already works with it, and barring it could stop the cluster. A process is admitted:
+//! A node on an older copy of its data is barred, unless its process is *admitted*. The cluster
+//! already works with an admitted process, so barring it could stop the cluster. A process is
+//! admitted:
 //!
 //! - when it is elected, or
 //! - when its leader commits a further entry while this process follows that leader.
@@ -12,9 +13,10 @@
 //!
 //! Limits:
 //!
-//! - The copy itself counts towards that majority. With enough nodes that missed its later start,
-//!   it can be elected, or let a deposed leader commit. It is then admitted, and confirmed writes
-//!   may be lost. A node that has applied those writes keeps them: see `message_checks`.
+//! - The node on the older copy counts towards that majority itself. Peers detect the copy only if
+//!   they saw a later start of the original. With enough peers that did not, the node can be
+//!   elected, or let a deposed leader commit. It is then admitted, and confirmed writes may be
+//!   lost. A node that has applied those writes keeps them: see `message_checks`.
 //! - A copy from a time when the node was the only voter elects itself, and so is admitted.
 //! - A follower is not admitted while its leader commits nothing, and a restart ends the admission.
 //!   So an idle cluster may still bar a copy that it has worked with before.
@@ -33,8 +35,8 @@ pub(in crate::raft) struct LeaderContact(Mutex<ContactState>);
 
 #[derive(Default)]
 struct ContactState {
-    /// When the last append from a leader arrived, heartbeats included. It counts even if a hung
-    /// disk keeps this node from confirming it.
+    /// When the last append from a leader arrived, heartbeats included, or when this node last
+    /// noted that it leads. An append counts even if a hung disk delays its acknowledgement.
     heard: Option<Instant>,
     /// The vote of the latest leader, and the committed entry that its first append named.
     first_append: Option<(Vote, Option<LogId>)>,
@@ -54,10 +56,10 @@ impl LeaderContact {
         let mut state = self.0.lock();
         state.heard = Some(Instant::now());
         match state.first_append {
-            Some((leader, at_first)) if leader == vote => {
+            Some((leader, committed_at_first)) if leader == vote => {
                 // An entry of an earlier leader shows nothing about the majority of this one.
                 let is_own = |id: LogId| (id.term, id.node_id) == (vote.term, vote.node_id);
-                state.admitted |= committed > at_first && committed.is_some_and(is_own);
+                state.admitted |= committed > committed_at_first && committed.is_some_and(is_own);
             }
             _ => state.first_append = Some((vote, committed)),
         }
@@ -68,7 +70,7 @@ impl LeaderContact {
         self.0.lock().admitted
     }
 
-    /// How long the leader that this node follows has been silent; none if it was never heard.
+    /// How long ago this process last heard any leader, itself included; `None` if it never has.
     pub(in crate::raft) fn silence(&self) -> Option<Duration> {
         self.0.lock().heard.map(|at| at.elapsed())
     }

@@ -9,13 +9,13 @@ use crate::raft::Raft;
 use crate::raft::types::{to_log_id, to_vote};
 use crate::storage::log::Log;
 
-/// How far ahead of this node another node can be. It takes over a hundred years to get that far:
-/// with 20 elections a second for the term, and with a million writes a second for the index.
+/// How far a peer's term can be ahead of this node's: over 100 years at 20 elections a second.
 const MAX_TERMS_AHEAD: u64 = 1 << 36;
+/// How far a peer's log can be ahead of this node's: over 100 years at a million writes a second.
 const MAX_ENTRIES_AHEAD: u64 = 1 << 52;
 
 /// Says what is impossible about a message's `vote` and `last` entry; `None` if both are plausible.
-/// If this node adopted an impossibly high term or index, the next one might overflow.
+/// If this node adopted an impossibly high term or index, incrementing it might overflow.
 pub(in crate::raft) fn implausible(
     raft: &Raft,
     vote: &Vote,
@@ -27,8 +27,8 @@ pub(in crate::raft) fn implausible(
         return Some("an impossibly high term");
     }
     let last = last?;
-    let known = metrics.last_log_index.unwrap_or(0);
-    if last.index > known.saturating_add(MAX_ENTRIES_AHEAD) {
+    let own_index = metrics.last_log_index.unwrap_or(0);
+    if last.index > own_index.saturating_add(MAX_ENTRIES_AHEAD) {
         return Some("an impossibly high log index");
     }
     (last.term > vote.term).then_some("an entry of a later term than its own")
@@ -55,8 +55,8 @@ pub(in crate::raft) fn adoptable_vote(answered: Vote, sent: Vote) -> Vote {
 /// Whether a leader's `vote` is lower than this node's, so that openraft refuses its appends. The
 /// node id is compared, too, because openraft allows several leaders in one term, ordered by id.
 pub(super) fn is_outdated(raft: &Raft, vote: &Vote) -> bool {
-    let known = to_vote(&raft.metrics().borrow_watched().vote);
-    (vote.term, vote.node_id) < (known.term, known.node_id)
+    let own = to_vote(&raft.metrics().borrow_watched().vote);
+    (vote.term, vote.node_id) < (own.term, own.node_id)
 }
 
 /// The last entry that this node has applied, if the append would roll it back.
@@ -64,23 +64,23 @@ pub(super) fn is_outdated(raft: &Raft, vote: &Vote) -> bool {
 /// An elected leader has every committed entry, unless a member was restored from an older copy and
 /// has forgotten entries. openraft assumes that this never happens.
 pub(in crate::raft) fn reverted_entry(raft: &Raft, append: &Append) -> Option<LogId> {
-    // Read this before the vote, so that the vote is at least as recent as the applied entry.
+    // Read the applied entry before `is_outdated` reads the vote, so that the vote is not older.
     let applied = raft.metrics().borrow_watched().last_applied;
     let applied = applied.as_ref().map(to_log_id)?;
     if is_outdated(raft, &append.vote) {
         return None;
     }
     let entries = append.entries.iter().map(|entry| entry.log_id);
-    let upto = append.prev.into_iter().chain(entries);
+    let log_ids = append.prev.into_iter().chain(entries);
     // Of the log ids in the append, take the last one at or before the applied index. Terms never
     // decrease in a log, so it is enough to compare that one.
-    let last = upto.take_while(|id| id.index <= applied.index).last()?;
+    let last = log_ids.take_while(|id| id.index <= applied.index).last()?;
     let leader_of = |id: LogId| (id.term, id.node_id);
     let is_other = last.index == applied.index && last != applied;
     (is_other || leader_of(last) > leader_of(applied)).then_some(applied)
 }
 
-/// An entry in the append that this node already has, with the same log id but different content.
+/// A write in the append that this node already has, with the same log id but different content.
 ///
 /// A leader never writes two entries at one index. But if its virtual machine is rolled back
 /// together with its memory, it forgets its latest entries and reuses their log ids. openraft would
@@ -91,12 +91,12 @@ pub(in crate::raft) fn rewritten_entry(log: &Log, append: &Append) -> Option<Log
     let first = first.log_id.index;
     let indexes = first..last.log_id.index.saturating_add(1);
     let known = log.read_recent(&indexes, u64::MAX)?;
-    let mut pairs = append.entries.iter().zip(known.unwrap_or_default());
+    let mut new_and_known = append.entries.iter().zip(known.unwrap_or_default());
     let is_other = |(new, known): &(&Entry, Entry)| {
         let is_write = matches!(new.payload, Payload::Normal(_));
         is_write && new.log_id == known.log_id && new.payload != known.payload
     };
-    pairs.find(is_other).map(|(new, _)| new.log_id)
+    new_and_known.find(is_other).map(|(new, _)| new.log_id)
 }
 
 #[cfg(test)]

@@ -3,24 +3,26 @@
 //!
 //! - `own_identity`: this node's own identity, and what it knows about its peers.
 //! - `leader_contact`: when this node last heard a leader, and whether it is admitted.
-//! - `tls`: encryption and certificates. `handshake`: identifies the peer, and decides whether it
-//!   may send requests. `peer_identities`: the known peers. All this comes before the first byte of
-//!   HTTP/2.
+//! - `tls`, `certificate_from_secret`: encryption and certificates.
+//! - `handshake`: identifies the peer, after TLS has started and before HTTP/2 starts.
+//! - `peer_identities`: the incarnation and the session of each peer.
 //! - `peer_connections`: outgoing connections. Incoming connections and their requests are in
 //!   [`server`](super::server).
+//! - `peer_error`: why a request to a peer failed.
 //! - `initial_members`: the handshakes between nodes that are about to form a cluster.
 //! - `grpc`: messages as bytes in gRPC frames, and the limits and pings of their connections.
 //! - `append`, `snapshot`: both ends of the two streams.
-//! - `message_checks`: detects impossible messages. `refusals`, `reachability`: which refusals and
-//!   failures are logged.
+//! - `message_checks`: detects impossible messages.
+//! - `refusals`: which refusals of peers are logged.
+//! - `reachability`: which failed connection attempts are logged.
 //!
 //! Invariants:
 //!
 //! - If there is a secret or a certificate, all traffic is encrypted and authenticated. Without
 //!   either, nothing is sent to another machine.
 //! - A connection carries requests only after a handshake. In it, both ends show that they may
-//!   belong to the cluster, identify themselves, and agree on a protocol version. A peer that fails
-//!   the handshake changes nothing.
+//!   belong to the cluster, identify themselves, and agree on a protocol version. With TLS, a peer
+//!   that has neither the secret nor a valid certificate changes nothing.
 //! - No peer can flood the text log, whatever it sends.
 //! - A peer can speak only for itself: it must name itself as the candidate in a vote request, and
 //!   as the leader in an append or a snapshot. If a message breaks this rule, does not decode or
@@ -34,8 +36,8 @@
 //!
 //! Failures and their effects:
 //!
-//! - A connection breaks anywhere: openraft sends appends and votes again, and a snapshot goes on
-//!   where it stopped; writes that were under way are unconfirmed.
+//! - A connection breaks anywhere: openraft sends appends and vote requests again, and a snapshot
+//!   resumes where it stopped. Forwarded writes that were under way are unconfirmed.
 //! - A peer is stopped without closing its connections: pings detect it.
 //! - The disk of a snapshot's receiver is full: the partial file is removed.
 

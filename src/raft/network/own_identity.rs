@@ -1,14 +1,14 @@
 //! This node's own identity, and what it knows about its peers ([`PeerIdentities`]).
 //!
-//! Every node records the incarnation of each member before it exchanges a vote or an entry with
-//! it. `membership_watcher` ensures a handshake with every member. A member that comes back with a
-//! different incarnation is refused, and is barred once it learns of the refusal. The operator must
-//! then replace it with a new member that has a new id.
+//! A node records a member's incarnation in the handshake, before they exchange a vote or an entry.
+//! If it learns only later that the peer is a member, `membership_watcher` records it then. A
+//! member that comes back with a different incarnation is refused, and is barred once it learns of
+//! the refusal. The operator must then replace it with a new member that has a new id.
 //!
-//! A node is also barred if its directory was restored from an older copy: its start count is too
-//! low, or it lacks entries that it has confirmed to the leader. Two processes that run on copies
-//! of one directory are both barred. `leader_contact` says when it is too late to bar an older
-//! copy.
+//! A node is also barred if its directory was restored from an older copy: its history lacks a
+//! start that a peer has seen, or it lacks entries that it has acknowledged to the leader. Two
+//! processes that run on copies of one directory are both barred. `leader_contact` says when it is
+//! too late to bar an older copy.
 
 #[cfg(test)]
 mod tests;
@@ -47,7 +47,7 @@ pub(in crate::raft) struct LocalNode {
     pub(in crate::raft) history: Vec<u64>,
     /// The Raft log, which stores the cluster id and the peers' identities, and its path.
     pub(in crate::raft) log_and_path: Option<(Log, PathBuf)>,
-    /// Held while a record is written to the log.
+    /// Held while the cluster id or a peer's identity is changed and written to the Raft log.
     recording: Mutex<()>,
     pub(in crate::raft) leader_contact: LeaderContact,
     /// Signals that the connections to a peer may have to close.
@@ -62,13 +62,15 @@ struct LocalState {
     cluster: Option<String>,
     /// True while the cluster has not yet agreed on the id in `cluster`.
     provisional: bool,
-    /// Whether this node joins the cluster of the first node that connects.
+    /// See [`LocalNode::set_joining`].
     joins: bool,
-    members_at: Option<u64>,
+    /// The log index of the membership in `members`; `None` while the Raft log has none.
+    membership_index: Option<u64>,
     members: BTreeMap<u64, String>,
     feature_level: u32,
     identities: PeerIdentities,
     barred: Option<String>,
+    /// The log index of the latest membership without this node that a peer has reported.
     removed_at: Option<u64>,
 }
 
@@ -95,7 +97,8 @@ impl LocalNode {
         }
     }
 
-    /// Loads the records of this node and its peers from the log, and records later changes there.
+    /// Loads this node's identity and those of its peers from the Raft log, and counts this start.
+    /// Later changes are recorded in that log.
     pub(in crate::raft) fn load_and_record_in(
         &mut self,
         log: &Log,
@@ -103,9 +106,9 @@ impl LocalNode {
     ) -> Result<(), StartError> {
         self.process.incarnation = identity_records::incarnation(log)?;
         (self.process.starts, self.history) = identity_records::count_start(log, self.process)?;
-        let met = identity_records::met(log, &path)?;
-        let last = identity_records::last_met(log, &path)?;
-        self.state.write().identities = PeerIdentities::recorded(met, &last);
+        let incarnations = identity_records::peer_incarnations(log, &path)?;
+        let last_processes = identity_records::last_processes(log, &path)?;
+        self.state.write().identities = PeerIdentities::from_records(incarnations, &last_processes);
         self.log_and_path = Some((log.clone(), path));
         Ok(())
     }
@@ -135,7 +138,8 @@ impl LocalNode {
         renewed.unwrap_or_else(|| Ok(Vec::new()))
     }
 
-    /// Connects to `address`, without starting TLS.
+    /// Connects to `address`, but does not start TLS yet. If TLS is not configured, only a loopback
+    /// address is allowed.
     pub(in crate::raft) async fn connect(&self, address: &str) -> io::Result<Box<dyn Connection>> {
         let mut addresses = resolve(address).await?;
         let protected = self.tls.is_some();
@@ -198,8 +202,8 @@ impl LocalNode {
         state.provisional = provisional;
     }
 
-    /// Makes this node join the cluster of the first node that connects.
-    pub(in crate::raft) fn wait_for_cluster(&self) {
+    /// Lets this node join the cluster of the first node that connects with an agreed cluster id.
+    pub(in crate::raft) fn set_joining(&self) {
         self.state.write().joins = true;
     }
 
@@ -216,7 +220,7 @@ impl LocalNode {
         self.state.read().provisional
     }
 
-    /// Whether this node, while it has no cluster, joins the cluster of the first node that connects.
+    /// Whether [`Self::set_joining`] was called. It matters only while this node has no cluster.
     pub(in crate::raft) fn joins(&self) -> bool {
         self.state.read().joins
     }
@@ -224,7 +228,7 @@ impl LocalNode {
     /// Sets the members and their addresses. `at` is the log index of this membership.
     pub(in crate::raft) fn set_members(&self, at: Option<u64>, members: BTreeMap<u64, String>) {
         let mut state = self.state.write();
-        (state.members_at, state.members) = (at, members);
+        (state.membership_index, state.members) = (at, members);
     }
 
     /// The feature level that the cluster uses, as far as this node knows.
@@ -236,7 +240,8 @@ impl LocalNode {
         self.state.write().feature_level = level;
     }
 
-    /// The highest feature level that each member can read; `None` until its first handshake.
+    /// The highest feature level that each member can read; `None` for a member with which this
+    /// process has had no handshake yet.
     pub(in crate::raft) fn feature_levels(
         &self,
         members: impl Iterator<Item = u64>,
@@ -249,14 +254,18 @@ impl LocalNode {
         levels.collect()
     }
 
-    pub(in crate::raft) fn members_at(&self) -> Option<u64> {
-        self.state.read().members_at
+    pub(in crate::raft) fn membership_index(&self) -> Option<u64> {
+        self.state.read().membership_index
     }
 
     /// A member's address in the membership; empty if `id` is no member.
     pub(in crate::raft) fn address_of(&self, id: u64) -> String {
         let state = self.state.read();
         state.members.get(&id).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn member_ids(&self) -> Vec<u64> {
+        self.state.read().members.keys().copied().collect()
     }
 
     pub(in crate::raft) fn is_member(&self, id: u64) -> bool {
@@ -268,6 +277,7 @@ impl LocalNode {
         self.state.read().barred.clone()
     }
 
+    /// Bars this process until it ends, and so closes its connections. The first reason is kept.
     pub(in crate::raft) fn bar(&self, why: &str) {
         let mut state = self.state.write();
         if state.barred.is_none() {
@@ -286,13 +296,13 @@ impl LocalNode {
     /// one.
     pub(in crate::raft) fn is_removed(&self) -> bool {
         let state = self.state.read();
-        state.removed_at > state.members_at
+        state.removed_at > state.membership_index
     }
 
     /// Notes that another node knows a membership, at index `at`, without this node.
     pub(in crate::raft) fn record_removal(&self, at: u64) {
         let mut state = self.state.write();
-        let is_newer = state.members_at.is_some() && Some(at) > state.members_at;
+        let is_newer = state.membership_index.is_some() && Some(at) > state.membership_index;
         if is_newer && Some(at) > state.removed_at {
             state.removed_at = Some(at);
             drop(state);
@@ -306,6 +316,7 @@ impl LocalNode {
     }
 
     /// Records `cluster` as this node's cluster id. If the cluster has `agreed` on it, it is final.
+    /// Fails if another id is final already, or if writing to the Raft log fails.
     pub(in crate::raft) async fn record_cluster(
         &self,
         cluster: &str,
@@ -314,10 +325,12 @@ impl LocalNode {
         let _recording = self.recording.lock().await;
         {
             let state = self.state.read();
-            let definitive = state.cluster.is_some() && !state.provisional;
+            let is_final = state.cluster.is_some() && !state.provisional;
             match &state.cluster {
-                Some(ours) if definitive && ours == cluster => return Ok(()),
-                Some(ours) if definitive => return Err(format!("this is cluster {ours}")),
+                Some(ours) if is_final && ours == cluster => return Ok(()),
+                Some(ours) if is_final => {
+                    return Err(format!("node {} belongs to cluster {ours}", self.id));
+                }
                 Some(ours) if !agreed && ours == cluster => return Ok(()),
                 _ => tracing::info!("This node belongs to cluster {cluster}"),
             }
@@ -359,23 +372,23 @@ impl LocalNode {
         self.state.read().identities.session(id)
     }
 
-    /// Makes `process` the current process of node `id`. `before` was the current session when the
-    /// handshake began. Fails if a different process of that node has become current since then,
-    /// or if a different incarnation is recorded for the node.
+    /// Makes `process` the current process of node `id`, and records it if the node is a member.
+    /// `session_before` was the current session when the handshake began. Fails if a different
+    /// process has become current since, if another incarnation is recorded, or if recording fails.
     pub(in crate::raft) async fn accept_process(
         &self,
         id: u64,
         process: Process,
-        before: Option<u128>,
+        session_before: Option<u128>,
     ) -> Result<(), String> {
         let _recording = self.recording.lock().await;
         let current = self.session(id);
-        if current != before && current != Some(process.session) {
+        if current != session_before && current != Some(process.session) {
             return Err(format!(
                 "node {id} restarted during the handshake; the handshake will be repeated"
             ));
         }
-        let is_new = {
+        let is_new_member = {
             let mut state = self.state.write();
             if !state.identities.allows(id, process.incarnation) {
                 return Err(other_data_message(id));
@@ -384,14 +397,15 @@ impl LocalNode {
             state.members.contains_key(&id) && !state.identities.is_recorded(id)
         };
         self.changes.send_replace(());
-        if is_new {
+        if is_new_member {
             self.record_incarnation(id).await?;
         }
         if let Some((log, _)) = &self.log_and_path
             && current != Some(process.session)
             && self.is_recorded(id)
         {
-            identity_records::save_last_met(log, &self.state.read().identities.last());
+            let state = self.state.read();
+            identity_records::save_last_processes(log, &state.identities.last_processes());
         }
         Ok(())
     }
@@ -409,7 +423,7 @@ impl LocalNode {
         let mut recorded = self.state.read().identities.to_record();
         let incarnation = self.state.read().identities.incarnation(id);
         recorded.extend(incarnation.map(|known| (id, known)));
-        self.record(move |log, path| identity_records::record_met(log, &recorded, path))
+        self.record(move |log, path| identity_records::record_incarnations(log, &recorded, path))
             .await?;
         self.state.write().identities.mark_recorded(id);
         Ok(())
@@ -421,19 +435,19 @@ impl LocalNode {
         self.changes.send_replace(());
     }
 
-    /// Records that node `id` has lost confirmed entries. From now on, every process with that id is
-    /// classified as [`ProcessClass::OtherData`].
+    /// Records that node `id` has lost acknowledged entries. From now on, every process with that
+    /// id is classified as [`ProcessClass::OtherData`].
     pub(in crate::raft) async fn mark_data_lost(&self, id: u64) -> Result<(), String> {
         let _recording = self.recording.lock().await;
         self.state.write().identities.mark_data_lost(id);
         self.changes.send_replace(());
         let recorded = self.state.read().identities.to_record();
-        self.record(move |log, path| identity_records::record_met(log, &recorded, path))
+        self.record(move |log, path| identity_records::record_incarnations(log, &recorded, path))
             .await
     }
 
-    /// Resolves once a connection to or from node `id` has to close: this session of the node, or
-    /// its certificate, is no longer accepted.
+    /// Resolves once a connection to or from node `id` has to close: that `session` or its
+    /// certificate is no longer accepted, or this node is barred.
     pub(in crate::raft) fn until_rejected(
         self: &Arc<Self>,
         id: u64,
@@ -476,7 +490,7 @@ impl LocalNode {
         match blocking(move || write(&log, &path)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(Chain(&error).to_string()),
-            Err(_) => Err("the node is stopping".into()),
+            Err(_) => Err(format!("node {} is stopping", self.id)),
         }
     }
 }

@@ -19,10 +19,10 @@ use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
 use super::grpc::{self, FLOW_WINDOW_BYTES, Http2, PING_INTERVAL, PING_TIMEOUT};
-use super::handshake::{self, Agreed, HandshakeError};
+use super::handshake::{self, HandshakeError, HandshakeResult};
 use super::peer_error::{PeerError, encode_for};
 use super::peer_identities::ProcessClass;
-use super::reachability::Reachability;
+use super::reachability::{Reachability, peer_name};
 use super::tls::PeerCertificates;
 use super::{CONNECT_TIME, LocalNode};
 use crate::format::entry::Vote;
@@ -31,7 +31,8 @@ use crate::format::raft_metadata::LogId;
 use crate::raft::transport::Connection;
 use crate::telemetry::{Chain, events};
 
-/// The maximum number of pending vote queries to a peer. Many more would block appends to it.
+/// The maximum number of pending vote queries ([`Call::LastVote`]) to a peer. Many more would block
+/// appends to it.
 const MAX_VOTE_QUERIES: usize = 64;
 
 /// How long requests in flight may continue after their peer is no longer accepted.
@@ -48,7 +49,7 @@ pub(in crate::raft) struct Link {
 }
 
 impl Link {
-    /// A request and its answer.
+    /// Sends a request, and returns its answer.
     pub(in crate::raft) async fn call(
         &self,
         call: &Call,
@@ -61,7 +62,8 @@ impl Link {
         decode(&answer).map_err(|error| self.invalid_answer(&error))
     }
 
-    /// A stream of messages, and the stream of answers.
+    /// Sends a stream of messages, and returns the stream of answers. `time_limit` applies only
+    /// until the peer accepts the stream.
     pub(super) async fn stream<S>(
         &self,
         path: &'static str,
@@ -95,12 +97,14 @@ impl Link {
         PeerError::Timeout { id: self.id }
     }
 
+    /// The error for a request that failed with `status`. It says whether the peer may have
+    /// processed the request.
     pub(super) fn lost(&self, status: Status) -> PeerError {
         if grpc::was_not_processed(&status) {
             return PeerError::Closing { id: self.id };
         }
         let (id, source) = (self.id, Box::new(status));
-        PeerError::Lost { id, source }
+        PeerError::Interrupted { id, source }
     }
 
     pub(super) fn invalid_answer(&self, what: &dyn std::fmt::Display) -> PeerError {
@@ -117,20 +121,20 @@ pub(in crate::raft) struct Peers(Arc<PeerConnections>);
 
 struct PeerConnections {
     local: Arc<LocalNode>,
-    addresses: BTreeMap<u64, String>,
+    configured_addresses: BTreeMap<u64, String>,
     slots: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Slot>>>>,
     reachability: Reachability,
-    /// Followers that lack entries that they have confirmed.
+    /// The followers whose loss of acknowledged entries has been reported.
     lost_entries: Mutex<BTreeSet<u64>>,
-    confirmed: Confirmed,
+    /// The last entry that each follower has acknowledged, and this node's vote at that time.
+    acknowledged: Mutex<BTreeMap<u64, (Vote, LogId)>>,
 }
 
-/// The last entry that each follower has confirmed to this node, and this node's vote at that time.
-type Confirmed = Mutex<BTreeMap<u64, (Vote, LogId)>>;
-
+/// The shared connection to one peer. It is locked during a connection attempt.
 #[derive(Default)]
 struct Slot {
     open: Option<SharedConnection>,
+    /// When the last failed attempt ended, and its error. Callers that waited for it get the error.
     failed: Option<(Instant, PeerError)>,
 }
 
@@ -148,11 +152,11 @@ impl Peers {
     pub(in crate::raft) fn new(local: Arc<LocalNode>, addresses: BTreeMap<u64, String>) -> Self {
         Self(Arc::new(PeerConnections {
             local,
-            addresses,
+            configured_addresses: addresses,
             slots: Mutex::default(),
             reachability: Reachability::default(),
             lost_entries: Mutex::default(),
-            confirmed: Mutex::default(),
+            acknowledged: Mutex::default(),
         }))
     }
 
@@ -160,24 +164,28 @@ impl Peers {
         &self.0.local
     }
 
-    /// The error of the last connection attempt, for each peer that is unreachable.
+    /// The error of the last connection attempt, for each member that is unreachable. Former
+    /// members and former addresses are left out: no later attempt would clear their errors.
     pub(in crate::raft) fn failures(&self) -> Vec<String> {
-        self.0.reachability.failures()
+        let ids = self.local().member_ids().into_iter();
+        ids.map(|id| peer_name(id, &self.address(id, "")))
+            .filter_map(|peer| self.0.reachability.failure(&peer))
+            .collect()
     }
 
-    /// The connection to node `id`; connects if there is none. `stored` is the fallback for the
-    /// node's address: see [`Self::address`].
+    /// The connection to node `id`; connects if there is none. For `fallback_address`, see
+    /// [`Self::address`].
     pub(in crate::raft) async fn link(
         &self,
         id: u64,
-        stored: &str,
+        fallback_address: &str,
         time_limit: Duration,
     ) -> Result<Link, PeerError> {
         let asked = Instant::now();
         if let Some(why) = self.0.local.barred() {
-            return Err(self.unreached(id, stored, HandshakeError::Rejected(why)));
+            return Err(self.unreached(id, fallback_address, HandshakeError::Rejected(why)));
         }
-        let address = self.address(id, stored);
+        let address = self.address(id, fallback_address);
         let slot = Arc::clone(self.0.slots.lock().entry(id).or_default());
         if let Ok(slot) = slot.try_lock()
             && let Some(link) = slot.usable(&address)
@@ -204,8 +212,8 @@ impl Peers {
         });
         match timeout(time_limit, connecting).await {
             Ok(Ok(connected)) => connected,
-            Ok(Err(_)) => Err(self.unreached(id, stored, stopping().into())),
-            Err(_) => Err(self.unreached(id, stored, timed_out().into())),
+            Ok(Err(_)) => Err(self.unreached(id, fallback_address, stopping().into())),
+            Err(_) => Err(self.unreached(id, fallback_address, timed_out().into())),
         }
     }
 
@@ -213,36 +221,37 @@ impl Peers {
     pub(in crate::raft) async fn call(
         &self,
         id: u64,
-        stored: &str,
+        fallback_address: &str,
         call: &Call,
         time_limit: Duration,
     ) -> Result<Answer, PeerError> {
-        let link = self.link(id, stored, time_limit).await?;
+        let link = self.link(id, fallback_address, time_limit).await?;
         link.call(call, time_limit).await
     }
 
-    /// The connection to a node, if there is one.
-    pub(in crate::raft) fn open(&self, id: u64) -> Option<Link> {
+    /// The connection to node `id`, if a usable one is open. Never connects and never waits.
+    pub(in crate::raft) fn existing_link(&self, id: u64) -> Option<Link> {
         let slot = self.0.slots.lock().get(&id).cloned()?;
         let slot = slot.try_lock().ok()?;
         slot.usable(&self.address(id, ""))
     }
 
-    /// Records that node `id` has confirmed the log up to `upto`. `vote` is this leader's vote.
-    pub(super) fn record_confirmed(&self, id: u64, vote: Vote, upto: LogId) {
-        let mut confirmed = self.0.confirmed.lock();
-        let before = confirmed.get(&id).filter(|(of, _)| *of == vote);
-        // A later append may end before the entry that the node has already confirmed.
-        let highest = before.map_or(upto, |(_, before)| upto.max(*before));
-        confirmed.insert(id, (vote, highest));
+    /// Records that node `id` has acknowledged the log up to `upto`. `vote` is this leader's vote.
+    pub(super) fn record_acknowledged(&self, id: u64, vote: Vote, upto: LogId) {
+        let mut acknowledged = self.0.acknowledged.lock();
+        let earlier = acknowledged.get(&id).filter(|(of, _)| *of == vote);
+        // A later append may end before the entry that the node has already acknowledged.
+        let highest = earlier.map_or(upto, |(_, earlier)| upto.max(*earlier));
+        acknowledged.insert(id, (vote, highest));
     }
 
     /// Handles the answer of node `id` that it lacks the entry `at`. `vote` is this leader's vote.
-    /// If the node had confirmed that entry under the same vote, it has lost data. Then this node
-    /// stops all communication with it, and returns an error.
+    /// If the node had acknowledged that entry under the same vote, it has lost data. Then this
+    /// node stops all communication with it, and returns an error.
     pub(super) fn check_conflict(&self, id: u64, vote: Vote, at: LogId) -> Result<(), PeerError> {
-        let confirmed = self.0.confirmed.lock().get(&id).copied();
-        let Some((_, upto)) = confirmed.filter(|(of, upto)| *of == vote && at.index <= upto.index)
+        let acknowledged = self.0.acknowledged.lock().get(&id).copied();
+        let Some((_, upto)) =
+            acknowledged.filter(|(of, upto)| *of == vote && at.index <= upto.index)
         else {
             return Ok(());
         };
@@ -252,10 +261,10 @@ impl Peers {
         tracing::error!(
             MESSAGE_ID = events::MEMBER_FORGOT,
             ASPEN_MEMBER = id,
-            "Node {id} lacks entry {}, although it has confirmed all entries up to {}: its data \
-             directory was restored from an older copy, or its disk has lost synced data. Nothing \
-             more is sent to it; remove it (aspenctl members remove {id}), and add a node with \
-             an id that was never used and an empty data directory",
+            "Node {id} lacks entry {}, although it has acknowledged all entries up to {}: its \
+             data directory was restored from an older copy, or its disk has lost synced data. \
+             Nothing more is sent to it; remove it (aspenctl members remove {id}), and add a node \
+             with an id that was never used and an empty data directory",
             at.index,
             upto.index
         );
@@ -271,21 +280,28 @@ impl Peers {
 
     /// A separate connection for a snapshot. On the shared connection, a snapshot would delay all
     /// other requests.
-    pub(super) async fn dedicated_link(&self, id: u64, stored: &str) -> Result<Link, PeerError> {
-        Ok(self.connect(id, &self.address(id, stored)).await?.link)
+    pub(super) async fn dedicated_link(
+        &self,
+        id: u64,
+        fallback_address: &str,
+    ) -> Result<Link, PeerError> {
+        let address = self.address(id, fallback_address);
+        Ok(self.connect(id, &address).await?.link)
     }
 
-    /// Connects to member `id`: each node records the other's incarnation, and learns its process.
-    pub(in crate::raft) async fn exchange_identities(&self, id: u64, stored: &str) {
+    /// Records the incarnation of member `id`, and learns its session. Connects only if one of them
+    /// is unknown, or if recording fails. The member then learns this node's identity, too.
+    pub(in crate::raft) async fn exchange_identities(&self, id: u64, fallback_address: &str) {
         // Errors are ignored: the caller repeats this until the member's process is known.
         if !self.local().record_incarnation_if_known(id).await {
-            let _ = self.connect(id, &self.address(id, stored)).await;
+            let _ = self.connect(id, &self.address(id, fallback_address)).await;
         } else if self.local().session(id).is_none() {
             let _ = timeout(CONNECT_TIME, self.handshake_only(id, Purpose::Requests)).await;
         }
     }
 
-    /// Only does the handshake with node `id`. Returns the process that answers.
+    /// Does the handshake with node `id`, and closes the connection. Returns the process that
+    /// answers.
     pub(in crate::raft) async fn handshake_only(
         &self,
         id: u64,
@@ -299,7 +315,7 @@ impl Peers {
 
     /// Whether the node at `address` has another incarnation than the one recorded for node `id`.
     /// If such a node became a member, it would be refused by all nodes that know the earlier
-    /// incarnation.
+    /// incarnation. Returns `false` without connecting if none is recorded.
     pub(in crate::raft) async fn has_other_data(
         &self,
         id: u64,
@@ -319,7 +335,14 @@ impl Peers {
         id: u64,
         address: &str,
         purpose: Purpose,
-    ) -> Result<(Box<dyn Connection>, Option<PeerCertificates>, Agreed), HandshakeError> {
+    ) -> Result<
+        (
+            Box<dyn Connection>,
+            Option<PeerCertificates>,
+            HandshakeResult,
+        ),
+        HandshakeError,
+    > {
         let local = self.local();
         let connecting = async {
             let stream = handshake::connect(local, address).await?;
@@ -333,28 +356,29 @@ impl Peers {
     }
 
     /// The address of node `id`: from the configuration, else from the current membership, else
-    /// `stored`, which may be empty.
-    pub(in crate::raft) fn address(&self, id: u64, stored: &str) -> String {
-        if let Some(given) = self.0.addresses.get(&id) {
+    /// `fallback_address`, which may be empty.
+    pub(in crate::raft) fn address(&self, id: u64, fallback_address: &str) -> String {
+        if let Some(given) = self.0.configured_addresses.get(&id) {
             return given.clone();
         }
         match self.0.local.address_of(id) {
-            now if now.is_empty() => stored.to_owned(),
-            now => now,
+            address if address.is_empty() => fallback_address.to_owned(),
+            address => address,
         }
     }
 
-    fn unreached(&self, id: u64, stored: &str, source: HandshakeError) -> PeerError {
+    fn unreached(&self, id: u64, fallback_address: &str, source: HandshakeError) -> PeerError {
         PeerError::Unreached {
             id,
-            address: self.address(id, stored),
+            address: self.address(id, fallback_address),
             source: Arc::new(source),
         }
     }
 
+    /// Calls [`Self::dial`] with a timeout, notes whether the peer was reached, and logs changes.
     async fn connect(&self, id: u64, address: &str) -> Result<SharedConnection, PeerError> {
         let dialed = timeout(CONNECT_TIME, self.dial(id, address)).await;
-        let peer = format!("{id} at {address}");
+        let peer = peer_name(id, address);
         match dialed.unwrap_or_else(|_| Err(timed_out().into())) {
             Ok(open) => {
                 if self.0.reachability.reached(&peer) {
@@ -387,6 +411,7 @@ impl Peers {
         }
     }
 
+    /// Opens a connection for requests: TCP, TLS, the handshake, then HTTP/2.
     async fn dial(&self, id: u64, address: &str) -> Result<SharedConnection, HandshakeError> {
         let (stream, certificates, agreed) = self
             .connect_and_handshake(id, address, Purpose::Requests)
@@ -430,7 +455,8 @@ impl Peers {
     }
 }
 
-/// Runs the tasks of a connection until the connection is cut.
+/// Runs hyper's tasks for one connection. Cancels them when the flag turns true: the peer is no
+/// longer accepted, and the requests in flight have ended or used up `DRAIN_TIME`.
 #[derive(Clone)]
 struct ConnectionTasks(watch::Receiver<bool>);
 
@@ -461,7 +487,7 @@ impl Slot {
 }
 
 fn stopping() -> io::Error {
-    io::Error::new(io::ErrorKind::ConnectionAborted, "the node is stopping")
+    io::Error::new(io::ErrorKind::ConnectionAborted, "this node is stopping")
 }
 
 fn timed_out() -> io::Error {

@@ -25,17 +25,19 @@ pub(in crate::raft) enum PeerError {
         address: String,
         source: Arc<HandshakeError>,
     },
-    /// The peer is closing the connection, and has not processed the request.
-    #[error("node {id} is stopping")]
+    /// The peer has not processed the request: the connection closed first, or the peer refused the
+    /// stream. The peer may be stopping, or may reject this node's session or certificate by now.
+    #[error("the connection to node {id} closed before the request was processed")]
     Closing { id: u64 },
     /// The peer may have processed the request.
     #[error("node {id} did not answer in time")]
     Timeout { id: u64 },
-    /// The peer may have processed the request.
-    #[error("node {id} broke off")]
-    Lost { id: u64, source: Box<Status> },
-    /// The peer has lost entries that it had confirmed. Nothing more is sent to it.
-    #[error("node {id} lacks what it has confirmed")]
+    /// The request ended with an error, from the network or from either node. The peer may have
+    /// processed it.
+    #[error("the request to node {id} was interrupted")]
+    Interrupted { id: u64, source: Box<Status> },
+    /// The peer has lost entries that it had acknowledged. Nothing more is sent to it.
+    #[error("node {id} has lost log entries that it had acknowledged")]
     LostEntries { id: u64 },
     /// The peer may have processed the request.
     #[error("node {id} sent an invalid answer: {what}")]
@@ -73,8 +75,9 @@ pub(super) fn encode_for(id: u64, message: &impl Serialize) -> Result<Bytes, Pee
     })
 }
 
-/// Converts the error for openraft. openraft backs off before it retries, except after a lost or
-/// closing connection, where the next attempt may succeed.
+/// Converts the error for openraft. `Unreachable` makes openraft back off before it retries;
+/// `Network` does not. An interrupted request or a closing connection is `Network`, because the
+/// next attempt may succeed.
 pub(in crate::raft) fn rpc_error(error: PeerError) -> RPCError<Types> {
     match error {
         PeerError::NotEncoded { .. }
@@ -82,7 +85,7 @@ pub(in crate::raft) fn rpc_error(error: PeerError) -> RPCError<Types> {
         | PeerError::Timeout { .. }
         | PeerError::LostEntries { .. }
         | PeerError::InvalidAnswer { .. } => RPCError::Unreachable(Unreachable::new(&error)),
-        PeerError::Lost { .. } | PeerError::Closing { .. } => {
+        PeerError::Interrupted { .. } | PeerError::Closing { .. } => {
             RPCError::Network(NetworkError::new(&error))
         }
     }
@@ -108,5 +111,14 @@ mod tests {
         let expected = "this node cannot encode a message for node 2: for the test";
         assert_eq!(error.to_string(), expected);
         assert!(error.had_no_effect());
+    }
+
+    /// Regression: the error said that the peer is stopping, but running peers close connections,
+    /// too.
+    #[test]
+    fn a_closed_connection_is_not_reported_as_a_stopping_peer() {
+        let error = PeerError::Closing { id: 2 };
+        let expected = "the connection to node 2 closed before the request was processed";
+        assert_eq!(error.to_string(), expected);
     }
 }

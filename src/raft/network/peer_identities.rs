@@ -3,8 +3,8 @@
 //! Each data directory has an *incarnation*, a random number that is drawn when the directory is
 //! made. Each process has a *session*, a random number that is drawn at its start. A node whose
 //! data was lost, copied or restored from an older copy may have forgotten votes that it gave and
-//! entries that it confirmed. Its vote could elect a leader that lacks a confirmed write. There are
-//! three signs of such a node:
+//! entries that it acknowledged. Its vote could elect a leader that lacks a confirmed write. There
+//! are three signs of such a node:
 //!
 //! - An id comes back with another incarnation: the data was lost.
 //! - Two sessions are alive at once: they work on two copies of one directory.
@@ -13,8 +13,9 @@
 //!
 //! Invariants:
 //!
-//! - A member's incarnation and its last process are durable. The identities of other nodes are
-//!   kept in memory only, and are bounded by [`MAX_NON_MEMBERS`].
+//! - A member's incarnation is durable, and stays recorded after the member is removed. Its last
+//!   process is saved, too, but without waiting for the disk. Nodes that were never members are
+//!   kept in memory only, at most [`MAX_NON_MEMBERS`] of them.
 //! - The last process that appeared under an id is the current one. So if an earlier process
 //!   connects again, both run at the same time.
 
@@ -22,7 +23,8 @@ use std::collections::BTreeMap;
 
 use crate::format::peer::Process;
 
-/// Recorded as the incarnation of a node that has lost confirmed entries. No real data has this value.
+/// Recorded as the incarnation of a node that has lost acknowledged entries. A real incarnation is
+/// 128 random bits, so in practice it never has this value.
 const LOST: u128 = 0;
 
 /// The maximum number of non-members that are remembered.
@@ -37,7 +39,7 @@ struct PeerIdentity {
     incarnation: u128,
     /// Whether the incarnation is on disk.
     recorded: bool,
-    /// In order of arrival; the last is the current one.
+    /// The sessions seen since this node's start, oldest first. The last is the current one.
     sessions: Vec<u128>,
     /// The sessions that were found to run at the same time.
     duplicates: Vec<u128>,
@@ -49,9 +51,9 @@ struct PeerIdentity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum ProcessClass {
     /// The current process of its node id, or the first one that this node sees since its own
-    /// start.
+    /// start, or a non-member with new data.
     Known,
-    /// A new process on the known data.
+    /// A new process on the known data. The previous process may still run, on a copy of it.
     Restarted,
     /// A new process on a copy of the data; the original was started again after the copy was made.
     OlderCopy,
@@ -59,7 +61,8 @@ pub(in crate::raft) enum ProcessClass {
     Replaced,
     /// One of two processes that were found to run at the same time.
     Duplicate,
-    /// A process with another incarnation.
+    /// A process with another incarnation than the recorded one, or any process of a node that has
+    /// lost acknowledged entries.
     OtherData,
 }
 
@@ -68,8 +71,8 @@ pub(in crate::raft) enum ProcessClass {
 pub(in crate::raft) struct PeerIdentities(BTreeMap<u64, PeerIdentity>);
 
 impl PeerIdentities {
-    /// Builds the identities from the log's records: each member's incarnation and last process.
-    pub(in crate::raft) fn recorded(
+    /// Builds the identities from the Raft log: each member's incarnation and last process.
+    pub(in crate::raft) fn from_records(
         incarnations: BTreeMap<u64, u128>,
         last: &BTreeMap<u64, Process>,
     ) -> Self {
@@ -95,7 +98,7 @@ impl PeerIdentities {
     }
 
     /// The last process of each member, for the log to record.
-    pub(in crate::raft) fn last(&self) -> BTreeMap<u64, Process> {
+    pub(in crate::raft) fn last_processes(&self) -> BTreeMap<u64, Process> {
         let members = self.0.iter().filter(|(_, identity)| identity.recorded);
         members
             .filter_map(|(id, identity)| Some((*id, identity.last?)))
@@ -115,7 +118,7 @@ impl PeerIdentities {
         let is_older_than = |last: Process| !continues_from(process, history, last);
         match identity.sessions.last() {
             // Only the incarnations of members are recorded. A non-member has given no vote and
-            // confirmed no entry, so its id may come back with other data.
+            // acknowledged no entry, so its id may come back with other data.
             _ if identity.incarnation != incarnation && !identity.recorded => ProcessClass::Known,
             _ if identity.incarnation != incarnation => ProcessClass::OtherData,
             _ if identity.duplicates.contains(&session) => ProcessClass::Duplicate,
@@ -127,12 +130,12 @@ impl PeerIdentities {
         }
     }
 
-    /// The current process of a node.
+    /// The session of a node's current process; `None` until this process has accepted one.
     pub(in crate::raft) fn session(&self, id: u64) -> Option<u128> {
         self.0.get(&id)?.sessions.last().copied()
     }
 
-    /// The highest feature level that the current process of a node reads, once that process is known.
+    /// The highest feature level that a node's current process reads, once that process is known.
     pub(in crate::raft) fn feature_level(&self, id: u64) -> Option<u32> {
         let identity = self.0.get(&id)?;
         let current = identity.last.filter(|_| !identity.sessions.is_empty());
@@ -154,7 +157,7 @@ impl PeerIdentities {
         !self.is_recorded(id) || self.incarnation(id) == Some(incarnation)
     }
 
-    /// Makes `process` the current one of node `id`. Its incarnation must be [allowed](Self::allows).
+    /// Makes `process` the current one of node `id`. [`Self::allows`] must accept its incarnation.
     pub(in crate::raft) fn set_current(&mut self, id: u64, process: Process) {
         let non_members = self.0.iter().filter(|(_, identity)| !identity.recorded);
         let non_members: Vec<_> = non_members.map(|(id, _)| *id).collect();
@@ -192,7 +195,8 @@ impl PeerIdentities {
         }
     }
 
-    /// Node `id` has lost confirmed entries: from now on, any data that it has counts as other data.
+    /// Notes that node `id` has lost acknowledged entries. From now on, every process with that id
+    /// is [`ProcessClass::OtherData`].
     pub(in crate::raft) fn mark_data_lost(&mut self, id: u64) {
         let identity = self.0.entry(id).or_default();
         (identity.incarnation, identity.recorded) = (LOST, true);
@@ -247,12 +251,13 @@ fn continues_from(process: Process, history: &[u64], last: Process) -> bool {
     if process.starts == 0 || last.starts == 0 || process.session == last.session {
         return true;
     }
-    let since = process.starts.checked_sub(last.starts);
-    let Some(since) = since.filter(|since| *since > 0) else {
+    let new_starts = process.starts.checked_sub(last.starts);
+    let Some(new_starts) = new_starts.filter(|count| *count > 0) else {
         return false;
     };
-    let recorded_mark = usize::try_from(since).ok().and_then(|at| history.get(at));
-    recorded_mark.is_none_or(|mark| *mark == last.short_session())
+    let position = usize::try_from(new_starts).ok();
+    let session = position.and_then(|position| history.get(position));
+    session.is_none_or(|session| *session == last.short_session())
 }
 
 #[cfg(test)]
@@ -270,7 +275,8 @@ mod tests {
 
     #[test]
     fn a_restart_is_distinguished_from_a_second_process_and_from_other_data() {
-        let mut identities = PeerIdentities::recorded(BTreeMap::from([(2, 7)]), &BTreeMap::new());
+        let mut identities =
+            PeerIdentities::from_records(BTreeMap::from([(2, 7)]), &BTreeMap::new());
         assert_eq!(
             identities.classify(2, process(7, 1), &[]),
             ProcessClass::Known
@@ -320,7 +326,8 @@ mod tests {
         let mut identities = PeerIdentities::default();
         identities.set_current(2, start(1, 4));
         identities.mark_recorded(2);
-        let recorded = PeerIdentities::recorded(identities.to_record(), &identities.last());
+        let recorded =
+            PeerIdentities::from_records(identities.to_record(), &identities.last_processes());
         for (identities, next) in [
             (&identities, ProcessClass::Restarted),
             (&recorded, ProcessClass::Known),
@@ -338,9 +345,10 @@ mod tests {
             assert_eq!(classify(2, 900, &[2, 3]), next);
             assert_eq!(classify(2, 0, &[]), next);
         }
-        // Other data under the same id has nothing to do with it.
-        let other = PeerIdentities::recorded(BTreeMap::from([(2, 8)]), &identities.last());
-        assert!(other.last().is_empty());
+        // The last process is dropped if another incarnation is recorded for its id.
+        let other =
+            PeerIdentities::from_records(BTreeMap::from([(2, 8)]), &identities.last_processes());
+        assert!(other.last_processes().is_empty());
     }
 
     #[test]
@@ -356,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_lost_confirmed_entries_always_counts_as_other_data() {
+    fn a_node_that_lost_acknowledged_entries_always_counts_as_other_data() {
         let mut identities = PeerIdentities::default();
         identities.set_current(2, process(7, 1));
         identities.mark_data_lost(2);

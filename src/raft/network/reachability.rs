@@ -5,10 +5,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::telemetry::log_limit::{Line, MAX_SUBJECTS, ReasonLimit, without_digits};
+use crate::telemetry::log_limit::{LogDecision, MAX_SUBJECTS, ReasonLimit, without_digits};
 
 /// The same failure of a flapping peer is logged at most once in this time.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The name under which attempts to reach node `id` at `address` are noted and logged.
+pub(super) fn peer_name(id: u64, address: &str) -> String {
+    format!("{id} at {address}")
+}
 
 /// How the last attempt to reach each peer went.
 pub(super) struct Reachability(Mutex<ReachabilityState>);
@@ -46,24 +51,23 @@ impl Reachability {
         last.logged.take().is_some() || is_first
     }
 
-    /// Notes why `peer` was not reached. Returns whether to log it.
+    /// Notes why `peer` was not reached. Returns whether to log it: the reason differs from the
+    /// last logged one, and the limit allows another line.
     pub(super) fn failed(&self, peer: &str, why: &str) -> bool {
         let mut state = self.0.lock();
         let reason = Some(without_digits(why));
         let last = state.last_attempt(peer);
         last.failure = Some(why.to_owned());
-        if last.logged == reason || state.limit.check(peer, why) != Line::New {
+        if last.logged == reason || state.limit.check(peer, why) != LogDecision::New {
             return false;
         }
         state.last_attempt(peer).logged = reason;
         true
     }
 
-    /// The error of the last connection attempt, for each peer that is unreachable.
-    pub(super) fn failures(&self) -> Vec<String> {
-        let state = self.0.lock();
-        let last = state.peers.values();
-        last.filter_map(|last| last.failure.clone()).collect()
+    /// The error of the last attempt to reach `peer`, if that attempt failed.
+    pub(super) fn failure(&self, peer: &str) -> Option<String> {
+        self.0.lock().peers.get(peer)?.failure.clone()
     }
 }
 
@@ -78,7 +82,28 @@ impl ReachabilityState {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use crate::raft::network::{LocalNode, Peers};
+
+    /// Regression test: whenever there was no leader, `/health` gave such an old error as a reason.
+    #[tokio::test]
+    async fn the_failure_of_a_member_is_not_reported_after_it_has_moved_or_was_removed() {
+        let peers = Peers::new(Arc::new(LocalNode::new(1)), BTreeMap::new());
+        let member_at = |address: &str| BTreeMap::from([(2, address.to_owned())]);
+        peers.local().set_members(Some(1), member_at("127.0.0.1:1"));
+        assert!(peers.dedicated_link(2, "").await.is_err());
+        assert_eq!(peers.failures().len(), 1);
+
+        peers.local().set_members(Some(2), member_at("127.0.0.1:2"));
+        assert_eq!(peers.failures(), [""; 0]);
+        assert!(peers.dedicated_link(2, "").await.is_err());
+        assert_eq!(peers.failures().len(), 1);
+
+        peers.local().set_members(Some(3), BTreeMap::new());
+        assert_eq!(peers.failures(), [""; 0]);
+    }
 
     #[test]
     fn a_reason_that_differs_in_numbers_only_is_logged_once() {
@@ -106,9 +131,9 @@ mod tests {
         assert!(peers.failed("3", why) && peers.reached("3"));
         for _ in 0..10 {
             assert!(!peers.failed("3", why));
-            assert_eq!(peers.failures(), [why]);
+            assert_eq!(peers.failure("3").as_deref(), Some(why));
             assert!(!peers.reached("3"));
-            assert!(peers.failures().is_empty());
+            assert_eq!(peers.failure("3"), None);
         }
         assert!(peers.failed("3", "something else") && peers.reached("3"));
     }

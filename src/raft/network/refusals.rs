@@ -2,17 +2,18 @@
 //!
 //! A refused peer can reconnect as often as it likes, and can choose a part of the reason, such as
 //! a name. So each peer gets only a few lines an hour, and the same reason is logged once an hour.
-//! All further refusals together get one line a minute, with their count.
+//! New reasons beyond that limit, and refusals of unidentified peers, together get one line a
+//! minute, which says how many were left out.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::telemetry::events;
-use crate::telemetry::log_limit::{Line, RateLimit, ReasonLimit};
+use crate::telemetry::log_limit::{LogDecision, RateLimit, ReasonLimit};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
-/// The minimum interval between lines about all further refusals.
+/// The minimum interval between two summary lines.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of characters in a reason; this node's own reasons are shorter.
 const MAX_CHARACTERS: usize = 500;
@@ -21,16 +22,16 @@ const MAX_CHARACTERS: usize = 500;
 pub(in crate::raft) struct Refusals(Mutex<RefusalLimits>);
 
 struct RefusalLimits {
-    of_each: ReasonLimit,
-    /// For refusals that exceed the limit of `of_each`.
-    others: RateLimit,
+    per_peer: ReasonLimit,
+    /// For refusals that exceed the limit of `per_peer`, and for those of unidentified peers.
+    summary: RateLimit,
 }
 
 impl Default for Refusals {
     fn default() -> Self {
         Self(Mutex::new(RefusalLimits {
-            of_each: ReasonLimit::new(HOUR),
-            others: RateLimit::new(SUMMARY_INTERVAL),
+            per_peer: ReasonLimit::new(HOUR),
+            summary: RateLimit::new(SUMMARY_INTERVAL),
         }))
     }
 }
@@ -40,10 +41,10 @@ impl Refusals {
     pub(in crate::raft) fn line_for(&self, peer: &str, why: &str) -> Option<String> {
         let why: String = why.chars().take(MAX_CHARACTERS).collect();
         let mut limits = self.0.lock();
-        match limits.of_each.check(peer, &why) {
-            Line::New => Some(why),
-            Line::Known => None,
-            Line::TooMany => limits.summary_line(why),
+        match limits.per_peer.check(peer, &why) {
+            LogDecision::New => Some(why),
+            LogDecision::Known => None,
+            LogDecision::TooMany => limits.summary_line(why),
         }
     }
 
@@ -66,15 +67,15 @@ impl Refusals {
 
     /// Forgets the reasons that were logged for `peer`, so that they may be logged again.
     pub(in crate::raft) fn forget(&self, peer: &str) {
-        self.0.lock().of_each.forget(peer);
+        self.0.lock().per_peer.forget(peer);
     }
 }
 
 impl RefusalLimits {
     fn summary_line(&mut self, why: String) -> Option<String> {
-        Some(match self.others.allow()? {
+        Some(match self.summary.allow()? {
             0 => why,
-            more => format!("{why}; so were {more} others before it"),
+            more => format!("{why}; {more} other refusals were not logged"),
         })
     }
 }
@@ -101,7 +102,7 @@ mod tests {
         assert!(!is_logged("10.0.0.4", 1_795_602_145));
     }
 
-    /// A line of 4 KiB for each connection filled the log.
+    /// Regression: a refused peer filled the text log with a line of 4 KiB for each connection.
     #[tokio::test(start_paused = true)]
     async fn a_refused_peer_with_a_new_reason_each_time_cannot_fill_the_log() {
         let refusals = Refusals::default();
@@ -118,7 +119,7 @@ mod tests {
         assert_eq!(reported, MAX_LINES_PER_SUBJECT + 1);
         tokio::time::advance(SUMMARY_INTERVAL).await;
         let line = refusals.line_for("10.0.0.3", "another").unwrap_or_default();
-        assert!(line.ends_with(" others before it"), "{line}");
+        assert!(line.ends_with(" other refusals were not logged"), "{line}");
         assert!(refusals.line_for("10.0.0.4", "another").is_some());
         tokio::time::advance(HOUR).await;
         assert!(refusals.line_for("10.0.0.3", "another").is_some());

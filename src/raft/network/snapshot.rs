@@ -1,9 +1,9 @@
 //! The transfer of a snapshot from the leader's state machine to another node's.
 //!
 //! 1. The leader copies its state machine into an unnamed file, and computes the file's digest.
-//! 2. The leader offers the copy. The other node answers with the offset of the first byte it
-//!    needs. The transfer ends here if there is a newer leader, or if the node already has these
-//!    entries.
+//! 2. The leader offers this snapshot. The other node answers with the offset of the first byte it
+//!    needs. The transfer ends at this step if the node has a higher vote than the leader, or has
+//!    already committed the snapshot's last entry.
 //! 3. The leader sends the bytes, and the node writes them as they arrive. Writeback is started
 //!    every few megabytes, so that the last sync is short.
 //! 4. When all bytes have arrived, the digest is checked and the file synced. The last entry and
@@ -13,9 +13,10 @@
 //!
 //! - Only one snapshot is received at a time, because the file always has the same path. The file
 //!   belongs to the task that holds the lock of [`Receiver`]. A partial file is kept so that the
-//!   transfer can resume, until another copy is offered or the node restarts.
-//! - After a broken connection the transfer of the same copy resumes where it stopped. Another
-//!   copy starts from the first byte.
+//!   transfer can resume. It is removed when a chunk is invalid or cannot be written, when another
+//!   snapshot is offered, or when the node restarts.
+//! - After a broken connection the transfer of the same snapshot resumes where it stopped. Another
+//!   snapshot starts from the first byte.
 //! - A snapshot that was not received completely and correctly is never installed.
 
 mod send;
@@ -66,9 +67,12 @@ pub(in crate::raft) struct Receiver {
 
 /// The part of a snapshot that has arrived.
 struct Partial {
+    /// The digest of the whole snapshot, from the offer.
     digest: u128,
+    /// The size of the whole snapshot, from the offer.
     bytes: u64,
     received: u64,
+    /// The hash of the bytes received so far.
     hash: Xxh3,
     file: Arc<File>,
 }
@@ -86,8 +90,8 @@ impl Receiver {
         }
     }
 
-    /// Creates the file for an offered copy, or reuses the partial file of the same copy. Returns
-    /// how many bytes the file has already.
+    /// Creates the file for an offered snapshot, or reuses the partial file of the same one.
+    /// Returns how many bytes the file has already.
     async fn open_partial(
         &self,
         mut guard: PartialGuard,
@@ -101,7 +105,7 @@ impl Receiver {
             return Ok((guard, received));
         }
         let path = self.path.clone();
-        // On a blocking thread: removing the partial file of another copy can take a long time.
+        // On a blocking thread: removing the partial file of another snapshot can take long.
         let created = blocking(move || {
             *guard = None;
             storage::discard_snapshot(&path)?;
@@ -168,7 +172,7 @@ async fn receive_and_install(
     mut messages: Streaming<Bytes>,
     answers: &AnswerSender,
 ) -> Result<(), Status> {
-    let offer = next(&mut messages).await?;
+    let offer = next_message(&mut messages).await?;
     let head: SnapshotHead =
         decode(&offer).map_err(|error| Status::invalid_argument(error.to_string()))?;
     if let Some(vote) = check_offer(receiver, from, &head)? {
@@ -184,7 +188,7 @@ async fn receive_and_install(
         return Err(Status::internal("the file is gone"));
     };
     while partial.received < partial.bytes {
-        let chunk = next(&mut messages).await?;
+        let chunk = next_message(&mut messages).await?;
         if let Err(status) = partial.write(chunk).await {
             receiver.discard_partial(guard).await;
             return Err(status);
@@ -196,7 +200,7 @@ async fn receive_and_install(
     send_answer(answers, SnapshotAnswer::Done(installed?)).await
 }
 
-async fn next(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
+async fn next_message(messages: &mut Streaming<Bytes>) -> Result<Bytes, Status> {
     let message = timeout(STALL_TIME, messages.message()).await;
     let message =
         message.map_err(|_| Status::deadline_exceeded("the snapshot transfer has stalled"))??;
@@ -243,7 +247,7 @@ fn check_offer(
     let committed = metrics.local_committed.as_ref().map(to_log_id);
     match committed {
         Some(committed) if last > committed && last.index <= committed.index => {
-            invalid("it contradicts what a majority has confirmed")
+            invalid("it contradicts a committed entry")
         }
         // openraft would not install it: this node has these entries already.
         Some(committed) if last <= committed => Ok(Some(head.vote)),
@@ -279,7 +283,7 @@ impl Partial {
 }
 
 /// Verifies and installs the file: step 4 in the module documentation. Returns this node's vote
-/// after that.
+/// after that. If the vote is not the sender's, nothing was installed.
 async fn install(
     receiver: &Receiver,
     from: u64,
@@ -305,14 +309,14 @@ async fn install(
             storage::inspect_snapshot(&path).map_err(internal_error)
         })
     };
-    let found = checked.await.map_err(internal_error)??;
-    if found != offered {
+    let in_file = checked.await.map_err(internal_error)??;
+    if in_file != offered {
         return Err(Status::invalid_argument(
             "the snapshot does not hold the state that was offered",
         ));
     }
     let snapshot = Snapshot {
-        meta: meta(&found).map_err(internal_error)?,
+        meta: meta(&in_file).map_err(internal_error)?,
         snapshot: SnapshotData::Received(path),
     };
     tracing::info!("Installing a snapshot of {} bytes", partial.bytes);

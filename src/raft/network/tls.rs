@@ -28,16 +28,19 @@ use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::certificate_from_secret;
-use crate::certificate::{self, Names, OwnCertificate, TlsError};
+use crate::certificate::{self, OwnCertificate, SettingNames, TlsError};
 use crate::config::settings::{PeerFiles, Protection, Secret};
 use crate::raft::transport::Connection;
 use crate::telemetry::counters;
 
-const NAMES: Names = Names {
+/// The configuration keys of this node's own certificate, for errors.
+const NAMES: SettingNames = SettingNames {
     certificate: "cluster.tls_certificate",
     key: "cluster.tls_key",
 };
+/// What the file of the authorities holds, and its configuration key, for errors.
 const AUTHORITIES: (&str, &str) = ("certificate", "cluster.tls_ca");
+/// What the file of revocation lists holds, and its configuration key, for errors.
 const REVOKED: (&str, &str) = ("certificate revocation list", "cluster.tls_crl");
 
 /// The name of node `id` in its certificate.
@@ -48,10 +51,12 @@ pub(in crate::raft) fn name_of(id: u64) -> String {
 /// The TLS configuration for both directions; it can be replaced while connections are served.
 pub(in crate::raft) struct PeerTls {
     id: u64,
+    /// Whether the certificates are derived from the secret, and not read from files.
     by_secret: bool,
     current: watch::Sender<Arc<Current>>,
 }
 
+/// The configuration that is in use; a reload replaces it.
 struct Current {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
@@ -65,7 +70,7 @@ pub(in crate::raft) type Secured = (Box<dyn Connection>, Option<PeerCertificates
 #[derive(Clone)]
 pub(in crate::raft) struct PeerCertificates {
     chain: Arc<[CertificateDer<'static>]>,
-    at: UnixTime,
+    shown_at: UnixTime,
 }
 
 impl PeerCertificates {
@@ -73,11 +78,11 @@ impl PeerCertificates {
         let chain = chain.unwrap_or_default();
         Self {
             chain: chain.iter().map(|der| der.clone().into_owned()).collect(),
-            at: UnixTime::now(),
+            shown_at: UnixTime::now(),
         }
     }
 
-    /// Whether it is the certificate of node `id`.
+    /// Whether the peer's own certificate, the first of the chain, is valid for node `id`.
     pub(in crate::raft) fn is_for_node(&self, id: u64) -> bool {
         self.chain.first().is_some_and(|own| is_for_node(own, id))
     }
@@ -129,7 +134,8 @@ impl PeerTls {
         Ok((Box::new(stream), Some(certificates)))
     }
 
-    /// Why a connection failed, if the error shows it.
+    /// Explains a failed TLS handshake to the operator; "it" in the text is the peer. `None` if
+    /// `error` is not a TLS error.
     pub(in crate::raft) fn explain(&self, error: &io::Error) -> Option<&'static str> {
         let inner = error.get_ref()?.downcast_ref::<rustls::Error>()?;
         Some(match (inner, self.by_secret) {
@@ -145,10 +151,11 @@ impl PeerTls {
             },
             // With a secret, this alert can only mean that the name in the certificate is wrong.
             (rustls::Error::AlertReceived(AlertDescription::BadCertificate), true) => {
-                "it looks for another node at this address; look at the members' addresses"
+                "it looks for another node at this node's address; look at the members' addresses"
             }
             (rustls::Error::AlertReceived(_), true) => {
-                "it does not accept this node: cluster.secret differs; give all nodes the same secret"
+                "it does not accept this node: cluster.secret differs; give all nodes the same \
+                 secret"
             }
             (rustls::Error::AlertReceived(_), false) => {
                 "it does not accept this node's certificate; its log messages have the reason"
@@ -171,7 +178,7 @@ impl PeerTls {
             let refuses = |now: &Arc<Current>| match &*certificates.chain {
                 [own, rest @ ..] => now
                     .verifier
-                    .verify_client_cert(own, rest, certificates.at)
+                    .verify_client_cert(own, rest, certificates.shown_at)
                     .is_err(),
                 [] => true,
             };
@@ -250,7 +257,7 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<(OwnCertificate, Verifiers),
     };
     let (_, without_lists) = verifiers(authorities.clone(), Vec::new()).map_err(unusable)?;
     let (servers, clients) = verifiers(authorities, revoked).map_err(unusable)?;
-    // The other nodes have the same files, so they will verify this node with the same result.
+    // Verify this node's own certificate as the other nodes will, if they have the same files.
     let refusal = |verifier: &dyn ClientCertVerifier| {
         let (first, rest) = own.chain.split_first()?;
         verifier
@@ -258,6 +265,8 @@ fn from_files(id: u64, files: &PeerFiles) -> Result<(OwnCertificate, Verifiers),
             .err()
     };
     let refusal_without_lists = refusal(&*without_lists);
+    // If the lists make a valid certificate fail without revoking it, a list is wrong: it names the
+    // certificate's authority, but that authority has not signed it.
     if refusal_without_lists.is_none()
         && refusal(&*clients).is_some_and(|why| why != CertificateError::Revoked.into())
     {
@@ -298,10 +307,11 @@ fn derivation_error(error: impl std::fmt::Display) -> TlsError {
     TlsError::Derived(rustls::Error::General(error.to_string()))
 }
 
-/// Verifies the certificates of peers that listen, and of peers that connect.
+/// Two verifiers of certificates: one for peers that listen, one for peers that connect.
 type Verifiers = (Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>);
 
-/// A revocation list covers one authority. An authority without a list has no revoked certificates.
+/// Builds both verifiers. A revocation list covers one authority. An authority without a list has
+/// no revoked certificates.
 fn verifiers(
     authorities: RootCertStore,
     revoked: Vec<CertificateRevocationListDer<'static>>,

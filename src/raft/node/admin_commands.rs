@@ -21,8 +21,10 @@ use crate::raft::{
 use crate::storage::{Range, StateMachine, StorageError};
 use crate::telemetry::counters;
 
-/// Pairs and bytes that a dry run reads at a time.
+/// The maximum number of pairs that a dry run reads at a time.
 const PAGE_PAIRS: usize = 1000;
+
+/// A dry run ends a page of pairs at about this many bytes.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// How long a member may take to report its condition: the caller waits for all members.
@@ -51,7 +53,7 @@ impl Node {
         }
     }
 
-    /// The members, as the leader knows them; without a leader, as this node does.
+    /// The members, as the leader knows them. If no leader answers, the list is this node's own.
     ///
     /// # Errors
     /// When the node is stopping.
@@ -88,7 +90,9 @@ impl Node {
             let (peers, call) = (&self.0.context.peers, Call::Condition);
             let asked = peers.call(member.id, &member.address, &call, CONDITION_TIME);
             match asked.await {
-                Ok(Answer::Condition(it)) => Some((member.id, MemberReport::Runs(it))),
+                Ok(Answer::Condition(condition)) => {
+                    Some((member.id, MemberReport::Runs(condition)))
+                }
                 Ok(_) => None,
                 Err(error) => Some((member.id, MemberReport::Migrates(error.migration()?))),
             }
@@ -120,7 +124,8 @@ impl Node {
         peer: String,
         voter: bool,
     ) -> Result<Members, CommandError> {
-        self.change(Command::SetMember { id, peer, voter }).await
+        self.change_members(Command::SetMember { id, peer, voter })
+            .await
     }
 
     /// Removes node `id` from the cluster.
@@ -128,10 +133,10 @@ impl Node {
     /// # Errors
     /// See [`CommandError`].
     pub async fn remove_member(&self, id: u64) -> Result<Members, CommandError> {
-        self.change(Command::RemoveMember(id)).await
+        self.change_members(Command::RemoveMember(id)).await
     }
 
-    async fn change(&self, command: Command) -> Result<Members, CommandError> {
+    async fn change_members(&self, command: Command) -> Result<Members, CommandError> {
         match self.command(command).await? {
             CommandOutcome::Members { leader, members } => {
                 Ok(self.members_from_leader(leader, members))
@@ -152,8 +157,8 @@ impl Node {
         }
     }
 
-    /// Finds out what would keep the next start from migrating this node's data to SQLite; `None`
-    /// where there is nothing to migrate.
+    /// Finds out what would keep the next start from migrating this node's data to SQLite.
+    /// `None` if the engine is not redb.
     ///
     /// # Errors
     /// When the state machine fails.

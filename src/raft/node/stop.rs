@@ -22,9 +22,9 @@ const ANSWER_TIME: Duration = Duration::from_secs(2);
 const CLOSE_TIME: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Hands leadership over before a stop, if this node leads and another can.
-    /// Requests are still served. Returns once writes that others forwarded here
-    /// are answered, after some seconds at most. The node never asks for votes again.
+    /// Hands leadership over before a stop, if this node leads and another voter can lead. Requests
+    /// are still served, but the node no longer stands for election. Then waits, for `ANSWER_TIME`
+    /// at most, until the writes that other nodes forwarded to this node are answered.
     pub async fn prepare_to_stop(&self) {
         let node = &self.0;
         let (raft, election) = (&node.context.raft, node.options.election_timeout);
@@ -59,14 +59,15 @@ impl Node {
         }
     }
 
-    /// Stops consensus, then closes log and state machine. Requests fail afterwards.
+    /// Stops consensus, then closes log and state machine. Requests fail afterwards. If the disk
+    /// hangs, logs a warning and returns `Ok` without waiting for the files to close.
     ///
     /// # Errors
     /// When a file cannot be closed; nothing durable is lost by it.
     pub async fn stop(&self) -> Result<(), StartError> {
         let node = &self.0;
         node.maintenance_tasks.iter().for_each(AbortHandle::abort);
-        node.service.leave().await;
+        node.service.close_connections().await;
         node.peer_server.abort();
         node.change_reporter.abort();
         node.stall_monitor.stop_acting().await;

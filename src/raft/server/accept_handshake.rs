@@ -1,4 +1,7 @@
 //! The listening side of the handshake: decides which peers are accepted.
+//!
+//! Both nodes print the reason for a refusal. So the reasons in this file name nodes by their ids:
+//! "this node" would be ambiguous.
 
 use std::time::Duration;
 
@@ -7,15 +10,18 @@ use tokio::time::timeout;
 
 use crate::format::peer::{Hello, Process, Purpose, Verdict};
 use crate::format::versions;
-use crate::raft::network::handshake::{Agreed, HandshakeError, read, rejected, sanitize, write};
+use crate::raft::network::handshake::{
+    HandshakeError, HandshakeResult, read, rejected, sanitize, write,
+};
 use crate::raft::network::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
 use crate::raft::network::tls::{PeerCertificates, name_of};
 use crate::raft::network::{LocalNode, Peers};
 
-/// The timeout for asking which process runs at a node's address. That happens during a handshake,
-/// so it must be well below `CONNECT_TIME`, for which the connecting peer waits.
+/// The timeout for asking which process runs at a node's address. That happens during a handshake.
+/// The connecting peer waits only `CONNECT_TIME` for the whole handshake, so this timeout must be
+/// much shorter.
 const IDENTIFY_TIME: Duration = Duration::from_millis(700);
 
 /// The listening side of the handshake. Returns the peer, if it wants to send requests.
@@ -23,7 +29,7 @@ pub(in crate::raft) async fn answer<S>(
     stream: &mut S,
     peers: &Peers,
     certificates: Option<&PeerCertificates>,
-) -> Result<Option<(u64, Agreed)>, HandshakeError>
+) -> Result<Option<(u64, HandshakeResult)>, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -34,8 +40,8 @@ where
         Ok(common) => match &hello.purpose {
             Purpose::Requests => classify_and_accept(stream, &hello, common, peers).await?,
             Purpose::Identify => accepted(local, common),
-            Purpose::Bar(peer, why) => {
-                if peer.session == local.process().session && local.is_member(hello.from) {
+            Purpose::Bar(target, why) => {
+                if target.session == local.process().session && local.is_member(hello.from) {
                     local.bar(&sanitize(why));
                 }
                 accepted(local, common)
@@ -46,7 +52,7 @@ where
     match verdict {
         Verdict::Accepted { protocol, .. } if hello.purpose == Purpose::Requests => {
             let process = hello.process;
-            Ok(Some((hello.from, Agreed { process, protocol })))
+            Ok(Some((hello.from, HandshakeResult { process, protocol })))
         }
         Verdict::Accepted { .. } | Verdict::Again | Verdict::Migrating(_) => Ok(None),
         Verdict::Refused(reason) | Verdict::OtherCluster(reason) | Verdict::Barred(reason) => {
@@ -58,22 +64,23 @@ where
 /// What both ends have in common.
 struct Common {
     protocol: u32,
-    cluster: String,
-    /// Whether the cluster has agreed on that id.
-    agreed: bool,
+    cluster_id: String,
+    /// Whether the cluster has agreed on `cluster_id`. If not, the id is provisional.
+    is_cluster_id_final: bool,
 }
 
 fn accepted(local: &LocalNode, common: Common) -> Verdict {
     Verdict::Accepted {
         protocol: common.protocol,
         process: local.process(),
-        cluster: common.cluster,
-        agreed: common.agreed,
+        cluster: common.cluster_id,
+        agreed: common.is_cluster_id_final,
         history: local.history.clone(),
     }
 }
 
-/// Classifies the connecting process, and remembers it.
+/// Decides whether the connecting process is accepted, refused or barred. Records it if it is
+/// accepted.
 async fn classify_and_accept<S>(
     stream: &mut S,
     hello: &Hello,
@@ -84,9 +91,9 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (local, from, process) = (peers.local(), hello.from, hello.process);
-    let before = local.session(from);
-    let found = local.classify(from, process, &hello.history);
-    let other_session = match found {
+    let current_session = local.session(from);
+    let class = local.classify(from, process, &hello.history);
+    let other_session = match class {
         ProcessClass::Known => None,
         ProcessClass::Duplicate => return Ok(Verdict::Barred(duplicate_message(from))),
         ProcessClass::OtherData => {
@@ -99,9 +106,8 @@ where
                 false => other_data_message(from),
             }));
         }
-        // A later process has replaced the connecting one, which still runs. So there are two, and
-        // `before` is the session of the later one.
-        ProcessClass::Replaced => before,
+        // A later process has replaced the connecting one, which still runs. So two processes run.
+        ProcessClass::Replaced => current_session,
         ProcessClass::Restarted | ProcessClass::OlderCopy => {
             let answering = identify(peers, from).await;
             let answering =
@@ -109,9 +115,10 @@ where
             answering.map(|answering| answering.session)
         }
     };
-    if found == ProcessClass::OlderCopy || before.is_some_and(|before| before != process.session) {
-        // The hello may be from a process that ended while the hello waited in the socket. Have the
-        // process repeat it, to prove that it still runs.
+    let is_other_session = current_session.is_some_and(|current| current != process.session);
+    if class == ProcessClass::OlderCopy || is_other_session {
+        // The process may have exited after it sent the hello. It must repeat the hello, to prove
+        // that it still runs.
         write(stream, &Verdict::Again).await?;
         let again: Hello = read(stream).await?;
         if again.process != process {
@@ -131,16 +138,17 @@ where
         notify_barred(peers, from, other);
         return Ok(Verdict::Barred(duplicate_message(from)));
     }
-    // An older copy that is `admitted` is not barred: the cluster already works with it, so it is
-    // too late (see `leader_contact`). If it tries to roll back applied entries, `message_checks`
-    // detects that.
-    if found == ProcessClass::OlderCopy && !hello.admitted {
+    // An older copy that is `admitted` is not barred: the cluster already works with it, and could
+    // stop without it (see `leader_contact`). If the copy tries to roll back applied entries,
+    // `message_checks` detects that.
+    if class == ProcessClass::OlderCopy && !hello.admitted {
         return Ok(Verdict::Barred(older_copy_message(from)));
     }
-    if let Err(reason) = local.accept_process(from, process, before).await {
+    if let Err(reason) = local.accept_process(from, process, current_session).await {
         return Ok(Verdict::Refused(reason));
     }
-    if let Err(reason) = local.record_cluster(&common.cluster, common.agreed).await {
+    let recorded = local.record_cluster(&common.cluster_id, common.is_cluster_id_final);
+    if let Err(reason) = recorded.await {
         return Ok(Verdict::Refused(reason));
     }
     Ok(accepted(local, common))
@@ -164,32 +172,34 @@ fn notify_barred(peers: &Peers, id: u64, process: Process) {
 
 fn id_in_use_message(id: u64) -> String {
     format!(
-        "node.id {id} is in use: node {id} of this cluster runs, with other data. Give this node an \
-         id that was never used and an empty data directory, and start it with cluster.join = true"
+        "node.id {id} is in use: another node with this id runs in the cluster, on a different \
+         data directory. Give the new node an id that was never used and an empty data directory, \
+         and start it with cluster.join = true"
     )
 }
 
-/// The protocol that both speak, and the cluster that both belong to.
+/// Returns the protocol that both nodes speak and the cluster that both belong to, or the refusal.
 fn check_hello(
     hello: &Hello,
     local: &LocalNode,
     certificates: Option<&PeerCertificates>,
 ) -> Result<Common, Verdict> {
     let refused = |why| Err(Verdict::Refused(why));
+    let (own, from) = (local.id(), hello.from);
     let Some(protocol) = versions::common_protocol(hello.protocols) else {
-        let ([lowest, highest], [from, to]) = (hello.protocols, versions::protocols());
+        let ([their_min, their_max], [our_min, our_max]) = (hello.protocols, versions::protocols());
         return refused(format!(
-            "this node speaks versions {from} to {to} of the peer protocol, not {lowest} to \
-             {highest}; upgrade from one release to the next"
+            "node {own} speaks versions {our_min} to {our_max} of the peer protocol, not \
+             {their_min} to {their_max}; upgrade the older node, one release at a time, without \
+             skipping any"
         ));
     };
     if let Some(why) = feature_level_mismatch(hello, local) {
         return refused(why);
     }
-    if certificates.is_some_and(|certificates| !certificates.is_for_node(hello.from)) {
-        let from = hello.from;
+    if certificates.is_some_and(|certificates| !certificates.is_for_node(from)) {
         return refused(format!(
-            "the certificate is not that of node {from}, which has to name {}",
+            "the certificate of node {from} must contain the name {}",
             name_of(from)
         ));
     }
@@ -200,54 +210,55 @@ fn check_hello(
     {
         return refused(why);
     }
-    if hello.to != local.id() {
+    if hello.to != own {
         return refused(format!(
-            "this is node {}, not node {}; look at the members' addresses",
-            local.id(),
+            "the connection reached node {own}, not node {}; look at the members' addresses",
             hello.to
         ));
     }
-    if hello.from == local.id() {
+    if from == own {
         return refused(format!(
-            "this is node {} itself; each node needs its own id",
-            local.id()
+            "the connection to node {own} comes from node {own} itself, or from another node with \
+             that id; each node needs its own id"
         ));
     }
-    let (cluster, agreed) = match local.cluster() {
+    let (cluster_id, is_cluster_id_final) = match local.cluster() {
         Some(cluster) if cluster == hello.cluster => {
             (cluster, !local.is_provisional() || !hello.provisional)
         }
         Some(cluster) => {
             choose_cluster_id(hello, local, cluster).map_err(|verdict| match verdict {
-                // `OtherCluster` can make the peer's start fail, so that two clusters do not both
-                // serve clients. A barred node serves no clients, so it answers with a plain
-                // refusal.
+                // A starting peer that gets `OtherCluster` may refuse to start. That keeps two
+                // clusters from serving clients at once. A barred node serves no clients, so it
+                // answers with a plain refusal.
                 Verdict::OtherCluster(why) if local.barred().is_some() => Verdict::Refused(why),
                 verdict => verdict,
             })?
         }
         None if local.joins() && !hello.provisional => (hello.cluster.clone(), true),
         None if local.joins() => return refused("the cluster has agreed on no id yet".into()),
-        None => return refused("this node belongs to no cluster yet".into()),
+        None => return refused(format!("node {own} belongs to no cluster yet")),
     };
     Ok(Common {
         protocol,
-        cluster,
-        agreed,
+        cluster_id,
+        is_cluster_id_final,
     })
 }
 
 /// Why one of the two nodes cannot read what the other's cluster writes, if so.
 fn feature_level_mismatch(hello: &Hello, local: &LocalNode) -> Option<String> {
-    let (ours, theirs) = (local.process(), hello.process);
-    let (used, old, known) = match hello.feature_level > ours.feature_level {
-        true => (hello.feature_level, local.id(), ours.feature_level),
-        false => (local.feature_level(), hello.from, theirs.feature_level),
+    // A process has the highest level that it reads; a hello and a node have the level in use.
+    let (our_max, their_max) = (local.process().feature_level, hello.process.feature_level);
+    let (level_in_use, outdated_node, its_max) = match hello.feature_level > our_max {
+        true => (hello.feature_level, local.id(), our_max),
+        false => (local.feature_level(), hello.from, their_max),
     };
-    (used > known).then(|| {
+    (level_in_use > its_max).then(|| {
         format!(
-            "the cluster uses feature level {used}, and the release of node {old} reads up to \
-             {known}: install the release of the other nodes there"
+            "the cluster uses feature level {level_in_use}, and the release of node \
+             {outdated_node} reads up to {its_max}: upgrade node {outdated_node} to the release \
+             that the other nodes run"
         )
     })
 }
@@ -259,32 +270,33 @@ fn feature_level_mismatch(hello: &Hello, local: &LocalNode) -> Option<String> {
 /// that was behind when it was upgraded has an older membership, and so a different id. An agreed
 /// id wins over a provisional one. Of two provisional ids, that of the later membership wins. In
 /// both cases, the two memberships must list the same addresses for both nodes. Otherwise the nodes
-/// belong to different clusters.
+/// belong to different clusters. Returns the chosen id, and whether it is the agreed one.
 fn choose_cluster_id(
     hello: &Hello,
     local: &LocalNode,
     ours: String,
 ) -> Result<(String, bool), Verdict> {
-    let known_addresses = [local.address_of(hello.from), local.address_of(local.id())];
+    let (own, from) = (local.id(), hello.from);
+    let known_addresses = [local.address_of(from), local.address_of(own)];
     let related = known_addresses == hello.addresses
         && known_addresses.iter().all(|address| !address.is_empty());
     let theirs = || hello.cluster.clone();
+    let (our_index, their_index) = (local.membership_index(), hello.members_at);
     match (local.is_provisional(), hello.provisional) {
         (false, true) if related => Ok((ours, true)),
         (true, false) if related => Ok((theirs(), true)),
-        (true, true) if related && local.members_at() > hello.members_at => Ok((ours, false)),
-        (true, true) if related && local.members_at() < hello.members_at => Ok((theirs(), false)),
+        (true, true) if related && our_index > their_index => Ok((ours, false)),
+        (true, true) if related && our_index < their_index => Ok((theirs(), false)),
         _ if known_addresses[0].is_empty() => Err(Verdict::OtherCluster(format!(
-            "this is cluster {ours}, not {}, and node {} is not a member of it, or not any more. If \
-             its own cluster serves, leave its data alone: this node is the one in the wrong place. \
-             Only if you want to move that node to this cluster, give it an empty data directory, \
-             an id that was never used, and cluster.join = true",
-            sanitize(&hello.cluster),
-            hello.from
+            "node {own} belongs to cluster {ours}, not {}, and does not list node {from} as a \
+             member. If the cluster of node {from} serves clients, keep the data of that node: \
+             node {own} is in the wrong place. Only to move node {from} to the other cluster, give \
+             it an empty data directory, an id that was never used, and cluster.join = true",
+            sanitize(&hello.cluster)
         ))),
         _ => Err(Verdict::OtherCluster(format!(
-            "this is cluster {ours}, not {}; a data directory belongs to one cluster, and nodes that \
-             form one need the same cluster.initial_members",
+            "node {own} belongs to cluster {ours}, not {}; a data directory belongs to one \
+             cluster, and all nodes that form a cluster need the same cluster.initial_members",
             sanitize(&hello.cluster)
         ))),
     }

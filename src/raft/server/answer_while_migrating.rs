@@ -1,8 +1,8 @@
 //! Reports the progress of this node's migration to other nodes, which would otherwise only find a
 //! closed port. They show the progress on their status pages and in their text logs.
 //!
-//! The data is not open yet, so the node cannot check a peer against it. Every [`Hello`] gets the
-//! same answer, and no connection stays open. With TLS, only nodes of the cluster get the answer.
+//! The data is not open yet, so the node cannot check a peer against it. It answers each [`Hello`]
+//! and closes the connection. With TLS, only peers with a trusted certificate get an answer.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -39,7 +39,8 @@ pub async fn announce_migration(
     while progress().is_none() {
         sleep(POLL_INTERVAL).await;
     }
-    // A node without peers does not open its peer port, neither now nor later when it serves.
+    // A node that is alone must not open its peer port. Only the configuration can show peers now:
+    // the membership is in the data, which is not open yet.
     if !options.join && !has_others(options.members.keys(), options.id) {
         return pending().await;
     }
@@ -61,10 +62,10 @@ pub async fn announce_migration(
         while handshakes.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((stream, _)) if handshakes.len() < MAX_HANDSHAKES => {
-                let (local, now) = (Arc::clone(&local), progress().unwrap_or_default());
+                let (local, current) = (Arc::clone(&local), progress().unwrap_or_default());
                 handshakes.spawn(async move {
                     // A client that does not speak the peer protocol gets no answer.
-                    let _ = timeout(CONNECT_TIME, answer(stream, &local, now)).await;
+                    let _ = timeout(CONNECT_TIME, answer(stream, &local, current)).await;
                 });
             }
             Ok(_) => {}
@@ -100,7 +101,8 @@ async fn answer(
     let verdict = match versions::common_protocol(hello.protocols) {
         Some(_) => Verdict::Migrating(progress),
         // A peer without a common protocol version may not understand `Verdict::Migrating`.
-        None => Verdict::Refused("this node migrates its data".to_owned()),
+        // The peer logs this text, so "it" is this node.
+        None => Verdict::Refused("it migrates its data".to_owned()),
     };
     handshake::write(&mut stream, &verdict).await
 }

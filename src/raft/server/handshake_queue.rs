@@ -1,9 +1,9 @@
 //! Connections whose handshake is under way.
 //!
 //! An attacker that reaches the listener can open many connections and send nothing. If new
-//! connections had to wait for a free slot, that would lock every member out. So each connection is
-//! admitted at once. If there would be more than [`MAX_PENDING_PEERS`], one is closed: the oldest
-//! connection of the origin with the most connections. An *origin* is an IPv4 address or an IPv6
+//! connections had to wait for a free slot, that would lock every member out. So each handshake
+//! begins at once. If there would be more than [`MAX_PENDING_PEERS`], one connection is closed: the
+//! oldest one of the origin with the most connections. An *origin* is an IPv4 address or an IPv6
 //! /64 network.
 //!
 //! A member needs only a few round trips for its handshake. To evict it, an attacker has to connect
@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{Service, accept_handshake};
 use crate::format::peer::Process;
 use crate::raft::network::CONNECT_TIME;
-use crate::raft::network::handshake::{Agreed, HandshakeError};
+use crate::raft::network::handshake::{HandshakeError, HandshakeResult};
 use crate::raft::network::tls::PeerCertificates;
 use crate::raft::transport::Connection;
 use crate::telemetry::{Chain, events};
@@ -87,10 +87,10 @@ impl HandshakeQueue {
 
     fn evict_one(&mut self) {
         let from: Vec<_> = self.pending_peers.iter().map(|it| it.from).collect();
-        let Some(at) = index_to_evict(&from) else {
+        let Some(index) = index_to_evict(&from) else {
             return;
         };
-        let PendingPeer { from, task } = self.pending_peers.remove(at);
+        let PendingPeer { from, task } = self.pending_peers.remove(index);
         task.abort();
         let why = "it did not identify itself while many other connections were waiting";
         let refusals = &self.service.local().refusals;
@@ -100,9 +100,9 @@ impl HandshakeQueue {
 
 /// The connection to evict, as an index into `from`, which lists the addresses in order of arrival.
 fn index_to_evict(from: &[IpAddr]) -> Option<usize> {
-    let of_origin = |origin| from.iter().filter(|a| self::origin(**a) == origin).count();
+    let count_from = |origin| from.iter().filter(|a| self::origin(**a) == origin).count();
     // A tie goes to the first connection, which is the oldest.
-    let order = |at: &usize| (of_origin(origin(from[*at])), std::cmp::Reverse(*at));
+    let order = |at: &usize| (count_from(origin(from[*at])), std::cmp::Reverse(*at));
     (0..from.len()).max_by_key(order)
 }
 
@@ -118,8 +118,9 @@ fn origin(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Runs TLS and the handshake, and logs the reason if the peer is refused. `from` has no port,
-/// because the port changes with each connection.
+/// Runs TLS and the handshake, and logs the reason if the peer is refused. `None` if the peer is
+/// refused or only asks who this node is. `from` has no port, because the port changes with each
+/// connection.
 async fn run_handshake(
     stream: Box<dyn Connection>,
     from: IpAddr,
@@ -143,7 +144,7 @@ async fn run_handshake(
     let answering = accept_handshake::answer(&mut stream, &service.peers, certificates.as_ref());
     let answered = timeout_at(deadline, answering).await;
     match answered.unwrap_or_else(|_| Err(timed_out())) {
-        Ok(Some((id, Agreed { process, protocol }))) => {
+        Ok(Some((id, HandshakeResult { process, protocol }))) => {
             local.refusals.forget(&network);
             tracing::debug!("Node {id} connected from {from}, and speaks version {protocol}");
             Some(IdentifiedPeer {
@@ -163,6 +164,8 @@ async fn run_handshake(
     }
 }
 
+/// Logs a refusal. `why` is `None` if the line is suppressed, so that repeats do not flood the text
+/// log.
 fn log_refusal(from: IpAddr, why: Option<String>) {
     if let Some(why) = why {
         tracing::warn!(

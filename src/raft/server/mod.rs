@@ -45,8 +45,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How long until an address that could not be listened on is tried again.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Serves until the future is dropped, which closes every connection. `listener` is `None` for the
-/// only member of a cluster, which starts to listen when the cluster gets another member.
+/// Serves until the node stops. Dropping the future closes every connection. `listener` is `None`
+/// if the configuration shows no peers: the node then listens once the membership has another node.
 pub(super) async fn serve(
     listener: Option<Box<dyn Listener>>,
     address: SocketAddr,
@@ -93,12 +93,12 @@ async fn listen_when_peers_exist(
 async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
     let mut queue = HandshakeQueue::new(Arc::clone(service));
     let mut connections = JoinSet::new();
-    let mut leaving = pin!(service.until_stopping());
+    let mut stopping = pin!(service.until_stopping());
     loop {
         // Reap finished connections.
         while connections.try_join_next().is_some() {}
         tokio::select! {
-            () = &mut leaving => break,
+            () = &mut stopping => break,
             accepted = listener.accept() => match accepted {
                 Ok((stream, from)) => queue.admit(stream, from.ip().to_canonical()),
                 Err(error) => {
@@ -121,14 +121,15 @@ async fn accept(listener: &dyn Listener, service: &Arc<Service>) {
 
 async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
     let (from, session) = (peer.id, peer.process.session);
-    // This receiver marks the connection as open: `Service::leave` waits until all are dropped.
-    let _open = service.leaving.subscribe();
+    // This receiver marks the connection as open: `Service::close_connections` waits until all
+    // receivers are dropped.
+    let _open = service.stopping.subscribe();
     let until_stopping = service.until_stopping();
     let until_rejected = service
         .local()
         .until_rejected(from, session, peer.certificates);
     let (closing, is_closing) = watch::channel(false);
-    let leaving = async {
+    let must_close = async {
         tokio::select! {
             () = until_stopping => {}
             () = until_rejected => {}
@@ -149,7 +150,7 @@ async fn serve_connection(peer: IdentifiedPeer, service: Arc<Service>) {
         pin!(http.serve_connection(TokioIo::new(LingeringClose::new(peer.stream)), answer));
     let served = tokio::select! {
         served = &mut serving => served,
-        () = leaving => {
+        () = must_close => {
             // Let the requests in flight finish, and accept no new ones.
             serving.as_mut().graceful_shutdown();
             serving.await

@@ -35,7 +35,7 @@ use crate::raft::{Raft, RequestError};
 use crate::telemetry::counters;
 
 /// How long peers may take to learn that their connections are closing, and to close them.
-const LEAVE_TIME: Duration = Duration::from_secs(1);
+const CLOSE_TIME: Duration = Duration::from_secs(1);
 
 /// Answers requests from other nodes.
 pub(in crate::raft) struct Service {
@@ -49,14 +49,14 @@ pub(in crate::raft) struct Service {
     pub(in crate::raft) disk_usage: DiskUsageReader,
     /// Turns true when the node stops. Each open connection holds a receiver, so that a stop can
     /// wait until all are closed.
-    pub(in crate::raft) leaving: watch::Sender<bool>,
+    pub(in crate::raft) stopping: watch::Sender<bool>,
 }
 
 /// One stream of requests from node `from`.
 struct Rpc {
     service: Arc<Service>,
     from: u64,
-    /// Turns true when the connection closes.
+    /// Turns true when this node begins to close the connection.
     closing: watch::Receiver<bool>,
     path: String,
 }
@@ -85,11 +85,13 @@ impl StreamingService<Bytes> for Rpc {
                 SNAPSHOT => snapshot::receive(&service.receiver, from, messages),
                 _ => return Err(Status::unimplemented("no such request")),
             };
+            // An append or a snapshot may change this node's vote. Hold each answer back until that
+            // vote is durable.
             let votes = service.votes.clone();
             let answers = answers.then(move |answer| {
                 let votes = votes.clone();
                 async move {
-                    votes.durable().await;
+                    votes.wait_until_durable().await;
                     answer
                 }
             });
@@ -102,17 +104,17 @@ impl StreamingService<Bytes> for Rpc {
 
 impl Service {
     /// Tells the peers that their connections are closing, and answers the requests that are
-    /// already on their way. Returns when all connections are closed, or after `LEAVE_TIME`.
-    pub(in crate::raft) async fn leave(&self) {
-        self.leaving.send_replace(true);
+    /// already on their way. Returns when all connections are closed, or after `CLOSE_TIME`.
+    pub(in crate::raft) async fn close_connections(&self) {
+        self.stopping.send_replace(true);
         // The timeout does no harm: a peer that is still connected sees its connection break.
-        let _ = timeout(LEAVE_TIME, self.leaving.closed()).await;
+        let _ = timeout(CLOSE_TIME, self.stopping.closed()).await;
     }
 
     /// Resolves when the node stops.
     pub(super) fn until_stopping(&self) -> impl Future<Output = ()> + Send + 'static {
-        let mut leaving = self.leaving.subscribe();
-        async move { drop(leaving.wait_for(|leaving| *leaving).await) }
+        let mut stopping = self.stopping.subscribe();
+        async move { drop(stopping.wait_for(|stopping| *stopping).await) }
     }
 
     pub(super) fn local(&self) -> &Arc<LocalNode> {
@@ -162,9 +164,10 @@ impl Service {
     /// Refuses the call if node `from` is not a member. The answer has the log index of the
     /// membership that this node knows. There are two exceptions: a leadership transfer, and a vote
     /// request from a candidate whose log reaches that index. Such a candidate may have been added
-    /// by a later entry that this node does not have yet.
+    /// by a later entry that this node does not have yet. A node that knows no membership refuses
+    /// nobody.
     fn refuse_non_member(&self, from: u64, call: &Call) -> Option<Answer> {
-        let at = self.local().members_at()?;
+        let membership_index = self.local().membership_index()?;
         let last_log_id = match call {
             Call::Vote(candidacy) | Call::PreVote(candidacy) => candidacy.last_log_id,
             Call::Transfer { .. } => return None,
@@ -173,14 +176,14 @@ impl Service {
             | Call::LeaseRead
             | Call::Command(_)
             | Call::Disk
-            | Call::Hold(_)
+            | Call::DigestsAt(_)
             | Call::Compared(_)
             | Call::Condition
             | Call::ReadIndexWithVote(_)
             | Call::LastVote => None,
         };
-        let is_old = last_log_id.is_none_or(|last| last.index < at);
-        (is_old && !self.local().is_member(from)).then_some(Answer::NoMember(at))
+        let is_behind = last_log_id.is_none_or(|last| last.index < membership_index);
+        (is_behind && !self.local().is_member(from)).then_some(Answer::NoMember(membership_index))
     }
 
     async fn execute(&self, from: u64, call: Call) -> Result<Answer, Status> {
@@ -199,7 +202,7 @@ impl Service {
             Call::Vote(candidacy) => {
                 let asked = self.vote_request(&candidacy, from)?;
                 let answer = voted(&self.raft.vote(asked).await.map_err(stopped)?);
-                self.votes.durable().await;
+                self.votes.wait_until_durable().await;
                 Ok(answer)
             }
             Call::PreVote(candidacy) => {
@@ -248,9 +251,9 @@ impl Service {
             }
             Call::LastVote => Ok(Answer::LastVote(self.leader.last_vote())),
             Call::Disk => Ok(self.leader.disk_state()),
-            Call::Hold(at) => Ok(Answer::Held(self.comparison.at(at))),
-            Call::Compared(found) => {
-                self.comparison.record_result(found);
+            Call::DigestsAt(index) => Ok(Answer::Digests(self.comparison.poll_digests(index))),
+            Call::Compared(result) => {
+                self.comparison.record_result(result);
                 Ok(Answer::Noted)
             }
             Call::Condition => Ok(Answer::Condition(self.condition().await)),
@@ -271,7 +274,7 @@ impl Service {
         }
     }
 
-    /// The answer of a voter that must not vote yet.
+    /// The answer of a restarted voter that its `vote_lease` still binds.
     fn deny_vote(&self) -> Answer {
         let vote = self.raft.server_metrics().borrow_watched().vote;
         Answer::Voted {
@@ -295,6 +298,7 @@ impl Service {
         Ok(request)
     }
 
+    /// Logs that node `from` sent the invalid message `what`, and returns the error for that node.
     fn refused(&self, from: u64, what: &str) -> Status {
         self.local().refusals.log_invalid_message(from, what);
         Status::invalid_argument(what)

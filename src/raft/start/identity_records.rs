@@ -35,13 +35,13 @@ const STARTS: &str = "starts";
 const MAX_MARKS: usize = 64;
 
 /// Key of the incarnations of other nodes by id: JSON.
-const MET: &str = "met";
+const PEER_INCARNATIONS: &str = "met";
 
 /// Key of the last process of each other node by id: JSON.
-const LAST_MET: &str = "last_met";
+const LAST_PROCESSES: &str = "last_met";
 
-/// Key of the time at which a backup of this node was last kept, in seconds since 1970: 8 bytes,
-/// little-endian.
+/// Key of the time at which a backup of this node was last verified and stored, in seconds since
+/// 1970: 8 bytes, little-endian.
 const LAST_BACKUP: &str = "last_backup";
 
 /// The node and cluster that own this data, recorded at the first start. A provisional cluster id
@@ -85,20 +85,21 @@ pub(in crate::raft) fn incarnation(log: &Log) -> Result<u128, StartError> {
     {
         return Ok(u128::from_le_bytes(bytes));
     }
-    let made: u128 = rand::random();
-    log.set_meta(INCARNATION, &made.to_le_bytes())?;
-    Ok(made)
+    let incarnation: u128 = rand::random();
+    log.set_meta(INCARNATION, &incarnation.to_le_bytes())?;
+    Ok(incarnation)
 }
 
 /// Counts a start of this data. Returns the number of starts, and the marks of the latest ones.
+/// Fails with [`StartError::Full`] instead of waiting for space.
 pub(in crate::raft) fn count_start(
     log: &Log,
     process: Process,
 ) -> Result<(u64, Vec<u64>), StartError> {
-    let before = log.meta(STARTS)?.unwrap_or_default();
-    let mut before = before.as_chunks().0.iter().copied().map(u64::from_le_bytes);
-    let starts = before.next().unwrap_or(0) + 1;
-    let marks = std::iter::once(process.short_session()).chain(before);
+    let stored = log.meta(STARTS)?.unwrap_or_default();
+    let mut history = stored.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+    let starts = history.next().unwrap_or(0) + 1;
+    let marks = std::iter::once(process.short_session()).chain(history);
     let marks: Vec<_> = marks.take(MAX_MARKS).collect();
     let record = [&[starts], &marks[..]].concat();
     let record: Vec<_> = record.into_iter().flat_map(u64::to_le_bytes).collect();
@@ -109,51 +110,57 @@ pub(in crate::raft) fn count_start(
 }
 
 /// The last known process of each peer.
-pub(in crate::raft) fn last_met(
+pub(in crate::raft) fn last_processes(
     log: &Log,
     path: &Path,
 ) -> Result<BTreeMap<u64, Process>, StartError> {
-    Ok(read_json(log, LAST_MET, path)?.unwrap_or_default())
+    Ok(read_json(log, LAST_PROCESSES, path)?.unwrap_or_default())
 }
 
 /// Records the last known process of each peer. Does not wait for the disk: otherwise a restarted
 /// peer could not connect while this node's disk is full.
-pub(in crate::raft) fn save_last_met(log: &Log, last: &BTreeMap<u64, Process>) {
+pub(in crate::raft) fn save_last_processes(log: &Log, last: &BTreeMap<u64, Process>) {
     if let Ok(bytes) = serde_json::to_vec(last) {
-        log.save_meta(LAST_MET, &bytes, Box::new(drop));
+        log.save_meta(LAST_PROCESSES, &bytes, Box::new(drop));
     }
 }
 
 /// The incarnation of each known peer, by node id.
-pub(in crate::raft) fn met(log: &Log, path: &Path) -> Result<BTreeMap<u64, u128>, StartError> {
-    Ok(read_json(log, MET, path)?.unwrap_or_default())
+pub(in crate::raft) fn peer_incarnations(
+    log: &Log,
+    path: &Path,
+) -> Result<BTreeMap<u64, u128>, StartError> {
+    Ok(read_json(log, PEER_INCARNATIONS, path)?.unwrap_or_default())
 }
 
 /// Records the incarnations of the known peers.
-pub(in crate::raft) fn record_met(
+pub(in crate::raft) fn record_incarnations(
     log: &Log,
-    met: &BTreeMap<u64, u128>,
+    incarnations: &BTreeMap<u64, u128>,
     path: &Path,
 ) -> Result<(), StartError> {
-    let bytes = serde_json::to_vec(met).map_err(|source| identity_damaged(path, source))?;
-    Ok(log.set_meta(MET, &bytes)?)
+    let bytes =
+        serde_json::to_vec(incarnations).map_err(|source| identity_damaged(path, source))?;
+    Ok(log.set_meta(PEER_INCARNATIONS, &bytes)?)
 }
 
-/// Forgets all known peers and gives this node a new incarnation, for a new cluster.
+/// Prepares this data for a new cluster: forgets all known peers, clears the record of
+/// [`record_orphaned`], and gives this node a new incarnation.
 pub(in crate::raft) fn forget_others(log: &Log, path: &Path) -> Result<(), StartError> {
-    record_met(log, &BTreeMap::new(), path)?;
+    record_incarnations(log, &BTreeMap::new(), path)?;
     log.set_meta(ORPHANED, b"")?;
     Ok(log.set_meta(INCARNATION, &rand::random::<u128>().to_le_bytes())?)
 }
 
-/// When a backup of this node was last kept, in seconds since 1970.
+/// When a backup of this node was last verified and stored, in seconds since 1970.
 pub(in crate::raft) fn last_backup(log: &Log) -> Result<Option<u64>, StartError> {
     let bytes = log.meta(LAST_BACKUP)?;
     let bytes = bytes.and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
     Ok(bytes.map(u64::from_le_bytes))
 }
 
-/// Records the time of the last backup without waiting. Calls `done` when the record is durable.
+/// Records the time of the last backup without waiting. Calls `done` when the record is durable,
+/// or with the error if it cannot be saved.
 pub(in crate::raft) fn save_last_backup(log: &Log, at: u64, done: Done) {
     log.save_meta(LAST_BACKUP, &at.to_le_bytes(), done);
 }
@@ -182,19 +189,20 @@ pub(in crate::raft) fn record_installing(log: &Log, position: LogId) -> Result<(
     Ok(log.set_meta(INSTALLING, &bytes)?)
 }
 
-/// The snapshot that was installed last, or was about to be.
+/// The last entry of the snapshot that was installed last, or was about to be installed.
 pub(in crate::raft) fn installing(log: &Log) -> Result<Option<LogId>, StartError> {
     let bytes = log.meta(INSTALLING)?;
     let position = bytes.map(|bytes| raft_metadata::position(INSTALLING, &bytes));
     Ok(position.transpose()?)
 }
 
-/// Records that this data takes part in no cluster, unless a new one is founded on it.
+/// Records that the original log of this data is missing. Every later start then bars the node for
+/// the reason `why`, until a new cluster is founded on the data.
 pub(in crate::raft) fn record_orphaned(log: &Log, why: &str) -> Result<(), StartError> {
     Ok(log.set_meta(ORPHANED, why.as_bytes())?)
 }
 
-/// Why this data takes part in no cluster, if so.
+/// The reason that [`record_orphaned`] has recorded, if any.
 pub(in crate::raft) fn orphaned(log: &Log) -> Result<Option<String>, StartError> {
     let why = log.meta(ORPHANED)?.filter(|why| !why.is_empty());
     Ok(why.map(|why| String::from_utf8_lossy(&why).into_owned()))

@@ -15,8 +15,10 @@ use crate::format::raft_metadata::LogId;
 use crate::storage::StateMachine;
 use crate::storage::log::Log;
 
-/// How many entries and how many keys are checked. This adds a few milliseconds to a start.
+/// How many entries before the last applied one are checked. This adds a few milliseconds to a
+/// start.
 const ENTRIES: u64 = 64;
+/// No further entry is checked once this many keys were seen.
 const KEYS: usize = 256;
 
 /// Refuses a state machine that does not contain the results of the last writes up to `applied`.
@@ -63,7 +65,7 @@ pub(in crate::raft) fn check(
 
 /// What a key holds after a request.
 enum FinalValue<'r> {
-    /// This value, or none.
+    /// This value; `None` if the key was deleted.
     Known(Option<&'r str>),
     /// The value depends on the previous state.
     Unknown,

@@ -98,6 +98,10 @@ async fn new_nodes_form_no_cluster_with_one_that_has_its_own() {
             why.contains(&format!("aspenctl members add {id} 127.")),
             "{why}"
         );
+        // Regression: the message quoted node 1, which advised the opposite.
+        for contradiction in ["keep the data", "an id that was never used"] {
+            assert!(!why.contains(contradiction), "{why}");
+        }
     }
     // They formed one after they had been restarted.
     for id in [2, 3] {

@@ -243,8 +243,8 @@ async fn with_a_lost_disk() -> (Cluster, u64) {
 }
 
 /// A node that lost its disk and came back under its old id had forgotten its
-/// votes and what it had confirmed: it could vote a second time, and for a node
-/// that lacks what it had confirmed.
+/// votes and what it had acknowledged: it could vote a second time, and for a node
+/// that lacks what it had acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_disk_takes_no_part_under_its_old_id() {
     let (mut cluster, leader) = with_a_lost_disk().await;

@@ -4,6 +4,7 @@
 
 mod authority;
 mod catch_up;
+mod comparison;
 mod consensus_suite;
 mod damaged_snapshot;
 mod identity;

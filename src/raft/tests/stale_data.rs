@@ -20,7 +20,7 @@ fn copy_of(from: &std::path::Path) -> tempfile::TempDir {
     copy
 }
 
-/// Regression test: a follower that was restored from a copy lacked entries that it had confirmed.
+/// Regression test: a follower that was restored from a copy lacked entries that it had acknowledged.
 /// The leader sent it later entries for ever, logged nothing, and showed no lag.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
@@ -33,7 +33,7 @@ async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
     cluster.start(restored).await;
     let leader = cluster.leader().await;
     let written = set(cluster.node(leader), "key", "new").await.unwrap().index;
-    eventually("a node that has confirmed the write", || {
+    eventually("a node that has acknowledged the write", || {
         (applied(&cluster.node(restored).status()) >= written).then_some(())
     })
     .await;
@@ -57,7 +57,7 @@ async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
     );
 }
 
-/// The others lack what only this node and the restored one had confirmed. It ended in a panic of
+/// The others lack what only this node and the restored one had acknowledged. It ended in a panic of
 /// openraft, at each start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_entries_that_the_others_lost_keeps_them_and_reports_it() {

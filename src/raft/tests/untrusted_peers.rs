@@ -95,7 +95,7 @@ async fn a_peer_that_impersonates_another_is_refused_and_changes_nothing() {
         transfer,
     ] {
         let error = send_call(&liar, 1, &call).await.unwrap_err();
-        assert!(matches!(error, PeerError::Lost { .. }), "{error:?}");
+        assert!(matches!(error, PeerError::Interrupted { .. }), "{error:?}");
     }
     assert!(cluster.node(1).status().term < TERM);
 }
@@ -317,7 +317,7 @@ async fn an_impossibly_large_term_or_index_is_refused() {
     });
     for call in [Call::Vote(last), Call::PreVote(last), Call::Vote(far)] {
         let error = send_call(&member, 1, &call).await.unwrap_err();
-        assert!(matches!(error, PeerError::Lost { .. }), "{error:?}");
+        assert!(matches!(error, PeerError::Interrupted { .. }), "{error:?}");
     }
     assert!(cluster.node(1).status().term < TERM);
     set(cluster.node(1), "key", "again").await.unwrap();

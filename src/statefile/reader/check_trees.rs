@@ -14,7 +14,9 @@ use crate::statefile::overlay::Overlay;
 /// bytes read.
 ///
 /// # Errors
-/// When redb could not follow a tree, or durable data fails its checksum.
+/// When the file cannot be read, has a tree that redb could not follow, or is of a kind that Aspen
+/// does not make. Also when a page of the current commit fails its checksum, unless redb would then
+/// go back to an earlier commit.
 pub(super) fn walk(
     path: &Path,
     file: &File,

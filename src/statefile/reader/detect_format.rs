@@ -1,4 +1,4 @@
-//! What a source is, by its first bytes.
+//! Detects the engine and the file format of a source from its first bytes.
 
 use std::fs::File;
 use std::io;
@@ -14,11 +14,12 @@ use crate::fs::durable;
 pub struct Identity {
     /// redb or SQLite.
     pub kind: Kind,
-    /// Identifies the content; see [`Header::fingerprint`].
+    /// Identifies the content. For redb, see [`Header::fingerprint`]. For SQLite, it is a hash of
+    /// file lengths and modification times.
     pub fingerprint: String,
-    /// redb's file format version.
+    /// redb's file format version; `None` for SQLite.
     pub version: Option<u8>,
-    /// Whether the last writer closed it.
+    /// Whether the last writer closed the file. Always true for SQLite, where this is not checked.
     pub closed_cleanly: bool,
     /// Whether redb has to recover the file on opening. Recovery reads the whole file.
     pub recovers: bool,

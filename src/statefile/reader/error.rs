@@ -18,10 +18,10 @@ use crate::threads::NoThread;
 /// Why a source cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// It is not there.
+    /// The source does not exist.
     #[error("Source database does not exist: {}; check the path (ls -l)", .0.display())]
     Missing(PathBuf),
-    /// It is there and cannot be opened or read.
+    /// It exists, but it or one of its companions cannot be opened or read.
     #[error("cannot read {}", path.display())]
     Read {
         /// The source.
@@ -29,10 +29,10 @@ pub enum SourceError {
         /// The operating system's reason.
         source: io::Error,
     },
-    /// Another process holds it.
+    /// Another process holds a lock on it.
     #[error("{} is in use by another process; stop the node that has it open, then try again", .0.display())]
     InUse(PathBuf),
-    /// Another process wrote to it meanwhile.
+    /// Another process wrote to it while it was being read.
     #[error("{} was written to by another process while it was read; stop that process, then try again", .0.display())]
     Changed(PathBuf),
     /// A program was killed in the middle of a transaction.
@@ -59,7 +59,7 @@ pub enum SourceError {
         /// What it is instead.
         found: &'static str,
     },
-    /// Its header is damaged.
+    /// Its redb header is damaged, or does not fit the size of the file.
     #[error("{} is damaged; restore it from a backup", path.display())]
     Header {
         /// The source.
@@ -84,7 +84,7 @@ pub enum SourceError {
     Damaged {
         /// The source.
         path: PathBuf,
-        /// What redb found.
+        /// What redb, or the check of its trees, found.
         source: EngineError,
     },
     /// Its newest commit is damaged and redb would fall back to the one before.
@@ -109,7 +109,7 @@ pub enum SourceError {
         /// What is wrong.
         source: Unsortable,
     },
-    /// SQLite's integrity check complains.
+    /// A SQLite source fails its integrity check, or a backup differs from the summary saved in it.
     #[error("{} is damaged: {complaint}; restore it from a backup", path.display())]
     SqliteDamaged {
         /// The source.
@@ -117,7 +117,7 @@ pub enum SourceError {
         /// The first complaint.
         complaint: String,
     },
-    /// It is a valid database, but does not have the tables that Aspen expects.
+    /// It is a database, but does not have the engine or the tables that Aspen expects.
     #[error("{} is no Aspen {wanted}: {why}", path.display())]
     WrongContent {
         /// The source.
@@ -127,7 +127,7 @@ pub enum SourceError {
         /// What is missing or unexpected.
         why: String,
     },
-    /// A metadata record is damaged, or of a later release.
+    /// A record of the metadata or of an idempotent write is damaged, or is of a later release.
     #[error("{} {}", path.display(), match source {
         RecordError::Damaged { .. } => "is damaged",
         RecordError::Encode { .. } => "cannot be used",
@@ -136,7 +136,7 @@ pub enum SourceError {
     Record {
         /// The source.
         path: PathBuf,
-        /// The record.
+        /// What is wrong with the record.
         source: RecordError,
     },
     /// A SQLite source cannot be opened.
@@ -153,7 +153,8 @@ pub enum SourceError {
     Stopped,
 }
 
-/// Why the rows of a source that is larger than memory cannot be sorted. Its engine then reads them.
+/// Why the rows of a source that is larger than memory cannot be sorted. Its engine then reads them
+/// in key order.
 #[derive(Debug, thiserror::Error)]
 pub enum Unsortable {
     /// The file needs recovery. Only redb can read the recovered content.
@@ -162,16 +163,16 @@ pub enum Unsortable {
     /// A row is too large: sorting must hold a whole redb leaf, or a whole SQLite row, in memory.
     #[error("it has a row of more than {} MiB", LONGEST_LEAF_BYTES >> 20)]
     LongRow,
-    /// There is no room to sort.
+    /// The disk has less free space than sorting needs, which is this many bytes.
     #[error("there is no room on the disk for sorting its rows, which takes {0} bytes")]
     NoRoom(u64),
     /// The file that sorting needs cannot be made.
     #[error("its rows cannot be sorted")]
     NoFile(#[from] DurableError),
-    /// The branch pages of the table of the pairs are damaged, or another table is damaged.
+    /// A redb page cannot be read, or is damaged. The leaves that hold the pairs are checked later.
     #[error("its B-trees cannot be read")]
     Tree(#[from] TreeError),
-    /// Its leaves are damaged.
+    /// The redb leaves that hold the pairs are damaged.
     #[error("its leaves do not match their checksums")]
     Leaves,
     /// The source's own tree or index does not list the rows in key order.
@@ -180,7 +181,7 @@ pub enum Unsortable {
     /// Its engine reports a different number of rows, or a different value for a key.
     #[error("its sorted rows differ from the rows that its engine reads")]
     Different,
-    /// A file cannot be read or written.
+    /// Any other failure, such as an I/O error, a row that is not valid, or a requested stop.
     #[error("reading and sorting its rows failed")]
     Io(#[from] io::Error),
 }
@@ -196,13 +197,18 @@ impl SourceError {
 
     /// Adds the file to an error about its header.
     pub(super) fn header(path: &Path) -> impl Fn(HeaderError) -> Self + Copy {
-        move |source| Self::Header {
-            path: path.to_owned(),
-            source,
+        move |source| match source {
+            // A failed read says nothing about the content.
+            HeaderError::Read(source) => Self::read(path)(source),
+            source => Self::Header {
+                path: path.to_owned(),
+                source,
+            },
         }
     }
 
-    /// The file that the error is about.
+    /// The source that the error is about. `None` for a stop, and for the variants that only wrap
+    /// another error, even if that error names a file.
     #[must_use]
     pub fn path(&self) -> Option<&Path> {
         match self {
@@ -229,11 +235,7 @@ impl SourceError {
     pub fn exit(&self) -> Exit {
         match self {
             Self::Missing(_) => Exit::NoInput,
-            Self::Read { source, .. }
-            | Self::Header {
-                source: HeaderError::Read(source),
-                ..
-            } => Exit::of_io(source),
+            Self::Read { source, .. } => Exit::of_io(source),
             Self::InUse(_) | Self::Changed(_) => Exit::Locked,
             Self::SqliteOpen(error) => error.exit(),
             Self::Sqlite(error) => error.exit(),

@@ -6,9 +6,9 @@
 //! they are read. SQLite's rows are read in table order, after SQLite's own check. Once sorted,
 //! they must have the same order as in the index.
 //!
-//! Sorting is only an optimization. If anything goes wrong here (damage, no space, or rows that the
-//! engine reads differently), the engine reads the source in key order. That takes longer, but the
-//! engine can report what is wrong.
+//! Sorting is only an optimization. If it fails (damage, no space, or rows that the engine reads
+//! differently), the engine reads the source in key order. That takes longer, but the engine can
+//! report what is wrong.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,13 +23,14 @@ use crate::format::tables;
 use crate::fs::durable;
 use crate::statefile::overlay::Overlay;
 
-/// How many rows are compared with what the engine reads.
+/// About how many of the sorted rows are compared with what the engine reads.
 const COMPARED_ROWS: u64 = 100;
 
 /// Whether the source is read in file order and then sorted, and how far that work is.
 #[derive(Debug, Default)]
 pub(super) enum Sorting {
-    /// No sorting is needed: the source fits into memory, or has its rows in key order.
+    /// No sorting is needed: the source fits into memory, or has its rows nearly in key order. Also
+    /// the state of a source for which [`Source::sort_in`] was not called.
     #[default]
     Needless,
     /// The rows will be sorted in this directory when the source is checked.
@@ -95,7 +96,7 @@ impl Source {
         }
     }
 
-    /// Why the rows could not be sorted; `None` if they were sorted or need no sorting.
+    /// Why the rows could not be sorted; `None` unless sorting was given up.
     pub(crate) fn left_to_engine(&self) -> Option<&Unsortable> {
         match &self.sorting {
             Sorting::LeftToEngine(why) => Some(why),
@@ -103,8 +104,8 @@ impl Source {
         }
     }
 
-    /// Sorts the rows, if that is wanted, and verifies every redb page in use. Returns whether the
-    /// rows are sorted.
+    /// Sorts the rows, if that is wanted. Returns whether the rows are sorted. If the rows of a
+    /// redb file are sorted, every page in use has also been verified.
     pub(super) fn sort(&mut self) -> bool {
         if let Sorting::Wanted(dir) = &self.sorting {
             let sorted = match (&self.engine, &self.overlay) {
@@ -133,19 +134,19 @@ impl Source {
             return Err(Unsortable::LongRow);
         }
         require_room(dir, leaves.bytes())?;
-        let (mut sorter, mut forgotten) = (Sorter::new(durable::create_unnamed(dir)?), 0);
+        let (mut sorter, mut dropped_until) = (Sorter::new(durable::create_unnamed(dir)?), 0);
         durable::advise_sequential(&self.file);
         let mut read_once = |at: u64, chunk: &mut [u8]| {
             // Drop the data that was read from the page cache, in whole chunks: the kernel does not
             // drop a large page if the range covers only a part of that page.
             let passed = at - at % durable::COPY_CHUNK;
-            if passed > forgotten {
-                durable::forget(&self.file, forgotten, passed - forgotten);
-                forgotten = passed;
+            if passed > dropped_until {
+                durable::drop_cached_range(&self.file, dropped_until, passed - dropped_until);
+                dropped_until = passed;
             }
             overlay.read_at(at, chunk)
         };
-        match leaves.read(&mut read_once, &mut |leaf| take(leaf, &mut sorter))? {
+        match leaves.read(&mut read_once, &mut |leaf| add_leaf(leaf, &mut sorter))? {
             true => Ok(sorter.finish(leaves.order())?),
             false => Err(Unsortable::Leaves),
         }
@@ -160,18 +161,18 @@ impl Source {
     ) -> Result<(), SourceError> {
         let rows = self.rows()?;
         let stride = (rows / COMPARED_ROWS).max(1);
-        let (mut number, mut differs, mut enough) = (0, false, false);
+        let (mut number, mut differs, mut ended_early) = (0, false, false);
         let scanned = sorted.scan(&mut |key, value| {
             number += 1;
             differs =
                 number % stride == 0 && !matches!(self.get(key), Ok(Some(found)) if found == value);
-            enough = differs || self.stop.load(Ordering::Relaxed) || sink(key, value).is_err();
-            StopScan::when(enough)
+            ended_early = differs || self.stop.load(Ordering::Relaxed) || sink(key, value).is_err();
+            StopScan::when(ended_early)
         });
         let source = match scanned {
             _ if self.stop.load(Ordering::Relaxed) => return Err(SourceError::Stopped),
             Err(why) => why,
-            Ok(()) if differs || (!enough && number != rows) => Unsortable::Different,
+            Ok(()) if differs || (!ended_early && number != rows) => Unsortable::Different,
             Ok(()) => return Ok(()),
         };
         let path = self.path.clone();
@@ -180,16 +181,16 @@ impl Source {
 }
 
 /// Passes the rows of a leaf to `sorter`. Fails unless they are valid UTF-8 and their keys ascend.
-fn take(leaf: &Leaf<'_>, sorter: &mut Sorter) -> io::Result<()> {
-    let mut before = None;
+fn add_leaf(leaf: &Leaf<'_>, sorter: &mut Sorter) -> io::Result<()> {
+    let mut previous_key = None;
     for n in 0..leaf.rows() {
         let (key, value) = leaf.row(n).ok_or(io::ErrorKind::InvalidData)?;
         let text = [key, value].map(std::str::from_utf8);
-        if text.iter().any(Result::is_err) || before.is_some_and(|before| before >= key) {
+        if text.iter().any(Result::is_err) || previous_key.is_some_and(|previous| previous >= key) {
             return Err(io::ErrorKind::InvalidData.into());
         }
         sorter.row(key, value)?;
-        before = Some(key);
+        previous_key = Some(key);
     }
     sorter.end_group(leaf.at())
 }

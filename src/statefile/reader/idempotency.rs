@@ -6,9 +6,9 @@ use crate::format::idempotency::IdempotencyRecord;
 use crate::format::tables;
 
 impl Source {
-    /// Hands every idempotent write to `sink`, in order, until it returns [`StopScan`].
-    /// Checks that each record decodes: a node would stop with an error if it later read a damaged
-    /// record.
+    /// Hands every idempotent write to `sink`, in the order of the Raft log, until `sink` returns
+    /// [`StopScan`]. Checks that each record decodes: a node would stop with an error if it later
+    /// read a damaged record.
     pub(crate) fn scan_idempotency(&self, sink: IdempotentSink<'_>) -> Result<(), SourceError> {
         let mut damaged = None;
         let mut checked = |index, key: &str, record: &[u8]| match IdempotencyRecord::decode(record)

@@ -1,4 +1,4 @@
-//! The lock on a source, so that no legacy node writes to it meanwhile.
+//! Locks a source, so that no legacy node or other program writes to the file while it is read.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +18,7 @@ const LOCK_BYTES: (i64, i64) = (0x4000_0000, 512);
 /// Takes a shared lock until `file` is closed. A legacy node needs an exclusive one.
 ///
 /// # Errors
-/// When another process has the source open.
+/// When another process holds an exclusive lock on the source, or the lock cannot be taken.
 pub fn lock_shared(path: &Path, file: &File) -> Result<(), SourceError> {
     match fs2::FileExt::try_lock_shared(file) {
         Ok(()) => Ok(()),
@@ -29,8 +29,9 @@ pub fn lock_shared(path: &Path, file: &File) -> Result<(), SourceError> {
     }
 }
 
-/// Locks the database until `file` is closed. Fails if SQLite would have to change the database
-/// before it can read it, which is the case with a hot rollback journal.
+/// Locks the database until `file` is closed. Fails if another program holds a SQLite lock on it,
+/// or if a companion is not a plain file. Also fails if there is a hot rollback journal: SQLite
+/// would have to change the database before it could read it.
 pub(super) fn lock_sqlite(path: &Path, file: &File) -> Result<(), SourceError> {
     let read = SourceError::read(path);
     if !lock_as_reader(file).map_err(read)? {
@@ -48,7 +49,7 @@ pub(super) fn lock_sqlite(path: &Path, file: &File) -> Result<(), SourceError> {
 }
 
 /// Takes SQLite's shared lock on the database for as long as `file` is open: other programs cannot
-/// write to that file meanwhile. `false` if another process has it open.
+/// write to that file meanwhile. Returns false if another program holds a SQLite lock on it.
 ///
 /// This lock belongs to the descriptor (an OFD lock). SQLite's own locks would not be enough: a
 /// process loses them when it closes any descriptor of the file. This function locks only the last

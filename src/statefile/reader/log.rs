@@ -20,7 +20,7 @@ impl Source {
         }
     }
 
-    /// Vote, committed and purged position, and all other metadata records.
+    /// All records of the log's metadata, such as the vote and the committed and purged positions.
     pub(crate) fn log_records(&self) -> Result<BTreeMap<String, Vec<u8>>, SourceError> {
         self.redb()?
             .read_meta(tables::RAFT_META)
@@ -30,9 +30,10 @@ impl Source {
     fn redb(&self) -> Result<&dyn Redb, SourceError> {
         match &self.engine {
             Engine::Redb(engine) => Ok(engine.as_ref()),
-            Engine::Sqlite(_) => Err(SourceError::NotADatabase {
+            Engine::Sqlite(_) => Err(SourceError::WrongContent {
                 path: self.path.clone(),
-                found: "it is a SQLite database",
+                wanted: "Raft log",
+                why: "it is a SQLite database; restore it from a backup".to_owned(),
             }),
         }
     }

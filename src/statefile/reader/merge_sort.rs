@@ -29,16 +29,17 @@ use crate::fs::{attributes_and_quota, durable};
 use crate::resources::memory;
 use crate::threads;
 
-/// Maximum bytes of a run that are read at once.
+/// Maximum bytes of a run that are read at once, unless a group is longer. Runs are also written in
+/// pieces of about this size.
 const READ_BYTES: usize = 1 << 20;
 /// Minimum bytes of a run that are read at once. The read buffers of all runs share 32 MiB, so this
 /// minimum is reached at about 2,000 runs, which hold 32 GB of rows.
 const MIN_READ_BYTES: usize = 16 << 10;
-/// The header of each group: its length, its checksum, its position in the source.
+/// The header of each group: the length of its rows, its checksum, its position in the source.
 const HEADER_BYTES: usize = 8 + 8 + 8;
 /// Offset of the position in the header. The checksum covers the group from this offset on.
 const POSITION_OFFSET: usize = 16;
-/// Before each key and each value: its length.
+/// Bytes of the length that precedes each key and each value.
 const LENGTH_BYTES: usize = 4;
 
 /// Bytes that a group of one row needs in addition to its key and its value.
@@ -54,8 +55,9 @@ fn run_bytes(memory: u64) -> usize {
     usize::try_from(memory / 16).map_or(16 << 20, |bytes| bytes.clamp(1 << 20, 16 << 20))
 }
 
-/// Fails unless `dir` has space for `bytes` bytes of rows. Rows from redb's leaves need at most 1 %
-/// more: lengths take as much space as in redb, and a group's header is small compared to its leaf.
+/// Fails unless `dir` has space for `bytes` bytes of rows, plus 1 %, plus [`RESERVE_BYTES`]. The
+/// 1 % is enough for rows from redb's leaves: lengths take as much space as in redb, and a group's
+/// header is small compared to its leaf. Passes if the free space is unknown.
 pub(super) fn require_room(dir: &Path, bytes: u64) -> Result<(), Unsortable> {
     let wanted = (bytes + bytes / 100).saturating_add(RESERVE_BYTES);
     let limits = [
@@ -80,7 +82,7 @@ pub(super) struct Sorter {
 }
 
 impl Sorter {
-    /// Sorts by means of `file`, which is empty.
+    /// Makes a sorter that writes its runs to `file`, which must be empty.
     pub(super) fn new(file: File) -> Self {
         Self::with_memory(file, run_bytes(memory::total()))
     }
@@ -95,7 +97,7 @@ impl Sorter {
         }
     }
 
-    /// The next row of the group that [`end_group`](Self::end_group) will end.
+    /// Adds the next row of the group that [`end_group`](Self::end_group) will end.
     pub(super) fn row(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.buffered.row(key, value)
     }
@@ -121,7 +123,7 @@ impl Sorter {
         Ok(())
     }
 
-    /// Waits until the last run is written.
+    /// Waits until the last run is written. Returns an empty buffer for the next groups.
     fn join_writer(&mut self) -> io::Result<Groups> {
         let Some(writer) = self.writer.take() else {
             return Ok(Groups::default());
@@ -149,7 +151,7 @@ impl Sorter {
 #[derive(Default)]
 struct Groups {
     bytes: Vec<u8>,
-    /// Where each begins and ends.
+    /// Where in `bytes` each group begins and ends.
     ranges: Vec<(usize, usize)>,
 }
 
@@ -205,7 +207,7 @@ impl Groups {
         // The run is read again only when all runs are merged. Until then, the page cache is more
         // useful for other data.
         durable::write_back(file, start, at - start)?;
-        durable::forget(file, start, at - start);
+        durable::drop_cached_range(file, start, at - start);
         self.ranges.clear();
         self.bytes.clear();
         self.bytes.shrink_to(keep);
@@ -225,6 +227,7 @@ pub(super) struct Sorted {
     file: Arc<File>,
     /// Where in the file each run begins and ends.
     runs: Vec<(u64, u64)>,
+    /// The [`OrderHash`] of the groups' positions, in the order of the source's tree or index.
     order: u64,
 }
 
@@ -277,27 +280,28 @@ impl Sorted {
     }
 }
 
-/// Passes the rows of a group to `sink`. Their keys must come after the key `last`.
+/// Passes the rows of a group to `sink`. Their keys must ascend from the key `last`, which is then
+/// set to the group's last key. The inner result tells whether `sink` ended the scan.
 fn emit_group(
     mut rows: &[u8],
     last: &mut Option<Vec<u8>>,
     sink: RowSink<'_>,
 ) -> Result<Result<(), StopScan>, Unsortable> {
-    let mut before = last.as_deref();
+    let mut previous_key = last.as_deref();
     while !rows.is_empty() {
         let (key, rest) = split_field(rows).ok_or_else(damaged)?;
         let (value, rest) = split_field(rest).ok_or_else(damaged)?;
-        if before.is_some_and(|before| before >= key) {
+        if previous_key.is_some_and(|previous| previous >= key) {
             return Err(Unsortable::OutOfOrder);
         }
         let text = |bytes| std::str::from_utf8(bytes).map_err(io::Error::other);
         if let Err(stop) = sink(text(key)?, text(value)?) {
             return Ok(Err(stop));
         }
-        (before, rows) = (Some(key), rest);
+        (previous_key, rows) = (Some(key), rest);
     }
-    let before = before.map(<[u8]>::to_vec);
-    *last = before;
+    let last_key = previous_key.map(<[u8]>::to_vec);
+    *last = last_key;
     Ok(Ok(()))
 }
 
@@ -310,8 +314,9 @@ fn damaged() -> io::Error {
 /// A run that is read from its first group to its last.
 struct Run<'a> {
     file: &'a File,
-    /// The range of the file that is still to be read.
+    /// The offset in the file of the next byte to read.
     at: u64,
+    /// The offset in the file at which the run ends.
     end: u64,
     /// Bytes read at once, unless a group is longer.
     read_bytes: usize,
@@ -350,7 +355,7 @@ impl Run<'_> {
         }
     }
 
-    /// The rows of the next group.
+    /// The rows of the next group. Does not take the group, and does not verify its checksum.
     fn rows(&mut self) -> io::Result<&[u8]> {
         self.fill_buffer(HEADER_BYTES)?;
         let length = self.bytes[self.used..].first_chunk::<8>();
@@ -379,7 +384,7 @@ impl Run<'_> {
         self.bytes.shrink_to(self.read_bytes);
         self.bytes.resize(have + length, 0);
         self.file.read_exact_at(&mut self.bytes[have..], self.at)?;
-        durable::forget(self.file, self.at, more);
+        durable::drop_cached_range(self.file, self.at, more);
         self.at += more;
         let next = (self.read_bytes as u64).min(self.end - self.at);
         durable::read_ahead(self.file, self.at, next);

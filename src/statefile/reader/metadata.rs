@@ -14,7 +14,7 @@ use crate::format::sqlite::backup::{self, Contents};
 /// Raft metadata: the raw records, and their decoded values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metadata {
-    /// Every record, copied byte for byte.
+    /// Every record except a backup's summary, copied byte for byte.
     pub records: BTreeMap<String, Vec<u8>>,
     /// The last applied entry; `None` in a node that never applied one.
     pub last_applied: Option<LogId>,
@@ -24,7 +24,8 @@ pub struct Metadata {
     pub cluster: Option<String>,
     /// The cluster's feature level; 0 where none is recorded.
     pub feature_level: u32,
-    /// The summary that was saved in a backup. Not in `records`, so that a copy does not inherit it.
+    /// The summary that was saved in a backup; `None` if there is none, or it cannot be decoded. It
+    /// is not in `records`, so that a copy does not inherit it.
     pub backup: Option<Contents>,
 }
 
@@ -32,7 +33,7 @@ impl Metadata {
     /// Decodes the known records.
     ///
     /// # Errors
-    /// When one is damaged.
+    /// When one of them is damaged, or is of a later release.
     pub fn new(mut records: BTreeMap<String, Vec<u8>>) -> Result<Self, RecordError> {
         let backup = backup::take_contents(&mut records);
         let applied = records.get(raft_metadata::LAST_APPLIED);
@@ -58,6 +59,7 @@ impl Metadata {
     }
 
     /// The summary that a backup made now would store: the given digests, and that of the metadata.
+    /// The cluster id is left empty.
     #[must_use]
     pub fn contents(&self, pairs: RowsDigest, idempotency: RowsDigest) -> Contents {
         let mut records = Digester::default();
@@ -74,7 +76,7 @@ impl Metadata {
         }
     }
 
-    /// The id of the data's cluster: the state machine's own, else the one in the record of a backup.
+    /// The id of the data's cluster: the state machine's own, else the one in a backup's summary.
     #[must_use]
     pub fn cluster_id(&self) -> Option<&str> {
         let recorded = self.backup.as_ref();
@@ -82,7 +84,8 @@ impl Metadata {
         self.cluster.as_deref().or(recorded)
     }
 
-    /// Fails if this is a backup and `found` differs from the summary that was saved in it.
+    /// Fails if the source is a backup and `found` differs from the summary that was saved in it.
+    /// The time and the cluster id are not compared.
     ///
     /// # Errors
     /// [`SourceError::SqliteDamaged`].

@@ -42,8 +42,8 @@ pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&str, &str) -> Result<(), StopSc
 /// Receives the entries of a log by their index, in ascending order; an error ends the scan.
 pub(crate) type EntrySink<'a> = &'a mut dyn FnMut(u64, &[u8]) -> Result<(), StopScan>;
 
-/// Receives idempotent writes in the order of the log: the index of the entry, the client's key, the
-/// record; an error ends the scan.
+/// Receives idempotent writes in the order of the Raft log: the index of the entry, the client's
+/// key, the record; an error ends the scan.
 pub(crate) type IdempotentSink<'a> = &'a mut dyn FnMut(u64, &str, &[u8]) -> Result<(), StopScan>;
 
 /// Returned by a sink to end the scan.
@@ -75,10 +75,12 @@ pub struct LockedSource {
 
 impl LockedSource {
     /// Opens the file for reading only, takes a shared lock and inspects its first bytes. Once
-    /// `stop` is true, reading ends with [`SourceError::Stopped`].
+    /// `stop` is true, the integrity check and all reads of a redb file end with
+    /// [`SourceError::Stopped`]. Other reads of a SQLite file may continue.
     ///
     /// # Errors
-    /// When the file is missing, inaccessible or in use, or its header is not that of a database.
+    /// When the file is missing, inaccessible or in use, its header is not that of a database, or
+    /// it has a hot rollback journal.
     pub fn lock(path: &Path, stop: Arc<AtomicBool>) -> Result<Self, SourceError> {
         let read = SourceError::read(path);
         let file = open_file(path)?;
@@ -105,7 +107,8 @@ impl LockedSource {
         })
     }
 
-    /// The overlay that redb reads through. Its counters show the progress of opening.
+    /// The overlay that redb reads through, if the source is redb. Its counters show the progress
+    /// of opening.
     #[must_use]
     pub fn overlay(&self) -> Option<Overlay> {
         self.overlay.clone()
@@ -127,7 +130,7 @@ impl LockedSource {
     /// memory, which reads all of it.
     ///
     /// # Errors
-    /// When it is damaged, or a stop was requested.
+    /// When it cannot be read, is damaged, is no file of Aspen, or a stop was requested.
     pub fn open(self) -> Result<Source, SourceError> {
         let engine = match &self.overlay {
             None => SqliteReader::open(&self.path).map(Engine::Sqlite)?,
@@ -215,8 +218,8 @@ impl Source {
         self.overlay.clone()
     }
 
-    /// Whether a value may be larger than SQLite accepts: only then is a scan for such a value
-    /// worthwhile. Meaningful after [`check_integrity`](Self::check_integrity).
+    /// Whether a row may have `limit` bytes or more: only then is a scan for such a row worthwhile.
+    /// Meaningful after [`check_integrity`](Self::check_integrity). Always false for SQLite.
     #[must_use]
     pub fn may_hold_huge_value(&self, limit: u64) -> bool {
         self.overlay
@@ -238,13 +241,14 @@ impl Source {
 
     /// Verifies every checksum of a redb file. Then checks that the file has the expected role, and
     /// holds no data that a copy would leave behind. A SQLite file has no checksums, so its
-    /// structure is checked instead.
+    /// structure is checked instead, and `role` is ignored. Also sorts the rows, if `sort_in` asked
+    /// for that.
     ///
     /// # Errors
-    /// When anything is damaged, or the file is something else.
+    /// When the file cannot be read, is damaged or does not fit `role`, or a stop was requested.
     pub fn check_integrity(&mut self, role: FileRole) -> Result<(), SourceError> {
-        // Only a state machine needs this. A Raft log was written in key order, so the kernel's own
-        // read-ahead works better for it.
+        // Only a state machine gains from reading child pages ahead. A Raft log was written in key
+        // order, so the kernel's own read-ahead works better for it.
         if let (Some(overlay), FileRole::StateMachine) = (&self.overlay, role) {
             overlay.read_children_ahead(!overlay.fits_into_memory());
         }
@@ -326,7 +330,7 @@ impl Source {
         }
     }
 
-    /// How many rows it holds.
+    /// How many pairs the state machine holds.
     ///
     /// # Errors
     /// When they cannot be counted.
@@ -379,7 +383,7 @@ impl Source {
         }
     }
 
-    /// The newest migration record in a SQLite source.
+    /// The newest migration record in a SQLite source; `None` if it has none, and for redb.
     ///
     /// # Errors
     /// When it cannot be read.
@@ -390,7 +394,7 @@ impl Source {
         }
     }
 
-    /// Ends a long SQLite statement from another thread.
+    /// A handle with which another thread can end a long SQLite statement; `None` for redb.
     pub(crate) fn interrupter(&self) -> Option<rusqlite::InterruptHandle> {
         match &self.engine {
             Engine::Sqlite(reader) => Some(reader.interrupter()),

@@ -26,7 +26,7 @@ pub enum EngineError {
     /// An error that redb returned.
     #[error("redb: {0}")]
     Redb(Box<dyn std::error::Error + Send + Sync>),
-    /// Damage in its trees, found before redb opened it.
+    /// Damage in the file's trees, found by Aspen's own walk, not by redb.
     #[error(transparent)]
     Tree(TreeError),
     /// The metadata table exceeds its size limit.
@@ -56,10 +56,10 @@ pub(super) trait Redb: fmt::Debug + Send {
     /// allocator state.
     fn check_integrity(&mut self) -> Result<bool, EngineError>;
 
-    /// Every table of the file, by name.
+    /// The name and the number of rows of every table of the file.
     fn tables(&self) -> Result<Vec<Table>, EngineError>;
 
-    /// All of a `&str` to `&[u8]` table, which must be small.
+    /// Reads all rows of a `&str` to `&[u8]` table. Fails if they exceed the limit for metadata.
     fn read_meta(&self, table: &str) -> Result<BTreeMap<String, Vec<u8>>, EngineError>;
 
     /// Hands every row of a `&str` to `&str` table to `sink`, in key order.
@@ -108,7 +108,7 @@ macro_rules! engine {
                 result
             }
 
-            /// Hands every row of `table` to `visit`, in key order, until that fails.
+            /// Hands every row of `table` to `visit`, in key order, until `visit` fails.
             fn for_each_row<K: $redb::Key + 'static, V: $redb::Value + 'static>(
                 &self,
                 table: &str,

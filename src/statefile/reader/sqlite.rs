@@ -1,9 +1,9 @@
 //! Reading a SQLite state machine without changing it or the files beside it.
 //!
-//! A write-ahead log that a killed node left is part of the data, so `immutable=1`, which ignores
-//! it, would lose writes. If there is a log, SQLite opens the database read-only, keeps the log's
-//! index in memory (exclusive locking mode through the VFS that does not lock) and is configured
-//! not to checkpoint on close. If there is no log, `immutable=1` keeps SQLite from creating one.
+//! A write-ahead log (WAL) that a killed node left is part of the data, so `immutable=1`, which
+//! ignores it, would lose writes. If there is a WAL, SQLite opens the database read-only, keeps the
+//! WAL's index in memory (exclusive locking mode through the VFS that does not lock) and does not
+//! checkpoint on close. If there is no WAL, `immutable=1` keeps SQLite from creating one.
 //!
 //! In both cases SQLite takes no lock. Instead, [`lock_sqlite`](super::lock::lock_sqlite) takes the
 //! shared lock that a SQLite reader normally holds. A rollback journal that a killed program left
@@ -47,7 +47,7 @@ pub enum SqliteError {
         source: rusqlite::Error,
     },
     /// A key or a value is not text; no release writes such a row. The message omits the key, since
-    /// logs must not hold keys.
+    /// the text log and the journal must not hold keys.
     #[error(
         "{} is damaged: the {column} in row {row} of state_machine_kv is {found}, not text; inspect the row \
          ({} {}) and correct or delete it, or restore the file from a backup",
@@ -60,7 +60,7 @@ pub enum SqliteError {
     Row {
         /// The database.
         path: PathBuf,
-        /// Its row id.
+        /// The row id.
         row: i64,
         /// `key` or `value`.
         column: &'static str,
@@ -134,7 +134,7 @@ impl SqliteReader {
         })
     }
 
-    /// Bytes of all pages in use, with those in the write-ahead log.
+    /// Bytes of all pages in use, including those in the write-ahead log.
     fn bytes(&self) -> Result<u64, SqliteError> {
         const BYTES: &str = "SELECT (page_count - freelist_count) * page_size \
              FROM pragma_page_count, pragma_freelist_count, pragma_page_size";
@@ -265,7 +265,7 @@ fn open_without_wal(path: &Path) -> rusqlite::Result<Connection> {
 pub(crate) fn fingerprint(path: &Path, metadata: &std::fs::Metadata) -> String {
     use std::os::unix::fs::MetadataExt as _;
     let log = durable::metadata(&wal_path(path)).ok();
-    // A program that only reads may create an empty log.
+    // A program that only reads may create an empty write-ahead log.
     let log = log.filter(|log| log.len() > 0);
     let mut identity = Vec::new();
     for metadata in [Some(metadata.clone()), log].into_iter().flatten() {
@@ -276,7 +276,7 @@ pub(crate) fn fingerprint(path: &Path, metadata: &std::fs::Metadata) -> String {
     format!("sqlite-{:032x}", xxhash_rust::xxh3::xxh3_128(&identity))
 }
 
-/// Where the write-ahead log of `path` is, if there is one.
+/// The path of the write-ahead log of the database `path`, whether or not that file exists.
 pub(crate) fn wal_path(path: &Path) -> PathBuf {
     let [log, ..] = names::sqlite_companions(&resolved(path));
     log
@@ -296,7 +296,7 @@ pub(crate) fn hot_journal(path: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// The path, with the symbolic links in its directory resolved. The last component is not followed:
-/// it was checked before.
+/// opening the source has shown that it is no link. Returns `path` if resolving fails.
 fn resolved(path: &Path) -> PathBuf {
     let dir = durable::resolved_dir(durable::parent(path));
     match (dir, path.file_name()) {

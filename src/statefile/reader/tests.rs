@@ -412,3 +412,10 @@ fn a_database_with_a_huge_row_before_others_is_left_to_engine() {
     let source = sorted(&path).unwrap();
     assert!(matches!(source.left_to_engine(), Some(Unsortable::LongRow)));
 }
+
+#[test]
+fn a_header_that_cannot_be_read_is_not_reported_as_damage() {
+    let cause = crate::format::redb_header::HeaderError::Read(std::io::Error::other("bad cable"));
+    let error = SourceError::header(Path::new("file"))(cause);
+    assert_eq!(error.to_string(), "cannot read file");
+}

@@ -3,7 +3,7 @@
 use super::{Engine, Source, SourceError};
 use crate::format::tables;
 
-/// What a redb file of a legacy node holds.
+/// What a redb file holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileRole {
     /// Keys, values and their metadata.
@@ -20,28 +20,30 @@ impl FileRole {
         }
     }
 
-    /// The tables that are copied. Each must exist: redb's repair can turn a damaged file into an
-    /// empty database, which must not be accepted.
-    fn tables(self) -> [&'static str; 2] {
+    /// The tables that the file must have. redb's repair can turn a damaged file into an empty
+    /// database, which must not be accepted.
+    fn required_tables(self) -> [&'static str; 2] {
         match self {
             Self::StateMachine => [tables::KV, tables::META],
             Self::RaftLog => [tables::RAFT_LOG, tables::RAFT_META],
         }
     }
 
-    /// Whether a table may have rows: it is carried over, or derived from a table that is.
+    /// Whether a table may have rows: it is copied, or its rows are derived from a copied table.
     fn may_have_rows(self, table: &str) -> bool {
         let optional = match self {
             Self::StateMachine => [tables::IDEMPOTENCY, tables::IDEMPOTENCY_KEYS].as_slice(),
             Self::RaftLog => &[],
         };
-        self.tables().contains(&table) || table == tables::SNAPSHOTS || optional.contains(&table)
+        self.required_tables().contains(&table)
+            || table == tables::SNAPSHOTS
+            || optional.contains(&table)
     }
 }
 
 impl Source {
-    /// Fails unless the file has the expected role. A table that is not carried over must be empty
-    /// or derived, or data would be lost.
+    /// Fails if a redb file lacks a table of `role`, or has rows that a copy would lose. A SQLite
+    /// file always passes.
     pub(super) fn require_role(&self, role: FileRole) -> Result<(), SourceError> {
         let Engine::Redb(engine) = &self.engine else {
             return Ok(());
@@ -54,7 +56,7 @@ impl Source {
                 why,
             })
         };
-        for needed in role.tables() {
+        for needed in role.required_tables() {
             if !found.iter().any(|table| table.name == needed) {
                 let names: Vec<_> = found.iter().map(|table| table.name.as_str()).collect();
                 return wrong_content(format!(
@@ -75,7 +77,7 @@ impl Source {
         }
     }
 
-    /// How many rows a redb file's table has; 0 if there is no such table.
+    /// How many rows a redb file's table has; 0 if there is no such table, and for a SQLite file.
     pub(super) fn rows_of(&self, name: &str) -> Result<u64, SourceError> {
         let tables = match &self.engine {
             Engine::Redb(engine) => engine.tables().map_err(|error| self.damaged(error))?,

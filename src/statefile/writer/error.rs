@@ -13,7 +13,7 @@ pub enum TargetError {
     /// A file operation failed.
     #[error(transparent)]
     Durable(#[from] DurableError),
-    /// The source failed.
+    /// Reading the source failed.
     #[error(transparent)]
     Source(#[from] SourceError),
     /// SQLite failed.
@@ -39,7 +39,7 @@ pub enum TargetError {
     /// Opening the copy in the same way as a node failed.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// SQLite's or redb's own check of the copy fails.
+    /// The copy fails a check of its structure, or a copied Raft log differs from its source.
     #[error("the copy {} is damaged: {complaint}; check the disk, then try again", path.display())]
     Damaged {
         /// The temporary file.
@@ -47,7 +47,7 @@ pub enum TargetError {
         /// The first complaint.
         complaint: String,
     },
-    /// The copy has more or fewer rows.
+    /// The copy has more or fewer rows than the source.
     #[error(
         "Key count mismatch: the source has {wanted} keys, the copy {found}; check disk space (df -h) and the disk, then try again"
     )]
@@ -60,19 +60,19 @@ pub enum TargetError {
     /// A row of the copy differs.
     #[error("Value mismatch for key number {number} in key order; check the disk, then try again")]
     Value {
-        /// Its position, from 1.
+        /// The row's position in key order, from 1.
         number: u64,
-        /// The key; not part of the message, since logs must not hold keys.
+        /// The key. It is not in the message: the journal and the text log must not hold keys.
         key: String,
     },
-    /// The rows of the copy have another digest.
+    /// The rows of the copy and of the source have different digests.
     #[error(
         "Checksum mismatch: the source has {wanted}, the copy {found}; check memory and disk, then try again"
     )]
     Digest {
-        /// The source's.
+        /// The source's digest.
         wanted: String,
-        /// The copy's.
+        /// The copy's digest.
         found: String,
     },
     /// The metadata of the copy differs.
@@ -89,9 +89,9 @@ pub enum TargetError {
          check memory and disk, then try again"
     )]
     Idempotency {
-        /// The source's.
+        /// The source's digest.
         wanted: String,
-        /// The copy's.
+        /// The copy's digest.
         found: String,
     },
     /// A stop was requested.

@@ -22,7 +22,7 @@ use crate::statefile::reader::Metadata;
 
 super::redb_file::functions!(redb2, to_newest_error);
 
-/// Converts an error of redb 2. An I/O error stays an I/O error, whichever release returned it.
+/// Converts an error of redb 2. An I/O error stays an I/O error; any other becomes `Corrupted`.
 fn to_newest_error(error: redb2::Error) -> redb::Error {
     match error {
         redb2::Error::Io(error) => redb::Error::Io(error),
@@ -49,7 +49,7 @@ pub(crate) fn build(
     stop: &AtomicBool,
 ) -> Result<(), TargetError> {
     let database = fill(path, file, &mut feed, &legacy_records(metadata), stop)?;
-    // Drain the feed: the reader ends only when everything was consumed.
+    // Discard the idempotent writes: the source's reader ends only when the whole feed is consumed.
     while feed.next_idempotent().is_some() {}
     finish(path, &database)
 }

@@ -18,6 +18,7 @@ use super::copy_rows::{ReadSummary, SampledRow};
 use super::reader::Metadata;
 use crate::format::digest::RowsDigest;
 
+/// Metadata records, by name.
 type Records = BTreeMap<String, Vec<u8>>;
 
 /// What a copy must hold.
@@ -40,6 +41,7 @@ impl Expected<'_> {
         Ok(())
     }
 
+    /// Compares the digest of the copy's pairs with that of the source's pairs.
     fn compare_rows(&self, found: RowsDigest) -> Result<(), TargetError> {
         if found != self.read.rows_digest {
             let (wanted, found) = (self.read.rows_digest.to_string(), found.to_string());
@@ -80,7 +82,7 @@ fn compare_sample(
     Ok(())
 }
 
-/// Compares metadata; the error names the first record that differs, or that only one has.
+/// Compares metadata; the error names the first record that differs, or that one side lacks.
 fn compare_records(wanted: &Records, found: &Records) -> Result<(), TargetError> {
     let mut names = wanted.keys().chain(found.keys());
     let differs = names.find(|&name| wanted.get(name) != found.get(name));

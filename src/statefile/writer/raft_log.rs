@@ -13,7 +13,7 @@ use super::redb_file::TRANSACTION_BYTES;
 use super::{Records, TargetError};
 use crate::format::digest::{Digester, RowsDigest};
 
-/// The contents of a log that are compared to verify a copy.
+/// The contents of a Raft log that are compared to verify a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogContents {
     /// Number and digest of the entries; see [`add_to_digest`].
@@ -22,8 +22,8 @@ pub(crate) struct LogContents {
     pub(crate) records: Records,
 }
 
-/// Adds an entry to the digest of a log: its key is the index, big-endian, so
-/// that byte order is the order of the entries.
+/// Adds an entry to the digest of a log: the entry counts as a row whose key is its index. The
+/// index is big-endian, so that the keys sort in the order of the entries.
 pub(crate) fn add_to_digest(digester: &mut Digester, index: u64, entry: &[u8]) {
     digester.row(&index.to_be_bytes(), entry);
 }
@@ -32,9 +32,10 @@ pub(crate) fn add_to_digest(digester: &mut Digester, index: u64, entry: &[u8]) {
 pub(crate) struct LogWriter {
     path: PathBuf,
     database: Database,
-    /// Entries that are not in the file yet; [`TRANSACTION_BYTES`] and one entry at most.
+    /// Entries that are not in the file yet. They are written when they reach
+    /// [`TRANSACTION_BYTES`].
     buffered: Vec<(u64, Vec<u8>)>,
-    bytes: u64,
+    buffered_bytes: u64,
 }
 
 impl LogWriter {
@@ -53,21 +54,21 @@ impl LogWriter {
             path: path.to_owned(),
             database,
             buffered: Vec::new(),
-            bytes: 0,
+            buffered_bytes: 0,
         })
     }
 
     /// Appends an entry.
     pub(crate) fn push(&mut self, index: u64, entry: &[u8]) -> Result<(), TargetError> {
-        self.bytes += entry.len() as u64;
+        self.buffered_bytes += entry.len() as u64;
         self.buffered.push((index, entry.to_vec()));
-        if self.bytes >= TRANSACTION_BYTES {
-            self.flush()?;
+        if self.buffered_bytes >= TRANSACTION_BYTES {
+            self.write_buffered()?;
         }
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<(), TargetError> {
+    fn write_buffered(&mut self) -> Result<(), TargetError> {
         with_context("write entries to", &self.path, || {
             let write = begin(&self.database)?;
             let mut table = write.open_table(RAFT_LOG)?;
@@ -78,19 +79,19 @@ impl LogWriter {
             Ok(write.commit()?)
         })?;
         self.buffered.clear();
-        self.bytes = 0;
+        self.buffered_bytes = 0;
         Ok(())
     }
 
     /// Writes what is left and closes the file, whose content is then durable.
     pub(crate) fn finish(mut self) -> Result<(), TargetError> {
-        self.flush()?;
+        self.write_buffered()?;
         finish(&self.path, &self.database)
     }
 }
 
-/// Verifies redb's own checksums, every entry and the metadata. `on_progress` receives the number of
-/// entries read, and can abort the verification by returning an error.
+/// Verifies redb's own checksums, every entry and the metadata. `on_progress` receives the number
+/// of entries read, and can abort the verification by returning an error.
 pub(crate) fn verify(
     path: &Path,
     file: &File,

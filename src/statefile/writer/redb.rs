@@ -1,5 +1,6 @@
 //! Making a redb copy in the current file format (v3), and verifying it. This is used for a
-//! rollback from SQLite, and for an upgrade from format v2.
+//! rollback from SQLite and for an upgrade from format v2. The redb engine also makes such a copy
+//! when it installs a snapshot.
 
 use std::fs::File;
 use std::path::Path;
@@ -44,6 +45,7 @@ pub(crate) fn create_empty(path: &Path, file: &File) -> Result<(), TargetError> 
     with_context("create", path, || {
         let database = open(file)?;
         create_tables(&database, &Records::new())?;
+        // This empty commit makes the tables durable.
         Ok(database.begin_write()?.commit()?)
     })
 }
@@ -117,25 +119,25 @@ fn verify_idempotency(
     path: &Path,
     expected: Expected<'_>,
 ) -> Result<(), TargetError> {
-    let (found, indexed) = with_context("read the idempotent writes of", path, || {
+    let (found, tables_agree) = with_context("read the idempotent writes of", path, || {
         let (read, mut digester) = (database.begin_read()?, Digester::default());
         let records = match read.open_table(IDEMPOTENCY) {
             Err(redb::TableError::TableDoesNotExist(_)) => return Ok((digester.finish(), true)),
             records => records?,
         };
         let keys = read.open_table(IDEMPOTENCY_KEYS)?;
-        let mut indexed = records.len()? == keys.len()?;
+        let mut tables_agree = records.len()? == keys.len()?;
         for row in records.iter()? {
             let (index, value) = row?;
             let (key, record) = value.value();
             idempotency::digest(&mut digester, index.value(), key, record);
-            let found = keys.get(key)?.map(|found| found.value());
-            indexed &= found == Some(index.value());
+            let index_by_key = keys.get(key)?.map(|stored| stored.value());
+            tables_agree &= index_by_key == Some(index.value());
         }
-        Ok((digester.finish(), indexed))
+        Ok((digester.finish(), tables_agree))
     })?;
     expected.compare_idempotency(found)?;
-    if !indexed {
+    if !tables_agree {
         let complaint = "idempotent writes and their index disagree";
         return Err(TargetError::damaged(path, complaint));
     }

@@ -6,7 +6,7 @@
 pub(super) const CACHE_BYTES: usize = 8 << 20;
 /// Bytes of rows in one transaction.
 pub(super) const TRANSACTION_BYTES: u64 = 8 << 20;
-/// Rows between two checks of the stop flag, and between two progress reports.
+/// Rows that are read back between two checks of the stop flag, and between two progress reports.
 pub(super) const ROWS_PER_REPORT: u64 = 10_000;
 
 /// Tables and functions for the release `$redb`. `$newest` converts its errors to those of the
@@ -73,7 +73,8 @@ macro_rules! functions {
             Ok(())
         }
 
-        /// Makes the tables of a state machine, with its metadata.
+        /// Makes the tables of a state machine, with its metadata. As in a legacy node's file, the
+        /// two tables of the Raft log exist too, and stay empty.
         fn create_tables(database: &$redb::Database, meta: &Records) -> Result<(), $redb::Error> {
             let write = begin(database)?;
             write.open_table(KV)?;
@@ -103,7 +104,7 @@ macro_rules! functions {
             Ok(database)
         }
 
-        /// Writes one transaction's worth of rows; false when the feed is exhausted.
+        /// Writes the next rows in one transaction. Returns false if the feed has no more rows.
         fn write_transaction(database: &$redb::Database, feed: &mut Feed) -> Result<bool, $redb::Error> {
             let write = begin(database)?;
             let mut table = write.open_table(KV)?;
@@ -127,7 +128,7 @@ macro_rules! functions {
                 .map_err(|error| $redb::Error::Corrupted(format!("a row is not UTF-8: {error}")))
         }
 
-        /// Opens a finished file, whose checksums redb verifies.
+        /// Opens a finished file, and lets redb verify its checksums.
         pub(super) fn open_checked(path: &Path, file: &File) -> Result<$redb::Database, TargetError> {
             let mut database = with_context("open", path, || open(file))?;
             if !with_context("check", path, || Ok(database.check_integrity()?))? {
@@ -149,11 +150,11 @@ macro_rules! functions {
             Ok(records)
         }
 
-        /// Reads all rows and returns their digest. `of` is the expected number, for progress reports.
+        /// Reads all rows and returns their digest. `expected_rows` is only for progress reports.
         fn read_back(
             path: &Path,
             database: &$redb::Database,
-            of: u64,
+            expected_rows: u64,
             control: &CopyControl<'_>,
         ) -> Result<$crate::format::digest::RowsDigest, TargetError> {
             let found = with_context("read back", path, || {
@@ -168,7 +169,7 @@ macro_rules! functions {
                         if control.stopped() {
                             break;
                         }
-                        control.observer.verifying(done, of);
+                        control.observer.verifying(done, expected_rows);
                     }
                 }
                 Ok(digester.finish())

@@ -2,8 +2,8 @@
 //!
 //! SQLite pulls the rows itself, by `INSERT ... SELECT` from a virtual table
 //! over the [`Feed`] (`virtual_table`). This is a third faster than one statement for each row, and
-//! eight times faster than such statements with a journal. The file needs no journal, because it is
-//! temporary until it is complete, verified and durable.
+//! eight times faster than such statements with SQLite's journal. The file needs no journal,
+//! because it is temporary until it is complete, verified and durable.
 
 mod verify;
 mod virtual_table;
@@ -25,8 +25,8 @@ use crate::statefile::copy_rows::Feed;
 use crate::statefile::reader::Metadata;
 
 /// Page cache while the copy is made. Rows arrive in key order, so only the pages from the root to
-/// the last leaf of each tree are needed again. A cache that is larger than the processor's own
-/// makes writing slower.
+/// the last leaf of each tree are needed again. A cache that is larger than the processor's
+/// cache makes writing slower.
 const BUILD_CACHE_KIB: i64 = 2 * 1024;
 /// Bytes at the end of the file where SQLite may still have pages to write: twice its page cache.
 const DIRTY_TAIL_BYTES: u64 = 2 * 1024 * BUILD_CACHE_KIB.unsigned_abs();
@@ -40,12 +40,12 @@ pub(crate) fn build(
     metadata: &Metadata,
     stop: &Arc<AtomicBool>,
 ) -> Result<(), TargetError> {
-    let failed = |operation| unless_stopped(operation, path, stop);
+    let failed = |operation| error_or_stopped(operation, path, stop);
     let mut connection = sqlite::connect(path, flags()).map_err(failed("open"))?;
     prepare(&connection).map_err(failed("create the tables of"))?;
     interrupt_on_stop(&mut connection, stop).map_err(failed("watch"))?;
     fill(&connection, feed, metadata, path).map_err(failed("write rows to"))?;
-    // From here on the file is in WAL mode, but has no write-ahead log yet.
+    // The file records that it is in WAL mode. It has no `-wal` file yet.
     connection
         .pragma_update(None, "journal_mode", "WAL")
         .map_err(failed("finish"))?;
@@ -69,6 +69,7 @@ fn flags() -> OpenFlags {
     OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE
 }
 
+/// Sets up the connection for fast writing without a journal, and creates the tables.
 fn prepare(connection: &Connection) -> rusqlite::Result<()> {
     connection.pragma_update(None, "page_size", sqlite::PAGE_BYTES)?;
     connection.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
@@ -87,7 +88,7 @@ fn close(connection: Connection, path: &Path) -> Result<(), TargetError> {
 
 /// Like [`TargetError::sqlite`], but a failure after a request to stop becomes
 /// [`TargetError::Stopped`].
-fn unless_stopped(
+fn error_or_stopped(
     operation: &'static str,
     path: &Path,
     stop: &AtomicBool,

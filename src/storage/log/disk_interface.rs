@@ -35,7 +35,7 @@ pub trait Disk: Debug + Send + Sync {
 /// The files of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFile {
-    /// The log itself. Attached when the log is opened, before all else.
+    /// The log's redb file. It is attached when the log is opened, before the WAL.
     Log,
     /// Its WAL.
     Wal,
@@ -67,8 +67,9 @@ impl Disk for FileSystem {
 pub struct ManualWriter(pub(super) Weak<OpenLog>);
 
 impl ManualWriter {
-    /// Writes as many queued operations as fit into one transaction, and calls their `done`.
-    /// Returns whether there was anything to do.
+    /// Writes as many queued operations as fit into one transaction, and calls their `done`. If
+    /// there is nothing to write, runs the flusher's pending job. Returns whether there was
+    /// anything to do.
     #[must_use]
     pub fn write(&self) -> bool {
         self.0.upgrade().is_some_and(|log| log.write_group())

@@ -11,6 +11,7 @@ const STEP: u64 = 1024;
 pub(super) struct EntrySizes {
     /// In ascending order; the first point is at the beginning of the log.
     points: VecDeque<Point>,
+    /// The point after the last entry.
     end: Point,
 }
 
@@ -46,7 +47,7 @@ impl EntrySizes {
         if index >= self.end.index {
             return;
         }
-        self.end = self.at(index);
+        self.end = self.point_at(index);
         self.points.retain(|point| point.index < index);
         if self.points.is_empty() {
             self.points.push_back(self.end);
@@ -62,7 +63,7 @@ impl EntrySizes {
             return;
         }
         let beginning = match index < self.end.index {
-            true => self.at(index),
+            true => self.point_at(index),
             false => Point {
                 index,
                 bytes: self.end.bytes,
@@ -75,15 +76,17 @@ impl EntrySizes {
 
     /// The index at which the last `bytes` bytes of the log begin, approximately.
     pub(super) fn index_for_last(&self, bytes: u64) -> u64 {
-        let before = self.end.bytes.saturating_sub(bytes);
-        let n = self.points.partition_point(|point| point.bytes < before);
+        let bytes_before = self.end.bytes.saturating_sub(bytes);
+        let n = self
+            .points
+            .partition_point(|point| point.bytes < bytes_before);
         let Some(low) = n.checked_sub(1).and_then(|n| self.points.get(n)) else {
             return self.points.front().map_or(0, |point| point.index);
         };
         let high = self.points.get(n).unwrap_or(&self.end);
         let share = ratio(
             high.index - low.index,
-            before - low.bytes,
+            bytes_before - low.bytes,
             high.bytes - low.bytes,
         );
         // Round the index up, so that the entries from there on take less than `bytes` rather than
@@ -91,7 +94,8 @@ impl EntrySizes {
         (low.index + share + 1).min(high.index)
     }
 
-    fn at(&self, index: u64) -> Point {
+    /// The running total at `index`, interpolated between the two nearest points.
+    fn point_at(&self, index: u64) -> Point {
         let n = self.points.partition_point(|point| point.index <= index);
         let Some(low) = n.checked_sub(1).and_then(|n| self.points.get(n)) else {
             return Point { index, bytes: 0 };
@@ -107,9 +111,9 @@ impl EntrySizes {
     }
 }
 
-/// `whole * part / of`, rounded down.
-fn ratio(whole: u64, part: u64, of: u64) -> u64 {
-    let scaled = u128::from(whole) * u128::from(part) / u128::from(of.max(1));
+/// `whole * numerator / denominator`, rounded down.
+fn ratio(whole: u64, numerator: u64, denominator: u64) -> u64 {
+    let scaled = u128::from(whole) * u128::from(numerator) / u128::from(denominator.max(1));
     u64::try_from(scaled).unwrap_or(whole)
 }
 

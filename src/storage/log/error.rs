@@ -14,8 +14,8 @@ use crate::storage::redb::check_and_open;
 /// state machine lacks only the last writes (with the memory engine, all writes after its
 /// snapshot). A member of a cluster needs a new id: the cluster bars a node that returns under its
 /// old id with no log, or with an older copy of the log.
-const RECOVERY_ADVICE: &str = "if this is the only node, move it and raft-log.journal away \
-    (mv, never rm), and start again: the last writes may be missing, and with \
+const RECOVERY_ADVICE: &str = "if this is the only node, move raft-log.redb and raft-log.journal \
+    away (mv, never rm), and start again: the last writes may be missing, and with \
     storage_backend = \"memory\" all writes after memory-snapshot.db; in a cluster, remove this node, \
     and add one with another id and an empty data directory";
 
@@ -23,10 +23,10 @@ const RECOVERY_ADVICE: &str = "if this is the only node, move it and raft-log.jo
 /// same error.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
-    /// The file cannot be made.
+    /// A file operation fails while the log is created or opened.
     #[error(transparent)]
     Create(Arc<DurableError>),
-    /// redb cannot open the file.
+    /// The file or its WAL cannot be opened or read at the start.
     #[error(
         "cannot open the Raft log {}. What to do if it is damaged: {RECOVERY_ADVICE}",
         path.display()
@@ -60,7 +60,7 @@ pub enum LogError {
         /// The table that is missing.
         table: &'static str,
     },
-    /// The log's content is inconsistent.
+    /// The log's content is inconsistent, or its WAL is missing or does not belong to it.
     #[error(
         "the Raft log {} is damaged: {what}; {RECOVERY_ADVICE}",
         path.display()
@@ -89,7 +89,7 @@ pub enum LogError {
         /// What is wrong with it.
         source: Arc<RecordError>,
     },
-    /// redb fails.
+    /// A read or write of the file or its WAL fails, or a thread of the log fails.
     #[error(
         "cannot {operation} the Raft log {}; see the kernel's log (dmesg) about its disk, and start the \
          node again",
@@ -103,7 +103,7 @@ pub enum LogError {
         /// redb's reason.
         source: Arc<redb::Error>,
     },
-    /// The node was stopped while the disk was full.
+    /// The disk is full, and the log does not wait for space: it is being opened or closed.
     #[error(
         "cannot {operation} the Raft log {} before the node stops; {} and start it again",
         path.display(),
@@ -133,7 +133,7 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// The error of a failed redb operation.
+    /// The error of a failed operation: `Full` if it lacked space, else `Redb`.
     pub(super) fn of(operation: &'static str, path: &Path, source: redb::Error) -> Self {
         let (path, full) = (path.to_owned(), is_full_redb(&source));
         let source = Arc::new(source);

@@ -30,7 +30,7 @@ use crate::format::raft_metadata::{self, LogId};
 use crate::fs::durable;
 use crate::fs::names;
 use crate::storage::enospc_retry::EnospcRetry;
-use crate::storage::redb::check_and_open::{self, Opened, commit_empty, contained};
+use crate::storage::redb::check_and_open::{self, Opened, contained};
 
 /// Memory for cached pages: enough for the pages that a large transaction changes, and for the
 /// inner pages of the B-tree. Recent entries have a cache of their own. redb's default is 1 GiB.
@@ -42,6 +42,7 @@ pub(super) struct LogFile {
     pub(super) enospc_retry: Arc<EnospcRetry>,
     /// `None` once closed.
     database: RwLock<Option<Opened>>,
+    /// How often the file and its WAL were synced.
     pub(super) syncs: Arc<AtomicU64>,
 }
 
@@ -62,6 +63,7 @@ pub(super) struct Tables<'t> {
 
 impl LogFile {
     /// Opens or creates the file at `path` on `disk`, and flushes the records of its WAL.
+    /// `begins_after` is used only if the file is created.
     pub(super) fn open(
         path: &Path,
         begins_after: Option<LogId>,
@@ -70,7 +72,7 @@ impl LogFile {
         // The previous process may have died in a failed sync. The page cache may then hold a flush
         // of the WAL that never reached the disk, and this start would remove a WAL that is still
         // needed. So read the file from the disk.
-        durable::read_again(path);
+        durable::reload_page_cache(path);
         let existing = durable::open_to_write(path);
         let file = match existing {
             Err(error) if error.kind() == io::ErrorKind::NotFound => create(path, begins_after)?,
@@ -94,21 +96,23 @@ impl LogFile {
                 path: path.to_owned(),
                 version,
             },
+            // Opening writes to the file. A full disk is no sign of damage.
+            redb::Error::Io(why) if durable::is_full(&why) => {
+                LogError::of("write", path, why.into())
+            }
             error => cannot_open(path, error),
         })?;
-        let mut found = summarize(path, &database)?;
-        if let Some(mark) = found.mark.take() {
-            let unflushed = wal::unflushed(path, disk, &mark, found.bounds.last)?;
+        let mut summary = summarize(path, &database)?;
+        if let Some(mark) = summary.mark.take() {
+            let unflushed = wal::unflushed(path, disk, &mark, summary.bounds.last)?;
             let flushed = contained(|| flush_wal(&database, &unflushed));
             flushed.map_err(|error| LogError::of("write to", path, error))?;
-            found = summarize(path, &database)?;
+            summary = summarize(path, &database)?;
         } else {
-            wal::require_flushed(path, found.bounds.last, found.flushed.as_deref())?;
+            wal::require_flushed(path, summary.bounds.last, summary.flushed.as_deref())?;
         }
         // The log's file has no WAL mark now: it holds the whole log, and the WAL is not needed.
         durable::remove_spare(&names::raft_log_wal(path))?;
-        contained(|| commit_empty(&database))
-            .map_err(|error| LogError::of("write", path, error))?;
         durable::watch(path)?;
         let file = Self {
             path: path.to_owned(),
@@ -116,7 +120,7 @@ impl LogFile {
             database: RwLock::new(Some(database)),
             syncs,
         };
-        Ok((file, found))
+        Ok((file, summary))
     }
 
     /// Does `work` in one transaction, durable when this returns.
@@ -124,7 +128,7 @@ impl LogFile {
         &self,
         work: impl FnOnce(&mut Tables<'_>) -> Result<T, redb::Error>,
     ) -> Result<T, redb::Error> {
-        self.with(|database| {
+        self.with_database(|database| {
             let transaction = database.begin_write()?;
             let result = work(&mut Tables {
                 entries: transaction.open_table(ENTRIES)?,
@@ -144,7 +148,7 @@ impl LogFile {
         max_bytes: u64,
         at_least_one: bool,
     ) -> Result<ReadEntries, redb::Error> {
-        self.with(|database| {
+        self.with_database(|database| {
             let entries = database.begin_read()?.open_table(ENTRIES)?;
             let mut read = ReadEntries::default();
             for (entry, expected) in entries.range(from..to)?.zip(from..) {
@@ -166,7 +170,7 @@ impl LogFile {
 
     /// Reads a metadata record.
     pub(super) fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, redb::Error> {
-        self.with(|database| {
+        self.with_database(|database| {
             // `table` must live until the value is copied: it keeps the read transaction open, and
             // the value does not. Once the transaction ends, the writer may free the value's page.
             let table = database.begin_read()?.open_table(META)?;
@@ -175,7 +179,8 @@ impl LogFile {
         })
     }
 
-    fn with<T>(
+    /// Runs `work` on the open database. A panic of redb becomes an error.
+    fn with_database<T>(
         &self,
         work: impl FnOnce(&Database) -> Result<T, redb::Error>,
     ) -> Result<T, redb::Error> {
@@ -245,7 +250,7 @@ pub(super) fn save_position(
 fn save_term(meta: &mut MetaTable<'_>, position: LogId) -> Result<(), redb::Error> {
     // The vote is not committed, so that a new election is needed. Otherwise a single node would go
     // on leading in that term, and its new entries could get the same log ids as entries of the
-    // lost log.
+    // lost log that this log replaces.
     let vote = Vote {
         term: position.term,
         node_id: position.node_id,
@@ -258,7 +263,8 @@ fn save_term(meta: &mut MetaTable<'_>, position: LogId) -> Result<(), redb::Erro
     Ok(())
 }
 
-/// Creates an empty log. The file gets its final name once it is complete and durable.
+/// Creates an empty log whose first entry will follow `begins_after`. The file gets its final name
+/// once it is complete and durable.
 fn create(path: &Path, begins_after: Option<LogId>) -> Result<File, LogError> {
     let temporary = names::temporary(path);
     durable::remove(&temporary)?;

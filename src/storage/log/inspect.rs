@@ -17,8 +17,8 @@ use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::format::tables;
 use crate::storage::redb::check_and_open::{contained, missing_table};
 
-/// The number of entries that are read when the log is opened, to check them and to estimate the
-/// size of the whole log. It must be a power of two.
+/// About this many entries are read when the log is opened, to check them and to estimate the size
+/// of the whole log. It must be a power of two.
 const SAMPLE: u64 = 64;
 /// Sampling stops after this many bytes, so that large entries do not slow down the start. But at
 /// least [`MIN_SAMPLE`] entries are read.
@@ -35,15 +35,16 @@ pub(super) struct LogSummary {
     pub(super) bytes: u64,
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
-    /// The mark of its WAL, if it has one.
+    /// The mark that names the file's WAL and its first unflushed epoch; `None` if the file holds
+    /// the whole log.
     pub(super) mark: Option<Vec<u8>>,
     /// The id of the WAL that was flushed last, if there was one.
     pub(super) flushed: Option<Vec<u8>>,
 }
 
 /// Reads the metadata records and runs the cheap checks: the first entry, the last entry and a
-/// sample between them exist and match their keys; the number of entries is right; and the entries
-/// begin where purging ended.
+/// sample between them exist and match their keys; the number of entries is right; and no entry
+/// is missing after the purged position.
 pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, LogError> {
     let failed = |error| cannot_open(path, error);
     let read = contained(|| {
@@ -56,7 +57,7 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
         let path = path.to_owned();
         return Err(LogError::NoTable { path, table });
     }
-    let record = |source| LogError::Record {
+    let record_error = |source| LogError::Record {
         path: path.to_owned(),
         source: Arc::new(source),
     };
@@ -68,16 +69,16 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
         bytes.map_err(failed)
     };
     let position_of = |name| match meta(name)? {
-        Some(bytes) => position(name, &bytes).map_err(record),
+        Some(bytes) => decode_position(name, &bytes).map_err(record_error),
         None => Ok(None),
     };
-    let vote = meta(VOTE)?.map(|bytes| Vote::decode(&bytes).map_err(record));
+    let vote = meta(VOTE)?.map(|bytes| Vote::decode(&bytes).map_err(record_error));
     let last_purged = position_of(LAST_PURGED)?;
     let committed = position_of(COMMITTED)?;
 
     let sample = contained(|| sample(path, &read.open_table(ENTRIES)?)).map_err(failed)?;
     let after_purged = last_purged.map_or(0, |purged| purged.index.saturating_add(1));
-    let mut found = LogSummary {
+    let mut summary = LogSummary {
         bounds: Bounds {
             last_purged,
             last: last_purged,
@@ -99,7 +100,7 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
         // The ids come in ascending order, so the last one becomes the end of the log. Entries that
         // are recorded as purged but are still in the file are ignored.
         if id.index >= after_purged {
-            found.bounds.last = Some(id);
+            summary.bounds.last = Some(id);
         }
     }
     if let Some((first, last)) = ends {
@@ -118,14 +119,14 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
             return Err(damaged(path, what));
         }
     }
-    Ok(found)
+    Ok(summary)
 }
 
 /// Some entries of a log.
 struct Sample {
     /// The number of entries in the table.
     count: u64,
-    /// The id, or the error, of the first entry, the last entry, and some between them.
+    /// For each sampled index: the entry's id, or the error if it is missing or damaged.
     ids: BTreeMap<u64, Result<LogId, LogError>>,
     /// The size of all entries, extrapolated from the sample.
     bytes: u64,
@@ -178,7 +179,7 @@ fn sample_indexes(first: u64, last: u64) -> impl Iterator<Item = u64> {
 
 /// Decodes a position. Tries a plain `LogId` first, as legacy nodes wrote it, then an
 /// `Option<LogId>`.
-fn position(name: &'static str, bytes: &[u8]) -> Result<Option<LogId>, RecordError> {
+fn decode_position(name: &'static str, bytes: &[u8]) -> Result<Option<LogId>, RecordError> {
     let bare = raft_metadata::position(name, bytes).map(Some);
     bare.or_else(|error| raft_metadata::last_applied(bytes).map_err(|_| error))
 }

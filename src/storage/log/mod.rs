@@ -5,14 +5,15 @@
 //! `wal_flusher` later moves them into redb. The writer has its own thread; in a simulation, the
 //! [`Disk`] calls it instead. On a full disk, writes wait for space (`redb_backend`).
 //!
-//! Readers see an operation as soon as it is queued. The bounds, the vote and the newest entries
-//! are in memory (`recent_entries`). Older entries are in the `file`, which `inspect` checks when
-//! it is opened.
+//! Readers see an operation as soon as it is queued; only [`Log::meta`] reads what is durable. The
+//! bounds and the newest entries are in memory (`recent_entries`), and so is the vote. Older
+//! entries are in the `file`, which `inspect` checks when it is opened.
 //!
 //! Invariants:
 //!
 //! - `done` is called once for every operation, with `Ok` only when the operation is durable. The
-//!   calls come in the order of the operations, except for purges and after the log has failed.
+//!   calls come in the order of the operations, except for purges, for operations that are refused
+//!   at once, and after the log has failed.
 //! - An operation becomes durable as a whole, and never before an earlier one. The exception is a
 //!   purge: later operations may overtake it, and a long one becomes durable in pieces. Each piece
 //!   also saves the purged position, so the file always has every entry after that position.
@@ -21,9 +22,9 @@
 //! What may fail, and what then holds:
 //!
 //! - The process is killed, or power is lost: redb opens at its last commit. That commit and the
-//!   complete records of the WAL hold every confirmed operation.
-//! - The disk is full: operations wait and none fails; [`Log::stalled`] says why. New writes are
-//!   refused long before that ([`disk_reserve`](super::disk_reserve)).
+//!   complete records of the WAL hold every operation whose `done` got `Ok`.
+//! - The disk is full: operations wait until there is space or the log is closed; [`Log::stalled`]
+//!   says why. New writes are refused long before that ([`disk_reserve`](super::disk_reserve)).
 //! - Any other error is final: all waiting and all later operations fail with it, because the state
 //!   of the disk after a failed fsync is unknown. Reads continue where possible.
 //! - The file is damaged, is not a Raft log, or has an older format: opening fails with an error
@@ -110,7 +111,7 @@ impl Log {
     ///
     /// # Errors
     /// When the file cannot be made or opened, is in an older format, is no log, or shows damage at
-    /// its ends or in a sample.
+    /// its ends or in a sample; or when a WAL that it needs is missing or damaged.
     pub fn open(path: &Path, begins_after: Option<LogId>) -> Result<Self, LogError> {
         Self::open_with(path, begins_after, RECENT_BYTES, Arc::new(FileSystem))
     }
@@ -121,9 +122,10 @@ impl Log {
         recent_bytes: u64,
         disk: Arc<dyn Disk>,
     ) -> Result<Self, LogError> {
-        let (file, found) = LogFile::open(path, begins_after, disk.as_ref())?;
-        let recent = RecentEntries::new(found.bounds, found.begin, found.bytes, recent_bytes);
-        let queue = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
+        let (file, summary) = LogFile::open(path, begins_after, disk.as_ref())?;
+        let recent = RecentEntries::new(summary.bounds, summary.begin, summary.bytes, recent_bytes);
+        let queue = WriteQueue::new(file, recent, summary.vote, summary.committed);
+        let queue = Arc::new(queue);
         let writer = QueueWriter::new(Arc::clone(&queue), disk);
         let thread = threads::start("raft-log", move || writer.run())
             .map_err(std::io::Error::from)
@@ -143,9 +145,10 @@ impl Log {
         path: &Path,
         begins_after: Option<LogId>,
     ) -> Result<Self, LogError> {
-        let (file, found) = LogFile::open(path, begins_after, disk.as_ref())?;
-        let recent = RecentEntries::new(found.bounds, found.begin, found.bytes, RECENT_BYTES);
-        let queue = Arc::new(WriteQueue::new(file, recent, found.vote, found.committed));
+        let (file, summary) = LogFile::open(path, begins_after, disk.as_ref())?;
+        let recent = RecentEntries::new(summary.bounds, summary.begin, summary.bytes, RECENT_BYTES);
+        let queue = WriteQueue::new(file, recent, summary.vote, summary.committed);
+        let queue = Arc::new(queue);
         let writer = QueueWriter::new(Arc::clone(&queue), Arc::clone(&disk));
         let writer = Box::new(Mutex::new(writer));
         Ok(Self(Arc::new(OpenLog {
@@ -202,8 +205,9 @@ impl Log {
     }
 
     /// Appends `entries`. They can be read at once; `done` is called when they are durable. They
-    /// must continue where the log ends; the very first entry may have any index. Otherwise `done`
-    /// gets an `InvalidInput` error, and nothing is appended.
+    /// must continue where the log ends. Otherwise `done` gets an `InvalidInput` error, and nothing
+    /// is appended. A log that is empty and was never purged accepts any first index, but it can be
+    /// opened again only if that index is 0 or the gap before it was purged.
     pub fn append(&self, entries: Vec<Entry>, done: Done) {
         let encoded = self.encode(&entries);
         self.enqueue(done, |state| {
@@ -272,8 +276,8 @@ impl Log {
         self.decode(from, &encoded)
     }
 
-    /// Reads all entries in `range` that the log holds, if they are in memory and have no more than
-    /// `max_bytes` bytes. Never waits for the disk.
+    /// Reads all entries in `range` that the log holds. Returns `None` unless they are all in
+    /// memory and have no more than `max_bytes` bytes together. Never waits for the disk.
     #[must_use]
     pub fn read_recent(
         &self,
@@ -291,7 +295,7 @@ impl Log {
             .collect()
     }
 
-    /// The index of the first entry and the entries' bytes.
+    /// As [`Self::read`], but returns the index of the first entry and the encoded entries.
     fn read_encoded(
         &self,
         range: Range<u64>,
@@ -306,7 +310,7 @@ impl Log {
             let mut next = start;
             while next < end && taken < max_bytes.max(1) {
                 let (left, at_least_one) = (max_bytes.saturating_sub(taken), entries.is_empty());
-                let first_in_memory = state.recent.first;
+                let first_in_memory = state.recent.first_in_memory;
                 if next >= first_in_memory {
                     entries.extend(state.recent.collect(next..end, left, at_least_one));
                     break;
@@ -315,6 +319,7 @@ impl Log {
                 drop(state);
                 let read = file.read(next, end.min(first_in_memory), left, at_least_one);
                 state = self.queue().state();
+                // A truncation or a purge during the disk read may have removed these entries.
                 if state.recent.truncations != truncations || state.recent.begin > start {
                     continue 'again;
                 }
@@ -333,7 +338,8 @@ impl Log {
         }
     }
 
-    /// Reads a metadata record other than Raft's own, such as the node's identity.
+    /// Reads a metadata record other than Raft's own, such as the node's identity. It reads the
+    /// file, so it does not see a change that is only queued.
     ///
     /// # Errors
     /// When the file cannot be read.
@@ -393,7 +399,8 @@ impl Log {
         self.enqueue(done, |_| Ok(LogChange::Meta { name, value }));
     }
 
-    /// How many operations were queued, and how many of them are durable.
+    /// How many operations were queued, and how many of them are durable. A long purge counts as
+    /// durable before it is complete.
     #[must_use]
     pub fn work(&self) -> Work {
         self.queue().work()
@@ -464,7 +471,7 @@ impl OpenLog {
         while self.write_group() {}
     }
 
-    /// Writes one group of queued operations. Returns whether there was anything to do.
+    /// See [`ManualWriter::write`]. Does nothing and returns false if the log has a writer thread.
     fn write_group(&self) -> bool {
         match &self.mode {
             WriterMode::Thread(_) => false,

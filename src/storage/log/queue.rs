@@ -23,8 +23,8 @@ const MAX_ENTRIES: usize = 4096;
 /// should fit into half of redb's cache: beyond that, redb writes pages before the commit.
 const MAX_BYTES: u64 = 4 << 20;
 /// Shortest time between two saves of the committed position in direct writes to the file, where
-/// each save writes an extra page. An outdated position does no harm: a restarted node then waits
-/// for its leader to learn the current one.
+/// each save writes an extra page. An outdated position does no harm: a restarted node then
+/// learns the current one from its leader.
 const COMMITTED_SAVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A change to be written.
@@ -58,13 +58,14 @@ pub(super) struct WriteQueue {
     durable: AtomicU64,
 }
 
-/// The log with all queued operations included, and the operations that are not yet durable.
+/// The log with all queued operations included, and the operations that the writer has not taken.
 pub(super) struct QueuedLog {
     pub(super) recent: RecentEntries,
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
-    /// The value of `committed` in the file, and when it was saved.
+    /// The value of `committed` in the file.
     committed_flushed: Option<LogId>,
+    /// When `committed` was last saved in the file; `None` if not since the log was opened.
     committed_at: Option<Instant>,
     queue: VecDeque<Operation>,
     /// How many operations were queued so far.
@@ -79,7 +80,7 @@ pub(super) struct QueuedLog {
 pub(super) enum FlusherState {
     Idle,
     Busy,
-    /// The writer has not taken the result yet.
+    /// The job has ended, and the writer has not taken its result yet.
     Finished(JobResult),
 }
 
@@ -172,7 +173,9 @@ impl WriteQueue {
         self.file.enospc_retry.end();
     }
 
-    /// Waits until there is something to write; `None` when there never will be.
+    /// Waits until the writer has work, and takes the next group. The group is empty if the only
+    /// work is the flusher's result, or the next step of a running purge (`purging`). Returns
+    /// `None` once the log is closing and all work is done.
     pub(super) fn next_group(&self, purging: bool) -> Option<Group> {
         let mut state = self.state();
         loop {
@@ -210,8 +213,8 @@ impl QueuedLog {
     }
 
     fn has_work(&self, purging: bool) -> bool {
-        let next_step = purging && matches!(self.flusher_state, FlusherState::Idle);
-        next_step
+        let purge_step_is_due = purging && matches!(self.flusher_state, FlusherState::Idle);
+        purge_step_is_due
             || matches!(self.flusher_state, FlusherState::Finished(_))
             || !self.queue.is_empty()
     }
@@ -243,8 +246,8 @@ impl QueuedLog {
 
     /// Takes as much of the queue as one transaction may hold.
     pub(super) fn take_group(&mut self) -> Group {
-        let saved = |at: Instant| at.elapsed() < COMMITTED_SAVE_INTERVAL;
-        let due = !self.committed_at.is_some_and(saved);
+        let is_recent = |at: Instant| at.elapsed() < COMMITTED_SAVE_INTERVAL;
+        let due = !self.committed_at.is_some_and(is_recent);
         let mut group = Group {
             operations: Vec::new(),
             upto: self.count - self.queue.len() as u64,
@@ -271,20 +274,21 @@ impl LogChange {
     /// If `changes` only append entries, returns the index of the first entry and all the entries.
     /// Returns `Some(None)` if they change nothing, and `None` if one of them is not an append.
     pub(super) fn appended_entries(changes: &[Self]) -> Option<Option<(u64, Vec<&Encoded>)>> {
-        let mut found: Option<(u64, Vec<&Encoded>)> = None;
+        let mut appended: Option<(u64, Vec<&Encoded>)> = None;
         for change in changes {
             match change {
                 Self::Append { first, entries } => {
-                    let (_, all) = found.get_or_insert_with(|| (*first, Vec::new()));
+                    let (_, all) = appended.get_or_insert_with(|| (*first, Vec::new()));
                     all.extend(entries);
                 }
                 Self::Nothing => {}
                 _ => return None,
             }
         }
-        Some(found)
+        Some(appended)
     }
 
+    /// The number of entries that this change appends, and their bytes.
     fn size(&self) -> (usize, u64) {
         match self {
             Self::Append { entries, .. } => {
@@ -301,6 +305,8 @@ pub(super) struct Group {
     pub(super) operations: Vec<Operation>,
     /// The number of the last operation.
     pub(super) upto: u64,
+    /// The committed position when the group was taken from the queue.
     pub(super) committed: Option<LogId>,
+    /// Whether a direct write to the file also saves `committed`.
     pub(super) save_committed: bool,
 }

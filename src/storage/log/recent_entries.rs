@@ -2,10 +2,10 @@
 //!
 //! Invariants:
 //!
-//! - The log holds the entries from `begin` to `bounds.last`. Those below
-//!   `first` are in the file, those from `first` on are here.
-//! - Entries below `first` are durable in the file, and no waiting operation changes them. A purge
-//!   may remove them from the file, but it moves `begin` past them first. So readers can take these
+//! - The log holds the entries from `begin` to `bounds.last`. The entries from `first_in_memory`
+//!   on are in memory.
+//! - Older entries are durable in the file, and no queued operation changes them. A purge may
+//!   remove them from the file, but it moves `begin` past them first. So readers can take these
 //!   entries from the file and all others from memory, and never get an outdated entry.
 //! - An entry is evicted from memory only after it was written to the file. Being durable in the
 //!   WAL is not enough, because readers do not read the WAL.
@@ -21,7 +21,7 @@ use crate::format::raft_metadata::LogId;
 /// Bytes of recent entries that are kept: as many as the state machine and the followers need in
 /// normal operation, so that they do not read the file.
 pub(super) const RECENT_BYTES: u64 = 32 << 20;
-/// The approximate overhead of an entry in bytes, here and in the file.
+/// The approximate overhead of an entry in bytes, in memory and in the file.
 pub(super) const ENTRY_OVERHEAD: u64 = 32;
 
 /// An entry's bytes as they are in the file.
@@ -33,7 +33,7 @@ pub(super) struct RecentEntries {
     /// The index of the log's first entry, or of the next entry if the log is empty.
     pub(super) begin: u64,
     /// The index of `entries[0]`, or of the next entry if `entries` is empty.
-    pub(super) first: u64,
+    pub(super) first_in_memory: u64,
     /// How often entries were removed from the end. If this number changes during a read, the
     /// reader may have mixed removed entries with new ones, and must read again.
     pub(super) truncations: u64,
@@ -54,11 +54,11 @@ struct Recent {
 /// What a purge has to remove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purge {
-    /// Nothing: it was purged before.
+    /// Nothing: the log is already purged up to that position.
     Nothing,
-    /// The oldest entries.
+    /// The entries up to a position within the log, which may be its last entry.
     Oldest,
-    /// All entries; the log continues after a gap.
+    /// All entries, because the position is beyond the end of the log. The log continues after it.
     Everything,
 }
 
@@ -70,7 +70,7 @@ impl RecentEntries {
         Self {
             bounds,
             begin,
-            first: next,
+            first_in_memory: next,
             truncations: 0,
             entries: VecDeque::new(),
             bytes: 0,
@@ -79,8 +79,7 @@ impl RecentEntries {
         }
     }
 
-    /// The index that the next entry must have; `None` before the very first entry, which may have
-    /// any index.
+    /// The index that the next entry must have; `None` if the log is empty and was never purged.
     pub(super) fn next(&self) -> Option<u64> {
         self.bounds.last.map(|last| last.index.saturating_add(1))
     }
@@ -96,7 +95,7 @@ impl RecentEntries {
             self.sizes = EntrySizes::new(id.index..id.index, 0);
         }
         if self.entries.is_empty() {
-            self.first = id.index;
+            self.first_in_memory = id.index;
         }
         self.bounds.last = Some(id);
         let size = size_with_overhead(&bytes);
@@ -114,19 +113,19 @@ impl RecentEntries {
         if self.next().is_none_or(|next| from >= next) {
             return None;
         }
-        while self.first + self.entries.len() as u64 > from
+        while self.first_in_memory + self.entries.len() as u64 > from
             && let Some(entry) = self.entries.pop_back()
         {
             self.bytes -= size_with_overhead(&entry.bytes);
         }
-        self.first = self.first.min(from);
+        self.first_in_memory = self.first_in_memory.min(from);
         self.bounds.last = last;
         self.truncations += 1;
         self.sizes.truncate(from);
         Some(from)
     }
 
-    /// Removes the entries up to `upto`.
+    /// Removes the entries up to `upto`, inclusive.
     pub(super) fn purge(&mut self, upto: LogId) -> Purge {
         if self
             .bounds
@@ -136,13 +135,13 @@ impl RecentEntries {
             return Purge::Nothing;
         }
         let next = upto.index.saturating_add(1);
-        while self.first < next
+        while self.first_in_memory < next
             && let Some(entry) = self.entries.pop_front()
         {
             self.bytes -= size_with_overhead(&entry.bytes);
-            self.first += 1;
+            self.first_in_memory += 1;
         }
-        self.first = self.first.max(next);
+        self.first_in_memory = self.first_in_memory.max(next);
         self.begin = self.begin.max(next);
         self.bounds.last_purged = Some(upto);
         self.sizes.purge(next);
@@ -166,7 +165,7 @@ impl RecentEntries {
             && let Some(entry) = self.entries.pop_front()
         {
             self.bytes -= size_with_overhead(&entry.bytes);
-            self.first += 1;
+            self.first_in_memory += 1;
         }
     }
 
@@ -176,15 +175,15 @@ impl RecentEntries {
         range.start.max(self.begin)..range.end.min(end)
     }
 
-    /// The entries from `range`, which must begin at `first` or later: as many as fit into `max_bytes`
-    /// bytes, and at least one if `at_least_one`.
+    /// The entries from `range`, which must not begin before `first_in_memory`: as many as fit into
+    /// `max_bytes` bytes, and at least one if `at_least_one`.
     pub(super) fn collect(
         &self,
         range: Range<u64>,
         max_bytes: u64,
         at_least_one: bool,
     ) -> Vec<Encoded> {
-        let skip = usize::try_from(range.start - self.first).unwrap_or(usize::MAX);
+        let skip = usize::try_from(range.start - self.first_in_memory).unwrap_or(usize::MAX);
         let count = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
         let mut taken = 0;
         let entries = self.entries.iter().skip(skip).take(count);
@@ -195,8 +194,8 @@ impl RecentEntries {
         fitting.map(|(_, entry)| Arc::clone(&entry.bytes)).collect()
     }
 
-    /// All entries in `range` that the log holds, and the index of the first, if they are here and
-    /// have no more than `max_bytes` bytes.
+    /// All entries in `range` that the log holds, and the index of the first. `None` unless they
+    /// are all in memory and have no more than `max_bytes` bytes together.
     pub(super) fn read_all(
         &self,
         range: &Range<u64>,
@@ -206,7 +205,7 @@ impl RecentEntries {
         if start >= end {
             return Some((start, Vec::new()));
         }
-        if start < self.first {
+        if start < self.first_in_memory {
             return None;
         }
         let entries = self.collect(start..end, max_bytes, false);

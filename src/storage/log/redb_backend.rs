@@ -1,5 +1,5 @@
-//! The log's file as redb sees it: a write that finds no space is repeated (`enospc_retry`), and syncs
-//! are counted.
+//! The log's file as redb sees it: a write that finds no space is repeated (`enospc_retry`), and
+//! syncs are counted.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::telemetry::counters;
 pub(super) struct Backend {
     pub(super) file: Box<dyn StorageBackend>,
     pub(super) enospc_retry: Arc<EnospcRetry>,
-    /// How often the file was made durable.
+    /// How often the log's file and its WAL were synced. The WAL shares this counter.
     pub(super) syncs: Arc<AtomicU64>,
 }
 

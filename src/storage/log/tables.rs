@@ -16,7 +16,7 @@ pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(t
 /// [`META`] in a transaction that writes.
 pub(super) type MetaTable<'t> = Table<'t, &'static str, &'static [u8]>;
 
-/// The entry at `index` from its bytes.
+/// Decodes the entry that is stored under `index`. Fails if the entry itself has another index.
 pub(super) fn decode(path: &Path, index: u64, bytes: &[u8]) -> Result<Entry, LogError> {
     let entry = Entry::decode(bytes).map_err(|source| LogError::Entry {
         path: path.to_owned(),

@@ -17,22 +17,22 @@
 //! - If the file has a mark, the log is the file's content, followed by the complete records of the
 //!   marked epoch and of the next one. If the file has no mark, it holds the whole log, and a
 //!   leftover WAL is not replayed.
-//! - Records share no pages. So no page of a confirmed record is overwritten before the record is
+//! - Records share no pages. So no page of a durable record is overwritten before the record is
 //!   flushed.
 //! - At most two epochs are unflushed: the marked one and the next. The next one begins only when
 //!   all records of the marked one are durable.
 //! - Only appends of at most 256 KiB are written to the WAL. Everything else goes directly into the
 //!   file, after all records of the WAL (`writer`). So there is no gap between the entries of two
 //!   records.
-//! - A log that was closed has neither mark nor WAL: its file holds the whole log.
+//! - A log that was closed without an error has no mark: its file holds the whole log.
 //!
 //! What may fail, and what then holds:
 //!
 //! - The process is killed, or power is lost: the record that was being written fails its checksum,
-//!   and it was not confirmed. The next start flushes the complete records.
-//! - The WAL is missing, belongs to another log, or is newer than the log's file: confirmed entries
-//!   are missing, and the log does not open. (An older WAL of the same log cannot be distinguished
-//!   from a WAL to which nothing was written.)
+//!   and no caller was told that it is durable. The next start flushes the complete records.
+//! - The WAL is missing, belongs to another log, or is newer than the log's file: durable entries
+//!   may be missing, and the log does not open. (An older WAL of the same log cannot be
+//!   distinguished from a WAL to which nothing was written.)
 //! - The WAL cannot be created, or less than 64 MiB would be free beside it: the log continues
 //!   without a WAL, equally durable but slower.
 
@@ -58,33 +58,32 @@ use crate::telemetry::counters;
 
 /// The key of the mark in the metadata table of the log's file.
 pub(super) const MARK: &str = crate::format::entry::WAL_MARK;
-/// The name of the record that holds the id of the WAL that was flushed last.
+/// The key, in the same table, of the id of the last WAL that was flushed completely.
 pub(super) const FLUSHED: &str = crate::format::entry::WAL_FLUSHED;
 
 /// Records begin at multiples of this, so that no two share a page.
 const PAGE: usize = 4096;
-/// The maximum size of a record. Data in the WAL is written twice: here, and later into the log's
-/// file. Above this size, it is faster to write the data directly into the log's file.
+/// The maximum size of a record. Data in the WAL is written twice: to the WAL, and later to the
+/// log's file. Above this size, it is faster to write the data only to the log's file.
 const MAX_RECORD_BYTES: usize = 256 << 10;
-/// The maximum length of a WAL.
+/// A start reads at most this much of a WAL. A real WAL is shorter.
 const MAX_WAL_BYTES: u64 = 128 << 20;
 /// A new WAL is filled with these zeros, one chunk at a time.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
-/// What the file says about the WAL.
+/// What the log's file says about its WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
     /// A random number, drawn when the WAL was made. Records with another id belong to another WAL.
     id: u64,
-    /// The first epoch that is not in the file.
+    /// The first epoch that is not in the log's file.
     epoch: u64,
-    /// Bytes of a segment.
-    segment: u64,
+    segment_bytes: u64,
 }
 
 impl Mark {
     pub(super) fn encode(self) -> Vec<u8> {
-        let numbers = [self.id, self.epoch, self.segment];
+        let numbers = [self.id, self.epoch, self.segment_bytes];
         numbers.iter().flat_map(|n| n.to_le_bytes()).collect()
     }
 
@@ -98,7 +97,7 @@ impl Mark {
         Some(Self {
             id: u64::from_le_bytes(id),
             epoch: u64::from_le_bytes(epoch),
-            segment: u64::from_le_bytes(segment),
+            segment_bytes: u64::from_le_bytes(segment),
         })
     }
 }
@@ -120,8 +119,9 @@ fn checksum(record: &[u8]) -> u64 {
 pub(super) struct Wal {
     file: Box<dyn StorageBackend>,
     mark: Mark,
-    /// The epoch that is being written, and where its next record goes.
+    /// The epoch that is being written.
     epoch: u64,
+    /// Where the next record goes, counted from the beginning of the epoch's segment.
     offset: u64,
     /// The buffer in which each record is built.
     record: Vec<u8>,
@@ -159,7 +159,7 @@ impl Wal {
         let mark = Mark {
             id: rand::random(),
             epoch: 1,
-            segment,
+            segment_bytes: segment,
         };
         Ok(Self {
             file,
@@ -171,7 +171,7 @@ impl Wal {
         })
     }
 
-    /// The mark that the log's file needs before the first record is written here.
+    /// The mark that the log's file needs before the first record is written to this WAL.
     pub(super) fn mark(&self) -> Mark {
         self.mark
     }
@@ -184,7 +184,7 @@ impl Wal {
         }
     }
 
-    /// Begins the next epoch in the other segment, which is completely flushed.
+    /// Begins the next epoch in the other segment, which must be completely flushed.
     pub(super) fn rotate(&mut self) {
         self.epoch += 1;
         self.offset = 0;
@@ -192,14 +192,14 @@ impl Wal {
 
     /// Whether these entries are small enough for a record.
     pub(super) fn accepts(&self, entries: &[&Encoded]) -> bool {
-        let size = size(entries);
-        size <= MAX_RECORD_BYTES && size.next_multiple_of(PAGE) as u64 <= self.mark.segment
+        let size = record_bytes(entries);
+        size <= MAX_RECORD_BYTES && size.next_multiple_of(PAGE) as u64 <= self.mark.segment_bytes
     }
 
     /// Whether these entries still fit into this epoch. An empty epoch has room for any entries
     /// that pass `accepts`.
     pub(super) fn has_room(&self, entries: &[&Encoded]) -> bool {
-        self.offset + size(entries).next_multiple_of(PAGE) as u64 <= self.mark.segment
+        self.offset + record_bytes(entries).next_multiple_of(PAGE) as u64 <= self.mark.segment_bytes
     }
 
     /// Writes a record, which must fit into this epoch. Returns true once the record is durable.
@@ -211,7 +211,7 @@ impl Wal {
         committed: Option<LogId>,
     ) -> io::Result<bool> {
         self.encode(first, entries, committed);
-        let at = self.epoch % 2 * self.mark.segment + self.offset;
+        let at = self.epoch % 2 * self.mark.segment_bytes + self.offset;
         match self.file.write(at, &self.record) {
             Err(error) if durable::is_full(&error) => return Ok(false),
             written => written?,
@@ -256,8 +256,8 @@ impl Wal {
     }
 }
 
-/// Bytes of a record with these entries.
-fn size(entries: &[&Encoded]) -> usize {
+/// The size of a record with these entries, without padding.
+fn record_bytes(entries: &[&Encoded]) -> usize {
     let bytes = entries.iter().map(|entry| size_of::<u64>() + entry.len());
     HEADER + bytes.sum::<usize>()
 }
@@ -267,11 +267,12 @@ fn size(entries: &[&Encoded]) -> usize {
 pub(super) struct Unflushed {
     /// Index and bytes of each entry.
     pub(super) entries: Vec<(u64, Encoded)>,
-    /// The committed position that the last record has, if there is a record.
+    /// The committed position in the last record; the outer `None` if there is no record.
     pub(super) committed: Option<Option<LogId>>,
 }
 
-/// Records in the file that its WAL is completely flushed and must not be replayed.
+/// Removes the mark, because the WAL is completely flushed and must not be replayed. Saves the
+/// WAL's id under [`FLUSHED`].
 pub(super) fn retire(meta: &mut MetaTable<'_>) -> Result<(), redb::Error> {
     let id = meta
         .remove(MARK)?
@@ -282,9 +283,9 @@ pub(super) fn retire(meta: &mut MetaTable<'_>) -> Result<(), redb::Error> {
     Ok(())
 }
 
-/// Detects that the log's file, which has no mark, was replaced with an older copy. That is the
-/// case if a WAL beside it has entries after `last`, the file's last entry, and the id of that WAL
-/// is not `flushed`, the id of the WAL that the file received last.
+/// Fails if the log's file, which has no mark, was replaced with an older copy. That is the case if
+/// a segment of the WAL begins after `last`, the file's last entry, and the WAL's id is not
+/// `flushed`, the value of [`FLUSHED`] in the file.
 pub(super) fn require_flushed(
     path: &Path,
     last: Option<LogId>,
@@ -328,7 +329,7 @@ pub(super) fn require_flushed(
 /// Reads the entries after `last` from the WAL of the log at `path`.
 ///
 /// # Errors
-/// When the WAL is missing, cannot be read, or does not continue this log.
+/// When the WAL is missing, is damaged, cannot be read, or does not continue this log.
 pub(super) fn unflushed(
     path: &Path,
     disk: &dyn Disk,
@@ -338,7 +339,7 @@ pub(super) fn unflushed(
     let wal = names::raft_log_wal(path);
     let damaged = |what: &str| error::damaged(path, format!("{what} ({})", wal.display()));
     let mark = Mark::decode(mark)
-        .ok_or_else(|| damaged("its record of the write-ahead log is invalid"))?;
+        .ok_or_else(|| damaged("the mark that names its write-ahead log is invalid"))?;
     let open_error = |error: io::Error| error::cannot_open(path, error.into());
     let opened = match durable::open_to_write(&wal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -351,7 +352,7 @@ pub(super) fn unflushed(
     let opened = FileBackend::new(opened).map_err(|error| open_error(io::Error::other(error)))?;
     let opened = disk.attach(DiskFile::Wal, opened);
     let length = opened.len().map_err(open_error)?;
-    if length > MAX_WAL_BYTES || mark.segment.checked_mul(2) != Some(length) {
+    if length > MAX_WAL_BYTES || mark.segment_bytes.checked_mul(2) != Some(length) {
         return Err(damaged(
             "confirmed entries are missing: its write-ahead log has the wrong length",
         ));
@@ -373,7 +374,7 @@ pub(super) fn unflushed(
             ));
         }
     }
-    let mut found = Unflushed::default();
+    let mut unflushed = Unflushed::default();
     let mut next = last.map(|last| last.index.saturating_add(1));
     for epoch in [mark.epoch, mark.epoch.saturating_add(1)] {
         let of_epoch = |record: &WalRecord<'_>| (record.id, record.epoch) == (mark.id, epoch);
@@ -388,10 +389,10 @@ pub(super) fn unflushed(
             }
             for (index, entry) in (record.first..).zip(record.entries) {
                 decode(path, index, entry)?;
-                found.entries.push((index, entry.into()));
+                unflushed.entries.push((index, entry.into()));
                 next = Some(index.saturating_add(1));
             }
-            found.committed = Some(record.committed);
+            unflushed.committed = Some(record.committed);
             rest = &rest[record.padded_bytes..];
         }
         // A record is written only once the earlier records are durable. So a complete record after
@@ -403,7 +404,7 @@ pub(super) fn unflushed(
             ));
         }
     }
-    Ok(found)
+    Ok(unflushed)
 }
 
 /// A complete record.

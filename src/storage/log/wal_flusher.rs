@@ -1,5 +1,7 @@
 //! Background jobs of the writer: creating the WAL, and flushing one segment of it. They run in
-//! parallel with the writer, so that an operation waits for nothing but the fdatasync of the WAL.
+//! parallel with the writer, so that an append normally waits only for the fdatasync of the WAL.
+//! The writer waits for a running flush when the other segment is full too, and before it writes
+//! directly into the log's file.
 
 use std::io;
 use std::sync::Arc;
@@ -30,13 +32,13 @@ pub(super) enum FlusherJob {
 /// The changes that go into the file in one transaction.
 pub(super) struct FlushBatch {
     pub(super) changes: Vec<LogChange>,
-    /// How many operations the file holds afterwards.
-    pub(super) upto: u64,
+    /// The number of the last operation that the file holds afterwards.
+    pub(super) last_operation: u64,
     /// The committed position, if it is to be saved.
     pub(super) committed: Option<Option<LogId>>,
     /// The last entry that the running purge has to remove.
     pub(super) purge: Option<LogId>,
-    /// The mark that the file has afterwards.
+    /// The mark that the file has afterwards; `None` if the log then has no WAL.
     pub(super) mark: Option<Mark>,
 }
 
@@ -61,7 +63,9 @@ impl FlushBatch {
             }
         });
         let purged = written.map_err(|error| LogError::of("write to", &queue.file.path, error))?;
-        queue.state().mark_flushed(self.upto, self.committed);
+        queue
+            .state()
+            .mark_flushed(self.last_operation, self.committed);
         Ok(purged)
     }
 }
@@ -90,7 +94,7 @@ impl WalFlusher {
         let (jobs, receiver) = channel::<FlusherJob>();
         let (queue, disk) = (Arc::clone(&self.queue), Arc::clone(&self.disk));
         let work = move || {
-            queue.file.enospc_retry.begin();
+            queue.file.enospc_retry.register_thread();
             for job in receiver {
                 let result = job.run(&queue, disk.as_ref());
                 queue.state().flusher_state = FlusherState::Finished(result);
@@ -101,7 +105,8 @@ impl WalFlusher {
         Ok(())
     }
 
-    /// Starts a job. The previous job must have ended.
+    /// Starts a job, or stores it for `run_pending_job` if the flusher has no thread. The result of
+    /// the previous job must have been taken.
     pub(super) fn submit(&mut self, job: FlusherJob) {
         self.queue.state().flusher_state = FlusherState::Busy;
         self.job = match &self.thread {
@@ -110,7 +115,7 @@ impl WalFlusher {
         };
     }
 
-    /// Runs the waiting job on this thread. Returns whether there was one.
+    /// Runs the pending job on the caller's thread. Returns whether there was one.
     pub(super) fn run_pending_job(&mut self) -> bool {
         let Some(job) = self.job.take() else {
             return false;
@@ -134,8 +139,8 @@ impl WalFlusher {
         matches!(self.queue.state().flusher_state, FlusherState::Idle)
     }
 
-    /// Takes the result of the last job; `None` if there is none yet. With `wait`, a running job is
-    /// waited for.
+    /// Takes the result of the last job; `None` if no result is waiting. With `wait`, first waits
+    /// for a running job.
     pub(super) fn take_result(&mut self, wait: bool) -> Option<JobResult> {
         if wait {
             self.run_pending_job();
@@ -146,8 +151,8 @@ impl WalFlusher {
         }
         match std::mem::replace(&mut state.flusher_state, FlusherState::Idle) {
             FlusherState::Finished(result) => Some(result),
-            before => {
-                state.flusher_state = before;
+            idle_or_busy => {
+                state.flusher_state = idle_or_busy;
                 None
             }
         }
@@ -194,7 +199,8 @@ fn apply(tables: &mut Tables<'_>, change: &LogChange) -> Result<(), redb::Error>
     Ok(())
 }
 
-/// Removes some entries up to `upto`, and records the purged position. True when none is left.
+/// Removes the oldest [`PURGE_STEP`] entries, but none after `upto`, and saves the purged position.
+/// Returns whether the purge has reached `upto`.
 fn purge_step(tables: &mut Tables<'_>, upto: LogId) -> Result<bool, redb::Error> {
     let first = tables.entries.first()?.map(|(index, _)| index.value());
     let last = first.map(|first| first.saturating_add(PURGE_STEP - 1));

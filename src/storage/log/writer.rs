@@ -1,15 +1,15 @@
 //! The thread that makes operations durable.
 //!
-//! It takes all queued operations, makes them durable with one fdatasync, and calls their `done`.
-//! Meanwhile the next group accumulates. Entries are written to the WAL, and flushed when a segment
-//! of it is full. Everything else goes into the file in one transaction, after the entries that are
-//! not yet flushed.
+//! It takes a group of queued operations, makes them durable with one fdatasync, and calls their
+//! `done`. Meanwhile the next group accumulates. A small group that only appends is written to the
+//! WAL, if there is one, and is flushed later. Any other group goes into the log's file in one
+//! transaction, after the entries that are not yet flushed.
 //!
 //! A long purge is done in pieces, so that no other operation has to wait for all of it. Each piece
 //! is part of a flush, and records how far the purge got. Later operations may become durable
 //! before the purge is complete. That does no harm: a purge removes entries at the other end of the
-//! log. The exception is a purge of all entries (`Clear`), after which the log continues with a
-//! gap. It is written in the order of the queue.
+//! log. The exception is a purge beyond the end of the log (`Clear`). It is written in the order of
+//! the queue, because entries that overtook it would follow a gap, and such a log does not open.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,12 +33,12 @@ const WAL_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of the WAL.
 enum WalState {
-    /// There is no WAL, and the next attempt to create one is not before this time.
+    /// There is no WAL. After a failed attempt to create one, holds the time of the next attempt.
     Absent(Option<Instant>),
     Creating,
-    /// Its mark is not yet in the file.
+    /// The WAL exists, but its mark is not yet in the log's file.
     Created(Wal),
-    /// Entries are written to it.
+    /// The log's file has the mark, so entries can be written to the WAL.
     Active(Wal),
 }
 
@@ -50,18 +50,19 @@ pub(super) struct QueueWriter {
     /// Changes that are in the WAL and whose flush has not started yet.
     unflushed: Vec<LogChange>,
     /// The number of the last operation that is in the WAL or in the file.
-    upto: u64,
+    last_operation: u64,
     /// The committed position when that operation was taken from the queue.
     committed: Option<LogId>,
     /// How many groups were written.
     groups: u64,
-    /// Where the running purge is to end, and the callbacks that wait for it.
+    /// The last entry that the running purge has to remove.
     purging: Option<LogId>,
+    /// The callbacks that wait for the running purge.
     purge_waiters: Vec<Done>,
-    /// The callbacks of the current group: of its purges, until they join `purge_waiters`, and of
-    /// its other operations. They are fields, not local variables, so that `fail` can still call
-    /// them after a panic.
+    /// The callbacks of the current group's purges, until they join `purge_waiters`. They are in a
+    /// field, not in a local variable, so that `fail` can still call them after a panic.
     group_purge_waiters: Vec<Done>,
+    /// The callbacks of the current group's other operations; in a field for the same reason.
     group_waiters: VecDeque<Done>,
     closed: bool,
 }
@@ -73,7 +74,7 @@ impl QueueWriter {
             queue,
             wal_state: WalState::Absent(None),
             unflushed: Vec::new(),
-            upto: 0,
+            last_operation: 0,
             committed: None,
             groups: 0,
             purging: None,
@@ -96,7 +97,7 @@ impl QueueWriter {
     }
 
     fn write_until_closed(&mut self) -> Result<(), LogError> {
-        self.queue.file.enospc_retry.begin();
+        self.queue.file.enospc_retry.register_thread();
         if let Err(error) = self.flusher.start_thread() {
             let path = &self.queue.file.path;
             let error = LogError::of("start a thread for", path, error.into());
@@ -108,7 +109,8 @@ impl QueueWriter {
         self.close()
     }
 
-    /// Writes one group of queued operations, if there is any.
+    /// Writes one group of queued operations. If there is none, runs the flusher's pending job.
+    /// Returns whether there was anything to do.
     pub(super) fn write_group(&mut self) -> bool {
         match self.queue.try_next_group(self.purging.is_some()) {
             Some(group) => self.commit_group(group),
@@ -140,7 +142,7 @@ impl QueueWriter {
         let committed = self.unflushed_committed();
         let wal_state = std::mem::replace(&mut self.wal_state, WalState::Absent(None));
         if committed.is_some() || matches!(wal_state, WalState::Active(_)) {
-            self.write_to_file(Vec::new(), self.upto, committed)?;
+            self.write_to_file(Vec::new(), self.last_operation, committed)?;
         }
         Ok(())
     }
@@ -166,7 +168,7 @@ impl QueueWriter {
             self.group_waiters.push_back(done);
         }
         let began = Instant::now();
-        let remaining = self
+        let for_file = self
             .check_not_failed()
             .and_then(|()| self.write_to_wal(changes, group.committed));
         // Set `purging` only after `write_to_wal`. That call may start a flush that contains only
@@ -174,7 +176,7 @@ impl QueueWriter {
         // this group.
         self.purging = purge.or(self.purging);
         self.purge_waiters.append(&mut self.group_purge_waiters);
-        let written = remaining.and_then(|rest| match rest {
+        let written = for_file.and_then(|changes| match changes {
             Some(changes) => {
                 let committed = group.save_committed.then_some(group.committed);
                 self.write_to_file(changes, group.upto, committed)
@@ -186,7 +188,7 @@ impl QueueWriter {
         }
         match written {
             Ok(()) => {
-                (self.upto, self.committed) = (group.upto, group.committed);
+                (self.last_operation, self.committed) = (group.upto, group.committed);
                 self.queue.mark_durable(group.upto);
                 self.groups += 1;
                 while let Some(done) = self.group_waiters.pop_front() {
@@ -198,7 +200,8 @@ impl QueueWriter {
         }
     }
 
-    /// Writes new entries to the WAL. Returns the changes that must go directly into the file.
+    /// Writes `changes` to the WAL, and returns `None` once they are durable. If the WAL cannot
+    /// take them, returns all of them: they must then go directly into the log's file.
     fn write_to_wal(
         &mut self,
         changes: Vec<LogChange>,
@@ -244,7 +247,7 @@ impl QueueWriter {
     fn write_to_file(
         &mut self,
         changes: Vec<LogChange>,
-        upto: u64,
+        last_operation: u64,
         committed: Option<Option<LogId>>,
     ) -> Result<(), LogError> {
         if matches!(self.wal_state, WalState::Active(_)) {
@@ -260,7 +263,7 @@ impl QueueWriter {
         all.extend(changes);
         let batch = FlushBatch {
             changes: all,
-            upto,
+            last_operation,
             committed,
             purge: self.purging,
             mark,
@@ -285,7 +288,7 @@ impl QueueWriter {
         if let WalState::Active(wal) = &mut self.wal_state {
             let batch = FlushBatch {
                 changes: std::mem::take(&mut self.unflushed),
-                upto: self.upto,
+                last_operation: self.last_operation,
                 // The committed position of the last written group. The current position may refer
                 // to an entry that is not part of this flush.
                 committed: Some(self.committed),
@@ -317,7 +320,7 @@ impl QueueWriter {
         }
     }
 
-    /// Takes the flusher's result, if there is one. With `wait`, a running job is waited for.
+    /// Takes the flusher's result, if there is one. With `wait`, first waits for a running job.
     fn take_flusher_result(&mut self, wait: bool) {
         match self.flusher.take_result(wait) {
             None => {}

@@ -8,13 +8,13 @@
 //!
 //! | what a file could do | what prevents it |
 //! |---|---|
-//! | ask for gigabytes by its header; have redb read all of it for each of thousands of tables | before redb reads anything, the header, the list of tables, the first page of each and redb's own trees are checked |
+//! | claim a size of gigabytes in its header; make redb read the whole file again for each of thousands of tables | before redb reads anything, this module checks the header, the list of tables, the first page of each table, and redb's own trees |
 //! | refer to a page of gigabytes, for which redb allocates the memory before it reads | every branch page is checked when redb reads it |
-//! | have redb panic | the panic becomes an error |
+//! | make redb panic | the panic becomes an error |
 //!
-//! So a malformed file causes an error, with little use of memory and stack. Opening a file that was
-//! closed reads only a few pages. redb repairs a file that was not closed, and then also verifies the
-//! checksums of the rows. Otherwise nothing verifies these checksums before a row is read.
+//! So a malformed file causes an error, with little use of memory and stack. Opening a file that
+//! was closed reads only a few pages. redb repairs a file that was not closed, and then also
+//! verifies the checksums of the rows. In a file that was closed, these checksums are not verified.
 
 use std::io;
 use std::mem::ManuallyDrop;
@@ -64,10 +64,10 @@ impl Deref for Opened {
 }
 
 impl Opened {
-    /// Closes it so that the next open has nothing to repair.
+    /// Closes the database so that the next open has nothing to repair.
     pub(in crate::storage) fn close(self) -> Result<(), redb::Error> {
         let mut database = ManuallyDrop::new(self);
-        // SAFETY: it is taken once, since `drop` is not called.
+        // SAFETY: the database is taken only once, because `Opened::drop` does not run.
         let database = unsafe { ManuallyDrop::take(&mut database.0) };
         contained(|| Ok(database.close()?))
     }
@@ -75,13 +75,14 @@ impl Opened {
 
 impl Drop for Opened {
     fn drop(&mut self) {
-        // SAFETY: nothing uses it after this.
+        // SAFETY: nothing uses `self.0` after `drop`.
         let database = unsafe { ManuallyDrop::take(&mut self.0) };
         let _ = contained(|| Ok(database.close()?));
     }
 }
 
-/// Opens the database in `file`, which must not be empty. One that was not closed is repaired.
+/// Opens the database in `file`, which must not be empty. Repairs it if it was not closed. Ends
+/// with [`commit_empty`], so the caller may write at once.
 pub(in crate::storage) fn open(
     file: impl StorageBackend,
     cache_bytes: usize,
@@ -95,7 +96,9 @@ pub(in crate::storage) fn open(
         let database = builder
             .set_cache_size(cache_bytes)
             .create_with_backend(file)?;
-        Ok(Opened(ManuallyDrop::new(database)))
+        let opened = Opened(ManuallyDrop::new(database));
+        commit_empty(&opened)?;
+        Ok(opened)
     });
     opened.map_err(|error| match error {
         // `CheckedFile` can report damage only as an I/O error. Report it as corruption, because
@@ -107,12 +110,12 @@ pub(in crate::storage) fn open(
     })
 }
 
-/// Makes an empty one-phase commit. Call it after opening a file, before the first real write.
+/// Makes an empty one-phase commit.
 ///
 /// redb closes and repairs a file with a two-phase commit. A crash in the commit that follows can
 /// leave a header that looks as if a bit had flipped. [`Header::commit`] refuses such a header,
 /// unless the interrupted commit changed no data. So the first commit must be empty.
-pub(in crate::storage) fn commit_empty(database: &Database) -> Result<(), redb::Error> {
+fn commit_empty(database: &Database) -> Result<(), redb::Error> {
     Ok(database.begin_write()?.commit()?)
 }
 
@@ -167,8 +170,8 @@ pub(in crate::storage) fn exit(error: &redb::Error) -> Exit {
 fn check(file: &dyn StorageBackend) -> io::Result<()> {
     let length = file.len()?;
     let mut bytes = [0; HEADER_BYTES];
+    // If the header is incomplete or cannot be parsed, redb reports the error itself.
     if length < HEADER_BYTES as u64 {
-        // redb reports this error itself.
         return Ok(());
     }
     file.read(0, &mut bytes)?;
@@ -213,7 +216,7 @@ macro_rules! forward_close_and_locks {
 }
 pub(in crate::storage) use forward_close_and_locks;
 
-/// A file that is checked before redb first reads it, and whose branch pages are checked on each read.
+/// A file that is checked before redb first reads it. Its branch pages are checked on each read.
 #[derive(Debug)]
 struct CheckedFile<F> {
     file: F,
@@ -231,9 +234,10 @@ impl<F: StorageBackend> StorageBackend for CheckedFile<F> {
             check(&self.file)?;
         }
         self.file.read(offset, out)?;
-        let next = redb_tree::longest_child(out);
-        if next > SHORT_PAGE_BYTES && next > self.file.len()?.min(LONGEST_PAGE_BYTES) {
-            return Err(Damage::HugePage(next).into());
+        let child_bytes = redb_tree::longest_child(out);
+        if child_bytes > SHORT_PAGE_BYTES && child_bytes > self.file.len()?.min(LONGEST_PAGE_BYTES)
+        {
+            return Err(Damage::HugePage(child_bytes).into());
         }
         Ok(())
     }

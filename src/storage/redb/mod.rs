@@ -5,10 +5,11 @@
 //!   batch durable. But then an error such as a full disk would undo *earlier* batches too, and
 //!   redb would reuse no page before the next durable commit.
 //! - After one failed read or write redb refuses everything else (`PreviousIo`). The next operation
-//!   then opens the database again and finds what was committed. A full disk should not cause such
-//!   a failure: free space is checked before a transaction begins.
+//!   then opens the database again and finds what was committed, unless a sync has failed
+//!   (`sync_failed`). A full disk should not cause such a failure: free space is checked before a
+//!   transaction begins.
 //! - A snapshot is installed as a new file. That file is opened before it gets its final name, so
-//!   that nothing can fail after the rename, which is the commit point.
+//!   that the engine has an open database after the rename, which is the commit point.
 //! - Before the engine replaces or reopens its file, it checks that the path still names that file
 //!   ([`ExaminedFile`]). It does not touch a file that another program has put there.
 
@@ -26,8 +27,8 @@ use parking_lot::{Mutex, RwLock};
 use redb::backends::FileBackend;
 use redb::{Database, ReadableDatabase as _, TableDefinition};
 
-use self::check_and_open::{Opened, commit_empty, contained, missing_table};
-use self::scan::{Row, each_row, records};
+use self::check_and_open::{Opened, contained, missing_table};
+use self::scan::{Row, each_row, metadata_records};
 use self::write::RedbRows;
 use super::apply::{self, MetadataChange};
 use super::digest::Digesting;
@@ -49,14 +50,14 @@ use crate::statefile::writer;
 
 const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(tables::KV);
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::META);
-/// The client's key and the record.
+/// The client's key and the encoded record of an idempotent write.
 type IdempotencyRow = (&'static str, &'static [u8]);
 const IDEMPOTENCY: TableDefinition<'_, u64, IdempotencyRow> =
     TableDefinition::new(tables::IDEMPOTENCY);
 const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
     TableDefinition::new(tables::IDEMPOTENCY_KEYS);
 
-/// Memory for cached pages; redb would take 1 GiB.
+/// Memory for cached pages; redb's default is 1 GiB.
 const CACHE_BYTES: usize = 64 << 20;
 /// Space that must be free before a transaction begins: for the tree's pages that a batch of small
 /// writes changes, and for the growth of the file. On a small file system, half of the reserve of
@@ -76,8 +77,8 @@ pub(super) struct RedbEngine {
     file: Mutex<ExaminedFile>,
     state: RwLock<DatabaseState>,
     applied: RwLock<Applied>,
-    /// Locked for reading while a snapshot or a digest is made, for writing while the file is
-    /// exchanged.
+    /// Locked for reading while a snapshot or a digest is made, and for writing while
+    /// `install_snapshot` replaces the file.
     snapshots: RwLock<()>,
     stop: Arc<AtomicBool>,
     /// Set when a commit did not reach the disk. This process must then not reopen the file: it
@@ -94,16 +95,14 @@ enum DatabaseState {
 }
 
 impl RedbEngine {
-    /// Opens an existing file; one that was not closed is repaired in place.
+    /// Opens an existing file. Repairs it in place if it was not closed.
     pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
         if durable::metadata(path).is_ok_and(|metadata| metadata.len() <= READ_AGAIN_BYTES) {
             // The previous process may have died in a failed sync. The page cache would still hold
             // data that never reached the disk.
-            durable::read_again(path);
+            durable::reload_page_cache(path);
         }
         let (database, file) = open(path)?;
-        contained(|| commit_empty(&database))
-            .map_err(|source| StorageError::redb("write", path, source))?;
         let applied = read_applied(&database, path)?;
         durable::watch(path)?;
         Ok(Self {
@@ -187,15 +186,15 @@ impl RedbEngine {
     /// Fails if the disk is nearly full. This is checked first, because after a failed write redb
     /// would have to be opened again.
     fn require_space(&self, entries: &[Entry]) -> Result<(), StorageError> {
-        let Some(found) = disk_reserve::free(durable::parent(&self.path)) else {
+        let Some(space) = disk_reserve::free(durable::parent(&self.path)) else {
             return Ok(());
         };
         let bytes = |entry: &Entry| match &entry.payload {
             Payload::Normal(request) => request.bytes() as u64,
             Payload::Blank | Payload::Membership(_) => 0,
         };
-        let rows = GROWTH * entries.iter().map(bytes).sum::<u64>();
-        if found.free >= RESERVE_BYTES.min(found.reserved / 2) + rows {
+        let row_bytes = GROWTH * entries.iter().map(bytes).sum::<u64>();
+        if space.free >= RESERVE_BYTES.min(space.reserved / 2) + row_bytes {
             return Ok(());
         }
         let full = std::io::Error::from(std::io::ErrorKind::StorageFull);
@@ -205,9 +204,13 @@ impl RedbEngine {
 
 /// Opens the database at `path`, and a second handle that identifies its file by inode.
 fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
-    let failed = |source: redb::Error| StorageError::OpenRedb {
-        path: path.to_owned(),
-        source: Box::new(source),
+    let failed = |source: redb::Error| match &source {
+        // Opening writes to the file. A full disk is no sign of damage.
+        redb::Error::Io(why) if durable::is_full(why) => StorageError::redb("write", path, source),
+        _ => StorageError::OpenRedb {
+            path: path.to_owned(),
+            source: Box::new(source),
+        },
     };
     let open = || -> Result<_, redb::Error> {
         let examined = ExaminedFile::new(durable::open(path)?)?;
@@ -224,7 +227,8 @@ fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
     if !is_same {
         return Err(StorageError::Replaced(path.to_owned()));
     }
-    // A repair can lose all tables of a damaged file. That must not count as an empty state machine.
+    // A repair can lose all tables of a damaged file. That must not count as an empty state
+    // machine.
     let missing = contained(|| missing_table(&database.begin_read()?, [tables::KV, tables::META]));
     match missing.map_err(failed)? {
         Some(table) => Err(StorageError::NoTable {
@@ -236,7 +240,7 @@ fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
 }
 
 fn read_applied(database: &Database, path: &Path) -> Result<Applied, StorageError> {
-    let records = contained(|| records(&database.begin_read()?));
+    let records = contained(|| metadata_records(&database.begin_read()?));
     let records = records.map_err(|source| StorageError::redb("read", path, source))?;
     Ok(Applied::from(&Metadata::new(records)?))
 }
@@ -293,9 +297,9 @@ impl StateMachine for RedbEngine {
             let committed = write.commit().map_err(redb::Error::from);
             // Set `sync_failed` while the lock on `state` is held, so that no other thread can
             // reopen the file first.
-            let failed =
+            let sync_failed =
                 matches!(&committed, Err(redb::Error::Io(error)) if !durable::is_full(error));
-            self.sync_failed.store(failed, Ordering::Release);
+            self.sync_failed.store(sync_failed, Ordering::Release);
             committed
         });
         if let Err(error) = written {
@@ -323,7 +327,7 @@ impl StateMachine for RedbEngine {
         let _blocks_install = self.snapshots.read();
         let read = self.with("read", |database| Ok(database.begin_read()?))?;
         let failed = |source| self.failed("read", source);
-        let metadata = Metadata::new(contained(|| records(&read)).map_err(failed)?)?;
+        let metadata = Metadata::new(contained(|| metadata_records(&read)).map_err(failed)?)?;
         let applied = Applied::from(&metadata);
         snapshot_file::write(to, &metadata, &self.stop, |sender| {
             let take = |row: Row<'_>| match row {
@@ -346,7 +350,7 @@ impl StateMachine for RedbEngine {
         let read = self.with("read", |database| Ok(database.begin_read()?))?;
         on_view_taken();
         let failed = |source| self.failed("read", source);
-        let metadata = Metadata::new(contained(|| records(&read)).map_err(failed)?)?;
+        let metadata = Metadata::new(contained(|| metadata_records(&read)).map_err(failed)?)?;
         let mut digesting = Digesting::new([stop, &self.stop]);
         let take = |row: Row<'_>| match row {
             Row::Pair(key, value) => digesting.pair(key, value).is_ok(),

@@ -7,8 +7,9 @@ use redb::{AccessGuard, ReadTransaction, ReadableTable as _};
 use super::check_and_open::contained;
 use super::{IDEMPOTENCY, IdempotencyRow, KV, META};
 
-/// All metadata records.
-pub(super) fn records(read: &ReadTransaction) -> Result<BTreeMap<String, Vec<u8>>, redb::Error> {
+pub(super) fn metadata_records(
+    read: &ReadTransaction,
+) -> Result<BTreeMap<String, Vec<u8>>, redb::Error> {
     let mut records = BTreeMap::new();
     for row in read.open_table(META)?.iter()? {
         let (key, value) = row?;
@@ -19,17 +20,17 @@ pub(super) fn records(read: &ReadTransaction) -> Result<BTreeMap<String, Vec<u8>
     Ok(records)
 }
 
-/// Fails unless `key` is greater than the previous key, `before`. In a damaged file, several
-/// branches may refer to the same child page, and a scan could then be endless. Such a scan repeats
-/// keys, so this check ends it.
-fn require_order<K: Ord + Copy>(before: Option<K>, key: K) -> Result<(), redb::Error> {
-    match before.is_none_or(|before| before < key) {
+/// Fails unless `key` is greater than the `previous` key. In a damaged file, several branches may
+/// refer to the same child page, and a scan could then be endless. Such a scan repeats keys, so
+/// this check ends it.
+fn require_order<K: Ord + Copy>(previous: Option<K>, key: K) -> Result<(), redb::Error> {
+    match previous.is_none_or(|previous| previous < key) {
         true => Ok(()),
         false => Err(redb::Error::Corrupted("its keys are out of order".into())),
     }
 }
 
-/// The idempotent writes in the order of the log, if there is a table of them.
+/// The idempotent writes in the order of the Raft log; `None` if their table does not exist.
 fn idempotency(
     read: &ReadTransaction,
 ) -> Result<Option<redb::Range<'static, u64, IdempotencyRow>>, redb::Error> {
@@ -43,7 +44,7 @@ fn idempotency(
 /// A row of a whole state machine.
 pub(super) enum Row<'r> {
     Pair(&'r str, &'r str),
-    /// The index of the entry, the client's key and the record.
+    /// An idempotent write: the index of its entry, the client's key and the encoded record.
     Idempotent(u64, &'r str, &'r [u8]),
 }
 
@@ -54,19 +55,19 @@ pub(super) fn each_row(
 ) -> Result<(), redb::Error> {
     contained(|| {
         let pairs = read.open_table(KV)?;
-        let mut before: Option<AccessGuard<'_, &str>> = None;
+        let mut previous: Option<AccessGuard<'_, &str>> = None;
         for row in pairs.iter()? {
             let (key, value) = row?;
-            require_order(before.as_ref().map(AccessGuard::value), key.value())?;
+            require_order(previous.as_ref().map(AccessGuard::value), key.value())?;
             if !take(Row::Pair(key.value(), value.value())) {
                 return Ok(());
             }
-            before = Some(key);
+            previous = Some(key);
         }
-        let mut before = None;
+        let mut previous = None;
         for row in idempotency(read)?.into_iter().flatten() {
             let (index, value) = row?;
-            require_order(before.replace(index.value()), index.value())?;
+            require_order(previous.replace(index.value()), index.value())?;
             let (key, record) = value.value();
             if !take(Row::Idempotent(index.value(), key, record)) {
                 break;

@@ -3,6 +3,10 @@
 use super::*;
 use crate::format::entry::Request;
 
+/// The offset of the flags in the file's header.
+const FLAGS: usize = 9;
+const TWO_PHASE_COMMIT: u8 = 4;
+
 fn set(index: u64, key: &str, value: &str) -> Entry {
     let (key, value) = (key.to_owned(), value.to_owned());
     let log_id = LogId {
@@ -18,8 +22,6 @@ fn set(index: u64, key: &str, value: &str) -> Entry {
 /// header pointed back at another commit.
 #[test]
 fn an_open_database_can_be_recovered_after_a_crash_in_the_next_commit() {
-    const FLAGS: usize = 9;
-    const TWO_PHASE_COMMIT: u8 = 4;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state-machine.redb");
     let file = durable::create_new(&path).unwrap();
@@ -31,6 +33,28 @@ fn an_open_database_can_be_recovered_after_a_crash_in_the_next_commit() {
         assert_eq!(flags() & TWO_PHASE_COMMIT, 0, "open");
         store.close().unwrap();
     }
+}
+
+/// Regression: only a start made the empty commit. An open after a snapshot or a failure did not.
+#[test]
+fn a_replaced_or_reopened_database_can_be_recovered_after_a_crash_in_the_next_commit() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state-machine.redb");
+    let file = durable::create_new(&path).unwrap();
+    writer::redb::create_empty(&path, &file).unwrap();
+    let flags = || std::fs::read(&path).unwrap()[FLAGS];
+    let store = RedbEngine::open(&path).unwrap();
+    store.apply(&[set(1, "a", "1")]).unwrap();
+
+    let snapshot = dir.path().join("snapshot.db");
+    drop(durable::create_new(&snapshot).unwrap());
+    store.write_snapshot(&snapshot).unwrap();
+    store.install_snapshot(&snapshot).unwrap();
+    assert_eq!(flags() & TWO_PHASE_COMMIT, 0, "replaced");
+
+    store.mark_failed();
+    store.open_again().unwrap();
+    assert_eq!(flags() & TWO_PHASE_COMMIT, 0, "opened again");
 }
 
 #[test]

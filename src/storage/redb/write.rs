@@ -65,7 +65,7 @@ impl apply::Rows for RedbRows<'_> {
             return Ok(None);
         };
         match tables.records.get(index)? {
-            Some(found) => Ok(Some((index, decode(found.value().1)?))),
+            Some(row) => Ok(Some((index, decode(row.value().1)?))),
             None => Ok(None),
         }
     }
@@ -93,8 +93,8 @@ impl apply::Rows for RedbRows<'_> {
 
     fn remove_record(&mut self, index: u64) -> Result<(), redb::Error> {
         let tables = self.open_idempotency_tables()?;
-        if let Some(forgotten) = tables.records.remove(index)? {
-            tables.index_by_key.remove(forgotten.value().0)?;
+        if let Some(removed) = tables.records.remove(index)? {
+            tables.index_by_key.remove(removed.value().0)?;
         }
         Ok(())
     }
@@ -103,10 +103,10 @@ impl apply::Rows for RedbRows<'_> {
 type IndexAndRow<'a> = (AccessGuard<'a, u64>, AccessGuard<'a, IdempotencyRow>);
 
 fn index_and_record(
-    found: Option<IndexAndRow<'_>>,
+    row: Option<IndexAndRow<'_>>,
 ) -> Result<Option<(u64, IdempotencyRecord)>, redb::Error> {
     let record = |(index, value): IndexAndRow<'_>| Ok((index.value(), decode(value.value().1)?));
-    found.map(record).transpose()
+    row.map(record).transpose()
 }
 
 fn decode(record: &[u8]) -> Result<IdempotencyRecord, redb::Error> {

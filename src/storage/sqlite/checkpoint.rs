@@ -1,4 +1,5 @@
-//! Keeping the write-ahead log short without making writers wait.
+//! Keeps SQLite's write-ahead log short, with little waiting for the writer. In this module, "the
+//! log" is that file, not the Raft log.
 //!
 //! SQLite's automatic checkpoint runs in the writer. Under constant load it never resets the log,
 //! because a reader is always using the log. So a thread checkpoints, with its own connection:
@@ -16,8 +17,9 @@
 //! piece, with pauses: thousands of scattered pages, sent to the disk at once, would delay every
 //! sync of the Raft log by 50 ms.
 //!
-//! A reader of an old state (a snapshot, a `sqlite3` shell) keeps step 1 from finishing. Then step
-//! 2 is skipped, and the log grows until that reader is done. A manual checkpoint waits for it.
+//! A reader of an old state (a snapshot, a `sqlite3` shell) *pins* the log: it keeps step 1 from
+//! finishing. Then step 2 is skipped, and the log grows until that reader is done. A manual
+//! checkpoint retries for about [`MANUAL_WAIT`], and then fails.
 //!
 //! A crash is safe at any point: SQLite syncs the log before it copies a page out of it, and syncs
 //! the database before it resets the log.
@@ -67,7 +69,7 @@ const IDLE_POLL: Duration = Duration::from_secs(1);
 /// First and longest pause between two tries while a reader pins the log; the pause doubles each
 /// time. A reader that was only preempted is soon done.
 const PINNED_PAUSES: (Duration, Duration) = (READER_WAIT, Duration::from_millis(640));
-/// From this length on a log that cannot be reset is worth a warning.
+/// A warning is logged if the log cannot be reset and is longer than this.
 const PINNED_BYTES: u64 = 100_000_000;
 /// Shortest time between two reports of routine checkpoints, which are added up.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -81,6 +83,7 @@ pub(super) struct Checkpointer {
 
 /// What `PRAGMA wal_checkpoint` answers.
 struct Pass {
+    /// Whether a lock or a reader kept the checkpoint from finishing.
     blocked: bool,
     /// Pages in the log when the pass began.
     pages: u64,
@@ -125,18 +128,18 @@ pub(super) const TRUNCATE: &str = "PRAGMA wal_checkpoint(TRUNCATE)";
 
 /// What one checkpoint did.
 struct CheckpointOutcome {
+    /// Whether the log was reset.
     complete: bool,
     pages: u64,
     copied: u64,
     before: Sizes,
     after: Sizes,
     took: Duration,
-    /// How long writers were kept waiting.
-    held: Duration,
+    writer_waited: Duration,
 }
 
 impl CheckpointOutcome {
-    fn count(&self) {
+    fn record_duration(&self) {
         // A checkpoint of an empty log takes no time, so its duration is not recorded.
         if self.complete && self.pages > 0 {
             counters::CHECKPOINTS.observe(self.took);
@@ -161,8 +164,8 @@ impl SharedDatabase {
             let pass = checkpointer
                 .pass(mode)
                 .map_err(|source| self.checkpoint_failed(source))?;
-            // Check again: the pass may have raised the count in the file's header, and the check
-            // remembers the new count as its lower bound.
+            // Check again: the pass may have raised the count of applied entries in the file's
+            // header, and the check remembers the new count as its lower bound.
             checkpointer.expected.check_file().map(|()| pass)
         };
         let (began, before) = (Instant::now(), self.sizes());
@@ -190,25 +193,25 @@ impl SharedDatabase {
             }
             left = added;
         }
-        let (mut complete, mut held, mut after) = (false, Duration::ZERO, None);
+        let (mut complete, mut writer_waited, mut after) = (false, Duration::ZERO, None);
         // Step 2. Skip it if the last pass left many pages uncopied: a reader of an old state
         // blocks them. Pages that were added after that pass began do not count here, so a fast
         // writer cannot prevent this step.
         if pass.pages.saturating_sub(pass.copied) <= rest_pages {
-            // A snapshot pins the log for a long time, so waiting for it is useless.
+            // A snapshot or a digest pins the log for a long time, so waiting for it is useless.
             if let Some(_no_snapshot) = self.snapshots.try_write() {
                 let writer = self.writer.lock();
-                let holding = Instant::now();
+                let locked_at = Instant::now();
                 let end = checkpoint(last_step)?;
                 complete = !end.blocked;
                 if complete {
-                    self.wal_monitor.restarted();
+                    self.wal_monitor.record_reset();
                     if let Some(writer) = writer.as_ref() {
                         writer.wal_was_reset();
                     }
                     pass.copied = pass.pages;
                 }
-                held = holding.elapsed();
+                writer_waited = locked_at.elapsed();
                 // Read the sizes before the next commit increases them again.
                 after = Some(self.sizes());
                 drop(writer);
@@ -221,7 +224,7 @@ impl SharedDatabase {
             before,
             after: after.unwrap_or_else(|| self.sizes()),
             took: began.elapsed(),
-            held,
+            writer_waited,
         })
     }
 
@@ -230,20 +233,20 @@ impl SharedDatabase {
         let (began, checkpointer) = (Instant::now(), self.checkpointer.lock());
         let checkpointer = checkpointer.as_ref().ok_or(StorageError::Closed)?;
         let before = self.sizes();
-        let mut done = self.run_until_complete(checkpointer, RESTART, true, began)?;
+        let mut outcome = self.run_until_complete(checkpointer, RESTART, true, began)?;
         // Truncate in a second checkpoint. Freeing the log's blocks takes tens of milliseconds, and
         // this way the writer does not also wait for many pages to be copied.
         let emptied = self.run_until_complete(checkpointer, TRUNCATE, false, began)?;
-        done.after = emptied.after;
-        done.took += emptied.took;
-        done.count();
+        outcome.after = emptied.after;
+        outcome.took += emptied.took;
+        outcome.record_duration();
         let totals = Checkpoint {
             wal_bytes_before: before.wal.unwrap_or(0),
-            wal_bytes_after: done.after.wal.unwrap_or(0),
-            wal_pages: done.pages,
-            checkpointed_pages: done.copied,
+            wal_bytes_after: outcome.after.wal.unwrap_or(0),
+            wal_pages: outcome.pages,
+            checkpointed_pages: outcome.copied,
             database_bytes_before: before.database,
-            database_bytes_after: done.after.database,
+            database_bytes_after: outcome.after.database,
         };
         tracing::info!(
             target: "aspen::storage",
@@ -262,7 +265,8 @@ impl SharedDatabase {
         Ok(totals)
     }
 
-    /// Retries until the checkpoint is complete, or [`MANUAL_WAIT`] has passed since `began`.
+    /// Retries until the checkpoint is complete. Fails once [`MANUAL_WAIT`] has passed since
+    /// `began`, but tries for at least [`MIN_MANUAL_WAIT`].
     fn run_until_complete(
         &self,
         checkpointer: &Checkpointer,
@@ -272,24 +276,24 @@ impl SharedDatabase {
     ) -> Result<CheckpointOutcome, StorageError> {
         let earliest_end = Instant::now() + MIN_MANUAL_WAIT;
         loop {
-            let done = self.run_checkpoint(checkpointer, last_step, paced)?;
-            if done.complete {
-                return Ok(done);
+            let outcome = self.run_checkpoint(checkpointer, last_step, paced)?;
+            if outcome.complete {
+                return Ok(outcome);
             }
             if self.wal_monitor.stopped() {
                 return Err(StorageError::Closed);
             }
             if Instant::now() >= earliest_end.max(began + MANUAL_WAIT) {
-                return Err(self.pinned());
+                return Err(self.pinned_error());
             }
             std::thread::sleep(MANUAL_PAUSE);
         }
     }
 
-    /// Has the kernel start to write the log to the disk from offset `from` on, and returns where
+    /// Asks the kernel to write the log to the disk from offset `from` on, and returns where
     /// the log ends. Otherwise the sync at the beginning of a checkpoint would write all of it at
     /// once, and every sync of the Raft log would have to wait for that.
-    fn write_back(&self, from: u64) -> u64 {
+    fn start_wal_writeback(&self, from: u64) -> u64 {
         let bytes = self.wal_monitor.bytes();
         // The log was reset if it is now shorter than `from`.
         let from = if from > bytes { 0 } else { from };
@@ -302,8 +306,8 @@ impl SharedDatabase {
         bytes
     }
 
-    /// Writes the database pages that a pass has copied to the disk, and pauses after each piece
-    /// for as long as that piece took.
+    /// Writes the changed pages of the database to the disk, in pieces. Pauses after each piece for
+    /// as long as that piece took.
     fn write_paced(&self, database: &File) {
         let length = database.metadata().map_or(0, |metadata| metadata.len());
         let piece = length.div_ceil(PIECES).next_multiple_of(1 << 16);
@@ -323,35 +327,35 @@ impl SharedDatabase {
     pub(super) fn checkpoint_loop(&self) {
         let mut report = Report::default();
         let (mut commits, mut quiet_since) = (self.wal_monitor.commits(), Instant::now());
-        let (mut pinned, mut written_back) = (None, 0);
+        let (mut retry_pause, mut written_back) = (None, 0);
         while self
             .wal_monitor
-            .wait(pinned.unwrap_or(IDLE_POLL), pinned.is_some())
+            .wait(retry_pause.unwrap_or(IDLE_POLL), retry_pause.is_some())
         {
             if self.wal_monitor.commits() != commits {
                 (commits, quiet_since) = (self.wal_monitor.commits(), Instant::now());
             }
             let idle = quiet_since.elapsed() >= IDLE;
             if self.wal_monitor.bytes() < self.threshold && !idle {
-                pinned = None;
-                written_back = self.write_back(written_back);
+                retry_pause = None;
+                written_back = self.start_wal_writeback(written_back);
                 continue;
             }
             let checkpointer = self.checkpointer.lock();
             let Some(checkpointer) = checkpointer.as_ref() else {
                 continue;
             };
-            let done =
+            let outcome =
                 self.run_checkpoint(checkpointer, if idle { TRUNCATE } else { RESTART }, false);
             let (shortest, longest) = PINNED_PAUSES;
-            pinned = match &done {
-                Ok(done) if done.complete => None,
-                _ => Some(pinned.map_or(shortest, |pause| longest.min(2 * pause))),
+            retry_pause = match &outcome {
+                Ok(outcome) if outcome.complete => None,
+                _ => Some(retry_pause.map_or(shortest, |pause| longest.min(2 * pause))),
             };
-            if let Ok(done) = &done {
-                done.count();
+            if let Ok(outcome) = &outcome {
+                outcome.record_duration();
             }
-            report.record(done, &self.path);
+            report.record(outcome, &self.path);
             report.warn_of_foreign_schema(
                 schema::check(&checkpointer.connection, &self.path),
                 &self.path,
@@ -367,11 +371,12 @@ struct Report {
     count: u64,
     pages: u64,
     took: Duration,
-    held: Duration,
-    /// Whether the warning that a reader pins the log was already logged.
-    warned: bool,
+    /// The longest wait, not the sum.
+    writer_waited: Duration,
+    /// Whether the warning that a reader pins the log was logged since the log was last reset.
+    warned_of_reader: bool,
     /// Whether the warning about a foreign object in the schema was already logged.
-    altered: bool,
+    warned_of_schema: bool,
 }
 
 impl Default for Report {
@@ -382,9 +387,9 @@ impl Default for Report {
             count: 0,
             pages: 0,
             took: Duration::ZERO,
-            held: Duration::ZERO,
-            warned: false,
-            altered: false,
+            writer_waited: Duration::ZERO,
+            warned_of_reader: false,
+            warned_of_schema: false,
         }
     }
 }
@@ -393,7 +398,7 @@ impl Report {
     /// Warns once, while the node still serves, that the next start will refuse the database.
     fn warn_of_foreign_schema(&mut self, checked: Result<(), OpenError>, path: &Path) {
         if let Err(error @ OpenError::Foreign { .. }) = checked
-            && !std::mem::replace(&mut self.altered, true)
+            && !std::mem::replace(&mut self.warned_of_schema, true)
         {
             tracing::warn!(
                 target: "aspen::storage",
@@ -404,9 +409,9 @@ impl Report {
         }
     }
 
-    fn record(&mut self, done: Result<CheckpointOutcome, StorageError>, path: &Path) {
-        let done = match done {
-            Ok(done) => done,
+    fn record(&mut self, outcome: Result<CheckpointOutcome, StorageError>, path: &Path) {
+        let outcome = match outcome {
+            Ok(outcome) => outcome,
             Err(error) => {
                 if self.failures.allow().is_some() {
                     tracing::warn!(
@@ -420,10 +425,10 @@ impl Report {
                 return;
             }
         };
-        let bytes = done.after.wal.unwrap_or(0);
-        if !done.complete {
-            if bytes > PINNED_BYTES && !self.warned {
-                self.warned = true;
+        let bytes = outcome.after.wal.unwrap_or(0);
+        if !outcome.complete {
+            if bytes > PINNED_BYTES && !self.warned_of_reader {
+                self.warned_of_reader = true;
                 tracing::warn!(
                     target: "aspen::storage",
                     MESSAGE_ID = events::WAL_LARGE,
@@ -437,21 +442,21 @@ impl Report {
             }
             return;
         }
-        self.warned = false;
-        if done.pages == 0 && done.before.wal == Some(0) {
+        self.warned_of_reader = false;
+        if outcome.pages == 0 && outcome.before.wal == Some(0) {
             return;
         }
         self.count += 1;
-        self.pages += done.copied;
-        self.took += done.took;
-        self.held = self.held.max(done.held);
+        self.pages += outcome.copied;
+        self.took += outcome.took;
+        self.writer_waited = self.writer_waited.max(outcome.writer_waited);
         tracing::debug!(
             target: "aspen::storage",
             "WAL checkpoint: {} pages in {} ms, write-ahead log {} -> {bytes} bytes, writers waited {} us",
-            done.copied,
-            done.took.as_millis(),
-            done.before.wal.unwrap_or(0),
-            done.held.as_micros(),
+            outcome.copied,
+            outcome.took.as_millis(),
+            outcome.before.wal.unwrap_or(0),
+            outcome.writer_waited.as_micros(),
         );
         if self.lines.allow().is_some() {
             tracing::info!(
@@ -465,10 +470,10 @@ impl Report {
                 self.count,
                 self.pages,
                 self.took.as_millis(),
-                self.held.as_millis(),
-                done.after.database,
+                self.writer_waited.as_millis(),
+                outcome.after.database,
             );
-            (self.count, self.pages, self.took, self.held) = Default::default();
+            (self.count, self.pages, self.took, self.writer_waited) = Default::default();
         }
     }
 }

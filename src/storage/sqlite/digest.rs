@@ -20,7 +20,8 @@ impl SharedDatabase {
         stop: &AtomicBool,
         on_view_taken: &mut dyn FnMut(),
     ) -> Result<StateDigests, StorageError> {
-        // While the connection is open, no other thread may exchange the file or drop the locks on it.
+        // While the connection is open, no other thread may exchange the file, or close a
+        // descriptor of it: that would drop SQLite's locks.
         let _blocks_install = self.snapshots.read();
         if self.wal_monitor.stopped() {
             return Err(StorageError::Closed);
@@ -33,7 +34,7 @@ impl SharedDatabase {
         let applied = read_applied(&connection).map_err(failed)??;
         on_view_taken();
         let reader = SqliteReader::from_transaction(connection, &self.path);
-        let digesting = read(&reader, [stop, &self.stop])?;
+        let digesting = digest_rows(&reader, [stop, &self.stop])?;
         match digesting.stopped() {
             true => Err(StorageError::Closed),
             false => Ok(digesting.finish(applied.last_applied)),
@@ -41,12 +42,12 @@ impl SharedDatabase {
     }
 }
 
-fn read<'a>(
+fn digest_rows<'a>(
     reader: &SqliteReader,
     stops: [&'a AtomicBool; 2],
 ) -> Result<Digesting<'a>, SourceError> {
     let mut digesting = Digesting::new(stops);
-    match sorted_pairs(reader, stops) {
+    match digest_sorted_pairs(reader, stops) {
         Some(sorted) => digesting = sorted,
         None => reader.scan(&mut |key, value| digesting.pair(key, value))?,
     }
@@ -55,15 +56,18 @@ fn read<'a>(
 }
 
 /// Digests the pairs by reading them in file order and sorting them. Returns `None` if reading in
-/// key order is faster, or if the sort fails.
-fn sorted_pairs<'a>(reader: &SqliteReader, stops: [&'a AtomicBool; 2]) -> Option<Digesting<'a>> {
+/// key order is faster, or if the sort fails. After a stop request, the result is incomplete.
+fn digest_sorted_pairs<'a>(
+    reader: &SqliteReader,
+    stops: [&'a AtomicBool; 2],
+) -> Option<Digesting<'a>> {
     if !reader.is_worth_sorting() {
         return None;
     }
     let mut digesting = Digesting::new(stops);
     let stopped = || stops.iter().any(|stop| stop.load(Ordering::Relaxed));
-    let mut take = |key: &str, value: &str| digesting.pair(key, value);
-    match reader.scan_sorted(&stopped, &mut take) {
+    let mut add_pair = |key: &str, value: &str| digesting.pair(key, value);
+    match reader.scan_sorted(&stopped, &mut add_pair) {
         Err(why) if !stopped() => {
             tracing::info!(
                 "The state machine is larger than memory, and its digest reads it in key order, \

@@ -17,46 +17,53 @@ const WRITE: u64 = 120;
 /// The bytes that readers of the write-ahead log lock.
 const READ: std::ops::RangeInclusive<u64> = 123..=127;
 
-/// The other process that writes to the database at `path`, or has begun to.
+/// Names the other process that holds the write lock of the database at `path`.
 pub(super) fn writer(path: &Path) -> String {
     other_holders(path, |first, last| (first..=last).contains(&WRITE))
 }
 
-/// The other processes that read an old state of the database at `path`, or write to it.
+/// Names the other processes that can block a checkpoint of the database at `path`: those that hold
+/// any lock from [`WRITE`] to the end of [`READ`].
 pub(super) fn readers(path: &Path) -> String {
     other_holders(path, |first, last| first <= *READ.end() && last >= WRITE)
 }
 
-fn other_holders(path: &Path, holds: impl Fn(u64, u64) -> bool) -> String {
+fn other_holders(path: &Path, is_wanted: impl Fn(u64, u64) -> bool) -> String {
     let [_, index, _] = names::sqlite_companions(path);
     let inode = durable::metadata(&index).map_or(0, |metadata| metadata.ino());
     // A service in a sandbox may not see this file.
     let locks = read_proc_file("/proc/locks").unwrap_or_default();
-    let found = holders(&locks, std::process::id(), inode, holds);
-    let named: Vec<_> = found.into_iter().map(named).collect();
+    let processes = holders(&locks, std::process::id(), inode, is_wanted);
+    let named: Vec<_> = processes.into_iter().map(describe_process).collect();
     match named.is_empty() {
         true => format!("another process (fuser -v {} names it)", shell::path(path)),
         false => named.join(" and "),
     }
 }
 
-/// The processes other than `own` that hold such a lock on the file with this inode.
+/// The processes other than `own` that hold a wanted lock on the file with this inode. `locks` is
+/// the text of `/proc/locks`. `is_wanted` gets the first and the last byte of a lock.
 ///
 /// An inode number is unique only within one device, so the device must match, too. On some file
 /// systems, `stat` and `/proc/locks` report different devices. So the device is taken from a lock
 /// of the process `own`: each of its connections holds a lock on this file.
-fn holders(locks: &str, own: u32, inode: u64, holds: impl Fn(u64, u64) -> bool) -> BTreeSet<u32> {
+fn holders(
+    locks: &str,
+    own: u32,
+    inode: u64,
+    is_wanted: impl Fn(u64, u64) -> bool,
+) -> BTreeSet<u32> {
     let locks = locks.lines().filter_map(parse);
     let (ours, others): (Vec<_>, Vec<_>) = locks
         .filter(|lock| lock.inode == inode)
         .partition(|lock| lock.process == own);
     let is_same_file = |lock: &PosixLock<'_>| ours.iter().any(|our| our.device == lock.device);
     let others = others.iter();
-    let found = others.filter(|lock| is_same_file(lock) && holds(lock.first, lock.last));
-    found.map(|lock| lock.process).collect()
+    let wanted = others.filter(|lock| is_same_file(lock) && is_wanted(lock.first, lock.last));
+    wanted.map(|lock| lock.process).collect()
 }
 
-fn named(process: u32) -> String {
+fn describe_process(process: u32) -> String {
     match read_proc_file(&format!("/proc/{process}/comm")) {
         Ok(program) => format!("process {process} ({})", program.trim_end()),
         Err(_) => format!("process {process}"),

@@ -6,13 +6,13 @@
 //! - Rows and metadata change in one transaction; `applied` in memory is updated after the commit,
 //!   so it is never ahead of what a read finds.
 //! - The file's locks are POSIX locks: closing *any* descriptor of the file in this process drops
-//!   them. Only SQLite and [`SqliteWriter`](write::SqliteWriter) open the database here, and the
-//!   writer's descriptor outlives the connections.
+//!   them. While a connection is open, only SQLite and [`SqliteWriter`](write::SqliteWriter) open
+//!   the database, and the writer's descriptor outlives the connections.
 //! - A thread that takes several locks takes them in this order: `snapshots`, `checkpointer`,
 //!   `writer`, the pool's.
 //! - The entry that [`persist`](StateMachine::persist) returns is durable: it is in the write-ahead
 //!   log, which is then synced, or a checkpoint has moved it into the database, which SQLite syncs
-//!   before it resets the log.
+//!   before it resets the write-ahead log.
 
 mod checkpoint;
 mod digest;
@@ -58,8 +58,8 @@ const GET: &str = "SELECT value FROM state_machine_kv WHERE key = ?1";
 
 /// While a snapshot or a digest is made, applying slows down once the write-ahead log reaches this
 /// multiple of the checkpoint threshold: 6 x 32 MiB = 192 MiB. The pause grows to [`LONGEST_PAUSE`]
-/// at twice that length. The aim is to keep the log below 500 MB, where `/health` reports the node
-/// as unhealthy.
+/// at twice that length. The aim is to keep the write-ahead log below 500 MB: above that,
+/// `/health` reports the node as unhealthy.
 const THROTTLE_FACTOR: u64 = 6;
 /// The longest pause before a batch. The write-ahead log then grows by about 10 MB a second.
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
@@ -82,14 +82,14 @@ struct SharedDatabase {
     checkpointer: Mutex<Option<Checkpointer>>,
     pool: Pool,
     applied: RwLock<Applied>,
-    /// Locked for reading while a snapshot or a digest is made, for writing while the file is
-    /// exchanged.
+    /// Locked for reading while a snapshot or a digest is made. Locked for writing while the file
+    /// is exchanged or closed, and during the last step of a checkpoint.
     snapshots: RwLock<()>,
     /// The number of snapshots and digests that are being made. While it is not 0, the write-ahead
     /// log cannot be reset.
     copying: AtomicU64,
     wal_monitor: Arc<WalMonitor>,
-    /// Length of the log at which a checkpoint begins.
+    /// The length of the write-ahead log, in bytes, at which a checkpoint begins.
     threshold: u64,
     /// Cancels long operations when the node stops.
     stop: Arc<AtomicBool>,
@@ -135,7 +135,7 @@ impl SharedDatabase {
 
     /// The error for a write-ahead log that cannot be reset because a reader pins it. The reader is
     /// a snapshot or a digest of this node, or another process.
-    fn pinned(&self) -> StorageError {
+    fn pinned_error(&self) -> StorageError {
         StorageError::Pinned {
             path: self.path.clone(),
             holder: match self.copying.load(Ordering::Relaxed) {
@@ -175,8 +175,9 @@ impl SharedDatabase {
     ///
     /// The kernel may have dropped these pages, and the next sync would report no error. SQLite
     /// considers them copied and would not copy them again, not even when it closes the database.
-    /// Later SQLite would overwrite the log, which has the only good copy. If the process ends now,
-    /// the log stays, and the first checkpoint after the next start copies all of it.
+    /// Later SQLite would overwrite the write-ahead log, which has the only good copy. If the
+    /// process ends now, that file stays, and the first checkpoint after the next start copies all
+    /// of it.
     fn end_after_failed_sync(&self, error: &(dyn std::error::Error + 'static)) -> ! {
         tracing::error!(
             MESSAGE_ID = events::STORAGE_FAILED,
@@ -214,17 +215,21 @@ impl SharedDatabase {
         else {
             return Ok(());
         };
-        // The last connection to close checkpoints and removes the write-ahead log.
+        // When the last connection closes, SQLite checkpoints and removes the write-ahead log. It
+        // must not do that if another program has overwritten the file.
         durable::wait_for_disk(&database);
-        let is_own = expected.check_file();
+        let file_check = expected.check_file();
         connection
-            .set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, is_own.is_err())
+            .set_db_config(
+                DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE,
+                file_check.is_err(),
+            )
             .map_err(|source| self.failed("close", source))?;
         let closed = connection
             .close()
             .map_err(|(_, source)| self.failed("close", source));
         drop((database, expected));
-        is_own.and(closed)
+        file_check.and(closed)
     }
 }
 
@@ -244,7 +249,7 @@ impl StateMachine for SqliteEngine {
             match keys.len() {
                 // A single statement is consistent without a transaction.
                 0 | 1 => read(),
-                _ => in_one_view(connection, read),
+                _ => in_read_transaction(connection, read),
             }
         })
     }
@@ -287,10 +292,10 @@ impl StateMachine for SqliteEngine {
         let records = metadata_change.records()?;
         assert_may_wait();
         let writer = database.writer.lock();
-        let open = writer.as_ref().ok_or(StorageError::Closed)?;
-        let before = database.applied.read().last_applied;
-        let outcomes = open
-            .apply(before, entries, &records)
+        let open_writer = writer.as_ref().ok_or(StorageError::Closed)?;
+        let last_applied = database.applied.read().last_applied;
+        let outcomes = open_writer
+            .apply(last_applied, entries, &records)
             .map_err(|source| match is_busy(&source) {
                 true => StorageError::Locked {
                     path: database.path.clone(),
@@ -312,7 +317,7 @@ impl StateMachine for SqliteEngine {
 
     fn require_own_content(&self) -> Result<(), StorageError> {
         assert_may_wait();
-        // If another thread holds the writer, that thread makes this check.
+        // If the writer stays locked, skip the check: `apply` makes it before every commit.
         let writer = self.database.writer.try_lock_for(WRITER_WAIT);
         let Some(writer) = writer.as_deref().and_then(Option::as_ref) else {
             return Ok(());
@@ -322,16 +327,16 @@ impl StateMachine for SqliteEngine {
     }
 
     /// Pauses only while this node makes a snapshot or a digest, because these end soon. Another
-    /// process may pin the log for days, and must not slow down the node for so long.
+    /// process may pin the write-ahead log for days, and must not slow down the node for so long.
     fn pause(&self) -> Duration {
         let database = &self.database;
         if database.copying.load(Ordering::Relaxed) == 0 {
             return Duration::ZERO;
         }
-        let range = database.threshold.saturating_mul(THROTTLE_FACTOR);
+        let throttle_from = database.threshold.saturating_mul(THROTTLE_FACTOR);
         let bytes = database.wal_monitor.bytes();
-        let over = bytes.saturating_sub(range).min(range);
-        LONGEST_PAUSE.mul_f64(over as f64 / range.max(1) as f64)
+        let over = bytes.saturating_sub(throttle_from).min(throttle_from);
+        LONGEST_PAUSE.mul_f64(over as f64 / throttle_from.max(1) as f64)
     }
 
     fn persist(&self) -> Result<Option<LogId>, StorageError> {
@@ -394,7 +399,7 @@ fn is_busy(error: &rusqlite::Error) -> bool {
     )
 }
 
-fn in_one_view<T>(
+fn in_read_transaction<T>(
     connection: &Connection,
     read: impl FnOnce() -> rusqlite::Result<T>,
 ) -> rusqlite::Result<T> {

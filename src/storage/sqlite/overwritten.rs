@@ -1,13 +1,14 @@
 //! Notices that another program has put other content into the database while the node uses it.
 //!
-//! The file keeps its name and its inode, so the check of the data directory sees nothing. There are
-//! two ways to do it:
+//! The file keeps its name and its inode, so the check of the data directory sees nothing. A
+//! program can overwrite the file in two ways:
 //!
-//! - Through SQLite, as `.restore` in its shell does. Then the database records another last applied
-//!   entry than the node remembers.
-//! - Without SQLite, as `cp` does. Connections do not see that: they have pages in their caches and in
-//!   the write-ahead log. But the [count](wal_matches_database) in the file's header goes back, or
-//!   jumps to a number that this node has not written. Or the file is no longer in WAL mode.
+//! - Through SQLite, as `.restore` in its shell does. Then the last applied entry in the database
+//!   differs from the one that the node remembers.
+//! - Without SQLite, as `cp` does. Connections do not see that: they have pages in their caches and
+//!   in the write-ahead log. But the [count of applied entries](wal_matches_database) in the file's
+//!   header goes back, or jumps above the highest count that this node has written. Or the file is
+//!   no longer in WAL mode, or is too short to have a header.
 //!
 //! Invariant: after such a change the node neither commits nor checkpoints. Both would mix pages of
 //! two states. The next start applies the missing entries from the Raft log, or fails.
@@ -53,7 +54,8 @@ impl ExpectedContents {
         self.counts.lock().1 = count;
     }
 
-    /// Fails if the file was overwritten without SQLite.
+    /// Fails if the file was overwritten without SQLite. Otherwise the count in the file becomes
+    /// the lowest valid count.
     pub(super) fn check_file(&self) -> Result<(), StorageError> {
         let mut counts = self.counts.lock();
         // Try twice: a checkpoint may write these bytes during the read, which can give a wrong
@@ -72,7 +74,8 @@ impl ExpectedContents {
         Err(StorageError::Overwritten(self.path.clone()))
     }
 
-    /// Fails if the file was overwritten in either way. `applied` is what the node has committed.
+    /// Fails if the file was overwritten in either way. `applied` is the last entry that this node
+    /// has applied to the database.
     pub(super) fn check(
         &self,
         connection: &Connection,

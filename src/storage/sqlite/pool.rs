@@ -14,8 +14,7 @@ use crate::storage::StorageError;
 /// kernel's cache, which all readers share.
 const CACHE_KIB: i64 = 2 * 1024;
 
-/// The connections. A read waits while all are in use, or while the file is
-/// being exchanged.
+/// The read connections. A read waits while all are in use, or while the file is being exchanged.
 pub(super) struct Pool {
     path: PathBuf,
     state: Mutex<PoolState>,
@@ -28,7 +27,7 @@ struct PoolState {
     used: u32,
     /// The maximum number of connections.
     size: u32,
-    /// The file is being exchanged.
+    /// No connection is handed out, because the file is being exchanged or closed.
     paused: bool,
     closed: bool,
 }
@@ -52,7 +51,7 @@ impl Pool {
         })
     }
 
-    /// Does one read with a connection of its own.
+    /// Runs `work` with a connection that no other thread uses meanwhile. Waits until one is free.
     pub(super) fn read<T>(
         &self,
         work: impl FnOnce(&Connection) -> rusqlite::Result<T>,
@@ -75,7 +74,7 @@ impl Pool {
                 if let Some(connection) = state.idle.pop() {
                     return Ok(connection);
                 }
-                // Replaces a connection that was dropped after an error.
+                // Replaces a connection that was dropped after an error, or could not be opened.
                 drop(state);
                 return open(&self.path).map_err(|error| {
                     self.give_back(None);
@@ -90,8 +89,8 @@ impl Pool {
         let mut state = self.state.lock();
         state.used -= 1;
         if !state.closed && !state.paused {
-            // An error can leave a transaction open, which would keep the write-ahead log from
-            // being reset.
+            // Drop a connection whose transaction is still open after an error: it would keep the
+            // write-ahead log from being reset.
             state
                 .idle
                 .extend(connection.filter(Connection::is_autocommit));
@@ -118,7 +117,7 @@ impl Pool {
     /// Resumes reads, on the file that is now at the path.
     pub(super) fn resume(&self) {
         let size = self.state.lock().size;
-        // If one cannot be opened, the read that needs it tries again and reports the error.
+        // If a connection cannot be opened, the read that needs it retries and reports the error.
         let opened: Vec<_> = (0..size).filter_map(|_| open(&self.path).ok()).collect();
         let mut state = self.state.lock();
         (state.idle, state.paused) = (opened, false);

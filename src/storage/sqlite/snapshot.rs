@@ -10,20 +10,21 @@
 //! 1. Check the new file, carry over the record of the migration, sync it. The database in use is
 //!    not changed yet.
 //! 2. Wait for running snapshots of the old database; stop checkpoints, writer and readers.
-//! 3. Empty the write-ahead log into the old database: **SQLite would replay a log that is left
-//!    beside the new one**. Close the database. Remove the log and its index, which still exist if
-//!    another process (a `sqlite3` shell) has the database open.
+//! 3. Empty the write-ahead log into the old database: **SQLite would replay a write-ahead log
+//!    that is left beside the new database**. Close the database. Remove the write-ahead log and
+//!    its index, which still exist if another process (a `sqlite3` shell) has the database open.
 //! 4. Rename, sync the directory. **The commit point.** Only the file that was open is replaced: if
 //!    another program has put one in its place, that one stays, and the node ends.
 //! 5. Open the file that now has the name, and resume checkpoints, writer and readers.
 //!
-//! A crash is safe at any point: before step 4 the old database is complete without a log, after
-//! step 4 the new one is. A process that has the old database open continues with the old file
-//! only: SQLite notices that its file has moved and deletes no log.
+//! A crash is safe at any point: the write-ahead log is empty before it is removed, and the new
+//! database is complete without one. A process that has the old database open continues with the
+//! old file only: SQLite notices that its file has moved, and deletes no write-ahead log.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
@@ -39,11 +40,17 @@ use crate::fs::{names, other_writers};
 use crate::resources::memory;
 use crate::storage::{Applied, StorageError, snapshot_file};
 
-/// Bytes copied between two checks whether to stop.
+/// How long an exchange waits for another program that has the database open. Many have it only for
+/// a moment, such as a child process between `fork` and `exec`. Reads wait meanwhile.
+const OPENER_WAIT: Duration = Duration::from_millis(500);
+/// How often that wait checks.
+const OPENER_POLL: Duration = Duration::from_millis(5);
+
+/// The bytes that are copied between two checks for a stop request.
 const STEP_BYTES: u64 = 2 << 20;
 
 impl SharedDatabase {
-    /// Writes a copy into the empty file `to`.
+    /// Copies the database into the empty file `to`. Returns what was applied to the copy.
     pub(super) fn write_snapshot(&self, to: &Path) -> Result<Applied, StorageError> {
         let _blocks_install = self.snapshots.read();
         if self.wal_monitor.stopped() {
@@ -55,12 +62,14 @@ impl SharedDatabase {
         source.execute_batch("BEGIN").map_err(failed)?;
         // The first read fixes the view: from here on, all reads see the same commit.
         let applied = read_applied(&source).map_err(failed)??;
-        let kept = memory::total() / 4;
-        let mut write_behind = durable::open(to).ok().map(|to| WriteBehind::new(to, kept));
+        let cached_bytes = memory::total() / 4;
+        let mut write_behind = durable::open(to)
+            .ok()
+            .map(|to| WriteBehind::new(to, cached_bytes));
         let mut target = snapshot_file::open_exclusive(to).map_err(failed)?;
         sqlite::without_journal(&target).map_err(failed)?;
         with_large_reads(|| self.copy_pages(&source, &mut target, write_behind.as_mut()))?;
-        // Other nodes would refuse a copy with an index that an operator has created here.
+        // Other nodes would refuse a copy with an index that an operator has created on this node.
         schema::strip(&target).map_err(failed)?;
         target.close().map_err(|(_, error)| failed(error))?;
         snapshot_file::disable_wal(to)?;
@@ -115,7 +124,7 @@ impl SharedDatabase {
         self.pool.pause();
         let exchanged = self.exchange(from, &mut checkpointer, &mut writer);
         if matches!(exchanged, Err(StorageError::Replaced(_))) {
-            // The file that is there now must not be read as the state machine.
+            // Another program has put a file at the path. It must not be read as the state machine.
             self.pool.close();
             return exchanged.map(|()| applied);
         }
@@ -132,7 +141,7 @@ impl SharedDatabase {
         exchanged.and(reopened).map(|()| applied)
     }
 
-    /// Puts this node's record of the migration into the copy, and makes it durable.
+    /// Replaces the migration records in the copy at `from` with this node's, and syncs the copy.
     fn copy_migration_records(&self, from: &Path) -> Result<(), StorageError> {
         let failed = |source| StorageError::sqlite("prepare the snapshot", from, source);
         let records = self.pool.read(migration_records)?;
@@ -159,7 +168,7 @@ impl SharedDatabase {
         Ok(durable::fsync(&file, from)?)
     }
 
-    /// Steps 3 and 4, up to the rename.
+    /// Steps 3 and 4, without the last sync of the directory.
     fn exchange(
         &self,
         from: &Path,
@@ -178,22 +187,15 @@ impl SharedDatabase {
             .connection
             .query_row(TRUNCATE, [], |row| row.get::<_, bool>(0));
         if blocked.map_err(|source| self.checkpoint_failed(source))? {
-            return Err(self.pinned());
+            return Err(self.pinned_error());
         }
         *checkpointer = None;
         *writer = None;
         // This opens another descriptor, but no connection is left that could lose its locks.
         let old = database.try_clone().and_then(ExaminedFile::new);
         let old = old.map_err(file_error)?;
-        // Another program may have the old database open. If it has read from it, it also has the
-        // old log and index open, and keeps using these: that is harmless. If it has not read yet,
-        // it would later open the new log and index by name, and checkpoint their content into the
-        // old file. So refuse the exchange in that case.
-        let [_, index, _] = names::sqlite_companions(&self.path);
-        let is_open =
-            |path| durable::open(path).is_ok_and(|file| other_writers::is_written_elsewhere(&file));
-        if is_open(&self.path) && !is_open(&index) {
-            return Err(self.pinned());
+        if !wait_for_unread_connections(&self.path) {
+            return Err(self.pinned_error());
         }
         for companion in names::sqlite_companions(&self.path) {
             durable::remove(&companion)?;
@@ -217,6 +219,26 @@ impl SharedDatabase {
     }
 }
 
+/// Waits until no other program has `database` open without having read it. Returns false if one
+/// still has after [`OPENER_WAIT`].
+///
+/// Such a program would later open the new write-ahead log and index by name, and checkpoint their
+/// content into the old file. A program that has read is harmless: it has the old write-ahead log
+/// and index open, and keeps using these.
+fn wait_for_unread_connections(database: &Path) -> bool {
+    let [_, index, _] = names::sqlite_companions(database);
+    let is_open_elsewhere =
+        |path| durable::open(path).is_ok_and(|file| other_writers::is_written_elsewhere(&file));
+    let deadline = Instant::now() + OPENER_WAIT;
+    while is_open_elsewhere(database) && !is_open_elsewhere(&index) {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        std::thread::sleep(OPENER_POLL);
+    }
+    true
+}
+
 /// Counts a running snapshot or digest in `SharedDatabase::copying`, until this guard is dropped.
 pub(super) struct Copying<'a>(&'a AtomicU64);
 
@@ -233,7 +255,7 @@ impl Drop for Copying<'_> {
     }
 }
 
-/// All rows of the migration's table; none in a file that a legacy node made.
+/// All rows of `aspen_migrations`; none if the table is missing, as in a file of a legacy node.
 fn migration_records(connection: &Connection) -> rusqlite::Result<Vec<[String; 4]>> {
     if !sqlite::has_table(connection, sqlite::MIGRATIONS)? {
         return Ok(Vec::new());

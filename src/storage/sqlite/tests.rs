@@ -248,7 +248,7 @@ fn a_digest_holds_the_log_as_a_copy_does() {
     let mut seen = None;
     let mut viewed = || {
         load(&store, 1..200);
-        seen = Some((store.pause(), store.database.pinned().to_string()));
+        seen = Some((store.pause(), store.database.pinned_error().to_string()));
     };
     store.digest(&AtomicBool::new(false), &mut viewed).unwrap();
     let (pause, blamed) = seen.unwrap();

@@ -1,4 +1,5 @@
-//! The state that the writer reports to the checkpointing thread.
+//! The state that the writer reports to the checkpointing thread. In this module, "the log" is
+//! SQLite's write-ahead log.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -32,32 +33,33 @@ impl WalMonitor {
 
     /// Records that a database was opened. The length of its log is unknown, so one page is
     /// assumed: the checkpointing thread would ignore an empty log.
-    pub(super) fn opened(&self, page_bytes: u64) {
+    pub(super) fn record_open(&self, page_bytes: u64) {
         self.page_bytes.store(page_bytes, Ordering::Relaxed);
-        self.committed(1);
+        self.record_commit(1);
     }
 
     /// Records a commit, after which the log has `pages` pages.
-    pub(super) fn committed(&self, pages: u64) {
+    pub(super) fn record_commit(&self, pages: u64) {
         let bytes = |pages| pages * self.page_bytes.load(Ordering::Relaxed);
-        let before = self.pages.swap(pages, Ordering::Relaxed);
+        let pages_before = self.pages.swap(pages, Ordering::Relaxed);
         self.commits.fetch_add(1, Ordering::Relaxed);
-        let (before_bytes, bytes) = (bytes(before), bytes(pages));
+        let (before_bytes, bytes) = (bytes(pages_before), bytes(pages));
         let threshold = self.threshold_bytes;
         let step = (threshold / STEPS).max(1);
         let crossed_limit = match bytes < threshold {
             true => before_bytes / step < bytes / step,
             false => before_bytes < threshold,
         };
-        if before == 0 || crossed_limit {
-            // Notify under the lock: otherwise a thread between its check and its wait would miss it.
+        if pages_before == 0 || crossed_limit {
+            // Notify under the lock. Otherwise a thread that is between its check and its wait
+            // would miss the notification.
             let _stop = self.stop.lock();
             self.changed.notify_all();
         }
     }
 
     /// Records that the log was reset. The caller blocks commits meanwhile.
-    pub(super) fn restarted(&self) {
+    pub(super) fn record_reset(&self) {
         self.pages.store(0, Ordering::Relaxed);
     }
 
@@ -84,8 +86,8 @@ impl WalMonitor {
 
     /// Waits until the log has grown by another step (see [`STEPS`]), or until `at_most` has
     /// passed. While the log is empty, waits for the next commit, without a time limit. Does not
-    /// wait if the log has reached the threshold, unless `pinned` is true. Returns false once the
-    /// monitor is stopped.
+    /// wait if the log has reached the threshold, unless `pinned` says that the last checkpoint did
+    /// not complete. Returns false once the monitor is stopped.
     pub(super) fn wait(&self, at_most: Duration, pinned: bool) -> bool {
         let mut stop = self.stop.lock();
         if *stop {

@@ -45,8 +45,8 @@ pub(super) struct SqliteWriter {
     pub(super) database: Arc<File>,
     /// Also holds `database`, so it too must be dropped after the connections.
     pub(super) expected: Arc<ExpectedContents>,
-    /// Whether the next commit may be the first commit in the write-ahead log: see
-    /// [`wal_matches_database`].
+    /// Whether the next commit may be the first commit in the write-ahead log. That commit must
+    /// record the count of applied entries: see [`wal_matches_database`].
     begins_wal: Cell<bool>,
 }
 
@@ -86,31 +86,32 @@ impl SqliteWriter {
             begins_wal: Cell::new(true),
         };
         let listener = Arc::clone(wal_monitor);
-        wal_monitor.opened(page_bytes.into());
+        wal_monitor.record_open(page_bytes.into());
         // Replaces SQLite's automatic checkpoint, which would run in the writer.
         writer
             .connection
             .wal_hook(Some(move |_: &mut _, pages: std::ffi::c_int| {
-                listener.committed(u64::try_from(pages).unwrap_or(0));
+                listener.record_commit(u64::try_from(pages).unwrap_or(0));
                 Ok(())
             }))
             .map_err(sqlite_error)?;
         Ok(writer)
     }
 
-    /// Applies entries and sets metadata records, in one transaction. `before` is the last entry
-    /// that was applied so far. After an error, the transaction has changed nothing, and the
-    /// connection can be used again.
+    /// Applies entries and sets metadata records, in one transaction. `last_applied` is the last
+    /// entry that was applied so far. The inner error means that another program has overwritten
+    /// the file. After any error, the transaction has changed nothing, and the connection can be
+    /// used again.
     pub(super) fn apply(
         &self,
-        before: Option<LogId>,
+        last_applied: Option<LogId>,
         entries: &[Entry],
         records: &[(&'static str, Vec<u8>)],
     ) -> rusqlite::Result<Result<Vec<Outcome>, StorageError>> {
         let run = |sql| self.connection.prepare_cached(sql)?.execute([]);
         run("BEGIN IMMEDIATE")?;
         let applied = (|| {
-            if let Err(overwritten) = self.expected.check(&self.connection, before) {
+            if let Err(overwritten) = self.expected.check(&self.connection, last_applied) {
                 return Ok(Err(overwritten));
             }
             if self.begins_wal.get() {
@@ -171,12 +172,12 @@ fn discard_cached_wal(path: &Path) {
         // The index could not be cleared. Another program may be writing now and may rely on the
         // index and the write-ahead log, so do not touch either.
         Ok(index) if !invalidate_index(&index).unwrap_or(false) => {}
-        _ => durable::read_again(&log),
+        _ => durable::reload_page_cache(&log),
     }
 }
 
-/// Clears the header of the write-ahead log's index, so that SQLite rebuilds the index. Returns `false`
-/// if another program holds a lock for writing, for checkpoints or for rebuilding the index.
+/// Clears the header of the write-ahead log's index, so that SQLite rebuilds the index. Returns
+/// `false` if another program holds a lock for writing, for checkpoints or for the rebuild.
 fn invalidate_index(index: &File) -> std::io::Result<bool> {
     /// The offset and length of these three locks: <https://sqlite.org/walformat.html>.
     const LOCKS: (i64, i64) = (120, 3);
@@ -227,11 +228,11 @@ impl<'a> Statements<'a> {
     }
 
     fn idempotent(&mut self) -> rusqlite::Result<&mut IdempotencyStatements<'a>> {
-        let ready = match self.idempotent.take() {
-            Some(ready) => ready,
+        let prepared = match self.idempotent.take() {
+            Some(prepared) => prepared,
             None => IdempotencyStatements::prepare(self.connection)?,
         };
-        Ok(self.idempotent.insert(ready))
+        Ok(self.idempotent.insert(prepared))
     }
 }
 

@@ -77,7 +77,9 @@ fn without_a_majority_no_leader_is_reported_and_stale_reads_work() {
     let ctl = |arguments: &[&str]| ctl(&cluster, &[left], arguments, "");
     assert_eq!(printed(&ctl(&["leader"]), 1), "no node leads\n");
     let status = printed(&ctl(&["status"]), 1);
-    let longest = format!("the most up-to-date log here is that of node {left}, up to entry ");
+    let longest = format!(
+        "the most up-to-date log among the members that answer is that of node {left}, up to entry "
+    );
     assert!(status.contains("! no node leads"), "{status}");
     assert!(status.contains(&longest), "{status}");
     assert_eq!(printed(&ctl(&["get", "key", "--stale"]), 0), "value\n");

@@ -52,7 +52,7 @@ fn the_commands_of_every_refusal_work_in_a_directory_with_blanks_and_quotes_in_i
     let migrated = start(&dir, Backend::Redb).unwrap_err();
     paste(&migrated, "keep what was written since: ", ", then ");
     let both = start(&dir, Backend::Redb).unwrap_err();
-    paste(&both, "To finish a rollback: ", " (with");
+    paste(&both, "To finish a rollback: ", " (this sets aside");
     start(&dir, Backend::Redb).unwrap();
 
     start(&dir, Backend::Sqlite).unwrap();

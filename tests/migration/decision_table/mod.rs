@@ -128,7 +128,7 @@ fn the_decision_to_open_a_redb_file_records_that_the_file_has_a_hard_link() {
 fn an_orphaned_write_ahead_log_blocks_only_a_new_sqlite_database() {
     let mut orphaned = inventory(redb(2, "a"), None);
     orphaned.orphans = vec![PathBuf::from("state-machine.db-wal")];
-    let refused = Decision::Refuse(StartRefusal::OrphanedLog);
+    let refused = Decision::Refuse(StartRefusal::OrphanedCompanions);
     assert_eq!(decide(Backend::Sqlite, &orphaned), refused);
     assert_eq!(decide(Backend::Redb, &orphaned), Decision::UpgradeRedb);
     orphaned.redb = None;
@@ -239,7 +239,7 @@ proptest! {
             Decision::Refuse(StartRefusal::MigratedAway) => backend == Backend::Redb && s && !r,
             Decision::Refuse(StartRefusal::RollbackUnfinished) => backend == Backend::Redb && s && r,
             Decision::Refuse(StartRefusal::BackupInPlace | StartRefusal::RestoreUnfinished) => false,
-            Decision::Refuse(StartRefusal::OrphanedLog) => {
+            Decision::Refuse(StartRefusal::OrphanedCompanions) => {
                 backend == Backend::Sqlite && !s && !found.orphans.is_empty()
             }
         };

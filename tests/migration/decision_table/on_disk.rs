@@ -406,7 +406,7 @@ fn a_companion_without_its_database_is_refused_and_named() {
             std::fs::write(&left, "frames").unwrap();
             let text = refusal(&dir, Backend::Sqlite, Exit::Data);
             assert_contains_all(&text, &[left.to_str().unwrap(), "move it back"]);
-            run_advice(&text, "remove this too: ");
+            run_advice(&text, "remove its remaining files too: ");
             assert!(!left.exists());
             start(&dir, Backend::Sqlite).unwrap();
         }

@@ -221,6 +221,39 @@ fn a_target_whose_name_cannot_be_made_durable_is_taken_away_again() {
     assert_eq!(after, before);
 }
 
+/// Regression test: the sync of the directory failed, and the target could not be removed. The tool
+/// hid the I/O error, and reported its own copy as a target that already exists.
+#[test]
+fn a_failed_sync_is_reported_even_if_the_target_cannot_be_taken_away() {
+    if !has(&["strace"]) {
+        return;
+    }
+    let data = fixture::one("golden", "ordinary-sqlite-clean").unpack();
+    let trace = data.join("trace");
+    let files_left_by = |faults: &[&str]| {
+        let out = scratch();
+        let mut failing = Command::new("strace");
+        failing.args(["-f", "-qq", "-o"]).arg(&trace).args(faults);
+        failing.args(["--trace=fsync,unlinkat", "--inject=fsync:error=EIO"]);
+        failing.arg("-P").arg(&*out).arg(migrate_program());
+        failing.arg("--source").arg(data.join("state-machine.db"));
+        failing.arg("--target").arg(out.join("x.redb"));
+        let run = run(&mut failing);
+        assert_eq!(run.code, 74, "{}", run.err);
+        assert!(run.err.contains("cannot fsync directory"), "{}", run.err);
+        listing(&out)
+    };
+    let left = files_left_by(&[]);
+    assert!(left.is_empty(), "{left:?}");
+
+    // The trace of that run shows which call removes the target.
+    let calls = std::fs::read_to_string(&trace).unwrap();
+    let mut removals = calls.lines().filter(|call| call.contains("unlinkat("));
+    let earlier = removals.position(|call| call.contains("\"x.redb\""));
+    let fault = format!("--inject=unlinkat:error=EIO:when={}", earlier.unwrap() + 1);
+    assert_eq!(files_left_by(&[&fault]), ["x.redb"]);
+}
+
 /// Regression test: the Raft log stayed behind, and the next attempt was refused because of it.
 #[test]
 fn a_log_for_the_legacy_release_whose_name_cannot_be_made_durable_is_taken_away_again() {

@@ -196,7 +196,7 @@ async fn legacy_nodes_of_two_clusters_are_not_made_one() {
 #[tokio::test]
 async fn a_node_without_a_cluster_joins_the_one_that_adds_it_and_no_other_later() {
     let new = LocalNode::new(2);
-    new.wait_for_cluster();
+    new.set_joining();
     let new = peers(new);
     assert_eq!(meet(&peers(local(1, "c")), 2, &new).await, (Ok(()), Ok(1)));
     assert_eq!(new.local().cluster().as_deref(), Some("c"));

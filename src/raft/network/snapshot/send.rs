@@ -35,7 +35,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// How far a transfer has come, over all its attempts.
 struct TransferProgress {
-    /// The highest offset that was sent. Only bytes beyond this offset count as progress.
+    /// The highest offset that was sent or that the receiver has asked for. Only bytes beyond this
+    /// offset count as progress.
     reached: u64,
     /// Whether `reached` was already set back to 0 once.
     has_restarted: bool,
@@ -56,8 +57,9 @@ impl TransferProgress {
     }
 
     /// Records the offset that the receiver asks for. A receiver that has lost its partial file
-    /// asks for byte 0, and then all bytes count as progress again. They do so only once: a
-    /// receiver also discards a copy that it cannot store or install, and that transfer must end.
+    /// asks for byte 0, and then all bytes count as progress again. This happens only once per
+    /// transfer: a receiver also discards a file that it cannot store or install, and such a
+    /// transfer must not be retried forever.
     fn resume_at(&mut self, offset: u64) {
         if offset == 0 && self.reached > 0 && !self.has_restarted {
             self.has_restarted = true;
@@ -94,9 +96,9 @@ pub(in crate::raft) async fn send(
     let file = Arc::new(copy.file);
     let file_to_hash = Arc::clone(&file);
     // If the snapshot cannot be read, return the error: openraft then asks for a new snapshot.
-    let digest = blocking(move || digest(&file_to_hash)).await;
-    let digest = digest.map_err(|error| unreadable(id, &error))?;
-    let (bytes, digest) = digest.map_err(|error| unreadable(id, &error))?;
+    let hashed = blocking(move || length_and_digest(&file_to_hash)).await;
+    let hashed = hashed.map_err(|error| unreadable(id, &error))?;
+    let (bytes, digest) = hashed.map_err(|error| unreadable(id, &error))?;
     let head = SnapshotHead {
         vote,
         last_applied: copy.applied.last_applied,
@@ -112,7 +114,7 @@ pub(in crate::raft) async fn send(
     loop {
         let attempt = async {
             let link = peers.dedicated_link(id, address).await?;
-            send_from(&link, &head, &file, &mut progress).await
+            offer_and_send(&link, &head, &file, &mut progress).await
         };
         match attempt.await {
             Ok(vote) => {
@@ -126,7 +128,7 @@ pub(in crate::raft) async fn send(
             Err(error) => {
                 let reached = progress.reached;
                 tracing::debug!(
-                    "The snapshot for node {id} stopped at {reached}: {}",
+                    "The snapshot for node {id} stopped at byte {reached}: {}",
                     Chain(&error)
                 );
                 if !progress.retry_after_failure() {
@@ -154,7 +156,7 @@ pub(in crate::raft) async fn send_as(
 ) -> Result<Vote, PeerError> {
     let link = peers.dedicated_link(id, "").await?;
     let file = Arc::new(DropInBackground::new(copy));
-    send_from(&link, head, &file, &mut TransferProgress::new()).await
+    offer_and_send(&link, head, &file, &mut TransferProgress::new()).await
 }
 
 fn report_sent(id: u64, bytes: u64, took: Duration) {
@@ -176,11 +178,12 @@ fn stream_ended() -> Status {
 fn unreadable(id: u64, error: &dyn std::fmt::Display) -> PeerError {
     let message = format!("cannot read the snapshot: {error}");
     let source = Box::new(Status::internal(message));
-    PeerError::Lost { id, source }
+    PeerError::Interrupted { id, source }
 }
 
-/// One attempt. Records in `progress` what was sent.
-async fn send_from(
+/// Makes one attempt: offers the snapshot, and sends it from the offset that the receiver asks for.
+/// Records in `progress` what was sent. Returns the receiver's vote.
+async fn offer_and_send(
     link: &Link,
     head: &SnapshotHead,
     file: &Arc<DropInBackground<File>>,
@@ -192,20 +195,20 @@ async fn send_from(
     let mut answers = link.stream(grpc::SNAPSHOT, messages, STALL_TIME).await?;
     let broken = |_| link.lost(stream_ended());
     sender.send(offer).await.map_err(broken)?;
-    let mut next = match answer(link, &mut answers, STALL_TIME).await? {
-        SnapshotAnswer::From(next) => next,
+    let mut offset = match next_answer(link, &mut answers, STALL_TIME).await? {
+        SnapshotAnswer::From(offset) => offset,
         SnapshotAnswer::Done(vote) => return Ok(vote),
     };
-    progress.resume_at(next);
-    while next < head.bytes {
+    progress.resume_at(offset);
+    while offset < head.bytes {
         let file = Arc::clone(file);
-        let chunk = blocking(move || read_chunk(&file, next)).await;
+        let chunk = blocking(move || read_chunk(&file, offset)).await;
         let chunk = chunk.map_err(|error| unreadable(link.id(), &error))?;
         let chunk = chunk.map_err(|error| unreadable(link.id(), &error))?;
         if chunk.is_empty() {
             return Err(unreadable(link.id(), &"the file is shorter than expected"));
         }
-        next += chunk.len() as u64;
+        offset += chunk.len() as u64;
         let sent = async {
             tokio::select! {
                 sent = sender.send(chunk) => sent.map_err(broken),
@@ -218,16 +221,16 @@ async fn send_from(
         timeout(STALL_TIME, sent)
             .await
             .map_err(|_| link.timeout())??;
-        progress.advance_to(next);
+        progress.advance_to(offset);
     }
     drop(sender);
-    match answer(link, &mut answers, INSTALL_TIME).await? {
+    match next_answer(link, &mut answers, INSTALL_TIME).await? {
         SnapshotAnswer::Done(vote) => Ok(vote),
         other => Err(link.invalid_answer(&format!("{other:?}"))),
     }
 }
 
-async fn answer(
+async fn next_answer(
     link: &Link,
     answers: &mut Streaming<Bytes>,
     time_limit: Duration,
@@ -239,8 +242,7 @@ async fn answer(
     decode(&answer.ok_or_else(ended)?).map_err(|error| link.invalid_answer(&error))
 }
 
-/// Length and digest of a file.
-fn digest(file: &File) -> std::io::Result<(u64, u128)> {
+fn length_and_digest(file: &File) -> std::io::Result<(u64, u128)> {
     let (mut hash, mut at) = (Xxh3::new(), 0);
     loop {
         let chunk = read_chunk(file, at)?;

@@ -45,7 +45,7 @@ impl SqliteReader {
         Ok(complaint)
     }
 
-    /// Checks the integrity of a file that is larger than memory, with sequential reads.
+    /// Like `check_integrity`, but with sequential reads, for a file that is larger than memory.
     pub(in crate::statefile::reader) fn check_sequentially(
         &self,
         stopped: &dyn Fn() -> bool,
@@ -71,6 +71,8 @@ impl SqliteReader {
         Ok(Some(self.context(verdict)?).filter(|verdict: &String| verdict != "ok"))
     }
 
+    /// Compares the table of the pairs with its index, as the module's comment describes. Also
+    /// caches the number of rows.
     fn index_matches_table(&self, stopped: &dyn Fn() -> bool) -> Result<bool, SqliteError> {
         let hasher = RandomState::new();
         let (mut rows, mut difference) = (0, 0_u64);

@@ -39,7 +39,8 @@ const ESTIMATE_SEEKS: &str = "
     )), 0) FROM ends, sample";
 
 impl SqliteReader {
-    /// Whether sorting the rows is faster than letting SQLite read them in key order.
+    /// Estimates whether sorting the rows is faster than letting SQLite read them in key order.
+    /// False if the estimate fails.
     pub(crate) fn is_worth_sorting(&self) -> bool {
         self.bytes().is_ok_and(|bytes| !memory::can_hold(bytes))
             && self.is_scattered().unwrap_or(false)
@@ -53,7 +54,8 @@ impl SqliteReader {
         Ok(self.context(seeks)? * SEEK_COST_BYTES > 2.0 * self.bytes()? as f64)
     }
 
-    /// Upper bound on the bytes of the sorted rows. The page bytes already include all keys and values.
+    /// Upper bound on the bytes of the sorted rows: the pages in use, which hold all keys and
+    /// values, plus the sorter's overhead for each row.
     pub(in crate::statefile::reader) fn sorted_at_most(&self) -> Result<u64, SqliteError> {
         let overhead = self.rows()?.saturating_mul(ROW_OVERHEAD_BYTES);
         Ok(self.bytes()?.saturating_add(overhead))
@@ -100,8 +102,8 @@ impl SqliteReader {
     /// order.
     ///
     /// # Errors
-    /// When they cannot be sorted, or `stopped` is true. The rows that `sink` received are then
-    /// useless.
+    /// When the rows cannot be sorted, or `stopped` returns true during the sorting. The rows that
+    /// `sink` received are then useless.
     pub(crate) fn scan_sorted(
         &self,
         stopped: &dyn Fn() -> bool,

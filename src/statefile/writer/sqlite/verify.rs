@@ -6,7 +6,7 @@ use std::sync::mpsc::channel;
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
-use super::{close, interrupt_on_stop, unless_stopped};
+use super::{close, error_or_stopped, interrupt_on_stop};
 use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;
 use crate::format::sqlite::{self, Access};
@@ -20,22 +20,24 @@ use crate::threads;
 /// Page cache of each pass that reads the copy back. It is small, because a pass reads each page
 /// only once.
 const VERIFY_CACHE_KIB: i64 = 512;
-/// Rows between two progress reports of a walk. After this many rows, the index walk also waits for
-/// the table walk, so that the pages of the index are already in memory.
+/// Rows between two progress reports of a walk. The index walk waits for the table walk at each
+/// report: see [`verify`].
 const ROWS_PER_REPORT: i64 = 1_000;
 
 /// Verifies the whole copy, opened as a node opens it: its structure, its table, its index and its
 /// metadata. Table and index are each compared with the source, so they also match each other.
 ///
-/// `PRAGMA integrity_check` looks up the index entry of every row, which takes
-/// longer than the copy did. The same is proven here by three passes side by
-/// side: `quick_check` verifies the structure of all b-trees; a walk of the
-/// table shows that row n is the source's n-th row; a walk of the index shows
-/// that its n-th entry is the source's n-th key and points at row n.
+/// `PRAGMA integrity_check` is not used for the pairs: it looks up the index entry of every row,
+/// which takes longer than copying. Three parallel passes prove the same:
+///
+/// - `quick_check` verifies the structure of all b-trees.
+/// - A walk of the table shows that row n is the source's n-th row.
+/// - A walk of the index shows that its n-th entry is the source's n-th key and points at row n.
 ///
 /// If the copy does not fit into memory, `quick_check` and the table walk each read the whole file
-/// from the disk. The index walk does not: the pages of the index lie between those of the table,
-/// so the index walk stays just behind the table walk and finds its pages in memory.
+/// from the disk. The index walk usually adds no reads: the pages of the index lie between those of
+/// the table, and the index walk is never more than [`ROWS_PER_REPORT`] rows ahead of the table
+/// walk. So both walks read the same part of the file at about the same time.
 pub(crate) fn verify(
     path: &Path,
     expected: Expected<'_>,
@@ -51,7 +53,7 @@ pub(crate) fn verify(
         let structure = structure.map_err(SourceError::from)?;
         let index = threads::start_in(scope, "index", move || {
             // Once the table's walk has ended there is nothing to wait for.
-            walk(path, INDEX, control, |_| {
+            walk(path, "index", INDEX, control, |_| {
                 let _ = wait_for_table.recv();
             })
         });
@@ -62,7 +64,7 @@ pub(crate) fn verify(
             let (observer, total) = (control.observer, expected.read.rows_digest.rows);
             observer.verifying(done, total);
         };
-        let table = with_large_reads(|| walk(path, TABLE, control, report));
+        let table = with_large_reads(|| walk(path, "table", TABLE, control, report));
         let index = index
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -80,7 +82,7 @@ pub(crate) fn verify(
         return Err(TargetError::damaged(path, "table and index disagree"));
     }
     expected.report_rows(None, control);
-    verify_records(&connection, path, expected)?;
+    verify_metadata_and_idempotency(&connection, path, expected)?;
     control.observer.verified(VerifiedPart::Metadata);
     control.observer.verified(VerifiedPart::Digest(found));
     close(connection, path)
@@ -101,7 +103,7 @@ pub(crate) fn verify_sample(
         sqlite::value_of(&connection, key).map_err(failed)
     })?;
     expected.report_rows(Some(sample), control);
-    verify_records(&connection, path, expected)?;
+    verify_metadata_and_idempotency(&connection, path, expected)?;
     control.observer.verified(VerifiedPart::Metadata);
     close(connection, path)
 }
@@ -118,7 +120,7 @@ fn open_to_verify(path: &Path, control: &CopyControl<'_>) -> Result<Connection, 
 
 fn quick_check(path: &Path, control: &CopyControl<'_>) -> Result<(), TargetError> {
     let connection = open_to_verify(path, control)?;
-    let failed = unless_stopped("check", path, &control.stop);
+    let failed = error_or_stopped("check", path, &control.stop);
     require_ok(&connection, path, "PRAGMA quick_check(1)", failed)
 }
 
@@ -138,20 +140,22 @@ fn require_ok(
 
 /// The table's rows in the order in which they were written.
 const TABLE: &str = "SELECT rowid, key, value FROM state_machine_kv NOT INDEXED ORDER BY rowid";
-/// The index's entries in key order; SQLite need not read the table for them.
+/// The index's entries in key order; SQLite need not read the table for them. The empty value lets
+/// [`walk`] treat both queries alike. The digest then covers only the keys.
 const INDEX: &str = "SELECT rowid, key, '' FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 ORDER BY key";
 
 /// Computes the digest of the rows that `select` yields. The copy was written in key order into an
 /// empty table, so the n-th row of either walk has row id n. `report` receives the number of rows
-/// done, periodically and at the end.
+/// done, periodically and at the end. `name` says in an error which b-tree was read.
 fn walk(
     path: &Path,
+    name: &str,
     select: &str,
     control: &CopyControl<'_>,
     mut report: impl FnMut(u64),
 ) -> Result<RowsDigest, TargetError> {
-    let failed = unless_stopped("read back", path, &control.stop);
+    let failed = error_or_stopped("read back", path, &control.stop);
     let connection = open_to_verify(path, control)?;
     let mut select = connection.prepare(select).map_err(failed)?;
     let mut rows = select.query([]).map_err(failed)?;
@@ -160,11 +164,11 @@ fn walk(
     while let Some(row) = rows.next().map_err(failed)? {
         done += 1;
         if row.get_ref(0).map_err(failed)? != ValueRef::Integer(done) {
-            let complaint = format!("row id {done} is missing");
+            let complaint = format!("position {done} of the {name} does not have row id {done}");
             return Err(TargetError::damaged(path, complaint));
         }
         batch.push(text(row, 1).map_err(failed)?, text(row, 2).map_err(failed)?);
-        digester.drain(&mut batch);
+        digester.drain_if_full(&mut batch);
         if done % ROWS_PER_REPORT == 0 {
             report(done.unsigned_abs());
         }
@@ -186,9 +190,9 @@ fn text<'a>(row: &'a rusqlite::Row<'_>, column: usize) -> rusqlite::Result<&'a [
 }
 
 /// Verifies the metadata and all idempotent writes, even if the rows are only sampled: the number
-/// of these writes is bounded. SQLite's own check shows that their table and index agree, as
-/// [`verify`] does for the pairs.
-fn verify_records(
+/// of these writes is bounded. So `PRAGMA integrity_check` is fast enough to compare their table
+/// with its index.
+fn verify_metadata_and_idempotency(
     connection: &Connection,
     path: &Path,
     expected: Expected<'_>,

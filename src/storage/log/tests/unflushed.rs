@@ -7,6 +7,7 @@ use super::disk::{Faults, copy_of};
 use super::*;
 use crate::exit::Exit;
 use crate::format::entry::Vote;
+use crate::format::redb_header::{HEADER_BYTES, Header};
 use crate::fs::names;
 
 /// More entries than the WAL has room for, at one page each.
@@ -58,6 +59,34 @@ fn confirmed_entries_survive_a_kill_whether_flushed_or_not() {
             survivor.close().unwrap();
             assert_eq!(all(&open(&copy)).len() as u64, index + 2);
         }
+    }
+}
+
+/// Regression: the flush of the WAL was the first commit after redb's repair. A crash in it could
+/// leave a header that the next start refused.
+#[test]
+fn a_crash_in_any_commit_of_a_start_after_a_kill_leaves_a_header_that_is_accepted() {
+    /// The offset of the flags in the file's header.
+    const FLAGS: usize = 9;
+    let (_dir, path) = log_path();
+    let (_faults, _log) = log_with_wal(&path);
+    let (_killed, copy) = killed(&path);
+    let (faults, copies) = (Arc::<Faults>::default(), tempfile::tempdir().unwrap());
+    faults.copy(&copy, copies.path());
+    let _survivor = faults.open(&copy, 0);
+    let at_syncs = faults.copied();
+    assert!(at_syncs.len() > 2, "{at_syncs:?}");
+    for pair in at_syncs.windows(2) {
+        let [before, after] = [&pair[0], &pair[1]].map(|path| std::fs::read(path).unwrap());
+        // The commit has written its slot, but has not changed the flags yet.
+        let mut torn: [u8; HEADER_BYTES] = after[..HEADER_BYTES].try_into().unwrap();
+        torn[FLAGS] = before[FLAGS];
+        let commit = Header::parse(torn, after.len() as u64).unwrap().commit();
+        assert_eq!(
+            commit.err().map(|error| error.to_string()),
+            None,
+            "{pair:?}"
+        );
     }
 }
 

@@ -17,7 +17,7 @@ fn warnings(report: &mut Report, complete: bool, bytes: u64) -> usize {
         before: sizes,
         after: sizes,
         took: Duration::ZERO,
-        held: Duration::ZERO,
+        writer_waited: Duration::ZERO,
     };
     text_of("warn", || report.record(Ok(done), Path::new("s.db"))).len()
 }
