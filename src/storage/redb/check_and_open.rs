@@ -87,6 +87,17 @@ pub(in crate::storage) fn open(
     file: impl StorageBackend,
     cache_bytes: usize,
 ) -> Result<Opened, redb::Error> {
+    let opened = open_for_reading(file, cache_bytes)?;
+    contained(|| commit_empty(&opened))?;
+    Ok(opened)
+}
+
+/// Like [`open`], but needs no free space on the disk. The caller must call [`commit_empty`] before
+/// it writes.
+pub(super) fn open_for_reading(
+    file: impl StorageBackend,
+    cache_bytes: usize,
+) -> Result<Opened, redb::Error> {
     let opened = contained(|| {
         let file = CheckedFile {
             file,
@@ -96,9 +107,7 @@ pub(in crate::storage) fn open(
         let database = builder
             .set_cache_size(cache_bytes)
             .create_with_backend(file)?;
-        let opened = Opened(ManuallyDrop::new(database));
-        commit_empty(&opened)?;
-        Ok(opened)
+        Ok(Opened(ManuallyDrop::new(database)))
     });
     opened.map_err(|error| match error {
         // `CheckedFile` can report damage only as an I/O error. Report it as corruption, because
@@ -115,7 +124,7 @@ pub(in crate::storage) fn open(
 /// redb closes and repairs a file with a two-phase commit. A crash in the commit that follows can
 /// leave a header that looks as if a bit had flipped. [`Header::commit`] refuses such a header,
 /// unless the interrupted commit changed no data. So the first commit must be empty.
-fn commit_empty(database: &Database) -> Result<(), redb::Error> {
+pub(super) fn commit_empty(database: &Database) -> Result<(), redb::Error> {
     Ok(database.begin_write()?.commit()?)
 }
 

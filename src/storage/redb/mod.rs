@@ -27,7 +27,7 @@ use parking_lot::{Mutex, RwLock};
 use redb::backends::FileBackend;
 use redb::{Database, ReadableDatabase as _, TableDefinition};
 
-use self::check_and_open::{Opened, contained, missing_table};
+use self::check_and_open::{Opened, commit_empty, contained, missing_table};
 use self::scan::{Row, each_row, metadata_records};
 use self::write::RedbRows;
 use super::apply::{self, MetadataChange};
@@ -85,6 +85,12 @@ pub(super) struct RedbEngine {
     /// could find the commit in the page cache and take it for durable, and no later sync would
     /// report the loss.
     sync_failed: AtomicBool,
+    /// Set when the file was reopened. The next `apply` then calls [`commit_empty`]. A read does
+    /// not, because reads must work on a full disk.
+    needs_empty_commit: AtomicBool,
+    /// The outcomes of a batch whose commit has failed, until the engine knows whether the file
+    /// holds that commit.
+    in_doubt: Mutex<Option<Vec<Outcome>>>,
 }
 
 enum DatabaseState {
@@ -102,7 +108,7 @@ impl RedbEngine {
             // data that never reached the disk.
             durable::reload_page_cache(path);
         }
-        let (database, file) = open(path)?;
+        let (database, file) = open(path, check_and_open::open)?;
         let applied = read_applied(&database, path)?;
         durable::watch(path)?;
         Ok(Self {
@@ -113,6 +119,8 @@ impl RedbEngine {
             snapshots: RwLock::new(()),
             stop: Arc::default(),
             sync_failed: AtomicBool::new(false),
+            needs_empty_commit: AtomicBool::new(false),
+            in_doubt: Mutex::new(None),
         })
     }
 
@@ -167,12 +175,34 @@ impl RedbEngine {
             }
             // The page cache may still hold a commit whose sync has failed.
             durable::drop_page_cache(&self.path);
-            let (database, file) = open(&self.path)?;
+            let (database, file) = open(&self.path, check_and_open::open_for_reading)?;
+            self.needs_empty_commit.store(true, Ordering::Release);
             self.set_applied(read_applied(&database, &self.path)?);
             *self.file.lock() = file;
             *state = DatabaseState::Open(database);
         }
         Ok(())
+    }
+
+    /// The outcomes of the batch that ends at `last`, if its commit has failed and is in the file
+    /// all the same. That can happen on a full disk. Such a batch must not be applied twice.
+    fn resolve_doubt(&self, last: LogId) -> Result<Option<Vec<Outcome>>, StorageError> {
+        let mut in_doubt = self.in_doubt.lock();
+        if in_doubt.is_some() {
+            self.open_again()?;
+        }
+        Ok(in_doubt
+            .take()
+            .filter(|_| self.last_applied() == Some(last)))
+    }
+
+    /// Notes whether a commit has failed in a sync. Call it while the lock on `state` is held, so
+    /// that no other thread can reopen the file first.
+    fn record_commit(&self, committed: Result<(), redb::Error>) -> Result<(), redb::Error> {
+        let sync_failed =
+            matches!(&committed, Err(redb::Error::Io(error)) if !durable::is_full(error));
+        self.sync_failed.store(sync_failed, Ordering::Release);
+        committed
     }
 
     fn set_applied(&self, applied: Applied) {
@@ -203,7 +233,10 @@ impl RedbEngine {
 }
 
 /// Opens the database at `path`, and a second handle that identifies its file by inode.
-fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
+fn open(
+    path: &Path,
+    open_database: fn(FileBackend, usize) -> Result<Opened, redb::Error>,
+) -> Result<(Opened, ExaminedFile), StorageError> {
     let failed = |source: redb::Error| match &source {
         // Opening writes to the file. A full disk is no sign of damage.
         redb::Error::Io(why) if durable::is_full(why) => StorageError::redb("write", path, source),
@@ -219,7 +252,7 @@ fn open(path: &Path) -> Result<(Opened, ExaminedFile), StorageError> {
         if file.metadata()?.len() == 0 {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it is empty").into());
         }
-        let database = check_and_open::open(FileBackend::new(file)?, CACHE_BYTES)?;
+        let database = open_database(FileBackend::new(file)?, CACHE_BYTES)?;
         let is_same = examined.is_at(path)?;
         Ok((database, examined, is_same))
     };
@@ -283,10 +316,16 @@ impl StateMachine for RedbEngine {
         let Some(metadata_change) = MetadataChange::of(entries, &self.applied.read()) else {
             return Ok(Vec::new());
         };
+        if let Some(outcomes) = self.resolve_doubt(metadata_change.last())? {
+            return Ok(outcomes);
+        }
         let records = metadata_change.records()?;
         self.require_space(entries)?;
         let mut outcomes = Vec::new();
         let written = self.with("write", |database| {
+            if self.needs_empty_commit.swap(false, Ordering::AcqRel) {
+                self.record_commit(commit_empty(database))?;
+            }
             let write = database.begin_write()?;
             outcomes = apply::apply(&mut RedbRows::of(&write)?, entries)?;
             let mut meta = write.open_table(META)?;
@@ -294,13 +333,7 @@ impl StateMachine for RedbEngine {
                 meta.insert(*name, bytes.as_slice())?;
             }
             drop(meta);
-            let committed = write.commit().map_err(redb::Error::from);
-            // Set `sync_failed` while the lock on `state` is held, so that no other thread can
-            // reopen the file first.
-            let sync_failed =
-                matches!(&committed, Err(redb::Error::Io(error)) if !durable::is_full(error));
-            self.sync_failed.store(sync_failed, Ordering::Release);
-            committed
+            self.record_commit(write.commit().map_err(redb::Error::from))
         });
         if let Err(error) = written {
             if self.sync_failed.load(Ordering::Acquire) {
@@ -308,11 +341,10 @@ impl StateMachine for RedbEngine {
                 durable::drop_page_cache(&self.path);
                 return Err(error);
             }
-            // A commit that failed for lack of space may still be in the file, and must not be
-            // applied twice. Reopen the file, if possible, to find out.
-            let is_committed =
-                self.open_again().is_ok() && self.last_applied() == Some(metadata_change.last());
-            return is_committed.then_some(outcomes).ok_or(error);
+            // If the file cannot be reopened now, the next attempt resolves the doubt.
+            *self.in_doubt.lock() = Some(outcomes);
+            let resolved = self.resolve_doubt(metadata_change.last());
+            return resolved.ok().flatten().ok_or(error);
         }
         let mut applied = self.applied.write();
         metadata_change.update(&mut applied);
@@ -379,7 +411,7 @@ impl StateMachine for RedbEngine {
         let installed = built.map_err(StorageError::from).and_then(|_| {
             durable::fsync(&file, &temporary)?;
             let _snapshots = self.snapshots.write();
-            let (new, file) = open(&temporary)?;
+            let (new, file) = open(&temporary, check_and_open::open)?;
             let mut state = self.state.write();
             if matches!(*state, DatabaseState::Closed) {
                 return Err(StorageError::Closed);

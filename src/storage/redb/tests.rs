@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::format::entry::Request;
+use crate::format::redb_header::Header;
 
 /// The offset of the flags in the file's header.
 const FLAGS: usize = 9;
@@ -54,7 +55,43 @@ fn a_replaced_or_reopened_database_can_be_recovered_after_a_crash_in_the_next_co
 
     store.mark_failed();
     store.open_again().unwrap();
-    assert_eq!(flags() & TWO_PHASE_COMMIT, 0, "opened again");
+    let last_commit = || {
+        let header = Header::read(&durable::open(&path).unwrap()).unwrap();
+        header.commit().unwrap().transaction_id
+    };
+    let commits_of = |entry| {
+        let before = last_commit();
+        store.apply(&[entry]).unwrap();
+        last_commit() - before
+    };
+    let (first, second) = (commits_of(set(2, "a", "2")), commits_of(set(3, "a", "3")));
+    assert!(first > second, "an empty one first: {first}, {second}");
+}
+
+/// Regression: a commit reported a full disk although it was in the file, and the file could not be
+/// reopened at once. The next attempt applied the batch a second time.
+#[test]
+fn a_batch_whose_commit_is_in_doubt_is_applied_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state-machine.redb");
+    let file = durable::create_new(&path).unwrap();
+    writer::redb::create_empty(&path, &file).unwrap();
+    let store = RedbEngine::open(&path).unwrap();
+    let value = || store.get(&["a".to_owned()]).unwrap().remove(0).unwrap();
+    let outcomes = store.apply(&[set(1, "a", "once")]).unwrap();
+    let fail = || {
+        *store.in_doubt.lock() = Some(outcomes.clone());
+        store.mark_failed();
+    };
+
+    // The other value shows whether the entry is applied again.
+    fail();
+    assert_eq!(store.apply(&[set(1, "a", "twice")]).unwrap(), outcomes);
+    assert_eq!(value(), "once");
+
+    fail();
+    store.apply(&[set(2, "a", "was not in the file")]).unwrap();
+    assert_eq!(value(), "was not in the file");
 }
 
 #[test]
