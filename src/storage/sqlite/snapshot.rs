@@ -40,11 +40,11 @@ use crate::fs::{names, other_writers};
 use crate::resources::memory;
 use crate::storage::{Applied, StorageError, snapshot_file};
 
-/// How long an exchange waits for another program that has the database open. Many have it only for
-/// a moment, such as a child process between `fork` and `exec`. Reads wait meanwhile.
-const OPENER_WAIT: Duration = Duration::from_millis(500);
-/// How often that wait checks.
-const OPENER_POLL: Duration = Duration::from_millis(5);
+/// How long an exchange is tried while another program has the database open. Many have it only for
+/// a moment, such as a child process between `fork` and `exec`.
+const EXCHANGE_TIME: Duration = Duration::from_secs(1);
+/// The pause between two attempts. Reads go on during it.
+const EXCHANGE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The bytes that are copied between two checks for a stop request.
 const STEP_BYTES: u64 = 2 << 20;
@@ -115,6 +115,19 @@ impl SharedDatabase {
         drop(source);
         let applied = Applied::from(&metadata);
         self.copy_migration_records(from)?;
+        let deadline = Instant::now() + EXCHANGE_TIME;
+        loop {
+            match self.exchange_and_reopen(from, &applied) {
+                Err(StorageError::Pinned { .. }) if Instant::now() < deadline => {
+                    std::thread::sleep(EXCHANGE_PAUSE);
+                }
+                result => return result.map(|()| applied),
+            }
+        }
+    }
+
+    /// Steps 2 to 5. `applied` describes the copy at `from`.
+    fn exchange_and_reopen(&self, from: &Path, applied: &Applied) -> Result<(), StorageError> {
         let _snapshots = self.snapshots.write();
         let mut checkpointer = self.checkpointer.lock();
         let mut writer = self.writer.lock();
@@ -126,7 +139,7 @@ impl SharedDatabase {
         if matches!(exchanged, Err(StorageError::Replaced(_))) {
             // Another program has put a file at the path. It must not be read as the state machine.
             self.pool.close();
-            return exchanged.map(|()| applied);
+            return exchanged;
         }
         // After the rename, the file has the new content even if the sync fails.
         let exchanged = exchanged.and_then(|()| {
@@ -138,7 +151,7 @@ impl SharedDatabase {
             false => self.reopen(&mut checkpointer, &mut writer),
         };
         self.pool.resume();
-        exchanged.and(reopened).map(|()| applied)
+        exchanged.and(reopened)
     }
 
     /// Replaces the migration records in the copy at `from` with this node's, and syncs the copy.
@@ -194,7 +207,14 @@ impl SharedDatabase {
         // This opens another descriptor, but no connection is left that could lose its locks.
         let old = database.try_clone().and_then(ExaminedFile::new);
         let old = old.map_err(file_error)?;
-        if !wait_for_unread_connections(&self.path) {
+        // Another program may have the old database open. After its first read, that program also
+        // has the old write-ahead log and index open, and keeps using these: that is harmless. If
+        // it has not read yet, it would later open the new write-ahead log and index by name, and
+        // checkpoint their content into the old file. So refuse the exchange in that case.
+        let [_, index, _] = names::sqlite_companions(&self.path);
+        let is_open_elsewhere =
+            |path| durable::open(path).is_ok_and(|file| other_writers::is_written_elsewhere(&file));
+        if is_open_elsewhere(&self.path) && !is_open_elsewhere(&index) {
             return Err(self.pinned_error());
         }
         for companion in names::sqlite_companions(&self.path) {
@@ -217,26 +237,6 @@ impl SharedDatabase {
         *writer = Some(opened);
         Ok(())
     }
-}
-
-/// Waits until no other program has `database` open without having read it. Returns false if one
-/// still has after [`OPENER_WAIT`].
-///
-/// Such a program would later open the new write-ahead log and index by name, and checkpoint their
-/// content into the old file. A program that has read is harmless: it has the old write-ahead log
-/// and index open, and keeps using these.
-fn wait_for_unread_connections(database: &Path) -> bool {
-    let [_, index, _] = names::sqlite_companions(database);
-    let is_open_elsewhere =
-        |path| durable::open(path).is_ok_and(|file| other_writers::is_written_elsewhere(&file));
-    let deadline = Instant::now() + OPENER_WAIT;
-    while is_open_elsewhere(database) && !is_open_elsewhere(&index) {
-        if Instant::now() >= deadline {
-            return false;
-        }
-        std::thread::sleep(OPENER_POLL);
-    }
-    true
 }
 
 /// Counts a running snapshot or digest in `SharedDatabase::copying`, until this guard is dropped.
