@@ -103,9 +103,25 @@ fn linked() -> Result<Vec<Crate>> {
             legal: legal(dir.ok_or("a crate without a directory")?)?,
         });
     }
+    borrow_licences_from_sys_crates(&mut crates);
     match crates.len() + 1 == names.len() {
         true => Ok(crates),
         false => Err(format!("cargo knows {} of {} crates", crates.len() + 1, names.len()).into()),
+    }
+}
+
+/// A crate `NAME` without a licence file gets the files of `libNAME-sys`, if that has the same
+/// version and licence: both are then parts of one release. mimalloc is published like that.
+fn borrow_licences_from_sys_crates(crates: &mut [Crate]) {
+    let release = |one: &Crate, name: String| (name, one.version.clone(), one.license.clone());
+    let files: BTreeMap<_, _> = crates
+        .iter()
+        .map(|one| (release(one, one.name.clone()), one.legal.clone()))
+        .collect();
+    for one in crates.iter_mut().filter(|one| one.legal.is_empty()) {
+        if let Some(files) = files.get(&release(one, format!("lib{}-sys", one.name))) {
+            one.legal.clone_from(files);
+        }
     }
 }
 
