@@ -263,12 +263,12 @@ impl<'a> Rolling<'a> {
     /// Restarts a node. Adds its id to `done` once it is back and, in a migration, serves from
     /// SQLite. With `--dry-run`, only prints what it would do, and adds the id.
     fn restart_one(&self, endpoint: &str, done: &mut Vec<u64>) -> Result<(), CtlError> {
-        let what = format!("{endpoint} may restart");
-        self.wait_until(&what, || self.may_restart(endpoint))?;
-        // The role is read after the wait, because the node may be elected meanwhile.
         let status = status_of(self.client, endpoint)?;
-        let (id, role) = (status.node_id, &status.role);
-        self.print(&format!("Node {id} at {endpoint} ({role})"));
+        let id = status.node_id;
+        self.print(&format!("Node {id} at {endpoint} ({})", status.role));
+        self.wait_until("it may restart", || self.may_restart(endpoint))?;
+        // Ask again, because the node may have been elected during the wait.
+        let role = status_of(self.client, endpoint)?.role;
         let command = self.options.restart.as_deref().unwrap_or_default();
         let command = command
             .replace("{host}", host(endpoint))

@@ -18,7 +18,7 @@ use crate::format::limits;
 use crate::format::raft_metadata::LogId;
 use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
-use crate::migration::progress::{Control, MigrationEvent, Observer, Phase};
+use crate::migration::progress::{Control, NoObserver};
 use crate::migration::{self, MigrationOptions};
 use crate::raft::{LockReport, Member, Node, NodeOptions, RaftStatus, Tcp};
 use crate::storage::Sizes;
@@ -171,11 +171,6 @@ async fn before_the_node_serves_all_routes_but_health_ask_for_a_retry() {
 
 /// Starts a node that is alone and has no data.
 async fn single_node(dir: &DataDir) -> Node {
-    struct Silent;
-    impl Observer for Silent {
-        fn event(&self, _: &MigrationEvent<'_>) {}
-        fn work(&self, _: Phase, _: u64, _: u64) {}
-    }
     let state_machine = in_a_test(|| {
         let locked = LockedDir::take(dir.clone(), "a test").unwrap();
         let options = MigrationOptions {
@@ -187,7 +182,7 @@ async fn single_node(dir: &DataDir) -> Node {
             program: "a test".into(),
         };
         let control = Control {
-            observer: &Silent,
+            observer: &NoObserver,
             stop: Arc::default(),
         };
         let prepared = migration::prepare(&locked, &options, &control).unwrap();

@@ -103,7 +103,7 @@ fn a_key_of_another_certificate_is_refused() {
     std::fs::copy(other.key(), files.key()).unwrap();
     let (text, exit) = files.refused();
     assert!(
-        text.starts_with("the certificate in tls.crt cannot be used with the key in tls.key; put"),
+        text.starts_with("the certificate in tls.crt cannot be used with the key in tls.key; use"),
         "{text}"
     );
     assert_eq!(exit, Exit::Config);
