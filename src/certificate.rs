@@ -223,7 +223,7 @@ pub(crate) fn read_all<T: PemObject>(
 }
 
 fn read_file(path: &Path, (what, setting): ConfiguredFile) -> Result<Vec<u8>, TlsError> {
-    let read = durable::read_configured(path, MAX_BYTES + 1).and_then(|bytes| {
+    let read = durable::read_regular_following_links(path, MAX_BYTES + 1).and_then(|bytes| {
         // A truncated revocation list could lack a revoked certificate.
         match bytes.len() as u64 > MAX_BYTES {
             true => Err(io::Error::other(format!(

@@ -340,7 +340,7 @@ fn read_file(
     }
     let path = path.to_owned();
     match (
-        durable::read_given(&path, fragments::MAX_FILE + 1),
+        durable::read_file_or_pipe(&path, fragments::MAX_FILE + 1),
         named_by,
     ) {
         (Ok(bytes), _) => Ok(Some((path, bytes))),

@@ -1,8 +1,10 @@
 //! Makes a backup of a running node. The file is downloaded and verified under a temporary name,
 //! and only then gets its final name (`output_file`).
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Seek as _, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -32,8 +34,8 @@ const SUFFIX: &str = ".db";
 /// The timestamp between prefix and suffix, in UTC.
 const STAMP: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]-[hour][minute][second]");
-/// A temporary file that is unlocked and was not written for this long was left by a killed
-/// `aspenctl`. The missing lock alone is no proof, because a new file is unlocked for a moment.
+/// After this time without a write, an unlocked temporary file counts as the leftover of a killed
+/// `aspenctl`. The age is needed because a new file is not locked at once.
 const LEFTOVER_AGE: Duration = Duration::from_secs(60 * 60);
 
 /// Options of `aspenctl backup`.
@@ -45,8 +47,8 @@ pub(super) struct BackupOptions {
     /// Keep this many backups of this cluster in the directory, and remove older ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Command that runs once the backup is verified, before older ones are removed; {path} is the
-    /// backup
+    /// Shell command to run after the backup is verified and before older ones are removed; {path}
+    /// is replaced by the backup's path, already quoted
     #[arg(long, value_name = "COMMAND")]
     hook: Option<String>,
 }
@@ -57,22 +59,22 @@ pub(super) fn backup(
     json: bool,
 ) -> Result<bool, CtlError> {
     let (path, file) = create_temporary(options)?;
-    let (endpoint, warning, verified) = complete(&path, file, |file, temporary| {
-        let (endpoint, warning) = download(client, file, temporary)?;
+    let (endpoint, warnings, verified) = complete(&path, file, |file, temporary| {
+        let (endpoint, stale_warning) = download(client, file, temporary)?;
         let mut verified = verify_backup::examine(temporary)?;
-        // If the node does not answer, the backup gets no cluster id. It is still valid, but
-        // `--keep` never removes it.
-        let status = status_of(client, &endpoint).ok();
-        let (cluster, members_differ) = status.map_or((None, None), |status| {
-            (status.cluster_id, status.members_differ)
-        });
-        verified.contents.cluster_id = cluster;
-        let warning = warning.or(members_differ.map(|why| format!("its data may be wrong: {why}")));
+        let status = status_of(client, &endpoint);
+        // The state machine usually has the cluster id. That of a single node or of an older
+        // release may lack it, so the id from the status is saved too. `--keep` never removes a
+        // backup that has neither.
+        if let Ok(status) = &status {
+            verified.contents.cluster_id.clone_from(&status.cluster_id);
+        }
+        let warnings = all_warnings(status.map(|status| status.members_differ), stale_warning);
         sqlite::backup::write_contents(temporary, &verified.contents)?;
-        Ok((endpoint, warning, verified))
+        Ok((endpoint, warnings, verified))
     })?;
     // The node's metric shows the time of its last good backup. One with a warning does not count.
-    if warning.is_none() {
+    if warnings.is_empty() {
         let recorded: Result<IgnoredAny, _> =
             client.ask_one(&endpoint, HttpRequest::post("/admin/backup", None));
         if let Err(error) = recorded {
@@ -82,7 +84,7 @@ pub(super) fn backup(
         }
     }
     let hook_failure = options.hook.as_ref().and_then(|hook| run_hook(hook, &path));
-    let faults: Vec<_> = warning.into_iter().chain(hook_failure).collect();
+    let faults: Vec<_> = warnings.into_iter().chain(hook_failure).collect();
     if !faults.is_empty() {
         let (path, faults) = (path.display(), faults.join("; and "));
         return Err(CtlError::Transient(format!(
@@ -122,6 +124,22 @@ pub(super) fn backup(
     Ok(true)
 }
 
+/// The reasons why a backup must not replace older ones, the gravest first. `members_differ` comes
+/// from the status of the node that sent the backup; it is an error if that request failed.
+fn all_warnings(
+    members_differ: Result<Option<String>, CtlError>,
+    stale_warning: Option<String>,
+) -> Vec<String> {
+    let data_warning = match members_differ {
+        Ok(why) => why.map(|why| format!("its data may be wrong: {why}")),
+        Err(error) => Some(format!(
+            "it is not known whether the members hold the same data, since {}",
+            error.node_message()
+        )),
+    };
+    data_warning.into_iter().chain(stale_warning).collect()
+}
+
 /// Creates the temporary file. Returns it with the final path, to which [`complete`] renames it.
 fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, File), CtlError> {
     let path = &options.path;
@@ -133,8 +151,8 @@ fn create_temporary(options: &BackupOptions) -> Result<(PathBuf, File), CtlError
         let why = format!("{} is not a directory; make it first", path.display());
         return Err(CtlError::Usage(why));
     }
-    // The error about companions advises removing them. That is wrong if `path` exists, because
-    // they then belong to that file. `create` refuses an existing `path` with its own error.
+    // If `path` exists, the companions belong to it, and `require_no_companions` would wrongly
+    // advise removing them. `create` refuses that case.
     if !durable::exists(path) {
         verify_backup::require_no_companions(path)?;
     }
@@ -182,10 +200,12 @@ fn remove_leftovers(dir: &Path) {
 
 /// Runs the operator's hook for a backup. Returns the reason if it failed.
 fn run_hook(hook: &str, path: &Path) -> Option<String> {
-    let command = hook.replace("{path}", &shell::path(path));
-    // Standard output is reserved for the result of `aspenctl`.
+    let parts: Vec<&[u8]> = hook.split("{path}").map(str::as_bytes).collect();
+    let command: Vec<u8> = parts.join(shell::path_bytes(path).as_slice());
     let mut shell = Command::new("sh");
-    match shell.args(["-c", &command]).stdout(io::stderr()).status() {
+    shell.arg("-c").arg(OsStr::from_bytes(&command));
+    // Standard output is reserved for the result of `aspenctl`.
+    match shell.stdout(io::stderr()).status() {
         Ok(exit_status) if exit_status.success() => None,
         Ok(exit_status) => Some(format!("the --hook command failed: {exit_status}")),
         Err(error) => Some(format!("the --hook command cannot be run: {error}")),
@@ -274,9 +294,9 @@ fn cluster_and_last_entry(path: &Path) -> Option<(String, Option<LogId>)> {
     Some((metadata.cluster_id()?.to_owned(), metadata.last_applied))
 }
 
-/// Removes old backups from `dir`, and returns their paths. `keep` backups stay: `new`, and those
-/// with the highest last applied entry, which `last_entry` returns. The time in the name only
-/// breaks ties, because the clock may have been wrong.
+/// Removes old backups from `dir`, and returns their paths. Keeps the backup `new`, and the
+/// `keep - 1` others whose last applied entry is highest. `last_entry` reads that entry from a
+/// file. The time in the name only breaks ties, because the clock may have been wrong.
 ///
 /// If `last_entry` returns `None`, the file is not known to be a backup of this cluster: it stays
 /// and is not counted. So if a new cluster is created by mistake, its backups never replace those
@@ -327,7 +347,7 @@ mod tests {
         }
     }
 
-    /// Regression: after the clock was wrong once, every later backup was removed the next night.
+    /// Regression: backups with a date in the future were kept in place of newer ones.
     #[test]
     fn the_new_backup_and_those_with_the_last_entries_stay_even_if_the_clock_was_wrong() {
         let dir = tempfile::tempdir().unwrap();
@@ -368,5 +388,33 @@ mod tests {
             "of-another.db.aspen-tmp",
         ];
         assert_eq!(left, kept);
+    }
+
+    /// Regression: the warning about stale data hid the one about wrong data.
+    #[test]
+    fn a_backup_that_may_be_wrong_and_stale_gets_both_warnings() {
+        let warnings = all_warnings(Ok(Some("node 2 differs".into())), Some("stale".into()));
+        assert_eq!(warnings, ["its data may be wrong: node 2 differs", "stale"]);
+    }
+
+    /// Regression: a failed request counted as "no difference", so older backups were removed.
+    #[test]
+    fn a_backup_gets_a_warning_if_its_node_does_not_report_its_status() {
+        assert!(all_warnings(Ok(None), None).is_empty());
+        let no_answer = CtlError::NoAnswer(vec!["node 1 is silent".into()]);
+        let warnings = all_warnings(Err(no_answer), None);
+        assert_eq!(warnings.len(), 1);
+        assert!(warnings[0].ends_with("since node 1 is silent"));
+    }
+
+    /// Regression: bytes that are not UTF-8 were replaced, so the hook did not find the backup.
+    #[test]
+    fn the_hook_gets_the_exact_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(OsStr::from_bytes(b"it's \xff $HOME.db"));
+        let hook = "test -f {path} && test -r {path}";
+        assert!(run_hook(hook, &path).is_some());
+        std::fs::write(&path, "").unwrap();
+        assert_eq!(run_hook(hook, &path), None);
     }
 }

@@ -94,7 +94,7 @@ const MAX_CA_FILE_BYTES: u64 = 16 << 20;
 
 fn read_authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, CtlError> {
     let failed = CtlError::file("read the authorities in", path);
-    let pem = durable::read_configured(path, MAX_CA_FILE_BYTES).map_err(failed)?;
+    let pem = durable::read_regular_following_links(path, MAX_CA_FILE_BYTES).map_err(failed)?;
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem).flatten().collect();
     match certificates.is_empty() {
         true => Err(failed(io::Error::other("there is no certificate in it"))),

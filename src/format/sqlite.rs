@@ -103,19 +103,19 @@ pub enum OpenError {
          different times. Together they would mix old and new values. Put back the database that the \
          write-ahead log belongs to. Or, to continue with the present database: mv -n {} {} && \
          rm -f {}; a node then replays the missing entries from its Raft log, or reports that it cannot",
-        log.display(),
+        wal.display(),
         path.display(),
-        shell::path(log),
-        shell::path(&durable::unused_name(with_suffix(log, ".set-aside"))),
-        shell::path(index)
+        shell::path(wal),
+        shell::path(&durable::unused_name(with_suffix(wal, ".set-aside"))),
+        shell::path(shm)
     )]
     MismatchedWal {
         /// The database.
         path: PathBuf,
         /// The write-ahead log.
-        log: PathBuf,
-        /// The index of the write-ahead log (`-shm`).
-        index: PathBuf,
+        wal: PathBuf,
+        /// The index of the write-ahead log.
+        shm: PathBuf,
     },
     /// A database, but not of a state machine.
     #[error("Failed to open SQLite database {}: it has no table {table}, so it is no Aspen state machine", path.display())]

@@ -43,9 +43,9 @@ pub use self::copy::{
     has_data, read_ahead, reload_page_cache, start_writeback, write_back,
 };
 pub use self::open_and_inspect::{
-    exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open, open_log,
-    open_to_append, open_to_write, read_configured, read_given, require_dir, require_file,
-    require_plain_companions, resolved_dir,
+    exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open, open_text_log,
+    open_to_append, open_to_write, read_file_or_pipe, read_regular_following_links, require_dir,
+    require_file, require_plain_companions, resolved_dir,
 };
 
 /// Mode of the files that Aspen makes: only their owner may use them.

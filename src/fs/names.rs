@@ -149,13 +149,13 @@ pub fn retired(path: &Path) -> PathBuf {
 impl DataDir {
     /// Where a copy of the state machine is made, for a backup or for a peer.
     #[must_use]
-    pub fn copy(&self) -> PathBuf {
+    pub fn copy_path(&self) -> PathBuf {
         temporary(&self.0.join("copy.db"))
     }
 
     /// Where a copy that a peer sends is kept until it is installed.
     #[must_use]
-    pub fn received(&self) -> PathBuf {
+    pub fn received_path(&self) -> PathBuf {
         temporary(&self.0.join("received.db"))
     }
 
@@ -173,8 +173,8 @@ impl DataDir {
     pub fn possible_leftovers_of_memory_engine(&self) -> Vec<PathBuf> {
         let log = self.raft_log();
         let mut all = vec![temporary(&log), temporary_backup(&log)];
-        all.extend(with_companions(&self.copy()));
-        all.extend(with_companions(&self.received()));
+        all.extend(with_companions(&self.copy_path()));
+        all.extend(with_companions(&self.received_path()));
         all
     }
 }

@@ -1,5 +1,6 @@
 //! Quotes paths and names for a shell, so that every command that a message prints can be pasted.
 
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -10,12 +11,20 @@ use super::durable::parent;
 /// cannot be pasted.
 #[must_use]
 pub fn path(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    match text.starts_with('-') {
+    String::from_utf8_lossy(&path_bytes(path)).into_owned()
+}
+
+/// Like [`path()`], but keeps bytes that are not UTF-8. Use it for a command that Aspen runs.
+#[must_use]
+pub fn path_bytes(path: &Path) -> Vec<u8> {
+    let bytes = path.as_os_str().as_bytes();
+    let bytes = match bytes.starts_with(b"-") {
         // A program would take it for an option.
-        true => word(&format!("./{text}")),
-        false => word(&text),
-    }
+        true => [b"./".as_slice(), bytes].concat(),
+        false => bytes.to_vec(),
+    };
+    // Only a zero byte cannot be quoted, and no path has one.
+    shlex::bytes::try_quote(&bytes).map_or_else(|_| bytes.clone(), |quoted| quoted.to_vec())
 }
 
 /// The command that removes `paths`.

@@ -67,7 +67,7 @@ async fn read(
     request_body(content = requests::Set, example = json!({"value": "hello"})),
     responses(
         (status = 200, description = "The write is durable on a majority", body = answers::Written,
-            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
+            headers(("Idempotent-Replayed" = bool, description = "`true` if the write was applied before under this Idempotency-Key, and this answer repeats the first one; absent otherwise")),
             example = json!({"key": "greeting", "value": "hello", "index": 1235})),
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
         WriteKeyErrors,
@@ -117,7 +117,7 @@ pub(super) async fn post(
     request_body(content = requests::Set, example = json!({"value": "hello"})),
     responses(
         (status = 200, description = "The write is durable on a majority", body = answers::Written,
-            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
+            headers(("Idempotent-Replayed" = bool, description = "`true` if the write was applied before under this Idempotency-Key, and this answer repeats the first one; absent otherwise")),
             example = json!({"key": "greeting", "value": "hello", "index": 1235})),
         (status = 409, description = "`conflict`: The key does not hold what was expected; nothing was changed.", body = Conflict),
         WriteKeyErrors,
@@ -134,7 +134,7 @@ pub(super) async fn put(app: State<AppState>, request: Request) -> Result<Respon
     ),
     responses(
         (status = 200, description = "The key existed, and its removal is durable on a majority", body = Removed,
-            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
+            headers(("Idempotent-Replayed" = bool, description = "`true` if the write was applied before under this Idempotency-Key, and this answer repeats the first one; absent otherwise")),
             example = json!({"key": "greeting", "deleted": true, "index": 1236})),
         DeleteKeyErrors,
     ))]

@@ -26,7 +26,7 @@ use crate::raft::RequestError;
         ConsistencyParams,
     ),
     responses(
-        (status = 200, description = "The page, in one consistent view", body = Page,
+        (status = 200, description = "The page; all its pairs are read at the same moment", body = Page,
             example = json!({"pairs": [{"key": "user/18", "value": "hello"}], "next": null})),
         ListErrors,
     ))]
@@ -54,7 +54,7 @@ pub(super) async fn list(State(app): State<AppState>, uri: Uri) -> Result<Respon
         example = json!({"set": [{"key": "greeting", "value": "hello"}], "delete": ["user/17"]})),
     responses(
         (status = 200, description = "The batch is durable on a majority", body = BatchDone,
-            headers(("Idempotent-Replayed" = bool, description = "`true` when this answers an earlier request with the same Idempotency-Key; absent otherwise")),
+            headers(("Idempotent-Replayed" = bool, description = "`true` if the write was applied before under this Idempotency-Key, and this answer repeats the first one; absent otherwise")),
             example = json!({"index": 1237, "set": 1, "deleted": 1})),
         BatchErrors,
     ))]
@@ -68,14 +68,15 @@ pub(super) async fn batch(
     let parsed = offload(bytes.len(), move || {
         let write = input::batch(&bytes)?;
         drop(bytes);
-        let set = match &write {
+        let set_count = match &write {
             Plain::Batch { set, .. } => set.len(),
             _ => 0,
         };
-        Ok((build_write(write, idempotency)?, set))
+        Ok((build_write(write, idempotency)?, set_count))
     });
-    let (write, set) = parsed.await?;
+    let (write, set_count) = parsed.await?;
     let written = submit(&app, &node, write).await?;
+    // The write is done, so its body no longer needs a share of the memory budget.
     drop(share);
     let deleted = match written.outcome {
         Outcome::Done { deleted } => deleted,
@@ -84,7 +85,7 @@ pub(super) async fn batch(
     };
     let done = BatchDone {
         index: written.index,
-        set,
+        set: set_count,
         deleted,
     };
     let result = Ok(answer::json(StatusCode::OK, &done));

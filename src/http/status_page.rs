@@ -3,26 +3,26 @@
 //!
 //! The page is built from the three files in `status_page/`, and is the same for everybody. It
 //! holds no data of the node, so it needs no token. Its script asks the node for data. If the node
-//! wants a token, the page asks its reader for it.
+//! wants a token, the page asks the user to enter one.
 //!
-//! The content security policy allows the page's own script and style, by their hashes, and requests to
-//! its own origin. So text from the node would be harmless even if a bug inserted it as HTML.
+//! The content security policy allows the page's own script and style, by their hashes, and
+//! requests to its own origin. So text from the node would be harmless even if a bug inserted it as
+//! HTML.
 
 use std::sync::LazyLock;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::error::ApiError;
 use super::openapi::PublicErrors;
-use super::{AppState, NodePhase, answer, input};
+use super::{AppState, answer, input};
 use crate::format::api::answers::Failure;
 
 const PAGE: &str = include_str!("status_page/page.html");
@@ -31,7 +31,8 @@ const SCRIPT: &str = include_str!("status_page/page.js");
 
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 const POLICY: HeaderName = header::CONTENT_SECURITY_POLICY;
-/// Meant for a browser without JavaScript. With JavaScript, the page polls every two seconds.
+/// `Retry-After` of the page while the node does not serve, in seconds. The page's script ignores
+/// it and polls every two seconds.
 const RETRY_AFTER: HeaderValue = HeaderValue::from_static("5");
 
 /// The page and its policy.
@@ -57,7 +58,7 @@ static RENDERED_PAGE: LazyLock<RenderedPage> = LazyLock::new(|| {
     }
 });
 
-/// The hash source of `text`, for the policy (CSP level 3, 2.3.1).
+/// `sha256-...`: the form in which the policy allows `text` (`hash-source` in CSP level 3, 2.3.1).
 fn hash(text: &str) -> String {
     format!(
         "sha256-{}",
@@ -65,14 +66,14 @@ fn hash(text: &str) -> String {
     )
 }
 
-/// The main paths of the API.
+/// The answer of `/` to a program.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Index {
     /// `aspen-node`
     program: &'static str,
     /// A hint for people.
     message: &'static str,
-    /// Paths that answer.
+    /// The main paths of the API.
     see: [&'static str; 7],
 }
 
@@ -94,32 +95,27 @@ const INDEX: Index = Index {
 #[utoipa::path(get, path = "/", tag = "node", responses(
     (status = 200, description = "The page if `Accept` names `text/html`, otherwise a list of paths",
         content((Index = "application/json"), (String = "text/html"))),
-    (status = 503, description = "The node does not serve: the same page, which shows the progress of a migration, or an error.\n\n\
+    (status = 503, description = "The node does not serve. A browser still gets the page, which shows the progress of a migration. Other clients get an error as JSON.\n\n\
         `too_many_connections`: The node has reached its connection limit.",
         content((Failure = "application/json"), (String = "text/html")),
         headers(("Retry-After" = u32, description = "Seconds after which to ask again"))),
     PublicErrors,
 ))]
-pub(super) async fn page(
-    State(app): State<AppState>,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
+pub(super) async fn page(State(app): State<AppState>, headers: HeaderMap) -> Response {
     let phase = app.phase();
-    let serves = matches!(phase, NodePhase::Serving(_));
-    let mut response = match input::accepts(&headers, "text/html") {
-        true => html(),
-        false => {
-            phase.serving_node()?;
-            answer::json(StatusCode::OK, &INDEX)
+    let wants_html = input::accepts(&headers, "text/html");
+    let mut response = match (wants_html, phase.serving_node()) {
+        (true, Ok(_)) => html(),
+        (true, Err(_)) => {
+            let retry_after = [(header::RETRY_AFTER, RETRY_AFTER)];
+            (StatusCode::SERVICE_UNAVAILABLE, retry_after, html()).into_response()
         }
+        (false, Ok(_)) => answer::json(StatusCode::OK, &INDEX),
+        (false, Err(error)) => error.into_response(),
     };
-    let response_headers = response.headers_mut();
-    response_headers.insert(header::VARY, HeaderValue::from_static("accept"));
-    if !serves {
-        response_headers.insert(header::RETRY_AFTER, RETRY_AFTER);
-        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-    }
-    Ok(response)
+    let accept = HeaderValue::from_static("accept");
+    response.headers_mut().insert(header::VARY, accept);
+    response
 }
 
 fn html() -> Response {
@@ -134,7 +130,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    async fn asked(accept: Option<&str>) -> Result<Response, ApiError> {
+    async fn get_page(accept: Option<&str>) -> Response {
         let mut headers = HeaderMap::new();
         if let Some(accept) = accept {
             headers.insert(header::ACCEPT, accept.parse().unwrap());
@@ -143,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn style_and_script_stand_in_the_page_once_and_as_they_are_hashed() {
+    fn the_page_contains_exactly_the_hashed_style_and_script() {
         let page = std::str::from_utf8(&RENDERED_PAGE.page).unwrap();
         assert!(page.contains(&format!("<style>{STYLE}</style>")));
         assert!(page.contains(&format!("<script>{SCRIPT}</script>")));
@@ -163,12 +159,12 @@ mod tests {
     #[test]
     fn the_page_loads_nothing_external_and_inserts_no_text_as_html() {
         let page = std::str::from_utf8(&RENDERED_PAGE.page).unwrap();
-        let svg = ["http://www.w3.org/2000/svg"; 2];
+        let svg_namespace = "http://www.w3.org/2000/svg";
         let found: Vec<_> = page.match_indices("http").collect();
         let foreign = found.iter().filter(|(at, _)| {
             let rest = &page[*at..];
             rest.starts_with("https://")
-                || (rest.starts_with("http://") && !rest.starts_with(svg[0]))
+                || (rest.starts_with("http://") && !rest.starts_with(svg_namespace))
         });
         assert_eq!(foreign.count(), 0);
         for way in [
@@ -189,15 +185,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_browser_gets_the_page_in_every_phase_and_a_program_an_error() {
+    async fn before_the_node_serves_a_browser_gets_the_page_and_a_program_an_error() {
         let browser = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8";
-        let page = asked(Some(browser)).await.unwrap();
+        let page = get_page(Some(browser)).await;
         assert_eq!(page.status(), 503);
         assert_eq!(page.headers()[header::CONTENT_TYPE], HTML);
         assert!(page.headers().contains_key(POLICY));
         assert!(page.headers().contains_key(header::RETRY_AFTER));
+        assert_eq!(page.headers()[header::VARY], "accept");
         for other in [None, Some("*/*"), Some("application/json")] {
-            assert!(asked(other).await.is_err());
+            let error = get_page(other).await;
+            assert_eq!(error.status(), 503);
+            assert_eq!(error.headers()[header::CONTENT_TYPE], "application/json");
+            assert_eq!(error.headers()[header::VARY], "accept");
         }
     }
 }

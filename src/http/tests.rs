@@ -51,7 +51,7 @@ pub(super) fn status() -> RaftStatus {
             member(2, "127.0.0.1:7001", false, Some(3)),
         ],
         last_log_index: Some(1236),
-        last_log_origin: Some((5, 1)),
+        last_log_term_and_leader: Some((5, 1)),
         committed: Some(1235),
         last_applied: Some(LogId {
             term: 5,

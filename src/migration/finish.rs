@@ -16,19 +16,21 @@ use crate::config::rewrite::{Migrated, RewriteOutcome, record_migration};
 use crate::config::settings::Backend;
 use crate::format::sqlite::{self, Access};
 use crate::fs::durable;
-use crate::fs::names::DataDir;
+use crate::fs::names::{self, DataDir};
 use crate::statefile::reader::{identify, lock_shared};
 
 /// Retires the source when an earlier start or `aspen-migrate` has already published the copy.
 /// Returns the record with the path of the backup.
 ///
-/// The backup is recorded before the source is removed. Only a comparison with the source proves
-/// that a backup is intact: a backup that is damaged in the middle has the same fingerprint.
+/// An existing backup is compared with the source byte for byte, and its path is recorded before
+/// the source is removed. Afterwards only the fingerprint could identify the backup, and a backup
+/// that is damaged in the middle has the same fingerprint.
 ///
 /// # Errors
 /// When the source cannot be read, is locked by another process, or is not the file that was
-/// migrated; when the directory cannot be read or synced; or when `control` says to stop. A source
-/// that cannot be moved is only reported and left in place: the data in use is complete without it.
+/// migrated; when the directory cannot be read or synced; or when `control` says to stop. If the
+/// source cannot be retired, that is only reported: the node does not need the source, and the next
+/// start tries again.
 pub(super) fn retire_source(
     dir: &DataDir,
     mut record: Record,
@@ -61,8 +63,7 @@ pub(super) fn retire_source(
                 .observer
                 .event(&MigrationEvent::NotRetired { source, error });
             if existing_backup.is_none() {
-                // The record names the backup path that the source was to be renamed to. Retiring
-                // failed, so remove that path from the record.
+                // Retiring failed, so the recorded backup may not exist. Remove its path.
                 record.backup = None;
                 update_record(&dir.sqlite(), &record, control);
             }
@@ -107,9 +108,11 @@ pub(super) fn finish(
     {
         record_backup(database, &mut record, path, control);
     }
-    // The line in the history is never updated. So it is not written while the source still has to
-    // be renamed to a backup: the line would lack the backup's path.
-    if (record.backup.is_some() || !durable::exists(&dir.redb()))
+    // A line in the history is never updated. So write it only when the backup's path is known or
+    // the source is gone. If retiring failed halfway, the source still exists under another name.
+    let source_exists =
+        durable::exists(&dir.redb()) || durable::require_file(&names::retired(&dir.redb())).is_ok();
+    if (record.backup.is_some() || !source_exists)
         && let Err(error) = history::append_once(&dir.history(), &record)
     {
         observer.event(&MigrationEvent::HistoryFailed(&error));
@@ -174,5 +177,43 @@ fn config_record(record: &Record) -> Migrated {
         last_applied: record.last_applied.map(|id| id.index),
         backup: record.backup.clone().unwrap_or_default(),
         version: version.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::config::settings::{BackupKind, Verify};
+    use crate::migration::progress::NoObserver;
+
+    /// Regression: after retiring had failed halfway, the line lacked the backup's path for ever.
+    #[test]
+    fn the_history_gets_no_line_while_the_source_may_still_become_a_backup() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = DataDir::new(root.path());
+        let options = MigrationOptions {
+            backend: Backend::Sqlite,
+            backup: BackupKind::Auto,
+            keep_backups: 1,
+            verify: Verify::Full,
+            config_file: None,
+            program: "test".to_owned(),
+        };
+        let control = Control {
+            observer: &NoObserver,
+            stop: std::sync::Arc::default(),
+        };
+        let writes_line = || {
+            let record = history::tests::record();
+            finish(&dir, &dir.sqlite(), record, &options, &control);
+            dir.history().exists()
+        };
+        for source in [dir.redb(), names::retired(&dir.redb())] {
+            std::fs::write(&source, "source").unwrap();
+            assert!(!writes_line(), "{source:?}");
+            std::fs::remove_file(&source).unwrap();
+        }
+        assert!(writes_line());
     }
 }

@@ -235,11 +235,11 @@ pub enum HistoryError {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn record() -> Record {
+    pub(in crate::migration) fn record() -> Record {
         serde_json::from_value(serde_json::json!({
             "id": "1", "program": "aspen-migrate 0.1.0", "uid": 0, "host": "h",
             "started_at": "2026-01-01T00:00:00Z", "completed_at": "2026-01-01T00:00:01Z",

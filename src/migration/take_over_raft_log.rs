@@ -133,6 +133,8 @@ fn convert_record(name: &str, bytes: Vec<u8>) -> Result<Option<Vec<u8>>, RecordE
     }
 }
 
+/// Encodes a position as a plain `LogId`, whether `bytes` hold that form or an `Option<LogId>`.
+/// Returns `None` if they hold `None`.
 fn convert_position(name: &'static str, bytes: &[u8]) -> Result<Option<Vec<u8>>, RecordError> {
     let id: Option<LogId> = match raft_metadata::position(name, bytes) {
         Ok(id) => Some(id),

@@ -20,7 +20,7 @@ use super::new_cluster::{self, RecoveryRecord};
 use super::options::NodeOptions;
 use super::start::identity_records::{self, NodeIdentity};
 use super::start::{self, LogAndState, StartError};
-use super::state_machine::Machine;
+use super::state_machine::RaftAdapter;
 use super::types::to_membership;
 use super::{cluster_id, log_compaction};
 use crate::blocking_pool::blocking;
@@ -176,12 +176,13 @@ fn is_unwritten(
 }
 
 fn config(options: &NodeOptions, alone: bool) -> Result<Config, StartError> {
-    let election = options.election_timeout;
+    let election_timeout = options.election_timeout;
+    let shortest_heartbeat = SHORTEST_HEARTBEAT.of(election_timeout);
     Config {
         cluster_name: "aspen".into(),
-        heartbeat_interval: milliseconds(options.heartbeat.max(SHORTEST_HEARTBEAT.of(election))),
-        election_timeout_min: milliseconds(SHORTEST_WAIT.of(election)),
-        election_timeout_max: milliseconds(VOTERS_LEASE.of(election)),
+        heartbeat_interval: milliseconds(options.heartbeat.max(shortest_heartbeat)),
+        election_timeout_min: milliseconds(SHORTEST_WAIT.of(election_timeout)),
+        election_timeout_max: milliseconds(VOTERS_LEASE.of(election_timeout)),
         // `log_compaction` triggers snapshots by the log's size in bytes. openraft can only count
         // entries.
         snapshot_policy: SnapshotPolicy::Never,
@@ -235,7 +236,7 @@ pub(super) async fn peers(
 pub(super) struct Startup {
     pub(super) network: Network,
     pub(super) store: LogStore,
-    pub(super) machine: Machine,
+    pub(super) adapter: RaftAdapter,
     pub(super) opened: OpenedLog,
     pub(super) path: PathBuf,
     pub(super) options: NodeOptions,
@@ -267,11 +268,11 @@ impl Startup {
             true => Some(form(&self.store, &options).await?),
             false => None,
         };
-        let mut machine = self.machine;
-        machine.replay().await.map_err(StartError::raft)?;
-        let condition = Arc::clone(&machine.condition);
-        let is_durable = machine.state_machine.backend() != "memory";
-        let raft = Raft::new(options.id, config, self.network, self.store, machine)
+        let mut adapter = self.adapter;
+        adapter.replay().await.map_err(StartError::raft)?;
+        let condition = Arc::clone(&adapter.condition);
+        let is_durable = adapter.state_machine.backend() != "memory";
+        let raft = Raft::new(options.id, config, self.network, self.store, adapter)
             .await
             .map_err(StartError::raft)?;
         condition.started.store(true, Ordering::Relaxed);

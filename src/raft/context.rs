@@ -12,6 +12,5 @@ pub(super) struct Context {
     pub(super) raft: Raft,
     pub(super) peers: Peers,
     pub(super) gate: Arc<WriteGate>,
-    /// The election timeout.
-    pub(super) election: Duration,
+    pub(super) election_timeout: Duration,
 }

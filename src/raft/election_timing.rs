@@ -22,8 +22,8 @@ use std::time::Duration;
 pub(super) struct Percent(u32);
 
 impl Percent {
-    pub(super) fn of(self, election: Duration) -> Duration {
-        election * self.0 / 100
+    pub(super) fn of(self, election_timeout: Duration) -> Duration {
+        election_timeout * self.0 / 100
     }
 }
 
@@ -53,16 +53,19 @@ mod tests {
     #[test]
     fn a_lease_for_reads_ends_before_half_of_that_for_votes() {
         for milliseconds in [50, 300, 1_000, 60_000] {
-            let election = Duration::from_millis(milliseconds);
-            assert!(2 * READERS_LEASE.of(election) < VOTERS_LEASE.of(election));
+            let election_timeout = Duration::from_millis(milliseconds);
+            assert!(2 * READERS_LEASE.of(election_timeout) < VOTERS_LEASE.of(election_timeout));
         }
     }
 
     #[test]
     fn a_dead_leader_is_replaced_within_two_election_timeouts() {
-        let election = Duration::from_secs(1);
-        let longest = 2 * VOTERS_LEASE.of(election);
-        assert!(longest > election && longest < election * 3 / 2);
-        assert!(VOTERS_LEASE.of(election) + SHORTEST_WAIT.of(election) > election);
+        let election_timeout = Duration::from_secs(1);
+        let longest = 2 * VOTERS_LEASE.of(election_timeout);
+        assert!(longest > election_timeout && longest < election_timeout * 3 / 2);
+        assert!(
+            VOTERS_LEASE.of(election_timeout) + SHORTEST_WAIT.of(election_timeout)
+                > election_timeout
+        );
     }
 }

@@ -10,7 +10,7 @@ pub enum RequestError {
     /// There is no leader, or it is unreachable, or it has no majority: nothing was done.
     #[error("the cluster has no leader at the moment, or this node does not reach it; try again")]
     NoLeader,
-    /// This node is no member, or takes no part in its cluster: nothing was done.
+    /// This node is not a member, or is barred: nothing was done.
     #[error("{0}")]
     NoMember(String),
     /// The disk is full or nearly full: the request was refused, and nothing was done.
@@ -61,7 +61,7 @@ pub enum CommandError {
     /// leader: the command may or may not take effect.
     #[error("the command was not confirmed; it may still take effect: look at /status")]
     Unconfirmed,
-    /// There is no leader, this node is no member, or it is stopping.
+    /// There is no leader, this node is not an active member, or it is stopping.
     #[error(transparent)]
     Request(#[from] RequestError),
 }

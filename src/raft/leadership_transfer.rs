@@ -85,7 +85,7 @@ pub(super) fn is_established_leader(metrics: &RaftMetrics<Types>) -> bool {
 /// voter.
 pub(super) fn time_without_majority(
     metrics: &RaftMetrics<Types>,
-    election: Duration,
+    election_timeout: Duration,
 ) -> Option<Duration> {
     let mut voters = metrics.membership_config.voter_ids();
     if metrics.state != ServerState::Leader || voters.all(|id| id == metrics.id) {
@@ -95,7 +95,7 @@ pub(super) fn time_without_majority(
     // If no majority has answered yet, count from this node's election. openraft stores that time
     // as the leader's own heartbeat.
     let silence = majority_silence.or_else(|| silence(metrics, metrics.id));
-    silence.filter(|silence| *silence > LEADER_EXPIRY_TIMEOUTS * election)
+    silence.filter(|silence| *silence > LEADER_EXPIRY_TIMEOUTS * election_timeout)
 }
 
 /// The leader, as far as this node knows. `None` if the leader has been silent for
@@ -103,21 +103,21 @@ pub(super) fn time_without_majority(
 pub(super) fn known_leader(
     metrics: &RaftMetrics<Types>,
     local: &LocalNode,
-    election: Duration,
+    election_timeout: Duration,
 ) -> Option<u64> {
     let leads = match metrics.state {
-        ServerState::Leader => time_without_majority(metrics, election).is_none(),
+        ServerState::Leader => time_without_majority(metrics, election_timeout).is_none(),
         _ => {
             let silence = local.leader_contact.silence();
-            silence.is_some_and(|silence| silence <= LEADER_EXPIRY_TIMEOUTS * election)
+            silence.is_some_and(|silence| silence <= LEADER_EXPIRY_TIMEOUTS * election_timeout)
         }
     };
     metrics.current_leader.filter(|_| leads)
 }
 
 /// How long a transfer may take.
-pub(super) fn transfer_time(election: Duration) -> Duration {
-    (TRANSFER_TIMEOUTS * election).min(MAX_TRANSFER_TIME)
+pub(super) fn transfer_time(election_timeout: Duration) -> Duration {
+    (TRANSFER_TIMEOUTS * election_timeout).min(MAX_TRANSFER_TIME)
 }
 
 /// How long ago this leader last heard from member `id`; `None` if it never has, or if this node
@@ -128,18 +128,18 @@ pub(super) fn silence(metrics: &RaftMetrics<Types>, id: u64) -> Option<Duration>
 }
 
 /// Whether a member counts as reachable after this `silence`; false if it has never answered.
-pub(super) fn is_reachable(silence: Option<Duration>, election: Duration) -> bool {
-    silence.is_some_and(|silence| silence <= MAX_SILENCE * election)
+pub(super) fn is_reachable(silence: Option<Duration>, election_timeout: Duration) -> bool {
+    silence.is_some_and(|silence| silence <= MAX_SILENCE * election_timeout)
 }
 
 /// Why the leader considers a member unreachable or behind; `None` if it is neither.
 pub(super) fn why_unavailable(
     metrics: &RaftMetrics<Types>,
     id: u64,
-    election: Duration,
+    election_timeout: Duration,
 ) -> Option<String> {
     match silence(metrics, id) {
-        Some(silence) if silence <= MAX_SILENCE * election => {}
+        Some(silence) if silence <= MAX_SILENCE * election_timeout => {}
         Some(silence) => {
             let seconds = silence.as_secs_f64();
             return Some(format!("node {id} was last heard of {seconds:.1} s ago"));
@@ -159,13 +159,13 @@ fn choose_successor(
     metrics: &RaftMetrics<Types>,
     to: Option<u64>,
     excluded: &BTreeSet<u64>,
-    election: Duration,
+    election_timeout: Duration,
 ) -> Result<u64, Refusal> {
     let why_unavailable = |id| match excluded.contains(&id) {
         true => Some(format!(
             "node {id} does not answer, or its disk takes no writes"
         )),
-        false => why_unavailable(metrics, id, election),
+        false => why_unavailable(metrics, id, election_timeout),
     };
     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
     if let Some(id) = to {
@@ -201,21 +201,23 @@ async fn wait_for_successor(
     context: &Context,
     to: Option<u64>,
 ) -> Result<(u64, RaftMetrics<Types>), Refusal> {
-    let (raft, election) = (&context.raft, context.election);
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
     let (began, mut excluded) = (Instant::now(), BTreeSet::new());
     loop {
         let metrics = leader_metrics(raft)?;
         if to == Some(metrics.id) {
             return Ok((metrics.id, metrics));
         }
-        match choose_successor(&metrics, to, &excluded, election) {
+        match choose_successor(&metrics, to, &excluded, election_timeout) {
             // Ask the successor first: it may have died since its last answer. A transfer to a dead
             // node would leave the cluster without a leader until the next election.
             Ok(successor) if !accepts_writes(context, &metrics, successor).await => {
                 excluded.insert(successor);
             }
             Ok(successor) => return Ok((successor, metrics)),
-            Err(Refusal::NotYet(why)) if began.elapsed() >= election.min(MAX_TRANSFER_TIME) => {
+            Err(Refusal::NotYet(why))
+                if began.elapsed() >= election_timeout.min(MAX_TRANSFER_TIME) =>
+            {
                 return Err(Refusal::Refused(why));
             }
             Err(Refusal::NotYet(_)) => sleep(POLL_INTERVAL).await,
@@ -233,7 +235,7 @@ async fn accepts_writes(context: &Context, metrics: &RaftMetrics<Types>, id: u64
 /// Asks `nodes` about their disks, and waits for half an election timeout at most. Returns a pair
 /// for each node whose disk accepts writes: its id, and whether it could lead.
 async fn writable_nodes(context: &Context, nodes: BTreeMap<u64, String>) -> Vec<(u64, bool)> {
-    let (peers, time_limit) = (&context.peers, context.election / 2);
+    let (peers, time_limit) = (&context.peers, context.election_timeout / 2);
     let asked = nodes.into_iter().map(|(id, address)| async move {
         match peers.call(id, &address, &Call::Disk, time_limit).await {
             Ok(Answer::Disk { writes, leads }) if writes => Some((id, leads)),
@@ -247,13 +249,13 @@ async fn writable_nodes(context: &Context, nodes: BTreeMap<u64, String>) -> Vec<
 /// node. Returns whether it asked a voter, and does not wait for the result. If the transfer fails,
 /// the other voters elect a leader.
 pub(super) async fn try_transfer(context: &Context) -> bool {
-    let (raft, election) = (&context.raft, context.election);
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
     let metrics = raft.metrics().borrow_watched().clone();
     let membership = &metrics.membership_config;
     let mut available = addresses(membership);
     available.retain(|id, _| {
         let is_voter = membership.voter_ids().any(|voter| voter == *id);
-        *id != metrics.id && is_voter && why_unavailable(&metrics, *id, election).is_none()
+        *id != metrics.id && is_voter && why_unavailable(&metrics, *id, election_timeout).is_none()
     });
     let writable = writable_nodes(context, available).await;
     let is_majority = |voters: &BTreeSet<u64>| {
@@ -278,7 +280,7 @@ pub(super) async fn try_transfer(context: &Context) -> bool {
 /// If the successor is unreachable or has not caught up, waits for it for about one election
 /// timeout.
 pub(super) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leadership, Refusal> {
-    let (raft, election) = (&context.raft, context.election);
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
     let (successor, metrics) = wait_for_successor(context, to).await?;
     let (me, term) = (metrics.id, metrics.current_term);
     if successor == me {
@@ -287,7 +289,7 @@ pub(super) async fn transfer(context: &Context, to: Option<u64>) -> Result<Leade
     tracing::info!("Handing leadership over to node {successor}");
     let triggered = raft.trigger().transfer_leader(successor).await;
     triggered.map_err(|_| Refusal::NotLeader)?;
-    let elected = timeout(transfer_time(election), next_leader(raft, term));
+    let elected = timeout(transfer_time(election_timeout), next_leader(raft, term));
     let Ok(Some(Leadership { leader, term })) = elected.await else {
         return Err(Refusal::NotYet(format!(
             "node {successor} was asked to lead, but is not the leader yet; check again which \

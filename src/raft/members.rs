@@ -59,7 +59,7 @@ pub(super) fn changes_own_address(raft: &Raft, id: u64, peer: &str) -> bool {
 /// lead, or has lost its majority.
 pub(super) fn members(context: &Context) -> Result<(u64, Vec<MemberState>), Refusal> {
     let metrics = leader_metrics(&context.raft)?;
-    match leadership_transfer::time_without_majority(&metrics, context.election) {
+    match leadership_transfer::time_without_majority(&metrics, context.election_timeout) {
         Some(_) => Err(Refusal::NotLeader),
         None => Ok((metrics.id, member_states(&metrics))),
     }
@@ -93,7 +93,7 @@ pub(super) fn member_states(metrics: &ConsensusMetrics) -> Vec<MemberState> {
 pub(super) fn with_reachable(
     members: Vec<MemberState>,
     from_leader: bool,
-    election: Duration,
+    election_timeout: Duration,
 ) -> Vec<Member> {
     let members = members.into_iter().map(|member| {
         let silence = member.last_heard_ms.map(Duration::from_millis);
@@ -103,7 +103,8 @@ pub(super) fn with_reachable(
             voter: member.voter,
             lag: member.lag,
             last_heard_ms: member.last_heard_ms,
-            reachable: from_leader.then(|| leadership_transfer::is_reachable(silence, election)),
+            reachable: from_leader
+                .then(|| leadership_transfer::is_reachable(silence, election_timeout)),
             ..Member::default()
         }
     });
@@ -114,10 +115,10 @@ pub(super) fn with_reachable(
 fn unavailable(
     metrics: &ConsensusMetrics,
     nodes: &BTreeSet<u64>,
-    election: Duration,
+    election_timeout: Duration,
 ) -> Vec<String> {
     let followers = nodes.iter().filter(|id| **id != metrics.id);
-    let reasons = followers.filter_map(|id| why_unavailable(metrics, *id, election));
+    let reasons = followers.filter_map(|id| why_unavailable(metrics, *id, election_timeout));
     reasons.collect()
 }
 
@@ -125,9 +126,9 @@ fn unavailable(
 fn why_no_quorum(
     metrics: &ConsensusMetrics,
     voters: &BTreeSet<u64>,
-    election: Duration,
+    election_timeout: Duration,
 ) -> Option<String> {
-    let reasons = unavailable(metrics, voters, election);
+    let reasons = unavailable(metrics, voters, election_timeout);
     let available = voters.len() - reasons.len();
     let majority = voters.len() / 2 + 1;
     (available < majority).then(|| {
@@ -143,13 +144,13 @@ fn why_no_quorum(
 async fn wait_for_quorum(
     raft: &Raft,
     voters: &BTreeSet<u64>,
-    election: Duration,
+    election_timeout: Duration,
 ) -> Result<(), Refusal> {
     let began = Instant::now();
     loop {
-        match why_no_quorum(&leader_metrics(raft)?, voters, election) {
+        match why_no_quorum(&leader_metrics(raft)?, voters, election_timeout) {
             None => return Ok(()),
-            Some(why) if began.elapsed() >= QUORUM_WAIT_TIMEOUTS * election => {
+            Some(why) if began.elapsed() >= QUORUM_WAIT_TIMEOUTS * election_timeout => {
                 return Err(Refusal::Refused(why));
             }
             Some(_) => sleep(POLL_INTERVAL).await,
@@ -173,7 +174,7 @@ pub(super) fn why_no_restart(context: &Context, id: u64) -> Result<Option<String
             others.len()
         )));
     }
-    let reasons = unavailable(&metrics, &others, context.election);
+    let reasons = unavailable(&metrics, &others, context.election_timeout);
     Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
 }
 
@@ -184,7 +185,7 @@ pub(super) async fn set_member(
     peer: &str,
     voter: bool,
 ) -> Result<(), Refusal> {
-    let (raft, election) = (&context.raft, context.election);
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
     check_member(&metrics, id, peer, voter)?;
@@ -203,10 +204,10 @@ pub(super) async fn set_member(
     if !voter || voters(&metrics).contains(&id) {
         return Ok(());
     }
-    wait_for_catch_up(raft, id, election).await?;
+    wait_for_catch_up(raft, id, election_timeout).await?;
     let mut new_voters = voters(&leader_metrics(raft)?);
     new_voters.insert(id);
-    wait_for_quorum(raft, &new_voters, election).await?;
+    wait_for_quorum(raft, &new_voters, election_timeout).await?;
     tracing::info!("Making node {id} a voter");
     change(raft, ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
 }
@@ -246,10 +247,14 @@ fn check_member(
 }
 
 /// Waits until the learner is reachable and has caught up, but at most for `CATCH_UP_TIME`.
-async fn wait_for_catch_up(raft: &Raft, id: u64, election: Duration) -> Result<(), Refusal> {
+async fn wait_for_catch_up(
+    raft: &Raft,
+    id: u64,
+    election_timeout: Duration,
+) -> Result<(), Refusal> {
     let began = Instant::now();
     loop {
-        let Some(why) = why_unavailable(&leader_metrics(raft)?, id, election) else {
+        let Some(why) = why_unavailable(&leader_metrics(raft)?, id, election_timeout) else {
             return Ok(());
         };
         if began.elapsed() >= CATCH_UP_TIME {
@@ -265,7 +270,7 @@ async fn wait_for_catch_up(raft: &Raft, id: u64, election: Duration) -> Result<(
 /// Removes node `id`. If `id` is this leader, it only hands leadership over and returns
 /// `NotLeader`. The caller then repeats the command on the new leader.
 pub(super) async fn remove_member(context: &Context, id: u64) -> Result<(), Refusal> {
-    let (raft, election) = (&context.raft, context.election);
+    let (raft, election_timeout) = (&context.raft, context.election_timeout);
     complete_change(raft).await?;
     let metrics = leader_metrics(raft)?;
     require_member(&metrics, id)?;
@@ -277,7 +282,7 @@ pub(super) async fn remove_member(context: &Context, id: u64) -> Result<(), Refu
     if new_voters.is_empty() {
         return Err(Refusal::Refused(format!("node {id} is the last voter")));
     }
-    wait_for_quorum(raft, &new_voters, election).await?;
+    wait_for_quorum(raft, &new_voters, election_timeout).await?;
     if id == metrics.id {
         leadership_transfer::transfer(context, None).await?;
         return Err(Refusal::NotLeader);

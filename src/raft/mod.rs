@@ -104,14 +104,14 @@ pub use crate::format::api::answers::{Member, Members};
 pub use crate::format::peer::{MemberCondition, MigrationProgress};
 
 /// openraft's handle, with this node's types.
-type Raft = openraft::Raft<types::Types, state_machine::Machine>;
+type Raft = openraft::Raft<types::Types, state_machine::RaftAdapter>;
 
 /// How long a request may wait for its result. This is enough for several elections at the default
 /// timeouts, and it ends before a typical client gives up.
 const REQUEST_TIME: Duration = Duration::from_secs(10);
 
 /// How long a request waits for a leader: two elections at the default timeouts.
-const LEADER_TIME: Duration = Duration::from_secs(5);
+const LEADER_WAIT_LIMIT: Duration = Duration::from_secs(5);
 
 /// How fresh a read is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -310,7 +310,7 @@ pub struct RaftStatus {
     /// The term of the last entry, and the id of the leader that wrote it. Both are needed, because
     /// openraft allows two successive leaders in one term. Of two logs, the one with the greater
     /// pair is more up-to-date. If the pairs are equal, the longer log is more up-to-date.
-    pub last_log_origin: Option<(u64, u64)>,
+    pub last_log_term_and_leader: Option<(u64, u64)>,
     /// The last entry that this node knows to be committed.
     pub committed: Option<u64>,
     /// The last applied entry.

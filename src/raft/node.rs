@@ -1,13 +1,13 @@
 //! The node's handle: start, requests, status, stop.
 
 mod admin_commands;
+mod status;
 mod stop;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::{Instant as _, ServerState};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
@@ -27,13 +27,13 @@ use super::server::{self, Service};
 use super::snapshot_files::SnapshotFiles;
 use super::stall::{self, StallMonitor};
 use super::start::{StartError, identity_records};
-use super::state_machine::Machine;
+use super::state_machine::RaftAdapter;
 use super::types::to_log_id;
 use super::vote_lease::VoteLease;
 use super::{
-    AppliedWrite, BackupFile, Consistency, LEADER_TIME, RaftStatus, RecoveryRecord, RequestError,
-    SnapshotDone, WriteGate, leadership_transfer, log_compaction, members, membership_watcher,
-    periodic_comparison, raise_feature_level, report_cluster_changes,
+    AppliedWrite, BackupFile, Consistency, LEADER_WAIT_LIMIT, RecoveryRecord, RequestError,
+    SnapshotDone, WriteGate, log_compaction, membership_watcher, periodic_comparison,
+    report_cluster_changes,
 };
 use crate::blocking_pool::{Lane, OPERATORS, SCANS, Worker, blocking};
 use crate::certificate::TlsError;
@@ -44,7 +44,7 @@ use crate::fs::names::DataDir;
 use crate::storage::disk_reserve::Space;
 use crate::storage::log::Log;
 use crate::storage::{Checkpoint, PairPage, Range, StateDigests, StateMachine, StorageError};
-use crate::telemetry::{counters, milliseconds};
+use crate::telemetry::counters;
 
 /// How often a node checks whether consensus has failed.
 const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,9 +57,10 @@ struct RunningNode {
     options: NodeOptions,
     context: Context,
     state_machine: Arc<dyn StateMachine>,
-    leader: LeaderClient,
+    client: LeaderClient,
     reads: Reads,
     snapshot_files: Arc<SnapshotFiles>,
+    /// Set if `restore` or `new-cluster` founded this cluster on the data of another one.
     recovery: Option<RecoveryRecord>,
     /// The tasks that a stop ends first, while peers are still served.
     maintenance_tasks: [AbortHandle; 3],
@@ -72,7 +73,7 @@ struct RunningNode {
 impl Node {
     #[cfg(test)]
     pub(super) fn client(&self) -> &LeaderClient {
-        &self.0.leader
+        &self.0.client
     }
 
     /// Opens the log, checks it against the state machine, and starts consensus.
@@ -87,14 +88,14 @@ impl Node {
     ) -> Result<Self, StartError> {
         let mut opened = open(dir, &state_machine, &options).await?;
         let recovery = opened.recovery.take();
-        let (log, election) = (opened.log.clone(), options.election_timeout);
-        let vote_lease = VoteLease::of(&log, opened.alone, election);
+        let (log, election_timeout) = (opened.log.clone(), options.election_timeout);
+        let vote_lease = VoteLease::of(&log, opened.alone, election_timeout);
         let gate = write_gate(dir, &log, &options).await?;
         let store = LogStore::new(log, options.id);
         let votes = store.votes();
         let comparison = ComparisonState::new(&state_machine);
-        let machine = machine(dir, &state_machine, &store, &gate, &comparison)?;
-        let snapshot_files = Arc::new(SnapshotFiles::new(&state_machine, dir.copy()));
+        let adapter = raft_adapter(dir, &state_machine, &store, &gate, &comparison)?;
+        let snapshot_files = Arc::new(SnapshotFiles::new(&state_machine, dir.copy_path()));
         let peers = begin_consensus::peers(&options, &opened, dir.raft_log()).await?;
         let has_peers = options.join || network::has_others(options.members.keys(), options.id);
         let listener = match has_peers {
@@ -107,7 +108,7 @@ impl Node {
                 snapshot_files: Arc::clone(&snapshot_files),
             },
             store,
-            machine,
+            adapter,
             opened,
             path: dir.raft_log(),
             options: options.clone(),
@@ -117,16 +118,16 @@ impl Node {
             raft: raft.clone(),
             peers: peers.clone(),
             gate: Arc::clone(&gate),
-            election,
+            election_timeout,
         };
-        let leader = LeaderClient::new(context.clone());
-        let receiver = Receiver::new(raft.clone(), Arc::clone(peers.local()), dir.received());
+        let client = LeaderClient::new(context.clone());
+        let receiver = Receiver::new(raft.clone(), Arc::clone(peers.local()), dir.received_path());
         let service = Arc::new(Service {
             disk_usage: DiskUsageReader::of(&state_machine, &gate),
             comparison: comparison.clone(),
             raft,
             peers,
-            leader: leader.clone(),
+            leader: client.clone(),
             receiver: Arc::new(receiver),
             vote_lease,
             votes: votes.clone(),
@@ -134,17 +135,17 @@ impl Node {
         });
         let stall_monitor = stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
-        let membership_watcher = membership_watcher::start(&leader, &state_machine);
+        let membership_watcher = membership_watcher::start(&client, &state_machine);
         let (backend, keep) = (state_machine.backend(), options.log_keep);
         let compaction = log_compaction::start(&context, backend, keep, &snapshot_files);
         let change_reporter = report_cluster_changes::start(&context);
         let comparing = periodic_comparison::start(&context, &comparison, options.compare);
-        let reads = Reads::start(&leader, &state_machine, &gate.condition, options.readers);
+        let reads = Reads::start(&client, &state_machine, &gate.condition, options.readers);
         Ok(Self(Arc::new(RunningNode {
             options,
             context,
             state_machine,
-            leader,
+            client,
             reads,
             snapshot_files,
             recovery,
@@ -159,9 +160,10 @@ impl Node {
     /// Executes a write. Returns once it is durable on a majority and applied on the leader.
     ///
     /// # Errors
-    /// See [`RequestError`], which says for each error whether nothing was done.
+    /// See [`RequestError`]. After `Unconfirmed`, the write may still be applied. After any other
+    /// error, it is never applied.
     pub async fn write(&self, request: Request) -> Result<AppliedWrite, RequestError> {
-        self.0.leader.write(request, LEADER_TIME).await
+        self.0.client.write(request, LEADER_WAIT_LIMIT).await
     }
 
     /// The value of a key.
@@ -185,8 +187,11 @@ impl Node {
         range: Range,
         consistency: Consistency,
     ) -> Result<PairPage, RequestError> {
-        if let Some(confirmation) = self.0.leader.confirmation(consistency) {
-            self.0.leader.confirm(confirmation, LEADER_TIME).await?;
+        if let Some(confirmation) = self.0.client.confirmation(consistency) {
+            self.0
+                .client
+                .confirm(confirmation, LEADER_WAIT_LIMIT)
+                .await?;
         }
         self.run_on(&SCANS, move |machine| machine.scan(&range))
             .await
@@ -205,7 +210,8 @@ impl Node {
     /// they may be purged from the log.
     ///
     /// # Errors
-    /// When the node stops, or a lock or a stalled disk blocks the state machine for long.
+    /// When the node is stopping. Also when the state machine is blocked for too long, by another
+    /// process's lock or by a stalled disk.
     pub async fn snapshot(&self) -> Result<SnapshotDone, RequestError> {
         let raft = &self.0.context.raft;
         let applied = self.last_applied();
@@ -225,11 +231,11 @@ impl Node {
     /// takes about as much space in the data directory as the state machine.
     ///
     /// # Errors
-    /// When this node is no member, the state machine fails or the disk is full.
+    /// When this node is not an active member, the state machine fails or the disk is full.
     pub async fn backup(&self) -> Result<BackupFile, RequestError> {
-        // The data of a node that is no member may be empty or outdated. Refuse the backup, because
-        // an operator would mistake it for the newest good one.
-        if let Some(why) = self.0.leader.why_not_member() {
+        // The data of a node that is not an active member may be empty or outdated. Refuse the
+        // backup, because an operator would mistake it for the newest good one.
+        if let Some(why) = self.0.client.why_not_member() {
             return Err(RequestError::NoMember(why));
         }
         let copy = self.0.snapshot_files.make_backup().await;
@@ -269,85 +275,13 @@ impl Node {
             return Err(RequestError::Stalled(why));
         }
         let majority = Confirmation::Majority;
-        self.0.leader.confirm(majority, Duration::ZERO).await
+        self.0.client.confirm(majority, Duration::ZERO).await
     }
 
     /// The last applied entry.
     #[must_use]
     pub fn last_applied(&self) -> Option<LogId> {
         self.0.state_machine.applied().last_applied
-    }
-
-    /// The state of this node. The disk figures come from the last [`Self::refresh_disk_usage`].
-    #[must_use]
-    pub fn status(&self) -> RaftStatus {
-        let node = &self.0;
-        let disk_usage = node.service.disk_usage.last();
-        let metrics = node.context.raft.metrics().borrow_watched().clone();
-        let membership = metrics.membership_config.membership();
-        let voters: Vec<u64> = membership.voter_ids().collect();
-        let leads = metrics.state == ServerState::Leader;
-        let election = node.options.election_timeout;
-        let lost_majority =
-            leadership_transfer::time_without_majority(&metrics, election).is_some();
-        let local = node.context.peers.local();
-        let is_member = |id: u64| membership.get_node(&id).is_some();
-        let own_membership = match metrics.membership_config.log_id() {
-            _ if local.barred().is_some() => "barred",
-            None => "joining",
-            Some(_) if !is_member(node.options.id) || local.is_removed() => "removed",
-            Some(_) if voters.contains(&node.options.id) => "voter",
-            Some(_) => "learner",
-        };
-        RaftStatus {
-            node_id: node.options.id,
-            cluster_id: local.agreed_cluster().unwrap_or_default(),
-            feature_level: local.feature_level(),
-            feature_level_waits_for: raise_feature_level::waits_for(local, membership),
-            membership: own_membership,
-            barred: local.barred(),
-            role: match lost_majority {
-                true => role(ServerState::Candidate),
-                false => role(metrics.state),
-            },
-            term: metrics.current_term,
-            leader: leadership_transfer::known_leader(&metrics, local, election),
-            members: {
-                let known = members::member_states(&metrics);
-                let mut members = members::with_reachable(known, leads, election);
-                for member in &mut members {
-                    let link = node.context.peers.existing_link(member.id);
-                    member.protocol = link.map(|link| link.protocol());
-                }
-                members
-            },
-            last_log_index: metrics.last_log_index,
-            last_log_origin: {
-                let last = node.context.gate.log.bounds().last;
-                last.map(|last| (last.term, last.node_id))
-            },
-            committed: metrics.local_committed.as_ref().map(|id| id.index()),
-            last_applied: self.last_applied(),
-            last_purged: metrics.purged.as_ref().map(|id| id.index()),
-            snapshot: metrics.snapshot.as_ref().map(|id| id.index()),
-            quorum_age_ms: match metrics.last_quorum_acked {
-                // The only voter is a majority by itself.
-                _ if leads && voters == [node.options.id] => Some(0),
-                Some(at) if leads => Some(milliseconds(at.elapsed())),
-                _ => None,
-            },
-            backend: node.state_machine.backend(),
-            sizes: disk_usage.state_machine,
-            log_bytes: disk_usage.log,
-            disk: disk_usage.free,
-            full: node.context.gate.full(),
-            locked: node.context.gate.locked(),
-            stalled: node.context.gate.stalled(),
-            peer_errors: node.context.peers.failures(),
-            difference: node.service.comparison.difference(is_member),
-            recovery: node.recovery.clone(),
-            failed: metrics.running_state.err().map(|fatal| fatal.to_string()),
-        }
     }
 
     /// This node's incarnation and session.
@@ -442,21 +376,21 @@ async fn write_gate(
 }
 
 /// Wraps the state machine for openraft, and starts the thread that applies entries.
-fn machine(
+fn raft_adapter(
     dir: &DataDir,
     state_machine: &Arc<dyn StateMachine>,
     store: &LogStore,
     gate: &WriteGate,
     comparison: &ComparisonState,
-) -> Result<Machine, StartError> {
-    Ok(Machine {
+) -> Result<RaftAdapter, StartError> {
+    Ok(RaftAdapter {
         state_machine: Arc::clone(state_machine),
         condition: Arc::clone(&gate.condition),
         log: gate.log.clone(),
         durable: store.durable(),
         worker: Worker::start("apply")?,
         barrier: comparison.digests().barrier(),
-        copy: dir.copy(),
+        copy: dir.copy_path(),
     })
 }
 
@@ -483,15 +417,5 @@ fn request_error(error: StorageError) -> RequestError {
         full if full.is_full() => RequestError::DiskFull(full.to_string()),
         StorageError::Pinned { .. } => RequestError::CheckpointBusy(error.to_string()),
         error => report_storage_failure(error),
-    }
-}
-
-fn role(state: ServerState) -> &'static str {
-    match state {
-        ServerState::Leader => "leader",
-        ServerState::Follower => "follower",
-        ServerState::Candidate => "candidate",
-        ServerState::Learner => "learner",
-        ServerState::Shutdown => "stopped",
     }
 }

@@ -12,7 +12,7 @@ use tokio::task::yield_now;
 
 use super::client::{Confirmation, LeaderClient};
 use super::full_disk_and_locks::ApplyCondition;
-use super::{Consistency, LEADER_TIME, RequestError};
+use super::{Consistency, LEADER_WAIT_LIMIT, RequestError};
 use crate::blocking_pool::READS;
 use crate::storage::{StateMachine, StorageError};
 use crate::telemetry::{Chain, events};
@@ -107,7 +107,7 @@ async fn serve(
         let (leader, store) = (leader.clone(), store.clone());
         tokio::spawn(async move {
             if let Some(confirmation) = confirmation
-                && let Err(error) = leader.confirm(confirmation, LEADER_TIME).await
+                && let Err(error) = leader.confirm(confirmation, LEADER_WAIT_LIMIT).await
             {
                 for read in round {
                     let _ = read.answer.send(Err(error.clone()));

@@ -29,14 +29,14 @@ struct LastLogged {
 }
 
 /// Logs when this node, the elected leader, loses its majority, and when it regains a majority.
-async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
+async fn watch_majority(raft: &Raft, id: u64, election_timeout: Duration) {
     let metrics = raft.metrics();
     let mut had_no_majority = false;
     loop {
-        sleep(election).await;
+        sleep(election_timeout).await;
         let (without_majority, leads, term) = {
             let now = metrics.borrow_watched();
-            let silence = leadership_transfer::time_without_majority(&now, election);
+            let silence = leadership_transfer::time_without_majority(&now, election_timeout);
             (silence, now.state == ServerState::Leader, now.current_term)
         };
         match without_majority {
@@ -63,15 +63,15 @@ async fn watch_majority(raft: &Raft, id: u64, election: Duration) {
 
 /// Logs when this node's leader becomes silent and no other node replaces it. Also logs when this
 /// node hears from that leader again.
-async fn watch_leader(raft: &Raft, local: &LocalNode, election: Duration) {
+async fn watch_leader(raft: &Raft, local: &LocalNode, election_timeout: Duration) {
     let metrics = raft.metrics();
     let mut silent_leader = None;
     loop {
-        sleep(election).await;
+        sleep(election_timeout).await;
         let (leader, is_known, term) = {
             let now = metrics.borrow_watched();
             let leader = now.current_leader.filter(|id| *id != now.id);
-            let known = leadership_transfer::known_leader(&now, local, election);
+            let known = leadership_transfer::known_leader(&now, local, election_timeout);
             (leader, known.is_some(), now.current_term)
         };
         match leader {
@@ -98,7 +98,7 @@ async fn watch_leader(raft: &Raft, local: &LocalNode, election: Duration) {
 /// it joined.
 pub(super) fn start(context: &Context) -> AbortHandle {
     let (raft, local) = (context.raft.clone(), Arc::clone(context.peers.local()));
-    let (id, election) = (local.id(), context.election);
+    let (id, election_timeout) = (local.id(), context.election_timeout);
     let mut metrics = raft.server_metrics();
     let log_changes = async move {
         let mut logged = LastLogged {
@@ -123,8 +123,8 @@ pub(super) fn start(context: &Context) -> AbortHandle {
     let watching = tokio::spawn(async move {
         tokio::select! {
             () = log_changes => {}
-            () = watch_majority(&raft, id, election) => {}
-            () = watch_leader(&raft, &local, election) => {}
+            () = watch_majority(&raft, id, election_timeout) => {}
+            () = watch_leader(&raft, &local, election_timeout) => {}
         }
     });
     watching.abort_handle()

@@ -133,7 +133,7 @@ pub(super) fn watch(context: &Context, vote_lease: VoteLease, votes: Votes) -> S
 impl Monitor {
     async fn observe(self: Arc<Self>, observed: watch::Sender<Observation>) {
         let gate = &self.context.gate;
-        let stall_timeout = self.context.election.max(MIN_STALL_TIMEOUT);
+        let stall_timeout = self.context.election_timeout.max(MIN_STALL_TIMEOUT);
         let interval = stall_timeout / POLLS_PER_TIMEOUT;
         let mut log = ProgressTracker::new("the Raft log");
         let mut machine = ProgressTracker::new("the state machine");
@@ -172,7 +172,7 @@ impl Monitor {
 
     async fn act(self: Arc<Self>, mut observations: watch::Receiver<Observation>) {
         let context = &self.context;
-        let earliest_election = self.vote_lease.earliest_election(context.election);
+        let earliest_election = self.vote_lease.earliest_election(context.election_timeout);
         let (condition, mut next_transfer) = (&context.gate.condition, Instant::now());
         while observations.changed().await.is_ok() {
             let Observation { hangs, is_stalled } = *observations.borrow_and_update();
@@ -186,8 +186,8 @@ impl Monitor {
                 && (is_stalled || context.gate.full().is_some())
             {
                 let pause = match try_transfer(context).await {
-                    true => transfer_time(context.election),
-                    false => context.election,
+                    true => transfer_time(context.election_timeout),
+                    false => context.election_timeout,
                 };
                 next_transfer = now + pause;
             }
@@ -204,7 +204,7 @@ impl Monitor {
             return;
         }
         let leader = raft.server_metrics().borrow_watched().current_leader;
-        let votes = self.votes.slow_sync_time(self.context.election);
+        let votes = self.votes.slow_sync_time(self.context.election_timeout);
         let votes = votes.filter(|_| leader.is_none()).map(SlowDisk::Votes);
         let slow = votes.or((reads_waited >= SLOW_READ).then_some(SlowDisk::Reads(reads_waited)));
         match (previous.slow, slow) {

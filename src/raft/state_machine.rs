@@ -60,7 +60,7 @@ pub(crate) enum SnapshotData {
 pub(super) type RaftSnapshot = Snapshot<RaftLeaderId, u64, openraft::BasicNode, SnapshotData>;
 
 /// The state machine as openraft sees it.
-pub(super) struct Machine {
+pub(super) struct RaftAdapter {
     pub(super) state_machine: Arc<dyn StateMachine>,
     pub(super) condition: Arc<ApplyCondition>,
     pub(super) log: Log,
@@ -74,7 +74,7 @@ pub(super) struct Machine {
     pub(super) copy: PathBuf,
 }
 
-impl Machine {
+impl RaftAdapter {
     /// Runs `work` where blocking is allowed.
     async fn blocking<T: Send + 'static>(
         &self,
@@ -199,7 +199,7 @@ fn live_snapshot(meta: RaftSnapshotMeta, machine: &Arc<dyn StateMachine>) -> Raf
     Snapshot { meta, snapshot }
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<Types> for RaftAdapter {
     type SnapshotData = SnapshotData;
     type SnapshotBuilder = Builder;
 

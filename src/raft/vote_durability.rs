@@ -63,12 +63,12 @@ impl Votes {
 
     /// The shorter sync time of the last two votes, if both are recent and both took longer than a
     /// candidate waits. Two votes are required, so that a single slow sync is not reported.
-    pub(super) fn slow_sync_time(&self, election: Duration) -> Option<Duration> {
+    pub(super) fn slow_sync_time(&self, election_timeout: Duration) -> Option<Duration> {
         let [Some(first), Some(second)] = self.0.borrow().last else {
             return None;
         };
         let took = first.took.min(second.took);
-        let is_recent = first.at.elapsed() < 2 * took + MAX_AGE_TIMEOUTS * election;
-        (is_recent && took > VOTE_TIME.of(election)).then_some(took)
+        let is_recent = first.at.elapsed() < 2 * took + MAX_AGE_TIMEOUTS * election_timeout;
+        (is_recent && took > VOTE_TIME.of(election_timeout)).then_some(took)
     }
 }

@@ -21,9 +21,9 @@ pub(super) struct VoteLease(Option<Instant>);
 impl VoteLease {
     /// The lease that a node with this log may have granted before this start. A node that is
     /// alone, or has never voted, has granted none.
-    pub(super) fn of(log: &Log, alone: bool, election: Duration) -> Self {
+    pub(super) fn of(log: &Log, alone: bool, election_timeout: Duration) -> Self {
         let has_voted = log.vote().is_some() && !alone;
-        Self(has_voted.then(|| Instant::now() + VOTERS_LEASE.of(election)))
+        Self(has_voted.then(|| Instant::now() + VOTERS_LEASE.of(election_timeout)))
     }
 
     /// Whether the node is bound now.
@@ -33,9 +33,9 @@ impl VoteLease {
 
     /// The earliest time at which the node stands for election; `None` (at once) if it cannot have
     /// granted a lease. Each call adds a new random delay.
-    pub(super) fn earliest_election(self, election: Duration) -> Option<Instant> {
+    pub(super) fn earliest_election(self, election_timeout: Duration) -> Option<Instant> {
         // Nodes that were started together must not all ask for votes at once.
-        let pause = SHORTEST_WAIT.of(election).mul_f64(rand::random());
+        let pause = SHORTEST_WAIT.of(election_timeout).mul_f64(rand::random());
         self.0.map(|end| end + pause)
     }
 }

@@ -94,7 +94,7 @@ impl NodeError {
     /// The journal's `MESSAGE_ID` for this error.
     pub(super) fn message_id(&self) -> &'static str {
         match self {
-            Self::Lock(LockError::Held { .. } | LockError::Io { .. }) => events::DATA_DIR_LOCKED,
+            Self::Lock(LockError::Held { .. }) => events::DATA_DIR_LOCKED,
             Self::Migration(MigrationError::Refused(_)) => events::START_REFUSED,
             Self::Migration(MigrationError::RaftLog(_)) => events::SOURCE_DAMAGED,
             Self::Migration(error) => match error.source_error() {
@@ -104,5 +104,22 @@ impl NodeError {
             },
             _ => events::NODE_FAILED,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: on a read-only file system, the journal advised stopping another process.
+    #[test]
+    fn only_a_lock_that_another_process_holds_is_logged_as_a_locked_data_directory() {
+        let (path, owner) = (PathBuf::from("data"), "pid 7".to_owned());
+        let held = NodeError::Lock(LockError::Held { path, owner });
+        assert_eq!(held.message_id(), events::DATA_DIR_LOCKED);
+        let path = PathBuf::from("data/lock");
+        let source = io::Error::from(io::ErrorKind::ReadOnlyFilesystem);
+        let failed = NodeError::Lock(LockError::Io { path, source });
+        assert_eq!(failed.message_id(), events::NODE_FAILED);
     }
 }

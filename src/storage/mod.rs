@@ -140,7 +140,7 @@ pub trait StateMachine: Send + Sync {
     /// When the file cannot be read.
     fn get(&self, keys: &[String]) -> Result<Vec<Option<String>>, StorageError>;
 
-    /// A page of pairs, in one consistent view.
+    /// A page of pairs, all read at the same moment.
     ///
     /// # Errors
     /// When the file cannot be read.

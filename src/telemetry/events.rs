@@ -3,8 +3,8 @@
 //!
 //! `journalctl MESSAGE_ID=...` finds them, `journalctl -x` explains them with the text in
 //! `systemd/aspen.catalog`, whose `@FIELD@` references are filled from the fields of the event. So
-//! code that emits an event passes the event's constant and the fields listed beside it. The
-//! message must repeat all information, because text output shows neither the id nor these fields:
+//! code that emits an event passes the event's constant and the fields listed beside it. Text
+//! output omits the id and these fields, so the message must contain their values too:
 //!
 //! ```
 //! use aspen::telemetry::events;
@@ -20,9 +20,11 @@
 //! );
 //! ```
 //!
-//! The rules: a message is one line (a line break comes out as `\n`), a path or
-//! an error in a field is written `%path.display()`, and no value, token or
-//! content of a key appears above debug level, in a message or in a field.
+//! The rules:
+//!
+//! - A message is one line. A line break comes out as `\n`.
+//! - In a field, write a path as `%path.display()`, and an error with `%`.
+//! - At the levels info, warn and error, never log a stored key, a stored value or a token.
 
 /// One event: its name, its `MESSAGE_ID`, and its other journal fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,11 +63,12 @@ events! {
     LOG_FILE_UNAVAILABLE = "66253629e5ca4e0f9aac63e69b4d4b93" [ASPEN_LOG_FILE];
     /// Lines of the text log were lost, because an output refused them or was too slow.
     LOG_LINES_LOST = "8fedf93cf6b4452392bc676482451c11" [ASPEN_COUNT];
-    /// The certificate has expired or soon will, or its key is not well protected.
+    /// A certificate or its key has a problem: for example, it expires soon, or others can read the
+    /// key.
     CERTIFICATE_DOUBTFUL = "7efd73bf94e641beb3fc6fc97455ccc1" [ASPEN_CERTIFICATE];
     /// A start made no progress for too long, and has ended itself.
     START_HUNG = "142a774517c641349a9fe682cbb35169" [ASPEN_PHASE, ASPEN_EXIT];
-    /// Another process holds the data directory.
+    /// Another process has locked the data directory, or the source of a migration.
     DATA_DIR_LOCKED = "50cb105b368640b093c0670ce845cd77" [ASPEN_DATA_DIR];
     /// The node refuses to start: the data on disk and the configuration require an operator's
     /// decision.
@@ -78,13 +81,15 @@ events! {
     MIGRATION_PHASE = "39f425fd0afd43c8a83e27be4b74c522" [ASPEN_PHASE, ASPEN_KEYS, ASPEN_BYTES, ASPEN_DURATION_MS];
     /// The source has a durable backup.
     MIGRATION_BACKUP = "8f8decaa1f1b4c1c9194f2ebfcaf2ba3" [ASPEN_SOURCE, ASPEN_BACKUP, ASPEN_BYTES];
-    /// Damage to the source that affects no row was repaired in memory.
+    /// redb's allocator state in the source was damaged, and was rebuilt in memory. The rows are
+    /// intact.
     SOURCE_REBUILT = "840f927ed7c547b78616c66525f801a9" [ASPEN_SOURCE];
-    /// The sorted rows of a source are damaged or unreadable, so the source is read in key order.
+    /// Sorting the rows of a large source failed, perhaps because of a faulty disk or faulty
+    /// memory. The engine reads them in key order instead, which is slower.
     SORTING_FAILED = "38f45ffcdd724fd1868ee4dc51f7978d" [ASPEN_SOURCE];
     /// The source of a migration is damaged.
     SOURCE_DAMAGED = "f6c616980dad4fbea332c4172ce46d8a" [ASPEN_SOURCE];
-    /// The legacy Raft log was converted to the current file format.
+    /// The legacy Raft log was taken over: its entries were copied into the current file format.
     RAFT_LOG_TAKEN_OVER = "a3244b3c19024bfdaf52fc352a16012f" [ASPEN_SOURCE, ASPEN_BACKUP, ASPEN_FORMAT_FROM, ASPEN_FORMAT_TO, ASPEN_ENTRIES, ASPEN_DURATION_MS];
     /// A migration is complete: verified, published, recorded.
     MIGRATION_COMPLETED = "1eafa8d1880e457aaeb0f88c97fc8bb6" [ASPEN_SOURCE, ASPEN_TARGET, ASPEN_BACKUP, ASPEN_KEYS, ASPEN_CHECKSUM, ASPEN_DURATION_MS];
@@ -101,7 +106,8 @@ events! {
     LEFTOVERS_REMOVED = "822c68d497bf4ee08486dc9566ae752a" [ASPEN_DATA_DIR, ASPEN_COUNT];
     /// SQLite companions exist without their database, and the node does not use SQLite.
     COMPANIONS_LEFT = "aaf53aa6996b466397b7f59d9c8c6048" [ASPEN_DATA_DIR, ASPEN_COUNT];
-    /// The database has a second hard link, and there is no space for an unshared copy.
+    /// The database has a second hard link, and there is no space to copy it. So the node's writes
+    /// also change the file under the other name.
     DATABASE_SHARED = "e01938bcfa8241b09f5cc420601a457d" [ASPEN_PATH];
     /// The data directory is empty, and the configuration says that data was migrated into it.
     DATA_MISSING = "e0730435117842de96f1f3f9f271806c" [ASPEN_DATA_DIR, ASPEN_CONFIG];
@@ -133,7 +139,7 @@ events! {
     LEADER_CHANGED = "41598a18c3d94d1681a6fcf268550a5a" [ASPEN_LEADER, ASPEN_TERM];
     /// There was a leader and none is known any more.
     LEADER_UNKNOWN = "a8c9d2c8cb6d43fcbe0418355070ef10" [ASPEN_TERM];
-    /// This node was elected and has lost its majority.
+    /// This node is the leader, but no longer hears from a majority.
     MAJORITY_LOST = "94de8d27d9214a6494802b681c844cbd" [ASPEN_TERM];
     /// This node has a majority again, and still leads.
     MAJORITY_REGAINED = "a7ce9756d7c64dae91d4cf5a09f327c8" [ASPEN_TERM];
@@ -158,11 +164,12 @@ events! {
     PEER_CONNECTED = "74a571d8c84c487c93bcc57c68f654c1" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS];
     /// Another node cannot be reached.
     PEER_UNREACHABLE = "d7e8d43dac5444fdb6938c71be6a41e9" [ASPEN_MEMBER, ASPEN_PEER_ADDRESS];
-    /// This node refused a connection to its peer address.
+    /// This node refused an incoming connection on its port for peers. The field has the caller's
+    /// IP address.
     PEER_REFUSED = "26750f6ee1d540d88f85a672d17b541b" [ASPEN_PEER_ADDRESS];
     /// Another node of the cluster sent a message that this node does not understand.
     PEER_MISUNDERSTOOD = "49af2173851a49268cf139d75f614568" [ASPEN_MEMBER];
-    /// This node cannot listen on its peer address.
+    /// This node cannot listen on its port for peers.
     PEER_LISTENER_FAILED = "8451a43e765443d28ec71f99069b4fa5" [ASPEN_PEER_ADDRESS];
     /// A snapshot was sent to a node that needs entries which the Raft log no longer has.
     SNAPSHOT_SENT = "b44f4aa190764dfb986197fcca56bf47" [ASPEN_MEMBER, ASPEN_BYTES, ASPEN_DURATION_MS];
@@ -178,13 +185,14 @@ events! {
     DISK_FULL = "a31e75aae67c4cf285f26c1e1da72802" [];
     /// There is space again after the disk was full.
     DISK_RECOVERED = "773a5050f01546dfbc7dce017fdb6188" [];
-    /// The disk does not answer, or takes seconds for a sync; another node leads if one can.
+    /// The disk does not answer, or takes seconds for a sync. If this node leads, it tries to hand
+    /// leadership over.
     DISK_STALLED = "06febe6ed0acbd1327e2e4d31c4d71f3" [ASPEN_DATA_DIR];
     /// The disk responds normally again.
     DISK_ANSWERS = "d9f73b15991bbd0a4c1894e19e865503" [ASPEN_DATA_DIR];
     /// SQLite's write-ahead log was checkpointed; routine checkpoints are reported as totals.
     WAL_CHECKPOINT = "e8d50e25128147e495f54a9ee757d080" [ASPEN_PAGES, ASPEN_WAL_BYTES, ASPEN_DURATION_MS];
-    /// SQLite's write-ahead log grows, because something reads an old state or checkpoints fail.
+    /// SQLite's write-ahead log grows, because a read transaction stays open, or checkpoints fail.
     WAL_LARGE = "fefce159299040448f1b24ef1de781d5" [ASPEN_PATH, ASPEN_WAL_BYTES];
     /// The database in use holds a table that is not Aspen's: the next start will refuse it.
     DATABASE_ALTERED = "bb99cd0458114506ada3fcdaaf6e6db1" [ASPEN_PATH];
@@ -204,7 +212,7 @@ events! {
     DESCRIPTORS_EXHAUSTED = "47c17823400e46418ae468b593021541" [];
     /// A newer certificate could not be put into use; the old one stays.
     CERTIFICATE_KEPT = "6dcbb9c0cd4f4927b60281e307d4eeba" [ASPEN_CERTIFICATE];
-    /// The reloadable settings were reloaded; the message names those that need a restart.
+    /// The configuration was reloaded. The message names the changed settings that need a restart.
     RELOADED = "99249c65a6d649959c5ef097fd54c85b" [ASPEN_CONFIG];
     /// A reload failed, for example because the configuration is invalid.
     NOT_RELOADED = "37107dc11bf84280a9af98e5019689a4" [ASPEN_CONFIG];
@@ -212,7 +220,7 @@ events! {
     PANICKED = "2e99d02aa3c0428a8a62cd49301fa734" [];
     /// The node has been asked to stop.
     NODE_STOPPING = "8dca801a81ee49bd9b03b85e45f3a0d5" [ASPEN_CAUSE];
-    /// Requests or consensus did not end in time when the node stopped.
+    /// During a stop, requests did not finish in time, or Raft did not shut down cleanly.
     REQUESTS_CUT_OFF = "fc8317ecceb94ecc9b46f226caf45656" [];
     /// The node has stopped as asked.
     NODE_STOPPED = "265044c8b6a84493a009b5fe08067bbb" [ASPEN_DURATION_MS];

@@ -52,7 +52,7 @@ impl TextLogFile {
     /// stays in use. A new file gets [`MODE`] regardless of the umask; an existing file keeps its
     /// mode.
     pub(super) fn reopen(&self) -> io::Result<()> {
-        let file = durable::open_log(&self.path, MODE)?;
+        let file = durable::open_text_log(&self.path, MODE)?;
         let mut state = self.state.lock();
         // Without a rotation, this is the same file, and its last line is still incomplete.
         let is_same = |old: &File| inode(old).is_some_and(|old| inode(&file) == Some(old));

@@ -35,15 +35,21 @@ fn a_pipe_is_refused_at_once() {
     let message = durable::open(&pipe).unwrap_err().to_string();
     assert!(message.contains("not a regular file"), "{message}");
     assert!(durable::open_to_write(&pipe).is_err());
-    assert!(durable::read_configured(&pipe, 9).is_err());
+    assert!(durable::read_regular_following_links(&pipe, 9).is_err());
 }
 
 /// The node's own user could have root open `/dev/watchdog`, or read `/dev/zero` for ever.
 #[test]
 fn a_configured_path_is_read_through_links_and_must_be_a_regular_file() {
     let (_root, link, _) = planted("tls.crt");
-    assert_eq!(durable::read_configured(&link, 9).unwrap(), b"secret");
-    assert_eq!(durable::read_configured(&link, 2).unwrap(), b"se");
+    assert_eq!(
+        durable::read_regular_following_links(&link, 9).unwrap(),
+        b"secret"
+    );
+    assert_eq!(
+        durable::read_regular_following_links(&link, 2).unwrap(),
+        b"se"
+    );
     let device = link.with_file_name("device");
     symlink("/dev/zero", &device).unwrap();
     for other in [
@@ -51,7 +57,9 @@ fn a_configured_path_is_read_through_links_and_must_be_a_regular_file() {
         link.parent().unwrap(),
         Path::new("/dev/zero"),
     ] {
-        let message = durable::read_configured(other, 9).unwrap_err().to_string();
+        let message = durable::read_regular_following_links(other, 9)
+            .unwrap_err()
+            .to_string();
         assert!(message.contains("not a regular file"), "{message}");
     }
 }

@@ -1,9 +1,10 @@
-//! Opens and inspects existing files. Nothing here is durable by itself.
+//! Opens, reads and inspects files. Nothing here syncs, not even the functions that create a
+//! missing file.
 
 use std::ffi::OsString;
 use std::fs::{File, Metadata};
 use std::io::{self, Read as _};
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
@@ -21,11 +22,11 @@ pub fn open(path: &Path) -> io::Result<File> {
     DirectoryEntry::of(path)?.open(OFlag::O_RDONLY)
 }
 
-/// Opens a regular file for reading and writing, which must exist.
+/// Opens an existing regular file for reading and writing.
 ///
 /// # Errors
-/// As [`open`]. Root also refuses a file that has several hard links and does not belong to the
-/// directory's owner.
+/// As [`open`]. If the process runs as root, also when the file has several hard links and does not
+/// belong to the directory's owner.
 pub fn open_to_write(path: &Path) -> io::Result<File> {
     DirectoryEntry::of(path)?.open(OFlag::O_RDWR)
 }
@@ -46,8 +47,8 @@ pub fn metadata(path: &Path) -> io::Result<Metadata> {
     DirectoryEntry::of(path)?.metadata()
 }
 
-/// Fails unless `path` is a regular file. For a link, the error names its target. Call this before a
-/// library opens the file, whose own error would say less.
+/// Fails unless `path` is a regular file. For a link, the error names its target. Call this before
+/// a library opens the file: the library's error would say less.
 ///
 /// # Errors
 /// When it is not a regular file, is missing, or its metadata cannot be read.
@@ -55,8 +56,9 @@ pub fn require_file(path: &Path) -> io::Result<Metadata> {
     DirectoryEntry::of(path)?.require_file()
 }
 
-/// Fails if a file that SQLite keeps beside `database` is not a regular file, or is a hard link that
-/// root must not use. SQLite's own error would blame the database.
+/// Fails if a file that SQLite keeps beside `database` is not a regular file, or is a hard link
+/// that [`open_to_write`] would refuse. SQLite's own error would blame the database. A missing
+/// companion is no error.
 ///
 /// # Errors
 /// The path of the first such file, and what is wrong with it.
@@ -73,8 +75,8 @@ pub fn require_plain_companions(database: &Path) -> Result<(), (PathBuf, io::Err
     Ok(())
 }
 
-/// Fails unless `path` leads to a directory. A directory may be a symbolic link, for example to
-/// another disk; a file may not.
+/// Fails unless `path` leads to a directory. Symbolic links are followed, for example to another
+/// disk. (Links to data files are refused.)
 ///
 /// # Errors
 /// When it is missing or is not a directory.
@@ -109,10 +111,10 @@ pub fn resolved_dir(dir: &Path) -> io::Result<PathBuf> {
     dir.canonicalize()
 }
 
-/// Follows symbolic links in the last part of a path from the command line or the configuration.
-/// Root follows only links that belong to root: others may have been put there to make root read or
-/// change another file. Links among the path's directories are not checked. The file need not
-/// exist, but its directory must.
+/// Follows symbolic links in the last part of `path`. A process that runs as root follows only
+/// links that belong to root: another user could have made a link so that root reads or changes a
+/// different file. Links among the path's directories are not checked. The file need not exist, but
+/// its directory must.
 ///
 /// # Errors
 /// When root meets another user's link, there are too many links, or a directory cannot be opened.
@@ -141,27 +143,35 @@ fn is_descriptor(path: &Path) -> bool {
     path.starts_with("/proc") || path.starts_with("/dev/fd")
 }
 
-/// Reads at most `max_bytes` bytes of a file that the command line names, after following links as
-/// [`follow`] does. The path may also name an inherited descriptor, such as the shell's `<(...)`,
-/// or a named pipe. Reading a pipe blocks until its writer is done.
+/// Reads at most `max_bytes` bytes of a file, after following links as [`follow`] does. The path
+/// may also name an inherited descriptor, such as the shell's `<(...)`, or a named pipe. Reading a
+/// pipe blocks until its writer is done.
 ///
 /// # Errors
 /// As [`follow`], or when it cannot be read.
 #[allow(clippy::disallowed_methods)] // only the kernel can open a descriptor by name
-pub fn read_given(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+pub fn read_file_or_pipe(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let path = follow(path)?;
     if is_descriptor(&path) {
         return read(File::open(&path)?, max_bytes);
     }
     let entry = DirectoryEntry::of(&path)?;
     match entry.metadata()?.file_type().is_fifo() {
-        true => read(File::open(&path)?, max_bytes),
+        true => read(open_pipe(&path)?, max_bytes),
         false => read(entry.open_any(OFlag::O_RDONLY)?, max_bytes),
     }
 }
 
-/// Reads at most `max_bytes` bytes of a file that the configuration names. Symbolic links are
-/// followed, because tools that renew certificates make such links.
+/// Opens a named pipe for reading, and blocks until it has a writer. A symbolic link is refused:
+/// another user may have replaced the pipe since it was checked.
+#[allow(clippy::disallowed_methods)] // `DirectoryEntry` never waits for a pipe
+fn open_pipe(path: &Path) -> io::Result<File> {
+    let flags = libc::O_NOFOLLOW | libc::O_NOCTTY;
+    File::options().read(true).custom_flags(flags).open(path)
+}
+
+/// Reads at most `max_bytes` bytes of a regular file. The symbolic links of all users are followed,
+/// even as root, because tools that renew certificates make such links.
 ///
 /// Only a regular file is opened. The node's user may be able to edit the configuration, and could
 /// otherwise make root open a device. Merely opening a device can have side effects.
@@ -169,7 +179,7 @@ pub fn read_given(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
 /// # Errors
 /// When it is something else, is missing, or cannot be read.
 #[allow(clippy::disallowed_methods)] // the links are followed on purpose
-pub fn read_configured(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+pub fn read_regular_following_links(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let path = path.canonicalize()?;
     let entry = DirectoryEntry::of(&path)?;
     if !entry.metadata()?.is_file() {
@@ -191,7 +201,7 @@ fn read(file: File, max_bytes: u64) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// As [`follow`], or when it can neither be opened nor made.
-pub fn open_log(path: &Path, mode: u32) -> io::Result<File> {
+pub fn open_text_log(path: &Path, mode: u32) -> io::Result<File> {
     let path = follow(path)?;
     let access = OFlag::O_WRONLY | OFlag::O_APPEND;
     match DirectoryEntry::of(&path)?.open_any(access) {
@@ -224,5 +234,41 @@ pub fn is_name_of(path: &Path, file: &File) -> io::Result<bool> {
         Ok(there) => Ok((there.dev(), there.ino()) == (file.dev(), file.ino())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::io::Write as _;
+    use std::os::fd::AsRawFd as _;
+
+    use super::*;
+
+    /// Regression: root opened the target of a link that replaced the pipe after it was checked.
+    #[test]
+    fn a_link_in_the_place_of_a_named_pipe_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let [pipe, secret] = ["pipe", "secret"].map(|name| dir.path().join(name));
+        std::fs::write(&secret, "secret").unwrap();
+        std::os::unix::fs::symlink(&secret, &pipe).unwrap();
+        let error = open_pipe(&pipe).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::ELOOP));
+    }
+
+    #[test]
+    fn a_named_pipe_and_an_inherited_descriptor_are_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let pipe = dir.path().join("pipe");
+        nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| std::fs::write(&pipe, "named").unwrap());
+            assert_eq!(read_file_or_pipe(&pipe, 9).unwrap(), b"named");
+        });
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(b"shell").unwrap();
+        drop(writer);
+        let descriptor = PathBuf::from(format!("/dev/fd/{}", reader.as_raw_fd()));
+        assert_eq!(read_file_or_pipe(&descriptor, 9).unwrap(), b"shell");
     }
 }

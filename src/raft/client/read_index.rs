@@ -88,7 +88,7 @@ impl LeaderClient {
             // If the lease has expired, the leader sends heartbeats and waits for a majority's
             // answers.
             Confirmation::Lease => {
-                let lease = Some(READERS_LEASE.of(self.context.election));
+                let lease = Some(READERS_LEASE.of(self.context.election_timeout));
                 self.confirm_by_heartbeats(LinearizerOption::new(lease, true))
                     .await
             }

@@ -16,7 +16,7 @@ use crate::fs::names::DataDir;
 use crate::migration::preflight::{self, PlannedWrites, Rehearsal};
 use crate::raft::start::identity_records;
 use crate::raft::{
-    CommandError, LEADER_TIME, Leadership, MemberReport, Members, RequestError, members,
+    CommandError, LEADER_WAIT_LIMIT, Leadership, MemberReport, Members, RequestError, members,
 };
 use crate::storage::{Range, StateMachine, StorageError};
 use crate::telemetry::counters;
@@ -58,7 +58,7 @@ impl Node {
     /// # Errors
     /// When the node is stopping.
     pub async fn members(&self) -> Result<Members, CommandError> {
-        let asked = self.0.leader.command(Command::Members, Duration::ZERO);
+        let asked = self.0.client.command(Command::Members, Duration::ZERO);
         match asked.await {
             Ok(CommandOutcome::Members { leader, members }) => {
                 Ok(self.members_from_leader(leader, members))
@@ -151,7 +151,7 @@ impl Node {
     /// See [`CommandError`]; without a leader there is no answer.
     pub async fn may_restart(&self) -> Result<Option<String>, CommandError> {
         let command = Command::MayRestart(self.0.options.id);
-        match self.0.leader.command(command, Duration::ZERO).await? {
+        match self.0.client.command(command, Duration::ZERO).await? {
             CommandOutcome::Restart(why_not) => Ok(why_not),
             _ => Err(CommandError::Unconfirmed),
         }
@@ -185,7 +185,7 @@ impl Node {
     }
 
     async fn command(&self, command: Command) -> Result<CommandOutcome, CommandError> {
-        self.0.leader.command(command, LEADER_TIME).await
+        self.0.client.command(command, LEADER_WAIT_LIMIT).await
     }
 }
 

@@ -27,12 +27,12 @@ impl Node {
     /// at most, until the writes that other nodes forwarded to this node are answered.
     pub async fn prepare_to_stop(&self) {
         let node = &self.0;
-        let (raft, election) = (&node.context.raft, node.options.election_timeout);
+        let (raft, election_timeout) = (&node.context.raft, node.options.election_timeout);
         node.context.gate.condition.prepare_to_stop();
         node.stall_monitor.stop_acting().await;
         raft.runtime_config().elect(false);
         // An election that this node has already started may still make it the leader.
-        let waiting = raft.wait(Some(election));
+        let waiting = raft.wait(Some(election_timeout));
         let decided = waiting.metrics(
             |metrics| metrics.state != ServerState::Candidate,
             "no candidate any more",
@@ -50,7 +50,7 @@ impl Node {
         }
         // Wait even if this node does not lead now: it may have accepted forwarded writes while it
         // led.
-        let answered = node.leader.until_forwarded_writes_end();
+        let answered = node.client.until_forwarded_writes_end();
         if timeout(ANSWER_TIME, answered).await.is_err() {
             tracing::warn!(
                 MESSAGE_ID = events::REQUESTS_CUT_OFF,

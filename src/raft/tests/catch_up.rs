@@ -154,7 +154,7 @@ async fn get_by_snapshot(mut cluster: Cluster) -> Cluster {
     assert_eq!((again.index, again.replayed), (first.index, true));
     held_by_all(&cluster).await;
     let dir = DataDir::new(cluster.dirs[2].path());
-    assert!(!dir.received().exists() && !dir.copy().exists());
+    assert!(!dir.received_path().exists() && !dir.copy_path().exists());
     for id in 1..=3 {
         cluster.stop(id).await;
     }

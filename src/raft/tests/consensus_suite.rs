@@ -14,21 +14,23 @@ use crate::migration::progress::{Control, NoObserver};
 use crate::migration::{self, MigrationOptions};
 use crate::raft::full_disk_and_locks::{ApplyCondition, LockReport};
 use crate::raft::log_storage::LogStore;
-use crate::raft::state_machine::Machine;
+use crate::raft::state_machine::RaftAdapter;
 use crate::raft::types::Types;
 use crate::storage::log::Log;
 use crate::storage::{self, StateMachine};
 
 struct Builder(Backend);
 
-impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError<Types>> {
+impl StoreBuilder<Types, LogStore, RaftAdapter, tempfile::TempDir> for Builder {
+    async fn build(
+        &self,
+    ) -> Result<(tempfile::TempDir, LogStore, RaftAdapter), StorageError<Types>> {
         let home = tempfile::tempdir().unwrap();
         let dir = DataDir::new(home.path());
         let file = in_a_test(|| Log::open(&dir.raft_log(), None)).unwrap();
         let log = LogStore::new(file.clone(), 1);
         let state_machine = fresh(&dir, self.0);
-        let machine = Machine {
+        let machine = RaftAdapter {
             barrier: Arc::default(),
             state_machine,
             condition: Arc::new(ApplyCondition::new(LockReport::default())),
@@ -36,7 +38,7 @@ impl StoreBuilder<Types, LogStore, Machine, tempfile::TempDir> for Builder {
             log: file,
             // The suite applies entries that are in no log.
             durable: watch::channel(Some(u64::MAX)).1,
-            copy: dir.copy(),
+            copy: dir.copy_path(),
         };
         Ok((home, log, machine))
     }

@@ -21,7 +21,7 @@ const VALUE: &str = "what the leader holds";
 fn changed(vote: Vote) -> (File, SnapshotHead) {
     let home = tempfile::tempdir().unwrap();
     let dir = DataDir::new(home.path());
-    let (machine, path) = (fresh(&dir, Backend::Sqlite), dir.copy());
+    let (machine, path) = (fresh(&dir, Backend::Sqlite), dir.copy_path());
     let log_id = LogId {
         term: vote.term,
         node_id: vote.node_id,
@@ -32,8 +32,8 @@ fn changed(vote: Vote) -> (File, SnapshotHead) {
     let payload = Payload::Normal(Request::Set { key, value });
     let held = in_a_test(move || {
         machine.apply(&[Entry { log_id, payload }]).unwrap();
-        drop(durable::create_new(&dir.copy()).unwrap());
-        let held = machine.write_snapshot(&dir.copy()).unwrap();
+        drop(durable::create_new(&dir.copy_path()).unwrap());
+        let held = machine.write_snapshot(&dir.copy_path()).unwrap();
         machine.close().unwrap();
         held
     });
@@ -78,7 +78,7 @@ async fn a_snapshot_that_was_changed_on_its_way_is_refused_and_the_node_goes_on(
     let message = crate::telemetry::Chain(&refused).to_string();
     assert!(message.contains("do not give its digest"), "{message}");
     let dir = cluster.dirs[usize::try_from(to).unwrap() - 1].path();
-    assert!(!DataDir::new(dir).received().exists());
+    assert!(!DataDir::new(dir).received_path().exists());
     set(cluster.node(to), "after", "value").await.unwrap();
     assert_eq!(get(cluster.node(to), "key").await.as_deref(), Some("value"));
 }

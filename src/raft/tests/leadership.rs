@@ -205,9 +205,9 @@ async fn relay(address: String, open: watch::Receiver<bool>) -> String {
 type Switches = BTreeMap<u64, watch::Sender<bool>>;
 
 /// Three nodes with such switches.
-async fn with_switches(election: Duration) -> (Cluster, Switches) {
+async fn with_switches(election_timeout: Duration) -> (Cluster, Switches) {
     let mut cluster = Cluster::new(&SQLITE);
-    cluster.election = election;
+    cluster.election_timeout = election_timeout;
     // It is formed with the addresses that all agree on.
     let mut cluster = cluster.started().await;
     cluster.leader().await;
@@ -308,7 +308,7 @@ async fn pre_vote_keeps_a_partitioned_follower_from_disturbing_the_cluster() {
 async fn a_restarted_voter_honours_its_vote_lease() {
     let mut cluster = Cluster::new(&SQLITE);
     // Its lease is longer than this test takes on a busy machine.
-    cluster.election = Duration::from_secs(12);
+    cluster.election_timeout = Duration::from_secs(12);
     let mut cluster = cluster.started().await;
     // The first election may have to be held again, which takes longer than a write waits.
     let leader = cluster.leader().await;

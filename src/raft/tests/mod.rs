@@ -45,7 +45,7 @@ struct Cluster {
     running: BTreeMap<u64, Node>,
     log_keep: u64,
     /// How long followers wait for a leader.
-    election: Duration,
+    election_timeout: Duration,
     tls: Option<Authority>,
     /// Where the others find a node instead of where it listens.
     detours: BTreeMap<u64, String>,
@@ -71,7 +71,7 @@ impl Cluster {
             dirs: dirs.collect(),
             running: BTreeMap::new(),
             log_keep: 64 << 20,
-            election: Duration::from_millis(600),
+            election_timeout: Duration::from_millis(600),
             tls: None,
             detours: BTreeMap::new(),
             relays: BTreeMap::new(),
@@ -84,7 +84,7 @@ impl Cluster {
 
     async fn slow_to_elect(backends: &[Backend]) -> Self {
         let mut cluster = Self::new(backends);
-        cluster.election = SLOW_ELECTION;
+        cluster.election_timeout = SLOW_ELECTION;
         let cluster = cluster.started().await;
         // The first election may take longer than a request waits for it, and its winner may be deposed
         // by a second candidate. A leader whose entry all nodes have applied stays.
@@ -117,7 +117,7 @@ impl Cluster {
                 Some(tls) => Protection::Certificates(tls.files(id)),
                 None => secret(SECRET),
             }),
-            election_timeout: self.election,
+            election_timeout: self.election_timeout,
             heartbeat: Duration::from_millis(50),
             compare: Duration::ZERO,
             log_keep: self.log_keep,

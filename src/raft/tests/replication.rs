@@ -27,7 +27,7 @@ async fn nodes_with_the_same_members_form_one_cluster_in_any_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_comes_late_deposes_nobody() {
     let mut cluster = Cluster::new(&SQLITE);
-    cluster.election = SLOW_ELECTION;
+    cluster.election_timeout = SLOW_ELECTION;
     for id in [1, 2] {
         cluster.start(id).await;
     }

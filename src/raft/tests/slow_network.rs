@@ -81,7 +81,7 @@ async fn distant() -> (Cluster, watch::Sender<Duration>) {
 async fn a_cluster_of_distant_members_takes_writes_after_a_quiet_time() {
     let (cluster, delay) = distant().await;
     delay.send_replace(Duration::from_millis(250));
-    tokio::time::sleep(cluster.election).await;
+    tokio::time::sleep(cluster.election_timeout).await;
     set(cluster.node(1), "key", "later").await.unwrap();
 }
 

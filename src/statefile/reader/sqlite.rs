@@ -1,9 +1,11 @@
 //! Reading a SQLite state machine without changing it or the files beside it.
 //!
 //! A write-ahead log (WAL) that a killed node left is part of the data, so `immutable=1`, which
-//! ignores it, would lose writes. If there is a WAL, SQLite opens the database read-only, keeps the
-//! WAL's index in memory (exclusive locking mode through the VFS that does not lock) and does not
-//! checkpoint on close. If there is no WAL, `immutable=1` keeps SQLite from creating one.
+//! ignores it, would lose writes. If there is no WAL, `immutable=1` keeps SQLite from creating one.
+//!
+//! If there is a WAL, SQLite opens the database read-only, and does not checkpoint on close.
+//! Exclusive locking mode makes SQLite keep the WAL's index in memory instead of in `-shm`. The VFS
+//! `unix-none` keeps SQLite from really taking that lock.
 //!
 //! In both cases SQLite takes no lock. Instead, [`lock_sqlite`](super::lock::lock_sqlite) takes the
 //! shared lock that a SQLite reader normally holds. A rollback journal that a killed program left
@@ -49,7 +51,7 @@ pub enum SqliteError {
     /// A key or a value is not text; no release writes such a row. The message omits the key, since
     /// the text log and the journal must not hold keys.
     #[error(
-        "{} is damaged: the {column} in row {row} of state_machine_kv is {found}, not text; inspect the row \
+        "{} is damaged: the {column} in row {row} of state_machine_kv is {found}; inspect the row \
          ({} {}) and correct or delete it, or restore the file from a backup",
         path.display(),
         shell::sqlite3(path),
@@ -64,7 +66,7 @@ pub enum SqliteError {
         row: i64,
         /// `key` or `value`.
         column: &'static str,
-        /// What is there instead of text.
+        /// What is wrong with the column, such as `NULL, not text`.
         found: &'static str,
     },
 }
@@ -96,7 +98,7 @@ pub(crate) struct SqliteReader {
 impl SqliteReader {
     /// Opens `path`, which must be a state machine.
     pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
-        let sqlite = OpenError::sqlite(path);
+        let failed = OpenError::sqlite(path);
         let opened = (|| {
             let connection = if durable::exists(&wal_path(path)) {
                 Connection::open_with_flags_and_vfs(resolved(path), READ_ONLY, c"unix-none")
@@ -112,7 +114,7 @@ impl SqliteReader {
             connection.execute_batch("BEGIN")?;
             Ok(connection)
         })();
-        let connection = opened.map_err(sqlite)?;
+        let connection = opened.map_err(failed)?;
         require_matching_wal(&connection, path)?;
         schema::check(&connection, path)?;
         Ok(Self::from_transaction(connection, path))
@@ -168,7 +170,8 @@ impl SqliteReader {
         self.context(newest.optional())
     }
 
-    /// Hands every row to `sink`, in key order. This may access the file at random.
+    /// Hands every row to `sink`, in key order. This may need random reads, which are slow for a
+    /// large file.
     pub(crate) fn scan(&self, sink: RowSink<'_>) -> Result<(), SqliteError> {
         const BY_KEY: &str = "SELECT key, value, rowid FROM state_machine_kv ORDER BY key";
         self.select(BY_KEY, &mut |_, key, value| sink(key, value))
@@ -222,15 +225,16 @@ impl SqliteReader {
     }
 }
 
-/// Fails if the write-ahead log beside the database belongs to another state of the database.
+/// Fails if the WAL does not continue this database, for example because an older copy of one of
+/// them was put back. Compares numbers of applied entries: see [`wal_matches_database`].
 fn require_matching_wal(connection: &Connection, path: &Path) -> Result<(), OpenError> {
-    let [log, index, _] = names::sqlite_companions(&resolved(path));
-    let at_wal_start = match durable::open(&log) {
+    let [wal, shm, _] = names::sqlite_companions(&resolved(path));
+    let at_wal_start = match durable::open(&wal) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened.and_then(|log| wal_matches_database::count_at_wal_start(&log)),
+        opened => opened.and_then(|file| wal_matches_database::count_at_wal_start(&file)),
     };
     let at_wal_start = at_wal_start.map_err(|source| OpenError::File {
-        path: log.clone(),
+        path: wal.clone(),
         source,
     })?;
     let without_wal = open_without_wal(path).map_err(OpenError::sqlite(path))?;
@@ -238,15 +242,15 @@ fn require_matching_wal(connection: &Connection, path: &Path) -> Result<(), Open
         wal_matches_database::count_seen_by(&without_wal),
         wal_matches_database::count_seen_by(connection),
     );
-    // If a count cannot be read, skip the comparison. An intact database may look truncated without
-    // its write-ahead log, and real damage is found later.
-    if let (Ok(in_database), Ok(with_log)) = counts
-        && !wal_matches_database::belong_together(at_wal_start, in_database, with_log)
+    // If the number of applied entries cannot be read, skip the comparison. An intact database may
+    // look truncated without its WAL, and real damage is found later.
+    if let (Ok(in_database), Ok(with_wal)) = counts
+        && !wal_matches_database::belong_together(at_wal_start, in_database, with_wal)
     {
         return Err(OpenError::MismatchedWal {
             path: path.to_owned(),
-            log,
-            index,
+            wal,
+            shm,
         });
     }
     Ok(())
@@ -264,11 +268,11 @@ fn open_without_wal(path: &Path) -> rusqlite::Result<Connection> {
 /// of the lengths and modification times of the database and its write-ahead log.
 pub(crate) fn fingerprint(path: &Path, metadata: &std::fs::Metadata) -> String {
     use std::os::unix::fs::MetadataExt as _;
-    let log = durable::metadata(&wal_path(path)).ok();
-    // A program that only reads may create an empty write-ahead log.
-    let log = log.filter(|log| log.len() > 0);
+    let wal = durable::metadata(&wal_path(path)).ok();
+    // A program that only reads may create an empty WAL. That must not change the fingerprint.
+    let wal = wal.filter(|wal| wal.len() > 0);
     let mut identity = Vec::new();
-    for metadata in [Some(metadata.clone()), log].into_iter().flatten() {
+    for metadata in [Some(metadata.clone()), wal].into_iter().flatten() {
         identity.extend_from_slice(&metadata.len().to_le_bytes());
         identity.extend_from_slice(&metadata.mtime().to_le_bytes());
         identity.extend_from_slice(&metadata.mtime_nsec().to_le_bytes());
@@ -278,8 +282,8 @@ pub(crate) fn fingerprint(path: &Path, metadata: &std::fs::Metadata) -> String {
 
 /// The path of the write-ahead log of the database `path`, whether or not that file exists.
 pub(crate) fn wal_path(path: &Path) -> PathBuf {
-    let [log, ..] = names::sqlite_companions(&resolved(path));
-    log
+    let [wal, ..] = names::sqlite_companions(&resolved(path));
+    wal
 }
 
 /// The rollback journal of `path`, if a program that was killed in a transaction left it there. A
@@ -305,13 +309,13 @@ fn resolved(path: &Path) -> PathBuf {
     }
 }
 
-/// The text in a column, or what is there instead.
+/// The text in a column, or what is wrong with the column.
 fn text(column: ValueRef<'_>) -> Result<&str, &'static str> {
     match column {
         ValueRef::Text(bytes) => std::str::from_utf8(bytes).map_err(|_| "not valid UTF-8"),
-        ValueRef::Null => Err("NULL"),
-        ValueRef::Blob(_) => Err("a BLOB"),
-        ValueRef::Integer(_) | ValueRef::Real(_) => Err("a number"),
+        ValueRef::Null => Err("NULL, not text"),
+        ValueRef::Blob(_) => Err("a BLOB, not text"),
+        ValueRef::Integer(_) | ValueRef::Real(_) => Err("a number, not text"),
     }
 }
 
@@ -328,7 +332,8 @@ fn immutable_uri(path: &Path) -> String {
 mod tests {
     use super::*;
 
-    /// An operator who restores a backup because of this error would lose writes needlessly.
+    /// If the message advised a restore, the operator would lose writes although the file is
+    /// intact.
     #[test]
     fn a_lack_of_memory_is_not_reported_as_damage() {
         let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_NOMEM);

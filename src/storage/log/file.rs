@@ -109,7 +109,8 @@ impl LogFile {
             flushed.map_err(|error| LogError::of("write to", path, error))?;
             summary = summarize(path, &database)?;
         } else {
-            wal::require_flushed(path, summary.bounds.last, summary.flushed.as_deref())?;
+            let flushed_id = summary.last_flushed_wal_id.as_deref();
+            wal::require_flushed(path, summary.bounds.last, flushed_id)?;
         }
         // The log's file has no WAL mark now: it holds the whole log, and the WAL is not needed.
         durable::remove_spare(&names::raft_log_wal(path))?;

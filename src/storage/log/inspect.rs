@@ -35,16 +35,16 @@ pub(super) struct LogSummary {
     pub(super) bytes: u64,
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
-    /// The mark that names the file's WAL and its first unflushed epoch; `None` if the file holds
-    /// the whole log.
+    /// The encoded [`Mark`](super::wal::Mark): which WAL belongs to this file, and where its replay
+    /// begins. `None` if the file holds the whole log.
     pub(super) mark: Option<Vec<u8>>,
-    /// The id of the WAL that was flushed last, if there was one.
-    pub(super) flushed: Option<Vec<u8>>,
+    /// Each new WAL has a random id. This is the id of the last one that was flushed completely.
+    pub(super) last_flushed_wal_id: Option<Vec<u8>>,
 }
 
 /// Reads the metadata records and runs the cheap checks: the first entry, the last entry and a
-/// sample between them exist and match their keys; the number of entries is right; and no entry
-/// is missing after the purged position.
+/// sample between them exist, and each has the index under which it is stored; the number of
+/// entries is right; and the log continues without a gap after the last purged entry.
 pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, LogError> {
     let failed = |error| cannot_open(path, error);
     let read = contained(|| {
@@ -88,7 +88,7 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
         vote: vote.transpose()?,
         committed,
         mark: meta(MARK)?,
-        flushed: meta(FLUSHED)?,
+        last_flushed_wal_id: meta(FLUSHED)?,
     };
     let ends = sample
         .ids
@@ -105,9 +105,11 @@ pub(super) fn summarize(path: &Path, database: &Database) -> Result<LogSummary, 
     }
     if let Some((first, last)) = ends {
         let what = match (last - first).saturating_add(1) {
-            _ if last == u64::MAX => Some(format!("no log reaches entry {last}")),
+            _ if last == u64::MAX => {
+                Some(format!("its last entry has the impossible index {last}"))
+            }
             _ if first > after_purged => Some(format!(
-                "it begins with entry {first} although only the entries before {after_purged} were purged"
+                "it begins with entry {first}, but should begin with entry {after_purged}"
             )),
             count if count != sample.count => Some(format!(
                 "it holds {} of the {count} entries from {first} to {last}",
@@ -169,7 +171,7 @@ fn sample(
 /// is spread evenly over the log even if sampling stops early.
 fn sample_indexes(first: u64, last: u64) -> impl Iterator<Item = u64> {
     let between = (1..SAMPLE).map(move |n| {
-        // The bits of n in reverse order: 1/2, 1/4, 3/4, 1/8, 5/8, ...
+        // Reversing the bits of n gives the positions 1/2, 1/4, 3/4, 1/8, 5/8, ... of the log.
         let part = n.reverse_bits() >> (u64::BITS - SAMPLE.ilog2());
         let offset = u128::from(last - first) * u128::from(part) / u128::from(SAMPLE);
         first + u64::try_from(offset).unwrap_or(0)
@@ -177,8 +179,8 @@ fn sample_indexes(first: u64, last: u64) -> impl Iterator<Item = u64> {
     [first, last].into_iter().chain(between)
 }
 
-/// Decodes a position. Tries a plain `LogId` first, as legacy nodes wrote it, then an
-/// `Option<LogId>`.
+/// Decodes a plain `LogId`, as this release and legacy nodes write it. An `Option<LogId>` is
+/// accepted too, as a precaution: legacy nodes use that form in other records.
 fn decode_position(name: &'static str, bytes: &[u8]) -> Result<Option<LogId>, RecordError> {
     let bare = raft_metadata::position(name, bytes).map(Some);
     bare.or_else(|error| raft_metadata::last_applied(bytes).map_err(|_| error))

@@ -285,11 +285,11 @@ pub(super) fn retire(meta: &mut MetaTable<'_>) -> Result<(), redb::Error> {
 
 /// Fails if the log's file, which has no mark, was replaced with an older copy. That is the case if
 /// a segment of the WAL begins after `last`, the file's last entry, and the WAL's id is not
-/// `flushed`, the value of [`FLUSHED`] in the file.
+/// `flushed_id`, the value of [`FLUSHED`] in the file.
 pub(super) fn require_flushed(
     path: &Path,
     last: Option<LogId>,
-    flushed: Option<&[u8]>,
+    flushed_id: Option<&[u8]>,
 ) -> Result<(), LogError> {
     let wal = names::raft_log_wal(path);
     if durable::metadata(&wal).is_ok_and(|metadata| !metadata.is_file()) {
@@ -310,7 +310,7 @@ pub(super) fn require_flushed(
     let (even, odd) = bytes.split_at(bytes.len() / 2);
     let mut records = [even, odd].into_iter().filter_map(WalRecord::parse);
     let is_newer = |record: WalRecord<'_>| {
-        flushed != Some(&record.id.to_le_bytes())
+        flushed_id != Some(&record.id.to_le_bytes())
             && last.is_none_or(|last| record.first > last.index)
     };
     match records.any(is_newer) {

@@ -52,8 +52,7 @@ fn paths_that_are_not_utf_8_are_reported_in_json() {
     }
 }
 
-/// Regression: after one backup was named by a wrong clock, each nightly backup was removed the
-/// next night.
+/// Regression: a backup with a date in the future was kept in place of newer ones.
 #[test]
 fn backups_are_ordered_by_their_content_and_not_by_their_names() {
     let cluster = single_node();

@@ -20,8 +20,8 @@ use crate::threads;
 /// Page cache of each pass that reads the copy back. It is small, because a pass reads each page
 /// only once.
 const VERIFY_CACHE_KIB: i64 = 512;
-/// Rows between two progress reports of a walk. The index walk waits for the table walk at each
-/// report: see [`verify`].
+/// The scan of the table reports its progress after this many rows. The scan of the index may be at
+/// most this many rows ahead of it: see [`verify`].
 const ROWS_PER_REPORT: i64 = 1_000;
 
 /// Verifies the whole copy, opened as a node opens it: its structure, its table, its index and its
@@ -31,13 +31,13 @@ const ROWS_PER_REPORT: i64 = 1_000;
 /// which takes longer than copying. Three parallel passes prove the same:
 ///
 /// - `quick_check` verifies the structure of all b-trees.
-/// - A walk of the table shows that row n is the source's n-th row.
-/// - A walk of the index shows that its n-th entry is the source's n-th key and points at row n.
+/// - A scan of the table shows that row n is the source's n-th row.
+/// - A scan of the index shows that its n-th entry is the source's n-th key and points at row n.
 ///
-/// If the copy does not fit into memory, `quick_check` and the table walk each read the whole file
-/// from the disk. The index walk usually adds no reads: the pages of the index lie between those of
-/// the table, and the index walk is never more than [`ROWS_PER_REPORT`] rows ahead of the table
-/// walk. So both walks read the same part of the file at about the same time.
+/// If the copy does not fit into memory, `quick_check` and the table scan each read the whole file
+/// from the disk. The index scan usually adds no reads: the pages of the index lie between those of
+/// the table. The index scan is usually faster, so it waits for the table scan every
+/// [`ROWS_PER_REPORT`] rows. It then finds its pages in the system's cache.
 pub(crate) fn verify(
     path: &Path,
     expected: Expected<'_>,
@@ -52,19 +52,19 @@ pub(crate) fn verify(
         });
         let structure = structure.map_err(SourceError::from)?;
         let index = threads::start_in(scope, "index", move || {
-            // Once the table's walk has ended there is nothing to wait for.
-            walk(path, "index", INDEX, control, |_| {
+            // `recv` fails once the table scan has ended. The index scan then no longer waits.
+            scan(path, "index", INDEX, control, |_| {
                 let _ = wait_for_table.recv();
             })
         });
         let index = index.map_err(SourceError::from)?;
         let report = move |done| {
-            // If the index's walk has ended early, its error is returned below.
+            // If the index scan has ended early, its error is returned below.
             let _ = table_progress.send(());
             let (observer, total) = (control.observer, expected.read.rows_digest.rows);
             observer.verifying(done, total);
         };
-        let table = with_large_reads(|| walk(path, "table", TABLE, control, report));
+        let table = with_large_reads(|| scan(path, "table", TABLE, control, report));
         let index = index
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -141,14 +141,14 @@ fn require_ok(
 /// The table's rows in the order in which they were written.
 const TABLE: &str = "SELECT rowid, key, value FROM state_machine_kv NOT INDEXED ORDER BY rowid";
 /// The index's entries in key order; SQLite need not read the table for them. The empty value lets
-/// [`walk`] treat both queries alike. The digest then covers only the keys.
+/// [`scan`] treat both queries alike. The digest then covers only the keys.
 const INDEX: &str = "SELECT rowid, key, '' FROM state_machine_kv \
      INDEXED BY sqlite_autoindex_state_machine_kv_1 ORDER BY key";
 
 /// Computes the digest of the rows that `select` yields. The copy was written in key order into an
-/// empty table, so the n-th row of either walk has row id n. `report` receives the number of rows
+/// empty table, so the n-th row of either scan has row id n. `report` receives the number of rows
 /// done, periodically and at the end. `name` says in an error which b-tree was read.
-fn walk(
+fn scan(
     path: &Path,
     name: &str,
     select: &str,
@@ -189,9 +189,8 @@ fn text<'a>(row: &'a rusqlite::Row<'_>, column: usize) -> rusqlite::Result<&'a [
     }
 }
 
-/// Verifies the metadata and all idempotent writes, even if the rows are only sampled: the number
-/// of these writes is bounded. So `PRAGMA integrity_check` is fast enough to compare their table
-/// with its index.
+/// Verifies the metadata and all records of idempotent writes. The number of these records has a
+/// limit. So they are never sampled, and `PRAGMA integrity_check` is fast enough for their table.
 fn verify_metadata_and_idempotency(
     connection: &Connection,
     path: &Path,

@@ -115,7 +115,7 @@ fn gaps_and_wrong_entries_are_found_when_the_log_is_opened() {
         (&[(2, &two)], &purged, "begins with entry 2"),
         (&[(0, &zero), (1, &two)], &[], "says that it is entry 2"),
         (&[(0, &zero), (1, b"damaged")], &[], "entry 1"),
-        (&[(u64::MAX, &highest)], &almost, "no log reaches"),
+        (&[(u64::MAX, &highest)], &almost, "impossible index"),
         (&[], &[("vote", b"short")], "record"),
         (&[], &[("committed", b"short")], "record"),
     ];
