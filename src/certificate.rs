@@ -16,7 +16,7 @@ use x509_cert::der::oid::db::rfc5280::{ID_KP_CLIENT_AUTH, ID_KP_SERVER_AUTH};
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
 
 use crate::exit::Exit;
-use crate::fs::{durable, shell};
+use crate::fs::{durable, shell_quote};
 
 /// How long before a certificate expires the warnings begin. ACME clients renew 30 days before
 /// expiry, so the warnings appear only if the automatic renewal has failed.
@@ -325,7 +325,7 @@ fn permission_warning(path: &Path) -> Option<String> {
     } else {
         return None;
     };
-    let (shown, quoted) = (path.display(), shell::path(path));
+    let (shown, quoted) = (path.display(), shell_quote::path(path));
     Some(format!(
         "The private key in {shown} can be {access} by every user of this machine; \
          chmod 640 {quoted}"

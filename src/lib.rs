@@ -8,12 +8,12 @@
 //! 2. [`panics`]: turns the panics of libraries into errors.
 //! 3. [`threads`]: starts threads.
 //! 4. [`blocking_pool`]: runs blocking work outside the event loop.
-//! 5. [`resources`]: resources that a process can run out of, such as disk space.
+//! 5. [`system_resources`]: resources that a process can run out of, such as disk space.
 //! 6. [`fs`]: the data directory: its file names, its lock, and the only code that changes files.
 //! 7. [`format`](mod@format): the formats of files and messages.
 //! 8. [`config`]: turns command line, environment and configuration file into validated settings,
 //!    and rewrites that file after a migration.
-//! 9. [`telemetry`], [`notify`]: messages to the journal and to systemd.
+//! 9. [`telemetry`], [`systemd_notify`]: messages to the journal and to systemd.
 //! 10. [`statefile`]: reads, copies and verifies the file of a state machine, of either engine.
 //! 11. [`migration`]: turns whatever is on disk into storage that may be opened.
 //! 12. [`offline`]: manual migration, for `aspen-migrate`.
@@ -40,13 +40,13 @@ pub mod fs;
 pub mod http;
 pub mod lingering_close;
 pub mod migration;
-pub mod notify;
 pub mod offline;
 pub mod panics;
 pub mod raft;
-pub mod resources;
 pub mod service;
 pub mod statefile;
 pub mod storage;
+pub mod system_resources;
+pub mod systemd_notify;
 pub mod telemetry;
 pub mod threads;

@@ -9,7 +9,7 @@
 
 use std::path::{Path, PathBuf};
 
-use aspen::resources::memory;
+use aspen::system_resources::memory;
 
 use crate::common::cgroup::Group;
 use crate::common::{Result, Runs, data_dir, empty_dir, sync_disks};

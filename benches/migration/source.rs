@@ -6,7 +6,7 @@ use std::process::Command;
 
 use aspen::format::entry::{Change, Entry, Payload};
 use aspen::format::raft_metadata::LogId;
-use aspen::format::tables;
+use aspen::format::redb_tables;
 use aspen::fs::names;
 
 use crate::KEY_BYTES;
@@ -137,8 +137,9 @@ pub(crate) fn raft_log(legacy: &Path) -> Result<PathBuf> {
         let mut rows = (0..).zip(rows).peekable();
         while rows.peek().is_some() {
             let write = database.begin_write()?;
-            write.open_table(TableDefinition::<&str, &[u8]>::new(tables::RAFT_META))?;
-            let mut log = write.open_table(TableDefinition::<u64, &[u8]>::new(tables::RAFT_LOG))?;
+            write.open_table(TableDefinition::<&str, &[u8]>::new(redb_tables::RAFT_META))?;
+            let mut log =
+                write.open_table(TableDefinition::<u64, &[u8]>::new(redb_tables::RAFT_LOG))?;
             for (index, row) in rows.by_ref().take(ENTRIES_PER_COMMIT) {
                 let ((key, value), term, node_id) = (row?, 1, 1);
                 let entry = Entry {

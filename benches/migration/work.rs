@@ -15,7 +15,7 @@ use aspen::migration::convert::{Conversion, convert, survey};
 use aspen::migration::history::{Record, RunInfo, Verified};
 use aspen::migration::progress::{Control, MigrationEvent, Observer, Phase};
 use aspen::migration::{MigrationOptions, prepare};
-use aspen::statefile::overlay::Overlay;
+use aspen::statefile::read_only_overlay::Overlay;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

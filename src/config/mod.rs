@@ -36,7 +36,7 @@ pub use value_types::is_address;
 
 use crate::exit::Exit;
 use crate::fs::durable;
-use crate::resources::cure;
+use crate::system_resources::cure;
 use fragments::{ConfigSource, Fragment};
 
 /// The configuration file that is read when none is named. It need not exist.

@@ -24,7 +24,7 @@ use super::{output, progress, verify_backup};
 use crate::config::visible_path;
 use crate::format::raft_metadata::LogId;
 use crate::format::sqlite;
-use crate::fs::{durable, names, shell};
+use crate::fs::{durable, names, shell_quote};
 use crate::statefile::reader::Source;
 
 /// The prefix of the names of backups in a directory.
@@ -201,7 +201,7 @@ fn remove_leftovers(dir: &Path) {
 /// Runs the operator's hook for a backup. Returns the reason if it failed.
 fn run_hook(hook: &str, path: &Path) -> Option<String> {
     let parts: Vec<&[u8]> = hook.split("{path}").map(str::as_bytes).collect();
-    let command: Vec<u8> = parts.join(shell::path_bytes(path).as_slice());
+    let command: Vec<u8> = parts.join(shell_quote::path_bytes(path).as_slice());
     let mut shell = Command::new("sh");
     shell.arg("-c").arg(OsStr::from_bytes(&command));
     // Standard output is reserved for the result of `aspenctl`.

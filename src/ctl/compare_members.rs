@@ -37,7 +37,7 @@ impl Compared {
 }
 
 /// The longest time that a node waits to apply the entry that it is asked about. It equals
-/// `CATCH_UP_TIME` in `raft::digests`.
+/// `CATCH_UP_TIME` in `raft::digest_at_index`.
 const APPLY_WAIT: Duration = Duration::from_secs(10);
 
 /// Asks the nodes at `endpoints` to compute their digests at the same entry.

@@ -4,7 +4,8 @@
 //! - `tls`: which certificates the client trusts.
 //! - `idle_timeout`: how long the client waits in the middle of an answer.
 //! - `discover_members`: who the members are, as the nodes report it.
-//! - `keys`, `cluster`, `compare_members`, `backup`, `rolling`: commands for a running cluster.
+//! - `kv_commands`, `cluster`, `compare_members`, `backup`, `rolling_restart`: commands for a
+//!   running cluster.
 //! - `verify_backup`, `restore`: commands for files that no node is using.
 //! - `output`: standard output.
 //! - `output_file`: files that a command makes.
@@ -20,12 +21,12 @@ mod compare_members;
 mod discover_members;
 mod error;
 mod idle_timeout;
-mod keys;
+mod kv_commands;
 mod output;
 mod output_file;
 mod progress;
 mod restore;
-mod rolling;
+mod rolling_restart;
 mod tls;
 mod verify_backup;
 
@@ -39,7 +40,7 @@ use self::client::Client;
 use self::error::CtlError;
 use crate::config::{Invisible, is_address, visible_path};
 use crate::format::limits::InvalidWrite;
-use crate::{resources, telemetry};
+use crate::{system_resources, telemetry};
 
 /// Query and operate an Aspen cluster, or repair the data of a stopped node.
 ///
@@ -129,7 +130,7 @@ enum CtlCommand {
     },
     /// List keys and values in the byte order of the keys, with control characters escaped (\n);
     /// --json prints them exactly
-    List(keys::ListOptions),
+    List(kv_commands::ListOptions),
     /// Write all keys as JSON lines, {"key":..,"value":..}; exit 74 if the output is cut short
     Export {
         /// The file to make; - is standard output
@@ -164,7 +165,7 @@ enum CtlCommand {
     /// Make a backup of the running cluster; the file appears only once it is verified
     Backup(backup::BackupOptions),
     /// Restart all nodes one after another while the cluster serves
-    RollingRestart(rolling::RollingOptions),
+    RollingRestart(rolling_restart::RollingOptions),
     /// Migrate all nodes to SQLite, one after another, while the cluster serves
     ///
     /// First, aspenctl makes a dry run on every node, and checks that all nodes hold the same data.
@@ -176,7 +177,7 @@ enum CtlCommand {
     ///
     /// If a check fails, aspenctl stops. Run it again to continue with the remaining nodes.
     #[command(after_help = MIGRATE_EXAMPLE)]
-    RollingMigrate(rolling::RollingOptions),
+    RollingMigrate(rolling_restart::RollingOptions),
     /// Check a state machine or a backup, offline; exit 65 if it is damaged
     Verify {
         /// The file
@@ -238,7 +239,7 @@ fn parse_address(text: &str) -> Result<String, String> {
 pub fn run(arguments: &CtlArguments) -> ExitCode {
     // This call makes a file size limit cause an error instead of a fatal signal. Its own error
     // only says that the limit on open files is low. Ignore that: `aspenctl` opens few files.
-    let _ = resources::prepare();
+    let _ = system_resources::prepare();
     match run_command(arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
@@ -274,12 +275,12 @@ fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
     }
     match &arguments.command {
         CtlCommand::Status => cluster::status(&client()?, json),
-        CtlCommand::Get { key, stale } => keys::get(&client()?, key, *stale, json),
-        CtlCommand::Put { key, value } => keys::put(&client()?, key, value, json),
-        CtlCommand::Delete { key } => keys::delete(&client()?, key, json),
-        CtlCommand::List(options) => keys::list(&client()?, options, json),
-        CtlCommand::Export { file, stale } => keys::export(&client()?, file, *stale, json),
-        CtlCommand::Import { file } => keys::import(&client()?, file, json),
+        CtlCommand::Get { key, stale } => kv_commands::get(&client()?, key, *stale, json),
+        CtlCommand::Put { key, value } => kv_commands::put(&client()?, key, value, json),
+        CtlCommand::Delete { key } => kv_commands::delete(&client()?, key, json),
+        CtlCommand::List(options) => kv_commands::list(&client()?, options, json),
+        CtlCommand::Export { file, stale } => kv_commands::export(&client()?, file, *stale, json),
+        CtlCommand::Import { file } => kv_commands::import(&client()?, file, json),
         CtlCommand::Members { change: None } => cluster::members(&client()?, json),
         CtlCommand::Members {
             change: Some(MembersCommand::Add { id, peer, learner }),
@@ -292,8 +293,8 @@ fn run_command(arguments: &CtlArguments) -> Result<bool, CtlError> {
         CtlCommand::Snapshot => cluster::maintain(&client()?, "/admin/snapshot", json),
         CtlCommand::Digest => compare_members::digest(&client()?, json),
         CtlCommand::Backup(options) => backup::backup(&client()?, options, json),
-        CtlCommand::RollingRestart(options) => rolling::restart(&client()?, options, json),
-        CtlCommand::RollingMigrate(options) => rolling::migrate(&client()?, options, json),
+        CtlCommand::RollingRestart(options) => rolling_restart::restart(&client()?, options, json),
+        CtlCommand::RollingMigrate(options) => rolling_restart::migrate(&client()?, options, json),
         CtlCommand::Verify { path } => verify_backup::verify(path, json),
         CtlCommand::Restore(options) => restore::restore(options, json),
         CtlCommand::NewCluster(options) => restore::new_cluster(options, json),

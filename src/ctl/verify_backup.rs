@@ -12,7 +12,7 @@ use crate::format::api::answers::Position;
 use crate::format::digest::{Digester, RowsDigest};
 use crate::format::idempotency;
 use crate::format::sqlite::backup::{self, Contents};
-use crate::fs::{durable, names, shell};
+use crate::fs::{durable, names, shell_quote};
 use crate::statefile::reader::{FileRole, Source, SourceError};
 
 /// A state machine that was read from end to end.
@@ -67,7 +67,7 @@ pub(super) fn require_no_companions(path: &Path) -> Result<(), CtlError> {
          is no longer needed, run: {}",
         first.display(),
         path.display(),
-        shell::remove(&companions)
+        shell_quote::remove(&companions)
     )))
 }
 

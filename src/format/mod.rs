@@ -7,23 +7,23 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 pub(crate) mod api;
+pub mod compatibility;
 pub mod digest;
 pub mod entry;
-mod file_kind;
 pub mod idempotency;
 pub mod limits;
+mod magic_bytes;
 pub mod peer;
 pub mod raft_metadata;
 pub mod redb_header;
 pub mod redb_leaves;
 mod redb_page;
+pub mod redb_tables;
 pub mod redb_tree;
 pub mod sqlite;
-pub mod tables;
-pub mod versions;
 pub mod write_result;
 
-pub use self::file_kind::Kind;
+pub use self::magic_bytes::Kind;
 
 /// Formats a UTC time as `YYYY-MM-DDTHH:MM:SS.ffffffZ`, without the zeros at the end of the
 /// fraction.

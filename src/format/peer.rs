@@ -1,7 +1,7 @@
 //! The messages between nodes, in the encoding of [`raft_metadata`]: bincode 1.3, little-endian,
-//! fixed-width. The protocol has [versions](super::versions). Two nodes use the highest version
-//! that both support, so that neither has to guess the format of a message. Variants are only ever
-//! appended, and are sent only to peers whose version has them.
+//! fixed-width. The protocol has [versions](super::compatibility). Two nodes use the highest
+//! version that both support, so that neither has to guess the format of a message. Variants are
+//! only ever appended, and are sent only to peers whose version has them.
 //!
 //! Decoding checks only the structure of a message: its content may still be false.
 
@@ -172,8 +172,8 @@ pub enum Call {
     Command(Command),
     /// As [`Call::ReadIndex`], but the leader may rely on its lease instead of asking a majority.
     LeaseRead,
-    /// Asks whether the receiver's disk accepts writes, and whether the receiver could lead; answered
-    /// by [`Answer::Disk`].
+    /// Asks whether the receiver's disk accepts writes, and whether the receiver could lead;
+    /// answered by [`Answer::Disk`].
     Disk,
     /// Asks for the digests of the receiver's data as of the entry with this index; answered by
     /// [`Answer::Digests`]. The sender repeats the call while the receiver still computes them.
@@ -217,7 +217,8 @@ pub struct Comparison {
 pub enum DigestReply {
     /// The node is still reading its data.
     Reading,
-    /// The node has already applied later entries, does not reach that entry, or cannot read its data.
+    /// The node has already applied later entries, does not reach that entry, or cannot read its
+    /// data.
     NotThere,
     /// Row count and digest: first of its pairs, then of its records of idempotent writes.
     Digests([(u64, u128); 2]),

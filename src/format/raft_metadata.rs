@@ -11,7 +11,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::versions;
+use super::compatibility;
 
 /// Key of the last applied log id in the metadata tables of both engines.
 pub const LAST_APPLIED: &str = "last_applied_log";
@@ -25,8 +25,8 @@ pub const CLUSTER: &str = "aspen_cluster";
 /// Key of the cluster's feature level in the metadata tables of both engines, once it was raised.
 pub const FEATURE_LEVEL: &str = "aspen_feature_level";
 
-/// Maximum bytes of all records in a metadata table. The largest record, a membership, takes about a
-/// hundred bytes for each member.
+/// Maximum bytes of all records in a metadata table. The largest record, a membership, takes about
+/// a hundred bytes for each member.
 const MAX_METADATA_BYTES: usize = 4 << 20;
 /// Memory overhead of each record.
 const OVERHEAD_BYTES: usize = 64;
@@ -166,7 +166,10 @@ pub fn cluster(bytes: &[u8]) -> Result<String, RecordError> {
 /// # Errors
 /// When the bytes are not exactly one such record, or this release does not read that level.
 pub fn feature_level(bytes: &[u8]) -> Result<u32, RecordError> {
-    let (found, known) = (decode(FEATURE_LEVEL, bytes)?, versions::feature_level());
+    let (found, known) = (
+        decode(FEATURE_LEVEL, bytes)?,
+        compatibility::feature_level(),
+    );
     match found <= known {
         true => Ok(found),
         false => Err(RecordError::LaterRelease { found, known }),

@@ -25,8 +25,8 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _, ffi};
 use super::raft_metadata::MetadataSize;
 use crate::exit::Exit;
 use crate::fs::names::with_suffix;
-use crate::fs::{durable, shell};
-use crate::resources::{Exhausted, cure};
+use crate::fs::{durable, shell_quote};
+use crate::system_resources::{Exhausted, cure};
 
 /// Keys and values.
 pub const KV: &str = "state_machine_kv";
@@ -105,9 +105,9 @@ pub enum OpenError {
          rm -f {}; a node then replays the missing entries from its Raft log, or reports that it cannot",
         wal.display(),
         path.display(),
-        shell::path(wal),
-        shell::path(&durable::unused_name(with_suffix(wal, ".set-aside"))),
-        shell::path(shm)
+        shell_quote::path(wal),
+        shell_quote::path(&durable::unused_name(with_suffix(wal, ".set-aside"))),
+        shell_quote::path(shm)
     )]
     MismatchedWal {
         /// The database.
@@ -166,7 +166,7 @@ fn advice(path: &Path, error: &rusqlite::Error) -> &'static str {
     }
 }
 
-/// Whether the error means a lack of space of any kind: see [`crate::resources`].
+/// Whether the error means a lack of space of any kind: see [`crate::system_resources`].
 #[must_use]
 pub fn is_full(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
@@ -234,9 +234,10 @@ pub fn open(path: &Path, access: Access) -> Result<Connection, OpenError> {
         source,
     };
     // SQLite says only "unable to open"; the operating system says why. SQLite also treats an empty
-    // file as an empty database, which here would mean lost data. Nor does it report that a link or a
-    // pipe has replaced the file. The checks use the path: opening and closing the file here would drop
-    // every lock that this process's connections hold on it (<https://sqlite.org/howtocorrupt.html>).
+    // file as an empty database, which here would mean lost data. Nor does it report that a link or
+    // a pipe has replaced the file. The checks use the path: opening and closing the file here
+    // would drop every lock that this process's connections hold on it
+    // (<https://sqlite.org/howtocorrupt.html>).
     let wanted = match access {
         Access::Write => AccessFlags::R_OK | AccessFlags::W_OK,
         Access::Read => AccessFlags::R_OK,

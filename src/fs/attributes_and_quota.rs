@@ -10,7 +10,7 @@ use std::path::Path;
 use nix::libc;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use super::directory::{self, DirectoryEntry};
+use super::directory_handle::{self, DirectoryEntry};
 use super::durable::{FILE_MODE, parent};
 
 /// Why a file can be neither renamed, removed nor replaced.
@@ -86,7 +86,7 @@ fn removal_obstacle(path: &Path) -> Option<Obstacle> {
     let checked = DirectoryEntry::of(path).and_then(|entry| entry.may_unlink());
     // EACCES is about the directory, which is checked separately.
     let is_refused = checked.is_err_and(|error| error.raw_os_error() == Some(libc::EPERM));
-    let dir = directory::open_directory(parent(path)).and_then(|dir| dir.metadata());
+    let dir = directory_handle::open_directory(parent(path)).and_then(|dir| dir.metadata());
     let is_sticky = dir.is_ok_and(|dir| dir.mode() & libc::S_ISVTX != 0);
     is_refused.then_some(match is_sticky {
         true => Obstacle::Sticky,
@@ -113,7 +113,7 @@ pub fn link_error(file: &File, spare: &Path) -> Option<io::Error> {
 /// directory itself (a project quota) is already included in [`super::durable::free_space`].
 #[must_use]
 pub fn quota_left(dir: &Path) -> Option<u64> {
-    let dir = directory::open_to_read(dir).ok()?;
+    let dir = directory_handle::open_to_read(dir).ok()?;
     let metadata = dir.metadata().ok()?;
     let user = nix::unistd::geteuid();
     if user.is_root() {
@@ -147,9 +147,9 @@ fn quota_left_of(dir: &File, kind: libc::c_int, id: u32) -> Option<u64> {
     has_limit.then(|| limit.saturating_sub(quota.dqb_curspace))
 }
 
-/// Whether several processes can map a file in `dir` into their memory, which SQLite's write-ahead log
-/// needs. Tests this on an unnamed file. If the file system has no unnamed files, `spare` is created
-/// and removed at once. True if no file can be created: the next write reports that error.
+/// Whether several processes can map a file in `dir` into their memory, which SQLite's write-ahead
+/// log needs. Tests this on an unnamed file. If the file system has no unnamed files, `spare` is
+/// created and removed at once. True if no file can be created: the next write reports that error.
 #[must_use]
 #[allow(clippy::disallowed_methods)] // no name, or a new one: neither follows a link
 pub fn shares_memory(dir: &Path, spare: &Path) -> bool {
@@ -168,8 +168,8 @@ pub fn shares_memory(dir: &Path, spare: &Path) -> bool {
 fn refuses_to_share(file: &File) -> bool {
     const BYTES: usize = 4096;
     let access = libc::PROT_READ | libc::PROT_WRITE;
-    // SAFETY: a new mapping at an address that the kernel chooses, which is never read or written, and
-    // which is gone before this returns.
+    // SAFETY: a new mapping at an address that the kernel chooses, which is never read or written,
+    // and which is gone before this returns.
     unsafe {
         let at = libc::mmap(
             std::ptr::null_mut(),

@@ -7,7 +7,7 @@
 //! - A file that others may read is replaced only by `rename`. So its name always leads to either
 //!   the old content or the complete new content.
 //! - A path is resolved through an open handle of its directory, and a symbolic link as its last
-//!   part is not followed (see the module `directory`).
+//!   part is not followed (see the module `directory_handle`).
 //! - Operations pass *crash points*. A test can choose one, by its number or by its operation and
 //!   file. At that point, a debug build can be told to kill itself (`ASPEN_TEST_CRASH_AT`), to get
 //!   SIGTERM (`ASPEN_TEST_STOP_AT`), to pause until SIGCONT (`ASPEN_TEST_PAUSE_AT`), or to panic
@@ -31,12 +31,12 @@ use nix::sys::time::TimeSpec;
 
 pub use self::reflink::reflink;
 pub use self::write_behind::WriteBehind;
-use super::directory::{self, DirectoryEntry};
+use super::directory_handle::{self, DirectoryEntry};
 pub use super::names::parent;
 use super::names::with_suffix;
 use crate::blocking_pool::assert_may_wait;
 use crate::exit::Exit;
-use crate::resources::Exhausted;
+use crate::system_resources::Exhausted;
 
 pub use self::copy::{
     COPY_CHUNK, Copied, advise_random, advise_sequential, copy, drop_cached_range, drop_page_cache,
@@ -170,7 +170,7 @@ fn create(path: &Path) -> io::Result<File> {
 /// be made.
 pub fn create_unnamed(dir: &Path) -> Result<File> {
     context(
-        directory::create_unnamed(dir, FILE_MODE),
+        directory_handle::create_unnamed(dir, FILE_MODE),
         "create a file in",
         dir,
     )
@@ -183,7 +183,7 @@ pub fn create_unnamed(dir: &Path) -> Result<File> {
 /// # Errors
 /// When the file's metadata cannot be read.
 pub fn watch(path: &Path) -> Result<()> {
-    context(directory::watch(path), "read the metadata of", path)
+    context(directory_handle::watch(path), "read the metadata of", path)
 }
 
 /// Fails unless the name still leads to the file that was examined.
@@ -298,9 +298,9 @@ pub fn fsync_parent(path: &Path) -> Result<()> {
 }
 
 fn sync_directory(dir: &Path) -> Result<()> {
-    let synced = directory::open_to_read(dir).and_then(|dir| match dir.sync_all() {
-        // Some remote file systems (CIFS, shared folders) cannot sync a directory: their server decides
-        // when names are durable.
+    let synced = directory_handle::open_to_read(dir).and_then(|dir| match dir.sync_all() {
+        // Some remote file systems (CIFS, shared folders) cannot sync a directory: their server
+        // decides when names are durable.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
         synced => synced,
     });
@@ -384,8 +384,8 @@ pub fn is_full(error: &io::Error) -> bool {
     Exhausted::of(error).is_some_and(Exhausted::is_space)
 }
 
-/// Bytes free for this process on the file system that holds `dir`; `None` if the file system does not
-/// know its size (some FUSE and network file systems).
+/// Bytes free for this process on the file system that holds `dir`; `None` if the file system does
+/// not know its size (some FUSE and network file systems).
 ///
 /// # Errors
 /// When the file system cannot be asked.

@@ -17,10 +17,10 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::libc::{SEEK_SET, flock};
 
 use crate::exit::Exit;
-use crate::fs::directory::{DirectoryEntry, HeldDirectory};
+use crate::fs::directory_handle::{DirectoryEntry, HeldDirectory};
 use crate::fs::durable::{self, FILE_MODE};
 use crate::fs::names::DataDir;
-use crate::resources::cure;
+use crate::system_resources::cure;
 
 /// Longest owner note that is read back.
 const MAX_OWNER_BYTES: usize = 200;

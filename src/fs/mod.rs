@@ -1,19 +1,19 @@
 //! The data directory: the names of its files, its lock, and every operation that changes it.
 //!
 //! - `names`, `lock`: what its files are called, and the lock that one process holds.
-//! - `durable`: creates, renames and removes files. It accesses them through `directory`; SQLite
-//!   accesses them through `sqlite_vfs`.
+//! - `durable`: creates, renames and removes files. It accesses them through `directory_handle`;
+//!   SQLite accesses them through `sqlite_vfs`.
 //! - `other_writers`: whether another program has a file open for writing.
 //! - `same_file`: whether a file is still the one that was examined.
 //! - `attributes_and_quota`: what keeps a file from being changed, apart from its permissions.
-//! - `shell`: paths, quoted for the commands that messages print.
+//! - `shell_quote`: paths, quoted for the commands that messages print.
 
 pub mod attributes_and_quota;
-mod directory;
+mod directory_handle;
 pub mod durable;
 pub mod lock;
 pub mod names;
 pub mod other_writers;
 pub mod same_file;
-pub mod shell;
+pub mod shell_quote;
 pub mod sqlite_vfs;

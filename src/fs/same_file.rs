@@ -1,8 +1,8 @@
 //! Files that are recognized by device and inode, not by their names.
 //!
-//! Between the check of a name and a rename or a removal, another program can give that name to another
-//! file. So a file is first moved to a name that only Aspen uses, and examined there. If it is not the
-//! expected file, it is put back.
+//! Between the check of a name and a rename or a removal, another program can give that name to
+//! another file. So a file is first moved to a name that only Aspen uses, and examined there. If it
+//! is not the expected file, it is put back.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
@@ -12,7 +12,7 @@ use std::path::Path;
 use nix::fcntl::RenameFlags;
 use nix::libc::{EINVAL, ENOSYS};
 
-use super::directory::DirectoryEntry;
+use super::directory_handle::DirectoryEntry;
 use super::durable::{self, DurableError, FILE_MODE, context, crash_point};
 
 /// Device and inode: as long as the file is open, no other file has the same pair.
@@ -80,8 +80,8 @@ impl ExaminedFile {
         Ok(self.file.metadata()?.nlink())
     }
 
-    /// Creates `to` as a hard link to this file, even if its original name now leads to another file.
-    /// Durable after [`durable::fsync_parent`].
+    /// Creates `to` as a hard link to this file, even if its original name now leads to another
+    /// file. Durable after [`durable::fsync_parent`].
     ///
     /// # Errors
     /// When `to` exists, the file system has no hard links, or this user may
@@ -131,9 +131,9 @@ impl ExaminedFile {
         Ok(false)
     }
 
-    /// Replaces this file at `path` with the file `new`. This file then has the name `new`, or no name
-    /// if the file system cannot exchange names. False if `path` leads to another file, which keeps
-    /// that name.
+    /// Replaces this file at `path` with the file `new`. This file then has the name `new`, or no
+    /// name if the file system cannot exchange names. False if `path` leads to another file, which
+    /// keeps that name.
     ///
     /// # Errors
     /// When the file system refuses.
@@ -171,10 +171,11 @@ impl ExaminedFile {
         Ok(replaced)
     }
 
-    /// Replaces this file at `path` with a file that holds `bytes`, atomically and durably. `temporary`
-    /// is a name in the same directory; an existing file of that name is removed. `prepare` gets the
-    /// new file while it is empty, to set its owner and mode. False if another program has saved the
-    /// file since it was examined, or has replaced the new file: then the file at `path` stays.
+    /// Replaces this file at `path` with a file that holds `bytes`, atomically and durably.
+    /// `temporary` is a name in the same directory; an existing file of that name is removed.
+    /// `prepare` gets the new file while it is empty, to set its owner and mode. False if another
+    /// program has saved the file since it was examined, or has replaced the new file: then the
+    /// file at `path` stays.
     ///
     /// # Errors
     /// When any step fails. `path` then has its old content, or the new one if a step after the
@@ -257,8 +258,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns an open examined file, its former path (which now leads to another file), and an unused
-    /// path.
+    /// Returns an open examined file, its former path (which now leads to another file), and an
+    /// unused path.
     fn replaced(dir: &Path) -> (ExaminedFile, PathBuf, PathBuf) {
         let (path, free) = (dir.join("name"), dir.join("free"));
         write(&path, "examined").unwrap();

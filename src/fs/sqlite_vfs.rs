@@ -4,9 +4,10 @@
 //!   directory that holds them, and never through a link. SQLite no longer changes a file's owner.
 //! - SQLite reads and writes page by page. A thread that reads a whole database, or makes a new
 //!   one, can ask for larger pieces instead ([`with_large_reads`], [`with_large_writes`]).
-//! - SQLite recognizes only ENOSPC as a lack of space, and treats every other error as a broken disk.
-//!   So an exhausted quota and a file size limit are reported as ENOSPC too. When SQLite cannot
-//!   create or resize a file, its error never shows a lack of space, so [`Exhausted`] records that.
+//! - SQLite recognizes only ENOSPC as a lack of space, and treats every other error as a broken
+//!   disk. So an exhausted quota and a file size limit are reported as ENOSPC too. When SQLite
+//!   cannot create or resize a file, its error never shows a lack of space, so [`Exhausted`]
+//!   records that.
 
 mod large_reads;
 mod large_writes;
@@ -25,23 +26,24 @@ use rusqlite::ffi;
 
 pub use self::large_reads::with_large_reads;
 pub use self::large_writes::with_large_writes;
-use super::directory::{self, DirectoryEntry};
+use super::directory_handle::{self, DirectoryEntry};
 use super::durable::{self, FILE_MODE};
-use crate::resources::Exhausted;
+use crate::system_resources::Exhausted;
 
 /// Devices that SQLite opens.
 const DEVICES: [&[u8]; 2] = [b"/dev/urandom", b"/dev/null"];
-/// Room for the longest suffix that SQLite appends to a database's path, and for the terminating NUL.
+/// Room for the longest suffix that SQLite appends to a database's path, and for the terminating
+/// NUL.
 const SUFFIX_BYTES: usize = "-journal".len() + 1;
 
 /// Installs the replacements, once per process. [`LockedDir::take`](super::lock::LockedDir::take)
 /// calls this function. A program that opens a database without the lock must call it first.
 pub fn install() {
     static DONE: Once = Once::new();
-    // SAFETY: `sqlite3_vfs_find` initializes SQLite and returns the first of its VFS objects, which are
-    // all static and share one table of system calls. The functions set here have the types that
-    // `os_unix.c` calls them by. Connections that are open already go on with either the old functions
-    // or these.
+    // SAFETY: `sqlite3_vfs_find` initializes SQLite and returns the first of its VFS objects, which
+    // are all static and share one table of system calls. The functions set here have the types
+    // that `os_unix.c` calls them by. Connections that are open already go on with either the old
+    // functions or these.
     DONE.call_once(|| unsafe {
         let mut vfs = ffi::sqlite3_vfs_find(std::ptr::null());
         if let Some(set) = vfs.as_ref().and_then(|vfs| vfs.xSetSystemCall) {
@@ -100,7 +102,7 @@ unsafe extern "C" fn full_path(
     // SAFETY: SQLite passes a C string.
     let path = unsafe { path_of(path) };
     let room = usize::try_from(room).unwrap_or(0);
-    let Ok(full) = directory::lasting_path(path, room.saturating_sub(SUFFIX_BYTES)) else {
+    let Ok(full) = directory_handle::lasting_path(path, room.saturating_sub(SUFFIX_BYTES)) else {
         return ffi::SQLITE_CANTOPEN;
     };
     let full = full.as_os_str().as_bytes();
@@ -157,8 +159,9 @@ unsafe extern "C" fn truncate(file: c_int, length: off_t) -> c_int {
     done
 }
 
-/// Replaces `fchown(2)`. As root, SQLite gives each file that it opens beside a database to the owner
-/// of the database, even a hard link to a file elsewhere. [`open`] has given new files their owner.
+/// Replaces `fchown(2)`. As root, SQLite gives each file that it opens beside a database to the
+/// owner of the database, even a hard link to a file elsewhere. [`open`] has given new files their
+/// owner.
 extern "C" fn keep_owner(_: c_int, _: libc::uid_t, _: libc::gid_t) -> c_int {
     0
 }
@@ -167,7 +170,7 @@ extern "C" fn keep_owner(_: c_int, _: libc::uid_t, _: libc::gid_t) -> c_int {
 unsafe extern "C" fn open_directory(path: *const c_char, descriptor: *mut c_int) -> c_int {
     // SAFETY: SQLite passes a C string, and a pointer for the descriptor.
     let (path, descriptor) = unsafe { (path_of(path), &mut *descriptor) };
-    let opened = directory::open_to_read(super::durable::parent(path));
+    let opened = directory_handle::open_to_read(super::durable::parent(path));
     *descriptor = to_syscall_result(opened.map(|dir| dir.into_raw_fd()));
     match *descriptor {
         -1 => ffi::SQLITE_CANTOPEN,

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use utoipa::ToSchema;
 
 use super::AppState;
-use super::answer::{self, Share};
+use super::build_answer::{self, Share};
 use super::error::ApiError;
 use super::openapi::{CommonErrors, StorageErrors};
 use crate::blocking_pool::{DropInBackground, blocking};
@@ -65,7 +65,7 @@ pub(super) async fn backup(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     if method == Method::HEAD {
-        return Ok(answer::without_body(SQLITE));
+        return Ok(build_answer::without_body(SQLITE));
     }
     let slot = app.limits().backup_slot()?;
     let node_id = app.status().await?.node_id;
@@ -87,7 +87,7 @@ pub(super) async fn backup(
         _slot: slot,
     };
     let body = Body::new(Stream::spawn(backup.file, backup.length, transfer));
-    let mut response = answer::with_type(StatusCode::OK, SQLITE, body);
+    let mut response = build_answer::with_type(StatusCode::OK, SQLITE, body);
     let headers = response.headers_mut();
     let name = format!(
         "attachment; filename=\"aspen-node-{node_id}-{}.db\"",
@@ -118,7 +118,7 @@ pub(super) async fn kept(State(app): State<AppState>) -> Result<Response, ApiErr
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let kept_at = now.unwrap_or_default().as_secs();
     node.note_backup(kept_at).await;
-    Ok(answer::json(StatusCode::OK, &Kept { kept_at }))
+    Ok(build_answer::json(StatusCode::OK, &Kept { kept_at }))
 }
 
 /// The chunks of a file, read only as fast as the client receives them.

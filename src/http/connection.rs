@@ -52,7 +52,7 @@ use tokio::time::Instant;
 use tower_service::Service as _;
 
 use self::activity::{Activity, Stage};
-use super::answer::HoldsMemory;
+use super::build_answer::HoldsMemory;
 use super::error::Code;
 use super::request_guard::RequestGuard;
 use crate::lingering_close::{Drain, LINGER_TIME};

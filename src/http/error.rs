@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::answer;
+use super::build_answer;
 use crate::format::api::answers::{Failure, Reason};
 use crate::raft::{CommandError, RequestError};
 use crate::telemetry::counters::Count;
@@ -206,7 +206,7 @@ impl IntoResponse for ApiError {
         self.code.count();
         let (code, message) = (self.code.name().into(), self.message);
         let (error, status) = (Reason { code, message }, self.code.status());
-        let mut response = answer::json(status, &Failure { error });
+        let mut response = build_answer::json(status, &Failure { error });
         let headers = response.headers_mut();
         if Self::has_retry_after(status) {
             headers.insert(header::RETRY_AFTER, RETRY_AFTER);

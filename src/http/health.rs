@@ -23,7 +23,7 @@ use utoipa::ToSchema;
 
 use super::error::{ApiError, RETRY_AFTER};
 use super::openapi::{PublicErrors, PublicQueryErrors};
-use super::{AppState, KeptFile, NodePhase, Progress, Step, answer, input};
+use super::{AppState, KeptFile, NodePhase, Progress, Step, build_answer, input};
 use crate::format::api::answers::{Check, Checks, Ready};
 use crate::format::limits::LARGE_WAL_BYTES;
 use crate::raft::{Node, RaftStatus, RequestError};
@@ -148,7 +148,7 @@ pub(super) async fn livez(State(app): State<AppState>, uri: Uri) -> Result<Respo
         steps,
         files,
     };
-    Ok(answer::json(StatusCode::OK, &live))
+    Ok(build_answer::json(StatusCode::OK, &live))
 }
 
 /// Whether the node serves linearizable requests. With `restart`, also whether the cluster can
@@ -212,9 +212,9 @@ async fn readiness(node: &Node) -> Result<(), RequestError> {
 
 fn probe_answer<T: Serialize>(is_ok: bool, value: &T) -> Response {
     if is_ok {
-        return answer::json(StatusCode::OK, value);
+        return build_answer::json(StatusCode::OK, value);
     }
-    let mut response = answer::json(StatusCode::SERVICE_UNAVAILABLE, value);
+    let mut response = build_answer::json(StatusCode::SERVICE_UNAVAILABLE, value);
     let headers = response.headers_mut();
     headers.insert(header::RETRY_AFTER, RETRY_AFTER);
     response
@@ -331,12 +331,12 @@ mod tests {
     use crate::storage::StorageError;
 
     fn json(health: &Health) -> serde_json::Value {
-        serde_json::from_slice(&answer::encode(health)).unwrap()
+        serde_json::from_slice(&build_answer::encode(health)).unwrap()
     }
 
     #[test]
     fn a_healthy_node_says_what_the_guide_shows_to_the_letter() {
-        let text = String::from_utf8(answer::encode(&serving(&status()))).unwrap();
+        let text = String::from_utf8(build_answer::encode(&serving(&status()))).unwrap();
         assert_eq!(
             text,
             r#"{"status":"healthy","storage":"sqlite","last_applied":1234}"#

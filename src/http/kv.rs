@@ -13,7 +13,7 @@ use super::limits::{NODE_TIMEOUT, ReceivedBody};
 use super::openapi::{
     ConsistencyParams, DeleteKeyErrors, IdempotencyKeyHeader, ReadKeyErrors, WriteKeyErrors,
 };
-use super::{AppState, answer, input};
+use super::{AppState, build_answer, input};
 use crate::blocking_pool::compute;
 use crate::format::api::answers::{self, KeyValue, Reason, Removed};
 use crate::format::api::requests;
@@ -99,7 +99,7 @@ pub(super) async fn post(
         }
         // The answer repeats the key and the value, so it takes over the share of the request's
         // body.
-        _ => Ok(answer::with_share(
+        _ => Ok(build_answer::with_share(
             StatusCode::OK,
             answer_body.with_index(written.index),
             share,
@@ -161,7 +161,7 @@ pub(super) async fn delete(
     };
     let result = match written.outcome {
         Outcome::Done { deleted: 0 } => Err(ApiError::no_key()),
-        _ => Ok(answer::json(StatusCode::OK, &removed)),
+        _ => Ok(build_answer::json(StatusCode::OK, &removed)),
     };
     Ok(mark_if_replayed(result, written.replayed))
 }
@@ -266,7 +266,7 @@ pub(super) async fn budgeted_answer<T: Serialize + Send + 'static>(
     // Reserve a share before encoding, because the encoded text is a second copy of the data.
     let share = app.limits().answer_share(stored_bytes)?;
     let encoded = offload(stored_bytes, move || {
-        let bytes = answer::encode(&value);
+        let bytes = build_answer::encode(&value);
         drop(share);
         Ok(bytes)
     });
@@ -274,7 +274,7 @@ pub(super) async fn budgeted_answer<T: Serialize + Send + 'static>(
     // Reserve a new share for the real length: JSON escapes can make the text up to six times as
     // long as the data.
     let share = app.limits().answer_share(bytes.len())?;
-    Ok(answer::with_share(status, bytes, share))
+    Ok(build_answer::with_share(status, bytes, share))
 }
 
 /// The encoded answer to a write, still without the field `index`. It is encoded before the write,
@@ -289,7 +289,7 @@ impl AnswerBody {
             _ => return Self(Vec::new()),
         };
         let (key, value) = (key.into(), value.into());
-        Self(answer::encode(&KeyValue { key, value }))
+        Self(build_answer::encode(&KeyValue { key, value }))
     }
 
     fn with_index(self, index: u64) -> Vec<u8> {

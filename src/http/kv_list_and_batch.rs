@@ -11,7 +11,7 @@ use super::kv::{
 };
 use super::limits::{NODE_TIMEOUT, ReceivedBody};
 use super::openapi::{BatchErrors, ConsistencyParams, IdempotencyKeyHeader, ListErrors};
-use super::{AppState, answer, input};
+use super::{AppState, build_answer, input};
 use crate::format::api::answers::{BatchDone, KeyValue, Page};
 use crate::format::api::requests;
 use crate::format::entry::{Outcome, Plain};
@@ -88,6 +88,6 @@ pub(super) async fn batch(
         set: set_count,
         deleted,
     };
-    let result = Ok(answer::json(StatusCode::OK, &done));
+    let result = Ok(build_answer::json(StatusCode::OK, &done));
     Ok(mark_if_replayed(result, written.replayed))
 }

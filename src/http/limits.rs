@@ -24,7 +24,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::answer::Share;
+use super::build_answer::Share;
 use super::error::{ApiError, Code};
 use crate::format::limits::MAX_VALUE_BYTES;
 

@@ -29,7 +29,7 @@ use prometheus_client::encoding::text::{encode_eof, encode_registry};
 pub(super) use self::requests::{RequestMetrics, Series, method_index};
 use super::error::ApiError;
 use super::openapi::MetricsErrors;
-use super::{AppState, NodePhase, answer};
+use super::{AppState, NodePhase, build_answer};
 use crate::blocking_pool::PROCESS;
 use crate::raft::RaftStatus;
 
@@ -72,7 +72,11 @@ pub(super) async fn metrics(
         true => (format::OPEN_METRICS, text),
         false => (format::TEXT, format::to_text(&text)),
     };
-    Ok(answer::with_type(StatusCode::OK, kind, Body::from(text)))
+    Ok(build_answer::with_type(
+        StatusCode::OK,
+        kind,
+        Body::from(text),
+    ))
 }
 
 #[cfg(test)]

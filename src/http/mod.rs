@@ -2,14 +2,14 @@
 //! connections only for a moment. Until the node serves, the health routes and `/metrics` report
 //! its state, and everything else answers 503 with `Retry-After`.
 //!
-//! - [`input`] validates the input of clients, and `limits` bounds its size; `answer` and `error`
-//!   build the answers.
+//! - [`input`] validates the input of clients, and `limits` bounds its size; `build_answer` and
+//!   `error` build the answers.
 //! - `kv`, `kv_list_and_batch`, `admin`, `backup`, `health`, `status`, `metrics`, `status_page`:
 //!   the routes, one file per resource. Each function carries its own description, from which
 //!   `openapi` makes `/openapi.json`. A route without a description does not compile.
 //! - `server`, `connection`, `tls`: the listener, its connections and their deadlines.
 //! - `request_guard`, `authorization`, `reload_tls_and_tokens`: which requests are admitted.
-//! - `version`: the prefix `/v1`.
+//! - `version_prefix`: the prefix `/v1`.
 //! - `load_shedding`: the layer before every route; it refuses requests under overload.
 //! - `app_state`: the state that all routes share, and that the service updates.
 //!
@@ -17,10 +17,10 @@
 //! value.
 
 mod admin;
-mod answer;
 mod app_state;
 mod authorization;
 mod backup;
+mod build_answer;
 mod connection;
 mod error;
 mod health;
@@ -38,7 +38,7 @@ mod server;
 mod status;
 mod status_page;
 mod tls;
-mod version;
+mod version_prefix;
 
 use std::future::Future;
 

@@ -17,7 +17,7 @@ use utoipa::{IntoParams, IntoResponses, OpenApi, ToSchema};
 
 use super::error::{ApiError, Code};
 use super::limits::MAX_LAG_MS;
-use super::{AppState, answer, version};
+use super::{AppState, build_answer, version_prefix};
 use crate::format::api::answers::Failure;
 use crate::format::idempotency;
 use crate::format::limits::MAX_IDEMPOTENCY_KEY_BYTES;
@@ -71,7 +71,10 @@ fn server() -> Server {
         .enum_values(Some(["http", "https"]));
     let address = ServerVariableBuilder::new().default_value("localhost:8080");
     ServerBuilder::new()
-        .url(format!("{{scheme}}://{{address}}{}", version::PREFIX))
+        .url(format!(
+            "{{scheme}}://{{address}}{}",
+            version_prefix::PREFIX
+        ))
         .description(Some("A node, at its http.listen"))
         .parameter("scheme", scheme)
         .parameter("address", address)
@@ -83,7 +86,7 @@ fn server() -> Server {
 pub(super) fn finish(mut description: openapi::OpenApi) -> Bytes {
     let paths = std::mem::take(&mut description.paths.paths).into_iter();
     description.paths.paths = paths.map(|(path, item)| (template(&path), item)).collect();
-    Bytes::from(answer::encode(&description))
+    Bytes::from(build_answer::encode(&description))
 }
 
 /// A path as OpenAPI writes it.
@@ -98,7 +101,7 @@ pub(super) fn template(path: &str) -> String {
 ))]
 pub(super) async fn document(State(app): State<AppState>) -> Result<Response, ApiError> {
     app.node()?;
-    Ok(answer::encoded(StatusCode::OK, app.description()))
+    Ok(build_answer::encoded(StatusCode::OK, app.description()))
 }
 
 /// The header that makes a write happen once.
@@ -168,7 +171,8 @@ impl IntoParams for ConsistencyParams {
     }
 }
 
-/// Defines the sets of errors that routes refer to. Each set has the codes of `$common` and its own.
+/// Defines the sets of errors that routes refer to. Each set has the codes of `$common` and its
+/// own.
 macro_rules! failures {
     ($common:expr; $($(#[$doc:meta])* $name:ident = $($code:ident)*;)*) => {$(
         $(#[$doc])*

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderValue, Request, Uri, header};
 
 use super::error::{ApiError, Code};
 use super::reload_tls_and_tokens::ListenerAccess;
-use super::version;
+use super::version_prefix;
 
 /// Checks each request. The server calls it before the router. It is not a layer of the router, so
 /// that no route can be added without it.
@@ -44,7 +44,7 @@ impl RequestGuard {
 
     /// Checks whether a request may pass. Strips the prefix `/v1` from its path.
     pub(super) fn admit<B>(&self, request: &mut Request<B>) -> Result<(), ApiError> {
-        version::strip(request.uri_mut());
+        version_prefix::strip(request.uri_mut());
         let hosts = hosts(request.uri(), request.headers());
         let is_local = |host: &Option<String>| host.as_deref().is_some_and(is_loopback);
         if self.local_only && !hosts.iter().all(is_local) {

@@ -35,7 +35,7 @@ use super::error::Code;
 use super::limits;
 use super::reload_tls_and_tokens::ListenerAccess;
 use super::request_guard::RequestGuard;
-use crate::telemetry::log_limit::RateLimit;
+use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::{counters, events};
 
 /// The pauses after accepting has failed, first and longest.

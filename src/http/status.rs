@@ -7,7 +7,7 @@ use axum::response::Response;
 use super::app_state::VERSION;
 use super::error::ApiError;
 use super::openapi::CommonErrors;
-use super::{AppState, answer};
+use super::{AppState, build_answer};
 use crate::format::api::answers;
 use crate::format::rfc3339;
 use crate::migration::history::Record;
@@ -26,7 +26,7 @@ pub(super) async fn status(State(app): State<AppState>) -> Result<Response, ApiE
     }
     body.events = recent().into_iter().map(event).collect();
     body.requests = app.metrics().recent();
-    Ok(answer::json(StatusCode::OK, &body))
+    Ok(build_answer::json(StatusCode::OK, &body))
 }
 
 /// The answer, without the members' HTTP addresses, the events and the recent requests.
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn the_status_answer_has_every_field() {
-        let bytes = answer::encode(&body(status(), "1.2.3", 4.5, None));
+        let bytes = build_answer::encode(&body(status(), "1.2.3", 4.5, None));
         let rendered: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let expected = serde_json::json!({
             "version": "1.2.3", "uptime_seconds": 4.5, "node_id": 1, "cluster_id": "c",

@@ -22,7 +22,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::openapi::PublicErrors;
-use super::{AppState, answer, input};
+use super::{AppState, build_answer, input};
 use crate::format::api::answers::Failure;
 
 const PAGE: &str = include_str!("status_page/page.html");
@@ -110,7 +110,7 @@ pub(super) async fn page(State(app): State<AppState>, headers: HeaderMap) -> Res
             let retry_after = [(header::RETRY_AFTER, RETRY_AFTER)];
             (StatusCode::SERVICE_UNAVAILABLE, retry_after, html()).into_response()
         }
-        (false, Ok(_)) => answer::json(StatusCode::OK, &INDEX),
+        (false, Ok(_)) => build_answer::json(StatusCode::OK, &INDEX),
         (false, Err(error)) => error.into_response(),
     };
     let accept = HeaderValue::from_static("accept");
@@ -120,7 +120,7 @@ pub(super) async fn page(State(app): State<AppState>, headers: HeaderMap) -> Res
 
 fn html() -> Response {
     let RenderedPage { page, policy } = &*RENDERED_PAGE;
-    let mut response = answer::with_type(StatusCode::OK, HTML, Body::from(page.clone()));
+    let mut response = build_answer::with_type(StatusCode::OK, HTML, Body::from(page.clone()));
     response.headers_mut().insert(POLICY, policy.clone());
     response
 }

@@ -26,7 +26,7 @@ use super::history::{self, Record, RunInfo, Seconds, Verified};
 use super::original_file::Original;
 use super::preflight::{self, FreeSpace, PlannedWrites, Problem, Problems};
 use super::progress::{Control, MigrationEvent, Phase};
-use super::redb_progress;
+use super::redb_open_progress;
 use super::temporary_file::Temporary;
 use crate::config::settings::BackupKind;
 use crate::format::sqlite::{self, Access, MAX_ROW_BYTES};
@@ -252,7 +252,7 @@ pub fn convert(
 ) -> Result<Converted, MigrationError> {
     let converted = (|| {
         control.observer.event(&MigrationEvent::Opening);
-        let source = redb_progress::open(request.source, control)?;
+        let source = redb_open_progress::open(request.source, control)?;
         let original = Arc::new(Original::of(&source)?);
         let will_be_retired = request.backup.is_some();
         let converted = run(request, source, &original, control);
@@ -286,7 +286,7 @@ fn run(
     // all problems at once.
     let check_before_backup = space == FreeSpace::Tight || !problems.is_empty();
     if check_before_backup {
-        redb_progress::check(&mut source, FileRole::StateMachine, control)?;
+        redb_open_progress::check(&mut source, FileRole::StateMachine, control)?;
         problems.extend(preflight::check_rows(&mut source, planned)?);
         fail_on_problems(problems)?;
         seconds.check = check_started.elapsed().as_secs_f64();
@@ -296,7 +296,7 @@ fn run(
         let copied = (|| {
             let cancel_on_failure = SetOnDrop(&cancelled);
             if !check_before_backup {
-                redb_progress::check(&mut source, FileRole::StateMachine, control)?;
+                redb_open_progress::check(&mut source, FileRole::StateMachine, control)?;
                 seconds.check = check_started.elapsed().as_secs_f64();
                 if request.target_kind == Kind::Sqlite && source.may_hold_huge_value(MAX_ROW_BYTES)
                 {
@@ -341,10 +341,10 @@ fn run(
 pub fn survey(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
     let surveyed = (|| {
         control.observer.event(&MigrationEvent::Opening);
-        let mut source = redb_progress::open(request.source, control)?;
+        let mut source = redb_open_progress::open(request.source, control)?;
         let planned = request.planned_writes();
         let (_, mut problems) = preflight::check(&source, planned)?;
-        redb_progress::check(&mut source, FileRole::StateMachine, control)?;
+        redb_open_progress::check(&mut source, FileRole::StateMachine, control)?;
         problems.extend(preflight::check_rows(&mut source, planned)?);
         fail_on_problems(problems)?;
         let rows = source.rows()?;
@@ -438,7 +438,7 @@ pub(super) fn copy(
         let copied = copy_rows::stream(source, rows, &copy_control, |feed| {
             match request.target_kind {
                 Kind::Sqlite => writer::sqlite::build(path, feed, metadata, stop),
-                _ if request.for_legacy => writer::legacy::build(path, file, feed, metadata, stop),
+                _ if request.for_legacy => writer::redb_v2::build(path, file, feed, metadata, stop),
                 _ => writer::redb::build(path, file, feed, metadata, stop),
             }
         });
@@ -461,7 +461,7 @@ fn verify(
 ) -> Result<(), TargetError> {
     let (path, file, control) = (copy.path(), copy.file(), &control.copy_control());
     match (request.target_kind, sample) {
-        _ if request.for_legacy => writer::legacy::verify(path, file, expected, control),
+        _ if request.for_legacy => writer::redb_v2::verify(path, file, expected, control),
         (Kind::Sqlite, None) => writer::sqlite::verify(path, expected, control),
         (Kind::Sqlite, Some(sample)) => {
             writer::sqlite::verify_sample(path, expected, sample, control)

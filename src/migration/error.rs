@@ -9,9 +9,9 @@ use super::step_error::{BackupError, ForLegacyError, RaftLogError};
 use crate::exit::Exit;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::{self, DurableError};
-use crate::resources::Exhausted;
 use crate::statefile::reader::SourceError;
 use crate::statefile::writer::TargetError;
+use crate::system_resources::Exhausted;
 
 /// A refusal to start, with its explanation.
 #[derive(Debug, thiserror::Error)]

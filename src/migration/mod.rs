@@ -36,18 +36,18 @@
 pub mod backup;
 pub mod backup_retention;
 pub mod convert;
-pub mod for_legacy;
 pub mod history;
 pub mod inspect;
 pub mod original_file;
 pub mod plan;
 pub mod preflight;
 pub mod progress;
+pub mod rollback_to_legacy;
 pub mod take_over_raft_log;
 
 mod error;
 mod finish;
-mod redb_progress;
+mod redb_open_progress;
 mod refusal;
 mod remove_leftovers;
 mod step_error;

@@ -10,9 +10,9 @@ use std::time::Duration;
 use super::history::HistoryError;
 use super::plan::Decision;
 use crate::config::rewrite::RewriteError;
-use crate::resources::Exhausted;
-use crate::statefile::copy_control::{CopyControl, CopyObserver, VerifiedPart};
+use crate::statefile::progress_and_cancel::{CopyControl, CopyObserver, VerifiedPart};
 use crate::statefile::reader::{Metadata, Unsortable};
+use crate::system_resources::Exhausted;
 
 /// A part of the work that takes time. Several may run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

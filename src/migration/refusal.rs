@@ -13,7 +13,7 @@ use super::plan::StartRefusal;
 use crate::format::rfc3339;
 use crate::fs::durable;
 use crate::fs::names::{self, DataDir};
-use crate::fs::shell;
+use crate::fs::shell_quote;
 use crate::statefile::reader::Source;
 
 /// Copies a file as `cp` does, but follows no symbolic link at the source or the target: root may
@@ -25,14 +25,17 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
     let (redb, sqlite) = (dir.redb(), dir.sqlite());
     let (redb_name, sqlite_name) = (redb.display(), sqlite.display());
     // Paths for use in a command line.
-    let new_redb_name = shell::path(&durable::unused_name(names::with_suffix(
+    let new_redb_name = shell_quote::path(&durable::unused_name(names::with_suffix(
         &redb,
         ".set-aside",
     )));
     // Move the write-ahead log too: SQLite would replay it into the next database of that name.
-    let new_dir = shell::path(&durable::unused_name(dir.path().join("set-aside")));
-    let move_sqlite = format!("mkdir {new_dir} && mv {}* {new_dir}", shell::path(&sqlite));
-    let (redb_arg, sqlite_arg) = (shell::path(&redb), shell::path(&sqlite));
+    let new_dir = shell_quote::path(&durable::unused_name(dir.path().join("set-aside")));
+    let move_sqlite = format!(
+        "mkdir {new_dir} && mv {}* {new_dir}",
+        shell_quote::path(&sqlite)
+    );
+    let (redb_arg, sqlite_arg) = (shell_quote::path(&redb), shell_quote::path(&sqlite));
     let explanation = match refusal {
         StartRefusal::Conflict => format!(
             "there are two state machines, and SQLite's was not made from the other as it is now: \
@@ -48,7 +51,7 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
                 format!(
                     " To go back to the state before the migration: {move_sqlite} && \
                      {COPY} {} {redb_arg}.",
-                    shell::path(&backup)
+                    shell_quote::path(&backup)
                 )
             });
             format!(
@@ -73,7 +76,7 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
              To begin a new cluster with it: aspenctl restore --from {sqlite_arg} --data-dir {} \
              --node-id ID. To go on with this node's own data, put its state machine back, or \
              empty the directory and add the node again",
-            shell::path(&names::with_suffix(dir.path(), ".restored"))
+            shell_quote::path(&names::with_suffix(dir.path(), ".restored"))
         ),
         StartRefusal::RestoreUnfinished => unfinished_restore(dir),
         StartRefusal::OrphanedCompanions => format!(
@@ -81,7 +84,7 @@ pub(super) fn explain(refusal: StartRefusal, dir: &DataDir, inventory: &Inventor
              new database. If the database was moved, move it back. \
              If it was removed, remove its remaining files too: {}",
             describe_orphans(&inventory.orphans),
-            shell::remove(&inventory.orphans)
+            shell_quote::remove(&inventory.orphans)
         ),
     };
     Refused {
@@ -110,7 +113,7 @@ fn unfinished_restore(dir: &DataDir) -> String {
         "a restore into {} started but did not finish. Nothing was changed. \
          To finish it, run the same aspenctl restore again. To start empty instead: {}",
         dir.path().display(),
-        shell::remove(&files)
+        shell_quote::remove(&files)
     )
 }
 

@@ -34,7 +34,7 @@ use super::convert::{NewBackup, Unpublished, fail_on_problems};
 use super::original_file::Original;
 use super::preflight;
 use super::progress::{Control, LogPhaseObserver, LogTakenOver, MigrationEvent, Phase};
-use super::redb_progress;
+use super::redb_open_progress;
 use super::step_error::RaftLogError;
 use super::temporary_file::Temporary;
 use crate::config::settings::BackupKind;
@@ -77,9 +77,9 @@ pub(super) fn examine(
         stop: control.stop.clone(),
     };
     let examined = (|| {
-        let mut source = redb_progress::open(path, &control)?;
+        let mut source = redb_open_progress::open(path, &control)?;
         let original = Arc::new(Original::of(&source)?);
-        redb_progress::check(&mut source, FileRole::RaftLog, &control)?;
+        redb_open_progress::check(&mut source, FileRole::RaftLog, &control)?;
         let (contents, bytes) = read(&source, &control)?;
         let copy = preflight::redb_at_most(contents.entries.rows, bytes) + FIXED_BYTES;
         Ok(LegacyLog {

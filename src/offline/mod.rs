@@ -22,12 +22,12 @@ use crate::fs::durable;
 use crate::fs::lock::{LockError, LockedDir};
 use crate::fs::names::{self, DataDir};
 use crate::migration::convert::{Conversion, convert, survey};
-use crate::migration::for_legacy;
 use crate::migration::history::{Record, RunInfo, Verified};
 use crate::migration::progress::Control;
+use crate::migration::rollback_to_legacy;
 use crate::migration::{MigrationError, survey_log};
-use crate::resources;
 use crate::statefile::reader::{Source, SourceError, identify};
+use crate::system_resources;
 use crate::threads;
 
 /// How often the tool checks whether a signal asked it to stop.
@@ -72,7 +72,7 @@ pub fn stop_on_signals() -> Arc<AtomicBool> {
         // Without a handler the signal ends the tool at once, which is as safe.
         let _ = signal_hook::flag::register(signal, Arc::clone(&stop));
     }
-    resources::mapped_files::end_waits_on_sigterm();
+    system_resources::sigbus::end_waits_on_sigterm();
     let stopped = Arc::clone(&stop);
     // The error is ignored: if this thread cannot start, the conversion's threads cannot start
     // either, and the tool reports that error.
@@ -88,7 +88,7 @@ pub fn stop_on_signals() -> Arc<AtomicBool> {
 /// Converts as `arguments` specify, and reports on standard output and standard error.
 #[must_use]
 pub fn run(arguments: &MigrateArguments, stop: Arc<AtomicBool>) -> Exit {
-    if let Err(error) = resources::prepare() {
+    if let Err(error) = system_resources::prepare() {
         eprintln!("Error: {error}");
         return error.exit();
     }
@@ -128,7 +128,7 @@ fn convert_files(
         _ => Kind::Redb,
     };
     if arguments.for_legacy {
-        for_legacy::require_no_log(target).map_err(MigrationError::from)?;
+        rollback_to_legacy::require_no_log(target).map_err(MigrationError::from)?;
     }
     if durable::exists(target) {
         return Err(MigrationError::TargetExists(target.to_owned()).into());
@@ -206,7 +206,7 @@ fn check_only(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record,
     };
     let record = survey(&with_log, control)?;
     if request.for_legacy {
-        for_legacy::CheckedLog::beside(request.source, record.last_applied, control)?;
+        rollback_to_legacy::CheckedLog::beside(request.source, record.last_applied, control)?;
     }
     Ok(record)
 }
@@ -220,9 +220,9 @@ fn convert_for_legacy(
     let source = Source::open(request.source, control.stop.clone())?;
     let applied = source.metadata()?.last_applied;
     drop(source);
-    let log = for_legacy::CheckedLog::beside(request.source, applied, control)?;
+    let log = rollback_to_legacy::CheckedLog::beside(request.source, applied, control)?;
     let converted = convert(request, control)?;
-    for_legacy::publish(converted, request.target, &log, control)
+    rollback_to_legacy::publish(converted, request.target, &log, control)
 }
 
 /// The files that the node's next start will retire. The list holds the source if source and target

@@ -12,8 +12,8 @@ use super::{MigrateArguments, OfflineError};
 use crate::format::Kind;
 use crate::migration::history::{Record, Verified};
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit, suggests_a_fault};
-use crate::migration::{MigrationError, for_legacy};
-use crate::statefile::copy_control::VerifiedPart;
+use crate::migration::{MigrationError, rollback_to_legacy};
+use crate::statefile::progress_and_cancel::VerifiedPart;
 use crate::statefile::writer::TargetError;
 use crate::telemetry::{Chain, visible_lines};
 
@@ -42,7 +42,7 @@ fn engine_name(kind: Kind) -> &'static str {
 
 impl<'a> Output<'a> {
     pub(super) fn new(arguments: &'a MigrateArguments) -> Self {
-        let legacy_log = || for_legacy::log_of(&arguments.target);
+        let legacy_log = || rollback_to_legacy::log_of(&arguments.target);
         Self {
             arguments,
             legacy_log: arguments.for_legacy.then(legacy_log),

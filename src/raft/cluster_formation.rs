@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Raft;
-use super::full_disk_and_locks::ApplyCondition;
+use super::apply_blocked::ApplyCondition;
 use super::log_storage::LogStore;
 use super::network::Peers;
 use super::options::NodeOptions;
-use super::start::{self, StartError};
+use super::start_checks::{self, StartError};
 use crate::format::entry::{Entry, Payload};
 use crate::format::raft_metadata::{LogId, Membership, NodeAddress};
 use crate::fs::durable;
@@ -28,7 +28,7 @@ pub(super) async fn form(
     if members.is_empty() {
         members.insert(options.id, options.peer_listen.to_string());
     }
-    start::check_initial(&members, options.id)?;
+    start_checks::check_initial(&members, options.id)?;
     let first = Entry {
         log_id: LogId {
             term: 0,

@@ -20,7 +20,7 @@ use super::Raft;
 use super::client::LeaderClient;
 use super::leadership_transfer::is_established_leader;
 use super::network::LocalNode;
-use super::start::{StartError, new_cluster_id};
+use super::start_checks::{StartError, new_cluster_id};
 use crate::format::entry::Request;
 use crate::storage::StateMachine;
 

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Leadership;
 use super::Raft;
-use super::context::Context;
 use super::network::LocalNode;
+use super::shared_handles::Context;
 use super::types::{Id, Types, addresses, to_log_id};
 use crate::format::peer::{Answer, Call, Refusal};
 

@@ -9,9 +9,9 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, RaftMetrics};
 use tokio::task::AbortHandle;
 
-use super::context::Context;
-use super::snapshot_files::SnapshotFiles;
-use super::start::StartError;
+use super::outgoing_snapshots::SnapshotFiles;
+use super::shared_handles::Context;
+use super::start_checks::StartError;
 use super::types::Types;
 use super::{Raft, RequestError};
 use crate::storage::log::Log;

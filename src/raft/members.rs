@@ -18,9 +18,9 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Raft;
-use super::context::Context;
 use super::leadership_transfer::{self, leader_metrics, matched, require_member, why_unavailable};
 use super::member_limits::{MAX_MEMBERS, MAX_VOTERS};
+use super::shared_handles::Context;
 use super::types::Types;
 use super::{Member, REQUEST_TIME};
 use crate::format::peer::{MemberState, Refusal};

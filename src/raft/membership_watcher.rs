@@ -71,7 +71,7 @@ async fn watch_membership(leader: &LeaderClient) {
             peers.local().set_members(membership_index, members);
         }
         if metrics.state == ServerState::Leader {
-            // A node with peers never resumes its leadership after a restart (`begin_consensus`).
+            // A node with peers never resumes its leadership after a restart (`start_consensus`).
             // So a majority has elected this process, which is therefore admitted.
             peers.local().leader_contact.record_own_leadership();
             let is_joint = membership.get_joint_config().len() > 1;

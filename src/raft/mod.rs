@@ -4,24 +4,24 @@
 //! - `log_storage`, `state_machine`, `network_factory`: openraft's views of the log, the state
 //!   machine and the peers.
 //! - `client`: sends requests to the leader, which may be this node. `reads`: groups reads.
-//! - `network`: requests to peers, over a `transport`. `server`: requests from peers.
-//!   `snapshot_files`: copies of the state machine, for peers and for backups.
-//! - `full_disk_and_locks`: conditions that block applying. `stall`: detects a hung disk and
+//! - `network`: requests to peers, over a `tcp_transport`. `server`: requests from peers.
+//!   `outgoing_snapshots`: copies of the state machine, for peers and for backups.
+//! - `apply_blocked`: conditions that block applying. `disk_stall`: detects a hung disk and
 //!   gives up leadership. `disk_usage`: sizes and free space.
-//! - `digests`: computes digests of all data at a given log entry. `periodic_comparison`: checks
-//!   whether all members hold the same data.
-//! - `start`: the checks before consensus starts. `begin_consensus`: starts consensus, and forms
-//!   (`cluster_formation`) or finds the cluster. `new_cluster`: founds a cluster on the data of
-//!   another one. `cluster_id`, `raise_feature_level`: the members agree on these two values
-//!   without an operator.
+//! - `digest_at_index`: computes digests of all data at a given log entry. `periodic_comparison`:
+//!   checks whether all members hold the same data.
+//! - `start_checks`: the checks before consensus starts. `start_consensus`: starts consensus, and
+//!   forms (`cluster_formation`) or finds the cluster. `force_new_cluster`: founds a cluster on the
+//!   data of another one. `cluster_id`, `raise_feature_level`: the members agree on these two
+//!   values without an operator.
 //! - `election_timing`: how long nodes wait before they elect another leader. `vote_lease`: keeps a
 //!   leader's lease valid while a voter restarts. `vote_durability`: votes that are being saved.
 //!   `leadership_transfer`: how leadership is handed over.
 //! - `members`: membership changes. `member_limits`: how many members there may be.
 //!   `membership_watcher`: what each node does after a change. `report_cluster_changes`: logs
 //!   changes of members and leader.
-//! - `node`: the node's handle, with `options` and `error`. `context`: the handles that its tasks
-//!   share. `log_compaction`: when the log is shortened.
+//! - `node`: the node's handle, with `options` and `error`. `shared_handles`: the handles that its
+//!   tasks share. `log_compaction`: when the log is shortened.
 //!
 //! Invariants:
 //!
@@ -36,16 +36,16 @@
 //! - A disk error stops the node, because the node's answers could not be trusted afterwards. A
 //!   full disk is the exception: the node waits for space.
 
-mod begin_consensus;
+mod apply_blocked;
 mod client;
 mod cluster_formation;
 mod cluster_id;
-mod context;
-mod digests;
+mod digest_at_index;
+mod disk_stall;
 mod disk_usage;
 mod election_timing;
 mod error;
-mod full_disk_and_locks;
+mod force_new_cluster;
 mod leadership_transfer;
 mod log_compaction;
 mod log_storage;
@@ -54,21 +54,21 @@ mod members;
 mod membership_watcher;
 mod network;
 mod network_factory;
-mod new_cluster;
 mod node;
 mod options;
+mod outgoing_snapshots;
 mod periodic_comparison;
 mod raise_feature_level;
 mod reads;
 mod report_cluster_changes;
 mod server;
-mod snapshot_files;
-mod stall;
-mod start;
+mod shared_handles;
+mod start_checks;
+mod start_consensus;
 mod state_machine;
+mod tcp_transport;
 #[cfg(test)]
 mod tests;
-mod transport;
 mod types;
 mod vote_durability;
 mod vote_lease;
@@ -78,28 +78,28 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::full_disk_and_locks::ApplyCondition;
+use self::apply_blocked::ApplyCondition;
 use crate::blocking_pool::DropInBackground;
 use crate::format::entry::Outcome;
 use crate::format::raft_metadata::LogId;
 use crate::format::write_result::WriteResult;
-use crate::resources::mapped_files;
 use crate::storage::Sizes;
 use crate::storage::disk_reserve::{Free, Space};
 use crate::storage::log::Log;
+use crate::system_resources::sigbus;
 
+pub use self::apply_blocked::LockReport;
 pub use self::error::{CommandError, RequestError};
-pub use self::full_disk_and_locks::LockReport;
-pub use self::member_limits::MAX_VOTERS;
-pub use self::network::tls::check_protection;
-pub use self::new_cluster::{
+pub use self::force_new_cluster::{
     NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,
 };
+pub use self::member_limits::MAX_VOTERS;
+pub use self::network::tls::check_protection;
 pub use self::node::Node;
 pub use self::options::NodeOptions;
 pub use self::server::announce_migration;
-pub use self::start::{StartError, new_cluster_id};
-pub use self::transport::{Connection, Listener, Tcp, Transport};
+pub use self::start_checks::{StartError, new_cluster_id};
+pub use self::tcp_transport::{Connection, Listener, Tcp, Transport};
 pub use crate::format::api::answers::{Member, Members};
 pub use crate::format::peer::{MemberCondition, MigrationProgress};
 
@@ -245,7 +245,7 @@ impl WriteGate {
     /// Describes the operation that waits for disk space, if there is one.
     fn waits_for_space(&self) -> Option<String> {
         let full = self.log.stalled().or_else(|| self.condition.full());
-        full.or_else(mapped_files::waiting_for_space)
+        full.or_else(sigbus::waiting_for_space)
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::network::message_checks::adoptable_vote;
 use super::network::{Link, PeerError, Peers, append, rpc_error, snapshot};
-use super::snapshot_files::SnapshotFiles;
+use super::outgoing_snapshots::SnapshotFiles;
 use super::state_machine::{RaftSnapshot, SnapshotData};
 use super::types::{Types, from_log_id, from_vote, to_log_id, to_vote};
 use crate::format::peer::{Answer, Call, Candidacy, Transferred};

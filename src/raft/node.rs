@@ -12,21 +12,21 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::begin_consensus::{self, OpenedLog, Startup, open_log};
+use super::apply_blocked::ApplyCondition;
 use super::client::{Confirmation, LeaderClient};
-use super::context::Context;
+use super::disk_stall::{self, StallMonitor};
 use super::disk_usage::DiskUsageReader;
-use super::full_disk_and_locks::ApplyCondition;
 use super::log_storage::LogStore;
 use super::network::{self, Receiver};
 use super::network_factory::Network;
 use super::options::NodeOptions;
+use super::outgoing_snapshots::SnapshotFiles;
 use super::periodic_comparison::ComparisonState;
 use super::reads::{Reads, report_storage_failure};
 use super::server::{self, Service};
-use super::snapshot_files::SnapshotFiles;
-use super::stall::{self, StallMonitor};
-use super::start::{StartError, identity_records};
+use super::shared_handles::Context;
+use super::start_checks::{StartError, identity_records};
+use super::start_consensus::{self, OpenedLog, Startup, open_log};
 use super::state_machine::RaftAdapter;
 use super::types::to_log_id;
 use super::vote_lease::VoteLease;
@@ -96,7 +96,7 @@ impl Node {
         let comparison = ComparisonState::new(&state_machine);
         let adapter = raft_adapter(dir, &state_machine, &store, &gate, &comparison)?;
         let snapshot_files = Arc::new(SnapshotFiles::new(&state_machine, dir.copy_path()));
-        let peers = begin_consensus::peers(&options, &opened, dir.raft_log()).await?;
+        let peers = start_consensus::peers(&options, &opened, dir.raft_log()).await?;
         let has_peers = options.join || network::has_others(options.members.keys(), options.id);
         let listener = match has_peers {
             true => Some(peers.local().listen(options.peer_listen).await?),
@@ -133,7 +133,7 @@ impl Node {
             votes: votes.clone(),
             stopping: watch::Sender::new(false),
         });
-        let stall_monitor = stall::watch(&context, vote_lease, votes);
+        let stall_monitor = disk_stall::watch(&context, vote_lease, votes);
         let serving = server::serve(listener, options.peer_listen, Arc::clone(&service));
         let membership_watcher = membership_watcher::start(&client, &state_machine);
         let (backend, keep) = (state_machine.backend(), options.log_keep);

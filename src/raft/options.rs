@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::full_disk_and_locks::LockReport;
-use super::transport::Transport;
+use super::apply_blocked::LockReport;
+use super::tcp_transport::Transport;
 use crate::config::settings::Protection;
 use crate::storage::log::Disk;
 

@@ -2,7 +2,8 @@
 //!
 //! All members apply the same entries. So at one entry they hold the same data, unless a disk, a
 //! program or a person has changed it on one of them. The leader has all members compute their
-//! [digests](super::digests) at one entry, at most once per interval, and sends them the result.
+//! [digests](super::digest_at_index) at one entry, at most once per interval, and sends them the
+//! result.
 //!
 //! In each attempt (at most [`ATTEMPTS`]), every member starts to read all of its data, on a
 //! separate thread. A new attempt cancels the reads of the previous one. To limit this load, the
@@ -21,9 +22,9 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::context::Context;
-use super::digests::Digests;
+use super::digest_at_index::Digests;
 use super::leadership_transfer::is_leader;
+use super::shared_handles::Context;
 use super::types::addresses;
 use crate::format::peer::{Answer, Call, Comparison, DigestReply};
 use crate::storage::{StateMachine, StorageError};

@@ -1,5 +1,5 @@
 //! Raises the cluster's feature level once every member, including the learners, supports a higher
-//! level (`format::versions`).
+//! level (`format::compatibility`).
 //!
 //! The leader knows each member's highest level from the last handshake with that member. A member
 //! may be downgraded between that handshake and the raise. Its later handshakes are then refused,
@@ -17,8 +17,8 @@ use super::client::LeaderClient;
 use super::leadership_transfer::is_established_leader;
 use super::network::LocalNode;
 use super::types::RaftMembers;
+use crate::format::compatibility;
 use crate::format::entry::Request;
-use crate::format::versions;
 use crate::storage::StateMachine;
 use crate::telemetry::events;
 
@@ -32,7 +32,7 @@ const LOG_AFTER: Duration = Duration::from_secs(60);
 /// release supports no higher level.
 pub(super) fn waits_for(local: &LocalNode, members: &RaftMembers) -> Vec<u64> {
     let next = local.feature_level() + 1;
-    if next > versions::feature_level() {
+    if next > compatibility::feature_level() {
         return Vec::new();
     }
     let levels = local.feature_levels(members.nodes().map(|(id, _)| *id));
@@ -58,7 +58,7 @@ pub(super) async fn raise(leader: &LeaderClient, machine: &dyn StateMachine) {
         }
         previous_level = Some(level);
         local.set_feature_level(level);
-        if level >= versions::feature_level() {
+        if level >= compatibility::feature_level() {
             return;
         }
         let stored = raft.metrics().borrow_watched().membership_config.clone();

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
+use super::apply_blocked::ApplyCondition;
 use super::client::{Confirmation, LeaderClient};
-use super::full_disk_and_locks::ApplyCondition;
 use super::{Consistency, LEADER_WAIT_LIMIT, RequestError};
 use crate::blocking_pool::READS;
 use crate::storage::{StateMachine, StorageError};

@@ -11,9 +11,9 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use super::Raft;
-use super::context::Context;
 use super::leadership_transfer;
 use super::network::LocalNode;
+use super::shared_handles::Context;
 use super::types::RaftStoredMembers;
 use crate::telemetry::{counters, events};
 

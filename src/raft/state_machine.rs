@@ -11,7 +11,7 @@
 //! the log after a crash, and the next start would refuse it.
 //!
 //! Entries are applied by a thread of their own, which may wait for the disk or for a
-//! lock; see `full_disk_and_locks`. Reads go on meanwhile.
+//! lock; see `apply_blocked`. Reads go on meanwhile.
 
 use std::io;
 use std::path::PathBuf;
@@ -26,10 +26,10 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::digests::Barrier;
-use super::full_disk_and_locks::ApplyCondition;
+use super::apply_blocked::ApplyCondition;
+use super::digest_at_index::Barrier;
 use super::log_storage::Durable;
-use super::start::identity_records;
+use super::start_checks::identity_records;
 use super::types::{
     RaftLeaderId, RaftSnapshotMeta, Types, from_log_id, from_stored, to_entry, to_log_id,
 };
@@ -68,7 +68,7 @@ pub(super) struct RaftAdapter {
     pub(super) durable: watch::Receiver<Durable>,
     /// Applies entries.
     pub(super) worker: Worker,
-    /// Pauses applying while `digests` opens a view of the data at a given entry.
+    /// Pauses applying while `digest_at_index` opens a view of the data at a given entry.
     pub(super) barrier: Arc<Barrier>,
     /// The temporary file into which a [`SnapshotData::Live`] is copied before it is installed.
     pub(super) copy: PathBuf,

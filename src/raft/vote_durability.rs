@@ -3,7 +3,7 @@
 //! A voter must sync its vote before it answers, and a candidate waits only [`VOTE_TIME`] for the
 //! answer. The candidate's next attempt has a new term, so the voter must sync again. If the
 //! voters' syncs always take longer than that wait, no leader is ever elected. This module detects
-//! such slow syncs, and `stall` reports them.
+//! such slow syncs, and `disk_stall` reports them.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use procfs::process::Process;
 
 use crate::exit::Exit;
-use crate::notify::Notify;
+use crate::systemd_notify::Notify;
 use crate::telemetry::{self, events};
 use crate::threads::{self, NoThread};
 

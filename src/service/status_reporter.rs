@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::migration_log::log;
+use super::migration_messages::log;
 use super::start_watchdog::StartWatchdog;
 use crate::fs::durable;
 use crate::fs::names::DataDir;
@@ -15,7 +15,7 @@ use crate::http::{self, AppState};
 use crate::migration::Prepared;
 use crate::migration::plan::Decision;
 use crate::migration::progress::{MigrationEvent, Observer, Phase, Unit};
-use crate::notify::Notify;
+use crate::systemd_notify::Notify;
 use crate::telemetry::{events, milliseconds};
 
 /// How often progress is reported.

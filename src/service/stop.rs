@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::NodeError;
+use super::error::NodeError;
 use crate::raft::Node;
 use crate::telemetry::events;
 

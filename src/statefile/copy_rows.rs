@@ -7,7 +7,7 @@
 
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 
-use super::copy_control::CopyControl;
+use super::progress_and_cancel::CopyControl;
 use super::reader::{Source, SourceError, StopScan};
 use crate::format::digest::{Digester, RowBatch, RowsDigest};
 use crate::format::idempotency;

@@ -3,17 +3,17 @@
 //! SQLite reader of this module.
 //!
 //! - [`reader`]: reads redb (format 2 and 3) and SQLite, and changes nothing. redb reads through an
-//!   [`overlay`], which keeps in memory what redb writes.
+//!   [`read_only_overlay`], which keeps in memory what redb writes.
 //! - [`copy_rows`]: hands all rows of a reader to a writer, and computes their digests on the way.
 //! - [`writer`]: makes files of either engine, and verifies them against what was read.
-//! - [`copy_control`]: progress reporting and cancellation for a copy.
+//! - [`progress_and_cancel`]: progress reporting and cancellation for a copy.
 //!
 //! Migrations and the snapshots of a running node use the same code, so every copy is verified in
 //! the same way. The caller, not this module, decides when a file is copied, and what the copy
 //! replaces.
 
-pub mod copy_control;
 pub mod copy_rows;
-pub mod overlay;
+pub mod progress_and_cancel;
+pub mod read_only_overlay;
 pub mod reader;
 pub mod writer;

@@ -16,7 +16,7 @@ use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
 use crate::telemetry::events;
-use crate::telemetry::log_limit::RateLimit;
+use crate::telemetry::rate_limit::RateLimit;
 use crate::threads::{self, NoThread};
 
 /// Maximum size of the reserve. It is enough for some seconds of writing at full speed into the log

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::resources::Exhausted;
+use crate::system_resources::Exhausted;
 use crate::telemetry::{Chain, events};
 
 /// Pause between two attempts on a full disk. It is short, so that an operator who frees space
@@ -157,7 +157,8 @@ mod tests {
 
     use super::*;
 
-    /// Regression test: the node reported no problem, and stayed leader, while it could apply nothing.
+    /// Regression test: the node reported no problem, and stayed leader, while it could apply
+    /// nothing.
     #[test]
     fn the_reason_is_reported_while_any_caller_waits() {
         let space = EnospcRetry::of_applying();

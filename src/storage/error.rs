@@ -8,9 +8,9 @@ use crate::exit::Exit;
 use crate::format::raft_metadata::RecordError;
 use crate::format::sqlite::{self, OpenError};
 use crate::fs::durable::{self, DurableError};
-use crate::resources::Exhausted;
 use crate::statefile::reader::SourceError;
 use crate::statefile::writer::TargetError;
+use crate::system_resources::Exhausted;
 
 /// Why the state machine cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]
@@ -188,7 +188,8 @@ impl StorageError {
         }
     }
 
-    /// The database's path, if the only cause is a lock on it: the same operation may succeed later.
+    /// The database's path, if the only cause is a lock on it: the same operation may succeed
+    /// later.
     #[must_use]
     pub fn locked(&self) -> Option<&Path> {
         match self {

@@ -52,7 +52,7 @@ pub struct Applied {
     pub membership: StoredMembership,
     /// The cluster's id, once it has agreed on one.
     pub cluster: Option<String>,
-    /// The cluster's [feature level](crate::format::versions).
+    /// The cluster's [feature level](crate::format::compatibility).
     pub feature_level: u32,
 }
 

@@ -9,8 +9,8 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::{Applied, StorageError};
 use crate::format::sqlite::{self, OpenError};
-use crate::statefile::copy_control::CopyControl;
 use crate::statefile::copy_rows::{self, RowSender};
+use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::{FileRole, Metadata, Source, SourceError};
 use crate::statefile::writer;
 

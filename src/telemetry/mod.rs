@@ -13,8 +13,8 @@ pub mod counters;
 pub mod events;
 mod file;
 mod journal;
-pub(crate) mod log_limit;
 mod queue;
+pub(crate) mod rate_limit;
 pub mod recent_events;
 mod text;
 

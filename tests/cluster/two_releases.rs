@@ -1,7 +1,7 @@
 //! A cluster is upgraded and downgraded one node at a time. The next release is simulated: the same
 //! program announces one more protocol and one more feature level.
 
-use aspen::format::versions::protocols;
+use aspen::format::compatibility::protocols;
 use serde_json::json;
 
 use common::client::{ask, eventually, put, until, value};

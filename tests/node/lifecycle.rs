@@ -469,21 +469,15 @@ fn a_bad_configuration_is_reported_on_standard_error_and_to_the_service_manager(
         .end()
         .with(78);
     let expected = format!("{} line 3", file.display());
-    for text in [&ended.log, ended.notifications.last().unwrap()] {
+    let status = ended.notifications.last().unwrap();
+    for text in [&ended.log, status] {
         assert!(text.contains(&expected), "{ended:?}");
         assert!(
             text.contains("cluster.storage_backend") && text.contains("did you mean \"sqlite\"?"),
             "{ended:?}"
         );
     }
-    assert!(
-        ended
-            .notifications
-            .last()
-            .unwrap()
-            .starts_with("STATUS=Failed: "),
-        "{ended:?}"
-    );
+    assert!(status.starts_with("STATUS=Failed: "), "{ended:?}");
     assert!(!dir.join("data").exists());
 
     let mut check = Command::new(node_program());

@@ -118,10 +118,8 @@ fn a_data_directory_and_its_parents_are_made_for_owner_and_group_whatever_the_um
             let dir = root.join("var/lib/node-1");
             let shell = format!("umask {umask}; exec \"$0\" \"$@\"");
             let launch = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend);
-            launch
-                .wrapped_in(&["sh", "-c", &shell])
-                .start()
-                .ready_then_stop();
+            let launch = launch.wrapped_in(&["sh", "-c", &shell]);
+            launch.start().ready_then_stop();
             for made in ["var", "var/lib", "var/lib/node-1"] {
                 assert_eq!(mode(&root.join(made)), wanted, "{made} with umask {umask}");
             }

@@ -232,7 +232,7 @@ fn libraries_are_used_only_by_their_modules() {
         ("redb2", &["statefile"]),
         ("figment", &["config"]),
         ("toml_edit", &["config"]),
-        ("sd_notify", &["notify"]),
+        ("sd_notify", &["systemd_notify"]),
     ];
     let mut wrong = Vec::new();
     for source in code_of_src() {

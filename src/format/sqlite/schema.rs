@@ -14,13 +14,13 @@ use super::{
     IDEMPOTENCY, IDEMPOTENCY_SCHEMA, KV, META, MIGRATIONS, MIGRATIONS_SCHEMA, OpenError, SCHEMA,
     SNAPSHOTS,
 };
-use crate::fs::shell;
+use crate::fs::shell_quote;
 
 /// The tables of all releases.
 const ASPEN_TABLES: [&str; 5] = [KV, META, SNAPSHOTS, MIGRATIONS, IDEMPOTENCY];
 
-/// Tables that SQLite makes by itself: the statistics of `ANALYZE`, and the counters that a table with
-/// `AUTOINCREMENT` leaves behind, which cannot be dropped.
+/// Tables that SQLite makes by itself: the statistics of `ANALYZE`, and the counters that a table
+/// with `AUTOINCREMENT` leaves behind, which cannot be dropped.
 const SQLITE_TABLES: &str = "\
 CREATE TABLE sqlite_stat1(tbl,idx,stat);
 CREATE TABLE sqlite_stat4(tbl,idx,neq,nlt,ndlt,sample);
@@ -62,8 +62,9 @@ impl SchemaObject {
         }
     }
 
-    /// Whether the file is still a state machine after this object is dropped. False if the object's
-    /// name has a control character: the command that is printed could not be pasted into a shell.
+    /// Whether the file is still a state machine after this object is dropped. False if the
+    /// object's name has a control character: the command that is printed could not be pasted into
+    /// a shell.
     fn is_removable(&self) -> bool {
         let is_ours = ASPEN_TABLES
             .iter()
@@ -203,9 +204,9 @@ fn unknown_objects(connection: &Connection) -> rusqlite::Result<Vec<SchemaObject
 
 /// Advice for the operator, with the command that drops the `unknown` objects.
 fn removal_advice(unknown: &[SchemaObject], path: &Path) -> String {
-    let sqlite3 = shell::sqlite3(path);
+    let sqlite3 = shell_quote::sqlite3(path);
     let drops: Vec<_> = unknown.iter().map(SchemaObject::drop_statement).collect();
-    let command = format!("{sqlite3} {}", shell::word(&drops.join("; ")));
+    let command = format!("{sqlite3} {}", shell_quote::word(&drops.join("; ")));
     match unknown.iter().any(|object| object.kind == "table") {
         true => format!(
             "copy what you need of it ({sqlite3} .dump prints all data), then remove it: {command}"

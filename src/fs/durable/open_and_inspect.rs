@@ -11,7 +11,7 @@ use nix::fcntl::OFlag;
 use nix::libc;
 
 use super::parent;
-use crate::fs::directory::{self, DirectoryEntry};
+use crate::fs::directory_handle::{self, DirectoryEntry};
 use crate::fs::names;
 
 /// Opens a regular file for reading. A symbolic link is refused.
@@ -81,7 +81,7 @@ pub fn require_plain_companions(database: &Path) -> Result<(), (PathBuf, io::Err
 /// # Errors
 /// When it is missing or is not a directory.
 pub fn require_dir(path: &Path) -> io::Result<()> {
-    directory::open_directory(path).map(drop)
+    directory_handle::open_directory(path).map(drop)
 }
 
 /// Whether `path` leads to a directory.
@@ -94,7 +94,7 @@ pub fn is_dir(path: &Path) -> bool {
 #[must_use]
 pub fn is_same_dir(a: &Path, b: &Path) -> bool {
     let inode = |path| {
-        let metadata = directory::open_directory(path).and_then(|dir| dir.metadata());
+        let metadata = directory_handle::open_directory(path).and_then(|dir| dir.metadata());
         metadata
             .map(|metadata| (metadata.dev(), metadata.ino()))
             .ok()
@@ -221,7 +221,7 @@ pub fn exists(path: &Path) -> bool {
 /// # Errors
 /// When it cannot be read.
 pub fn list(dir: &Path) -> io::Result<Vec<OsString>> {
-    directory::list(dir)
+    directory_handle::list(dir)
 }
 
 /// Whether the name `path` still leads to this open file, by device and inode.

@@ -8,7 +8,7 @@ use crate::format::api::{answers, requests};
 use crate::http::error::{ApiError, Code};
 use crate::http::kv::json_body;
 use crate::http::openapi::{CommonErrors, RemoveMemberErrors, SetMemberErrors};
-use crate::http::{AppState, answer, input};
+use crate::http::{AppState, build_answer, input};
 use crate::raft::{MemberCondition, MemberReport, Members, MigrationProgress, Node};
 
 /// Asks the members for their state, and answers with `members`, their states and HTTP addresses.
@@ -22,7 +22,7 @@ async fn members_answer(app: &AppState, node: Node, mut members: Members) -> Res
             None => {}
         }
     }
-    answer::json(StatusCode::OK, &members)
+    build_answer::json(StatusCode::OK, &members)
 }
 
 fn condition(condition: MemberCondition) -> answers::Condition {

@@ -7,7 +7,7 @@ use axum::response::Response;
 use crate::format::api::answers::MigrationCheck;
 use crate::http::error::ApiError;
 use crate::http::openapi::StorageErrors;
-use crate::http::{AppState, answer};
+use crate::http::{AppState, build_answer};
 
 /// Checks whether the next start of this node could migrate its data to SQLite. Reads every row,
 /// writes nothing, and reports all problems. If the engine is not redb, there is nothing to
@@ -20,7 +20,7 @@ pub(in crate::http) async fn check(
 ) -> Result<Response, ApiError> {
     let node = app.node()?;
     if method == Method::HEAD {
-        return Ok(answer::without_body(answer::JSON));
+        return Ok(build_answer::without_body(build_answer::JSON));
     }
     let _slot = app.limits().digest_slot()?;
     let backend = node.status().backend.to_owned();
@@ -31,5 +31,5 @@ pub(in crate::http) async fn check(
         keys,
         problems: problems.iter().map(ToString::to_string).collect(),
     };
-    Ok(answer::json(StatusCode::OK, &check))
+    Ok(build_answer::json(StatusCode::OK, &check))
 }

@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 
 use super::error::{ApiError, Code};
 use super::openapi::{CheckpointErrors, CommonErrors, DigestErrors, StorageErrors};
-use super::{AppState, answer, input};
+use super::{AppState, build_answer, input};
 use crate::format::api::answers::{Digest, NODE_ID_HEADER, Position};
 use crate::storage::Checkpoint;
 
@@ -89,7 +89,7 @@ pub(super) async fn digest(
     let at = input::digest_index(uri.query())?;
     let node = app.node()?;
     if method == Method::HEAD {
-        return Ok(answer::without_body(answer::JSON));
+        return Ok(build_answer::without_body(build_answer::JSON));
     }
     let _slot = app.limits().digest_slot()?;
     let digests = match at {
@@ -107,7 +107,7 @@ pub(super) async fn digest(
         idempotency_checksum: digests.idempotency.to_string(),
         last_applied: digests.last_applied.map(Position::from),
     };
-    let mut response = answer::json(StatusCode::OK, &body);
+    let mut response = build_answer::json(StatusCode::OK, &body);
     let id = node.status().node_id;
     response.headers_mut().insert(NODE_ID_HEADER, id.into());
     Ok(response)
@@ -120,7 +120,10 @@ pub(super) async fn shutdown(State(app): State<AppState>) -> Result<Response, Ap
     app.node()?;
     app.request_stop();
     let status = "stopping";
-    Ok(answer::json(StatusCode::ACCEPTED, &Stopping { status }))
+    Ok(build_answer::json(
+        StatusCode::ACCEPTED,
+        &Stopping { status },
+    ))
 }
 
 /// Copies SQLite's write-ahead log into the database, and truncates the write-ahead log.
@@ -129,7 +132,7 @@ pub(super) async fn shutdown(State(app): State<AppState>) -> Result<Response, Ap
 pub(super) async fn checkpoint(State(app): State<AppState>) -> Result<Response, ApiError> {
     let done = app.node()?.checkpoint().await?;
     let done = done.map(CheckpointDone::from).unwrap_or_default();
-    Ok(answer::json(StatusCode::OK, &done))
+    Ok(build_answer::json(StatusCode::OK, &done))
 }
 
 /// The same as `/admin/checkpoint`.
@@ -150,5 +153,5 @@ pub(super) async fn snapshot(State(app): State<AppState>) -> Result<Response, Ap
         term: done.last_log_id.map(|id| id.term),
         last_purged_index: done.last_purged.map(|id| id.index),
     };
-    Ok(answer::json(StatusCode::OK, &snapshot))
+    Ok(build_answer::json(StatusCode::OK, &snapshot))
 }

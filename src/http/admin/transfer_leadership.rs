@@ -8,7 +8,7 @@ use crate::format::api::{answers::Leader, requests};
 use crate::http::error::ApiError;
 use crate::http::kv::json_body;
 use crate::http::openapi::TransferErrors;
-use crate::http::{AppState, answer, input};
+use crate::http::{AppState, build_answer, input};
 
 /// Transfers leadership to another node, and answers when that node is the leader. Writes wait
 /// during the transfer; none is lost.
@@ -23,5 +23,5 @@ pub(crate) async fn transfer(
     let to = input::next_leader(&json_body(&app, request).await?.bytes)?;
     let elected = node.transfer_leadership(to).await?;
     let (leader, term) = (elected.leader, elected.term);
-    Ok(answer::json(StatusCode::OK, &Leader { leader, term }))
+    Ok(build_answer::json(StatusCode::OK, &Leader { leader, term }))
 }

@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::*;
-use crate::http::{ListenerAccess, answer};
+use crate::http::{ListenerAccess, build_answer};
 
 const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
@@ -45,7 +45,7 @@ async fn an_answer_that_holds_memory_has_a_deadline_that_depends_on_its_length()
     let budget = Arc::clone(&memory);
     let large = move || {
         let share = Arc::clone(&budget).try_acquire_owned().ok();
-        async { answer::with_share(StatusCode::OK, vec![b'x'; 1 << 20], share) }
+        async { build_answer::with_share(StatusCode::OK, vec![b'x'; 1 << 20], share) }
     };
     let router = Router::new().route("/", get(large));
     let (_, seconds) = served(router, slowly).await;

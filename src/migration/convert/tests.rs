@@ -4,8 +4,8 @@
 use std::sync::atomic::Ordering;
 
 use super::*;
-use crate::migration::for_legacy::{self, CheckedLog};
 use crate::migration::progress::Observer;
+use crate::migration::rollback_to_legacy::{self, CheckedLog};
 use crate::statefile::reader::Unsortable;
 use crate::statefile::reader::tests::{scan, some_leaves, sorted};
 
@@ -165,7 +165,9 @@ fn no_log_for_the_legacy_release_stays_beside_a_foreign_file_that_took_the_targe
     };
     let converted = convert(&request, &control).unwrap();
     std::fs::write(&target, "foreign").unwrap();
-    assert!(for_legacy::publish(converted, &target, &CheckedLog::default(), &control).is_err());
+    assert!(
+        rollback_to_legacy::publish(converted, &target, &CheckedLog::default(), &control).is_err()
+    );
     assert_eq!(std::fs::read(&target).unwrap(), b"foreign");
-    assert!(!for_legacy::log_of(&target).exists());
+    assert!(!rollback_to_legacy::log_of(&target).exists());
 }

@@ -6,7 +6,7 @@ use crate::config::settings::BackupKind;
 use crate::exit::Exit;
 use crate::format::sqlite::MAX_ROW_BYTES;
 use crate::fs::attributes_and_quota::Obstacle;
-use crate::fs::shell;
+use crate::fs::shell_quote;
 
 /// Problems that must be solved before a migration can succeed.
 #[derive(Debug)]
@@ -109,7 +109,7 @@ pub enum Problem {
         "{} belongs to a database that is not there, and SQLite would replay it into the copy; \
          if that database is of no use any more: {}",
         .0.display(),
-        shell::remove(std::slice::from_ref(.0))
+        shell_quote::remove(std::slice::from_ref(.0))
     )]
     InTheWay(PathBuf),
     /// A row is larger than SQLite accepts.

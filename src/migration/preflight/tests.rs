@@ -7,8 +7,8 @@ use rusqlite::Connection;
 
 use super::*;
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
+use crate::format::redb_tables;
 use crate::format::sqlite::SCHEMA;
-use crate::format::tables;
 use crate::statefile::reader::tests::{some_leaves, sorted};
 
 /// Bytes that SQLite makes of so many rows, written in key order as a copy is.
@@ -57,9 +57,9 @@ fn remembered_idempotent_writes_count_for_what_they_take() {
     let [source, target] = ["source.redb", "copy.db"].map(|name| dir.path().join(name));
     let database = redb::Database::create(&source).unwrap();
     let write = database.begin_write().unwrap();
-    let kv = redb::TableDefinition::<&str, &str>::new(tables::KV);
+    let kv = redb::TableDefinition::<&str, &str>::new(redb_tables::KV);
     write.open_table(kv).unwrap();
-    let writes = redb::TableDefinition::<u64, (&str, &[u8])>::new(tables::IDEMPOTENCY);
+    let writes = redb::TableDefinition::<u64, (&str, &[u8])>::new(redb_tables::IDEMPOTENCY);
     let mut table = write.open_table(writes).unwrap();
     let current = Some("v".repeat(100));
     let record = IdempotencyRecord::after(None, "k", 7, RecordedOutcome::Conflict { current });

@@ -38,9 +38,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use self::write_batcher::PendingWrite;
-use super::context::Context;
 use super::leadership_transfer::is_established_leader;
 use super::network::{CONNECT_TIME, PeerError};
+use super::shared_handles::Context;
 use super::types::from_log_id;
 use super::{AppliedWrite, Consistency, REQUEST_TIME, RequestError};
 use crate::format::entry::Request;

@@ -26,9 +26,9 @@ use super::LocalNode;
 use super::peer_identities::{
     ProcessClass, duplicate_message, older_copy_message, other_data_message,
 };
+use crate::format::compatibility;
 use crate::format::peer::{Hello, MigrationProgress, Process, Purpose, Verdict};
-use crate::format::versions;
-use crate::raft::transport::Connection;
+use crate::raft::tcp_transport::Connection;
 
 /// The maximum size of a message. A larger message is neither sent nor read.
 const MAX_BYTES: u16 = 4096;
@@ -127,7 +127,7 @@ where
     let is_for_requests = purpose == Purpose::Requests;
     let session_before = local.session(to);
     let hello = Hello {
-        protocols: versions::protocols(),
+        protocols: compatibility::protocols(),
         cluster,
         from: local.id(),
         to,
@@ -163,7 +163,7 @@ where
             return Err(refused(&reason));
         }
     };
-    if versions::common_protocol([protocol; 2]).is_none() {
+    if compatibility::common_protocol([protocol; 2]).is_none() {
         let why = "it answers with a version of the peer protocol that this node does not speak";
         return Err(rejected(why));
     }

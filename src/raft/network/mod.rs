@@ -13,7 +13,7 @@
 //! - `grpc`: messages as bytes in gRPC frames, and the limits and pings of their connections.
 //! - `append`, `snapshot`: both ends of the two streams.
 //! - `message_checks`: detects impossible messages.
-//! - `refusals`: which refusals of peers are logged.
+//! - `refusal_log`: which refusals of peers are logged.
 //! - `reachability`: which failed connection attempts are logged.
 //!
 //! Invariants:
@@ -53,7 +53,7 @@ mod peer_connections;
 mod peer_error;
 pub(super) mod peer_identities;
 mod reachability;
-mod refusals;
+mod refusal_log;
 pub(super) mod snapshot;
 pub(super) mod tls;
 

@@ -24,16 +24,16 @@ use tokio::sync::{Mutex, watch};
 
 use super::leader_contact::LeaderContact;
 use super::peer_identities::{PeerIdentities, ProcessClass, other_data_message};
-use super::refusals::Refusals;
+use super::refusal_log::Refusals;
 use super::tls::{PeerCertificates, PeerTls, Secured};
 use crate::blocking_pool::blocking;
 use crate::certificate::TlsError;
 use crate::config::settings::Protection;
+use crate::format::compatibility;
 use crate::format::peer::Process;
-use crate::format::versions;
-use crate::raft::start::StartError;
-use crate::raft::start::identity_records::{self, NodeIdentity};
-use crate::raft::transport::{Connection, Listener, Tcp, Transport, resolve};
+use crate::raft::start_checks::StartError;
+use crate::raft::start_checks::identity_records::{self, NodeIdentity};
+use crate::raft::tcp_transport::{Connection, Listener, Tcp, Transport, resolve};
 use crate::storage::log::Log;
 use crate::telemetry::{Chain, events};
 
@@ -84,7 +84,7 @@ impl LocalNode {
             process: Process {
                 incarnation: rand::random(),
                 session: rand::random(),
-                feature_level: versions::feature_level(),
+                feature_level: compatibility::feature_level(),
                 starts: 0,
             },
             history: Vec::new(),

@@ -28,7 +28,7 @@ use super::{CONNECT_TIME, LocalNode};
 use crate::format::entry::Vote;
 use crate::format::peer::{Answer, Call, Process, Purpose, decode};
 use crate::format::raft_metadata::LogId;
-use crate::raft::transport::Connection;
+use crate::raft::tcp_transport::Connection;
 use crate::telemetry::{Chain, events};
 
 /// The maximum number of pending vote queries ([`Call::LastVote`]) to a peer. Many more would block

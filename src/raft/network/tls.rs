@@ -30,7 +30,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::certificate_from_secret;
 use crate::certificate::{self, OwnCertificate, SettingNames, TlsError};
 use crate::config::settings::{PeerFiles, Protection, Secret};
-use crate::raft::transport::Connection;
+use crate::raft::tcp_transport::Connection;
 use crate::telemetry::counters;
 
 /// The configuration keys of this node's own certificate, for errors.

@@ -14,7 +14,7 @@ use crate::format::Kind;
 use crate::format::peer::{Answer, Call, Command, CommandOutcome, MemberState};
 use crate::fs::names::DataDir;
 use crate::migration::preflight::{self, PlannedWrites, Rehearsal};
-use crate::raft::start::identity_records;
+use crate::raft::start_checks::identity_records;
 use crate::raft::{
     CommandError, LEADER_WAIT_LIMIT, Leadership, MemberReport, Members, RequestError, members,
 };

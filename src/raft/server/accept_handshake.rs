@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
+use crate::format::compatibility;
 use crate::format::peer::{Hello, Process, Purpose, Verdict};
-use crate::format::versions;
 use crate::raft::network::handshake::{
     HandshakeError, HandshakeResult, read, rejected, sanitize, write,
 };
@@ -186,8 +186,9 @@ fn check_hello(
 ) -> Result<Common, Verdict> {
     let refused = |why| Err(Verdict::Refused(why));
     let (own, from) = (local.id(), hello.from);
-    let Some(protocol) = versions::common_protocol(hello.protocols) else {
-        let ([their_min, their_max], [our_min, our_max]) = (hello.protocols, versions::protocols());
+    let Some(protocol) = compatibility::common_protocol(hello.protocols) else {
+        let ([their_min, their_max], [our_min, our_max]) =
+            (hello.protocols, compatibility::protocols());
         return refused(format!(
             "node {own} speaks versions {our_min} to {our_max} of the peer protocol, not \
              {their_min} to {their_max}; upgrade the older node, one release at a time, without \

@@ -13,13 +13,13 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::blocking_pool::blocking;
+use crate::format::compatibility;
 use crate::format::peer::{Hello, MigrationProgress, Verdict};
-use crate::format::versions;
 use crate::raft::network::handshake::{self, HandshakeError};
 use crate::raft::network::{CONNECT_TIME, LocalNode, has_others};
 use crate::raft::options::NodeOptions;
-use crate::raft::start::StartError;
-use crate::raft::transport::{Connection, Listener};
+use crate::raft::start_checks::StartError;
+use crate::raft::tcp_transport::{Connection, Listener};
 use crate::telemetry::Chain;
 
 /// How often a starting node checks whether a migration is running. A migration that is shorter
@@ -98,7 +98,7 @@ async fn answer(
 ) -> Result<(), HandshakeError> {
     let (mut stream, _) = local.accept(stream).await?;
     let hello: Hello = handshake::read(&mut stream).await?;
-    let verdict = match versions::common_protocol(hello.protocols) {
+    let verdict = match compatibility::common_protocol(hello.protocols) {
         Some(_) => Verdict::Migrating(progress),
         // A peer without a common protocol version may not understand `Verdict::Migrating`.
         // The peer logs this text, so "it" is this node.

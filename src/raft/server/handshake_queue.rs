@@ -20,7 +20,7 @@ use crate::format::peer::Process;
 use crate::raft::network::CONNECT_TIME;
 use crate::raft::network::handshake::{HandshakeError, HandshakeResult};
 use crate::raft::network::tls::PeerCertificates;
-use crate::raft::transport::Connection;
+use crate::raft::tcp_transport::Connection;
 use crate::telemetry::{Chain, events};
 
 /// The maximum number of concurrent handshakes. A handful of members need one or two each. A

@@ -28,7 +28,7 @@ pub(super) use self::service::Service;
 use super::network::grpc::{FLOW_WINDOW_BYTES, PING_INTERVAL, PING_TIMEOUT};
 use super::network::has_others;
 use crate::lingering_close::LingeringClose;
-use crate::raft::transport::Listener;
+use crate::raft::tcp_transport::Listener;
 use crate::telemetry::{Chain, events};
 
 /// The maximum number of connections from peers. A peer needs two: the shared one, and one for a

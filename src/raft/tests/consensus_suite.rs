@@ -12,7 +12,7 @@ use crate::fs::lock::LockedDir;
 use crate::fs::names::DataDir;
 use crate::migration::progress::{Control, NoObserver};
 use crate::migration::{self, MigrationOptions};
-use crate::raft::full_disk_and_locks::{ApplyCondition, LockReport};
+use crate::raft::apply_blocked::{ApplyCondition, LockReport};
 use crate::raft::log_storage::LogStore;
 use crate::raft::state_machine::RaftAdapter;
 use crate::raft::types::Types;

@@ -3,8 +3,8 @@
 use super::*;
 use crate::blocking_pool::in_a_test;
 use crate::format::entry::{Outcome, Vote};
-use crate::raft::start::cluster_id;
-use crate::raft::start::identity_records::{NodeIdentity, record};
+use crate::raft::start_checks::cluster_id;
+use crate::raft::start_checks::identity_records::{NodeIdentity, record};
 use crate::storage::Range;
 use crate::storage::log::Log;
 

@@ -7,7 +7,7 @@ use super::SourceError;
 use super::redb::EngineError;
 use crate::format::redb_header::Header;
 use crate::format::redb_tree::{self, Scope, TreeError};
-use crate::statefile::overlay::Overlay;
+use crate::statefile::read_only_overlay::Overlay;
 
 /// Checks the trees that `scope` selects, in the current commit and in the other commits that redb
 /// may use when it opens the file. Reads through `overlay`, which lies over `file` and counts the

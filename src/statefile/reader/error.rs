@@ -12,7 +12,7 @@ use crate::format::redb_leaves::LONGEST_LEAF_BYTES;
 use crate::format::redb_tree::TreeError;
 use crate::format::sqlite::OpenError;
 use crate::fs::durable::DurableError;
-use crate::fs::shell;
+use crate::fs::shell_quote;
 use crate::threads::NoThread;
 
 /// Why a source cannot be read.
@@ -43,7 +43,7 @@ pub enum SourceError {
          {} 'SELECT count(*) FROM state_machine_kv'",
         path.display(),
         journal.display(),
-        shell::sqlite3(path)
+        shell_quote::sqlite3(path)
     )]
     HotJournal {
         /// The source.

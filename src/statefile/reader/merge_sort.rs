@@ -26,7 +26,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{RowSink, StopScan, Unsortable};
 use crate::format::redb_leaves::OrderHash;
 use crate::fs::{attributes_and_quota, durable};
-use crate::resources::memory;
+use crate::system_resources::memory;
 use crate::threads;
 
 /// Maximum bytes of a run that are read at once, unless a group is longer. Runs are also written in

@@ -31,10 +31,10 @@ pub use self::metadata::Metadata;
 use self::redb::{EngineError, FormatV2, FormatV3, Redb};
 use self::sqlite::SqliteReader;
 pub use self::unknown_tables::FileRole;
-use super::overlay::Overlay;
+use super::read_only_overlay::Overlay;
 use crate::format::redb_header::{HEADER_BYTES, Header};
 use crate::format::redb_tree::Scope;
-use crate::format::{Kind, tables};
+use crate::format::{Kind, redb_tables};
 
 /// Receives rows in key order; an error ends the scan.
 pub(crate) type RowSink<'a> = &'a mut dyn FnMut(&str, &str) -> Result<(), StopScan>;
@@ -337,7 +337,7 @@ impl Source {
     pub fn rows(&self) -> Result<u64, SourceError> {
         match &self.engine {
             Engine::Sqlite(reader) => Ok(reader.rows()?),
-            Engine::Redb(_) => self.rows_of(tables::KV),
+            Engine::Redb(_) => self.rows_of(redb_tables::KV),
         }
     }
 
@@ -349,7 +349,7 @@ impl Source {
         let records = match &self.engine {
             Engine::Sqlite(reader) => reader.meta()?,
             Engine::Redb(engine) => engine
-                .read_meta(tables::META)
+                .read_meta(redb_tables::META)
                 .map_err(|error| self.damaged(error))?,
         };
         Metadata::new(records).map_err(|source| SourceError::Record {
@@ -363,7 +363,7 @@ impl Source {
         match (&self.sorting, &self.engine) {
             (Sorting::Done(sorted), _) => self.scan_sorted(sorted, sink),
             (_, Engine::Sqlite(reader)) => Ok(reader.scan(sink)?),
-            (_, Engine::Redb(engine)) => match engine.scan(tables::KV, sink) {
+            (_, Engine::Redb(engine)) => match engine.scan(redb_tables::KV, sink) {
                 Ok(()) | Err(EngineError::Stopped) => Ok(()),
                 Err(error) => Err(self.damaged(error)),
             },
@@ -378,7 +378,7 @@ impl Source {
         match &self.engine {
             Engine::Sqlite(reader) => Ok(reader.get(key)?),
             Engine::Redb(engine) => engine
-                .get(tables::KV, key)
+                .get(redb_tables::KV, key)
                 .map_err(|error| self.damaged(error)),
         }
     }

@@ -13,7 +13,7 @@ use super::{EntrySink, IdempotentSink, RowSink};
 use crate::format::raft_metadata::{MetadataSize, TooMuchMetadata};
 use crate::format::redb_tree::TreeError;
 use crate::panics;
-use crate::statefile::overlay::Overlay;
+use crate::statefile::read_only_overlay::Overlay;
 
 /// The size of redb's page cache: enough for the branch pages from the root to one leaf. A scan
 /// visits each page once, so a larger cache would not help. It would even cost time: pages that

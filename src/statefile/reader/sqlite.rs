@@ -28,7 +28,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use super::{IdempotentSink, RowSink, StopScan};
 use crate::exit::Exit;
 use crate::format::sqlite::{self, OpenError, schema, wal_matches_database};
-use crate::fs::{durable, names, shell};
+use crate::fs::{durable, names, shell_quote};
 
 /// How every source is opened.
 const READ_ONLY: OpenFlags =
@@ -54,8 +54,8 @@ pub enum SqliteError {
         "{} is damaged: the {column} in row {row} of state_machine_kv is {found}; inspect the row \
          ({} {}) and correct or delete it, or restore the file from a backup",
         path.display(),
-        shell::sqlite3(path),
-        shell::word(&format!(
+        shell_quote::sqlite3(path),
+        shell_quote::word(&format!(
             "SELECT quote(key), quote(value) FROM state_machine_kv WHERE rowid = {row}"
         ))
     )]

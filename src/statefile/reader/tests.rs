@@ -21,7 +21,7 @@ macro_rules! write_with {
         for rows in $rows.chunks(100) {
             let write = database.begin_write().unwrap();
             {
-                let kv = $redb::TableDefinition::<&str, &str>::new(tables::KV);
+                let kv = $redb::TableDefinition::<&str, &str>::new(redb_tables::KV);
                 let mut kv = write.open_table(kv).unwrap();
                 for (key, value) in rows {
                     kv.insert(key.as_str(), value.as_str()).unwrap();
@@ -29,7 +29,7 @@ macro_rules! write_with {
                 for (key, _) in rows.iter().take($removed) {
                     kv.remove(key.as_str()).unwrap();
                 }
-                let meta = $redb::TableDefinition::<&str, &[u8]>::new(tables::META);
+                let meta = $redb::TableDefinition::<&str, &[u8]>::new(redb_tables::META);
                 write.open_table(meta).unwrap();
             }
             write.commit().unwrap();
@@ -150,8 +150,8 @@ proptest! {
     }
 }
 
-/// A table with the keys `a` and `b` in rows 1 and 2, and the index of another table in place of its
-/// own. That has `rows`, each a row id and a key, in this `direction`.
+/// A table with the keys `a` and `b` in rows 1 and 2, and the index of another table in place of
+/// its own. That has `rows`, each a row id and a key, in this `direction`.
 fn with_other_index(path: &Path, direction: &str, rows: &str) {
     let statements = format!(
         "{SCHEMA}
@@ -204,7 +204,8 @@ fn passes_in_sequence(path: &Path) -> bool {
     matches!(reader.check_sequentially(&|| false), Ok(None))
 }
 
-/// The length of an entry's header is written with two bytes. A scan reads that, and a search does not.
+/// The length of an entry's header is written with two bytes. A scan reads that, and a search does
+/// not.
 #[test]
 fn an_index_entry_that_no_search_finds_is_damage() {
     for (cell, is_sound) in [
@@ -293,8 +294,13 @@ fn leaves(path: &Path, each: &mut dyn FnMut(u64, u64)) -> bool {
     let header = Header::read(&file).unwrap();
     let mut read = |at, page: &mut [u8]| file.read_exact_at(page, at);
     let commit = header.commit().unwrap();
-    let found =
-        redb_tree::walk_to_leaves(&commit, header.layout(), tables::KV, &mut read, &|_, _| {});
+    let found = redb_tree::walk_to_leaves(
+        &commit,
+        header.layout(),
+        redb_tables::KV,
+        &mut read,
+        &|_, _| {},
+    );
     let found = found.unwrap();
     found.for_each_leaf(each);
     found.read(&mut read, &mut |_| Ok(())).unwrap()

@@ -1,10 +1,10 @@
 //! Making the copy, in a temporary file, and verifying it.
 
 mod error;
-pub(crate) mod legacy;
 pub(crate) mod raft_log;
 pub(crate) mod redb;
-mod redb_file;
+mod redb_common;
+pub(crate) mod redb_v2;
 pub(crate) mod sqlite;
 
 #[cfg(test)]
@@ -13,8 +13,8 @@ mod tests;
 use std::collections::BTreeMap;
 
 pub use self::error::TargetError;
-use super::copy_control::{CopyControl, VerifiedPart};
 use super::copy_rows::{ReadSummary, SampledRow};
+use super::progress_and_cancel::{CopyControl, VerifiedPart};
 use super::reader::Metadata;
 use crate::format::digest::RowsDigest;
 

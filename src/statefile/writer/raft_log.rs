@@ -9,7 +9,7 @@ use super::redb::{
     RAFT_LOG, RAFT_META, begin, finish, open, open_checked, read_records, with_context,
     write_records,
 };
-use super::redb_file::TRANSACTION_BYTES;
+use super::redb_common::TRANSACTION_BYTES;
 use super::{Records, TargetError};
 use crate::format::digest::{Digester, RowsDigest};
 

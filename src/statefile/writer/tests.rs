@@ -2,8 +2,8 @@
 //! changed it between copying and verifying.
 #![allow(clippy::unwrap_used)]
 
-mod legacy;
 mod raft_log;
+mod redb_v2;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,8 +17,8 @@ use rusqlite::Connection;
 use super::{Expected, TargetError, redb, sqlite};
 use crate::format::idempotency::{IdempotencyRecord, RecordedOutcome};
 use crate::fs::durable;
-use crate::statefile::copy_control::CopyControl;
 use crate::statefile::copy_rows::{ReadSummary, SampledRow, stream_rows};
+use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
 
 fn control() -> CopyControl<'static> {

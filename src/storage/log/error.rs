@@ -7,8 +7,8 @@ use std::sync::Arc;
 use crate::exit::Exit;
 use crate::format::raft_metadata::RecordError;
 use crate::fs::durable::{self, DurableError};
-use crate::resources::{self, Exhausted};
 use crate::storage::redb::check_and_open;
+use crate::system_resources::{self, Exhausted};
 
 /// What an operator can do about a damaged log. A single node can continue without the log: its
 /// state machine lacks only the last writes (with the memory engine, all writes after its
@@ -192,7 +192,8 @@ fn is_full_redb(error: &redb::Error) -> bool {
 
 fn cure_of(error: &redb::Error) -> &'static str {
     let otherwise = Exhausted::Disk.cure();
-    check_and_open::io_error(error).map_or(otherwise, |error| resources::cure(error, otherwise))
+    check_and_open::io_error(error)
+        .map_or(otherwise, |error| system_resources::cure(error, otherwise))
 }
 
 /// A `Done` callback expects an I/O error.

@@ -40,22 +40,22 @@ use super::{
 use crate::blocking_pool::assert_may_wait;
 use crate::format::entry::{Entry, Outcome, Payload};
 use crate::format::raft_metadata::LogId;
-use crate::format::tables;
+use crate::format::redb_tables;
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::{durable, names};
-use crate::statefile::copy_control::CopyControl;
 use crate::statefile::copy_rows;
+use crate::statefile::progress_and_cancel::CopyControl;
 use crate::statefile::reader::Metadata;
 use crate::statefile::writer;
 
-const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(tables::KV);
-const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(tables::META);
+const KV: TableDefinition<'_, &str, &str> = TableDefinition::new(redb_tables::KV);
+const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(redb_tables::META);
 /// The client's key and the encoded record of an idempotent write.
 type IdempotencyRow = (&'static str, &'static [u8]);
 const IDEMPOTENCY: TableDefinition<'_, u64, IdempotencyRow> =
-    TableDefinition::new(tables::IDEMPOTENCY);
+    TableDefinition::new(redb_tables::IDEMPOTENCY);
 const IDEMPOTENCY_KEYS: TableDefinition<'_, &str, u64> =
-    TableDefinition::new(tables::IDEMPOTENCY_KEYS);
+    TableDefinition::new(redb_tables::IDEMPOTENCY_KEYS);
 
 /// Memory for cached pages; redb's default is 1 GiB.
 const CACHE_BYTES: usize = 64 << 20;
@@ -262,7 +262,12 @@ fn open(
     }
     // A repair can lose all tables of a damaged file. That must not count as an empty state
     // machine.
-    let missing = contained(|| missing_table(&database.begin_read()?, [tables::KV, tables::META]));
+    let missing = contained(|| {
+        missing_table(
+            &database.begin_read()?,
+            [redb_tables::KV, redb_tables::META],
+        )
+    });
     match missing.map_err(failed)? {
         Some(table) => Err(StorageError::NoTable {
             path: path.to_owned(),

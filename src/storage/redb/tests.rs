@@ -159,7 +159,7 @@ fn rows_and_the_last_applied_position_change_together_or_not_at_all() {
     store.apply(&[set(1, "a", "1")]).unwrap();
     let digest = || store.digest(&AtomicBool::new(false), &mut || {}).unwrap();
     let before = digest();
-    for name in [tables::KV, tables::META] {
+    for name in [redb_tables::KV, redb_tables::META] {
         let [table, away] = [name, "away"].map(TableDefinition::<u8, u8>::new);
         // A table of other types cannot be opened; one that is missing would be made.
         let replaced = store.with("write", |database| {

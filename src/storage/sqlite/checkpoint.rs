@@ -35,9 +35,9 @@ use super::SharedDatabase;
 use super::overwritten::ExpectedContents;
 use super::write::SqliteWriter;
 use crate::format::sqlite::{self, Access, OpenError, schema};
-use crate::fs::{durable, names, shell};
+use crate::fs::{durable, names, shell_quote};
 use crate::storage::{Checkpoint, Sizes, StorageError};
-use crate::telemetry::log_limit::RateLimit;
+use crate::telemetry::rate_limit::RateLimit;
 use crate::telemetry::{counters, events, milliseconds};
 
 /// The log's length at which a checkpoint begins: long enough that a page that
@@ -437,7 +437,7 @@ impl Report {
                     "The write-ahead log of {} has grown to {bytes} bytes, because something reads an old state: \
                      a snapshot, a backup, or another process (fuser -v {} names it)",
                     path.display(),
-                    shell::path(path)
+                    shell_quote::path(path)
                 );
             }
             return;

@@ -10,7 +10,7 @@ use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::fs::{durable, names, shell};
+use crate::fs::{durable, names, shell_quote};
 
 /// The byte that a writer locks.
 const WRITE: u64 = 120;
@@ -36,7 +36,10 @@ fn other_holders(path: &Path, is_wanted: impl Fn(u64, u64) -> bool) -> String {
     let processes = holders(&locks, std::process::id(), inode, is_wanted);
     let named: Vec<_> = processes.into_iter().map(describe_process).collect();
     match named.is_empty() {
-        true => format!("another process (fuser -v {} names it)", shell::path(path)),
+        true => format!(
+            "another process (fuser -v {} names it)",
+            shell_quote::path(path)
+        ),
         false => named.join(" and "),
     }
 }

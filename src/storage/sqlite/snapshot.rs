@@ -37,8 +37,8 @@ use crate::fs::durable::{self, WriteBehind};
 use crate::fs::same_file::ExaminedFile;
 use crate::fs::sqlite_vfs::{with_large_reads, with_large_writes};
 use crate::fs::{names, other_writers};
-use crate::resources::memory;
 use crate::storage::{Applied, StorageError, snapshot_file};
+use crate::system_resources::memory;
 
 /// How long an exchange is tried while another program has the database open. Many have it only for
 /// a moment, such as a child process between `fork` and `exec`.

@@ -9,7 +9,7 @@ use super::*;
 use crate::config::settings::{Protection, Secret};
 use crate::raft::network::Peers;
 use crate::raft::server::accept_handshake::answer;
-use crate::raft::transport::{Listener, Transport};
+use crate::raft::tcp_transport::{Listener, Transport};
 use crate::telemetry::Chain;
 
 const SECRET: &str = "b6c5a1f0e7d24938a1b2c3d4e5f60718";
@@ -254,7 +254,7 @@ async fn malformed_messages_and_other_versions_are_refused() {
         let length = u16::try_from(bytes.len()).unwrap();
         [&length.to_le_bytes(), bytes].concat()
     };
-    let own = versions::protocols()[1];
+    let own = compatibility::protocols()[1];
     let [lowest, highest] = [own + 1, own + 2];
     let refusal = format!("not {lowest} to {highest}");
     let newer = serde_json::json!({

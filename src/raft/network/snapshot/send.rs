@@ -18,7 +18,7 @@ use crate::format::entry::Vote;
 use crate::format::peer::{SnapshotAnswer, SnapshotHead, decode};
 use crate::raft::network::peer_error::encode_for;
 use crate::raft::network::{Link, PeerError, Peers, grpc};
-use crate::raft::snapshot_files::SnapshotFile;
+use crate::raft::outgoing_snapshots::SnapshotFile;
 use crate::telemetry::{Chain, counters, events, milliseconds};
 
 /// The maximum number of bytes of the snapshot in one message.

@@ -11,8 +11,8 @@ use std::sync::mpsc;
 use serde::{Deserialize, Serialize};
 
 use super::cluster_formation::initial_membership;
-use super::start::StartError;
-use super::start::identity_records::{self, NodeIdentity};
+use super::start_checks::StartError;
+use super::start_checks::identity_records::{self, NodeIdentity};
 use crate::exit::Exit;
 use crate::format::entry::{Entry, Payload, Request, Vote};
 use crate::format::raft_metadata::LogId;

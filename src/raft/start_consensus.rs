@@ -13,13 +13,13 @@ use super::Raft;
 use super::WriteGate;
 use super::cluster_formation::{Formation, form, warn_of_missing_members, warn_of_other_cluster};
 use super::election_timing::{SHORTEST_HEARTBEAT, SHORTEST_WAIT, VOTERS_LEASE};
+use super::force_new_cluster::{self, RecoveryRecord};
 use super::log_storage::LogStore;
 use super::network::{self, LocalNode, Peers};
 use super::network_factory::Network;
-use super::new_cluster::{self, RecoveryRecord};
 use super::options::NodeOptions;
-use super::start::identity_records::{self, NodeIdentity};
-use super::start::{self, LogAndState, StartError};
+use super::start_checks::identity_records::{self, NodeIdentity};
+use super::start_checks::{self, LogAndState, StartError};
 use super::state_machine::RaftAdapter;
 use super::types::to_membership;
 use super::{cluster_id, log_compaction};
@@ -60,12 +60,12 @@ pub(super) fn open_log(
     options: &NodeOptions,
 ) -> Result<OpenedLog, StartError> {
     let (id, applied) = (options.id, machine.applied());
-    let restore = || start::restore_command(path, machine.backend(), options);
+    let restore = || start_checks::restore_command(path, machine.backend(), options);
     let mut orphan_reason = None;
     let log_exists = options.disk.is_some() || durable::exists(path);
     if let Some(position) = applied.last_applied.filter(|_| !log_exists) {
         orphan_reason =
-            start::orphan_reason(&applied.membership.membership, options, path, &restore);
+            start_checks::orphan_reason(&applied.membership.membership, options, path, &restore);
         // Refuse to start only if the data has a cluster id. Legacy data has no id, and may be the
         // operator's only copy. On such data the node starts, but is barred.
         if let Some(why) = orphan_reason.take_if(|_| applied.cluster.is_some()) {
@@ -91,14 +91,14 @@ pub(super) fn open_log(
         // An earlier start found no log and created this one. That start may have been killed
         // before it recorded that the original log is missing, so repeat the check.
         orphan_reason =
-            start::orphan_reason(&applied.membership.membership, options, path, &restore);
+            start_checks::orphan_reason(&applied.membership.membership, options, path, &restore);
     }
     if let Some(why) = orphan_reason {
         identity_records::record_orphaned(&log, &why)?;
     }
-    start::check_identity(recorded.as_ref(), id, path)?;
+    start_checks::check_identity(recorded.as_ref(), id, path)?;
     if recorded.is_none() {
-        start::check_member(&applied.membership.membership, id, path)?;
+        start_checks::check_member(&applied.membership.membership, id, path)?;
     }
     let at_applied = match applied.last_applied {
         Some(applied) => log.read(applied.index..applied.index + 1, u64::MAX)?,
@@ -113,16 +113,16 @@ pub(super) fn open_log(
         log: path,
         restore: &restore,
     };
-    start::check(&log_and_state)?;
+    start_checks::check(&log_and_state)?;
     if let Some(applied) = applied.last_applied {
-        start::state_matches_log::check(machine, &log, applied, path, &restore)?;
+        start_checks::state_matches_log::check(machine, &log, applied, path, &restore)?;
     }
-    start::check_cluster(recorded.as_ref(), &applied, path, &restore)?;
+    start_checks::check_cluster(recorded.as_ref(), &applied, path, &restore)?;
     // A node that voted for another node is not alone, even if no entry names that node.
     let voted_for_other = log.vote().is_some_and(|vote| vote.node_id != id);
     let alone = !voted_for_other && is_alone(&log, &applied, id)?;
     Ok(OpenedLog {
-        recovery: new_cluster::recovery(&log)?,
+        recovery: force_new_cluster::recovery(&log)?,
         is_unwritten: is_unwritten(&log, &applied, machine)?,
         log,
         recorded,
@@ -192,7 +192,7 @@ fn config(options: &NodeOptions, alone: bool) -> Result<Config, StartError> {
         state_machine_channel_size: Some(1 << 17),
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // The monitor in `raft::stall` enables elections later.
+        // The monitor in `raft::disk_stall` enables elections later.
         enable_elect: false,
         // Only a node that is alone may continue to lead in its old term after a restart. Any other
         // leader may have sent entries to followers, and then lost them in a crash. In the old
@@ -353,7 +353,7 @@ async fn establish_identity(
         }
         None => {
             let membership = membership(raft).await?;
-            start::check_member(&membership, options.id, path)?;
+            start_checks::check_member(&membership, options.id, path)?;
             addresses(membership)
         }
     };
@@ -361,7 +361,7 @@ async fn establish_identity(
         node_id: options.id,
         cluster_id: match &opened.cluster {
             Some(cluster) => cluster.clone(),
-            None => start::cluster_id(&members),
+            None => start_checks::cluster_id(&members),
         },
         // If there are several members, they agree on the final id later (`cluster_id::agree`).
         provisional: opened.cluster.is_none() && members.len() > 1,

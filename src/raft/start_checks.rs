@@ -19,7 +19,7 @@ use crate::certificate::TlsError;
 use crate::config;
 use crate::exit::{Exit, cannot_listen};
 use crate::format::raft_metadata::{LogId, Membership, RecordError};
-use crate::fs::{durable, names, shell};
+use crate::fs::{durable, names, shell_quote};
 use crate::storage::log::{Bounds, LogError};
 use crate::storage::{Applied, StorageError};
 use crate::threads::NoThread;
@@ -312,9 +312,15 @@ pub(super) fn restore_command(log: &Path, backend: &str, options: &NodeOptions) 
     let configured = options.members.get(&options.id);
     let mut known = configured.into_iter().chain([&listen]);
     let peer = known.find(|address| config::is_address(address));
-    let peer = peer.map_or_else(String::new, |peer| format!(" --peer {}", shell::word(peer)));
-    let from = shell::path(&dir.join(file));
-    let (dir, old, new) = (shell::path(dir), shell::path(&old), shell::path(&new));
+    let peer = peer.map_or_else(String::new, |peer| {
+        format!(" --peer {}", shell_quote::word(peer))
+    });
+    let from = shell_quote::path(&dir.join(file));
+    let (dir, old, new) = (
+        shell_quote::path(dir),
+        shell_quote::path(&old),
+        shell_quote::path(&new),
+    );
     format!(
         "aspenctl restore --from {from} --data-dir {new} --node-id {}{peer} && mv -T {dir} {old} && \
          mv -T {new} {dir}",
@@ -414,9 +420,10 @@ fn advice_for_older_state(input: &LogAndState<'_>) -> String {
         }
         "redb" => {
             let redb = input.log.with_file_name(names::STATE_MACHINE_REDB);
-            let beside =
-                |suffix| shell::path(&durable::unused_name(names::with_suffix(&redb, suffix)));
-            let (old, new, redb) = (beside(".set-aside"), beside(".new"), shell::path(&redb));
+            let beside = |suffix| {
+                shell_quote::path(&durable::unused_name(names::with_suffix(&redb, suffix)))
+            };
+            let (old, new, redb) = (beside(".set-aside"), beside(".new"), shell_quote::path(&redb));
             format!(
                 "If you have newer data in SQLite, convert it: aspen-migrate --source \
                  NEWER/state-machine.db --target {new} --full-verify && mv -T {redb} {old} && mv \

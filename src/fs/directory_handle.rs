@@ -1,12 +1,13 @@
-//! All file access goes through an open handle of the directory and the file's name in that directory.
+//! All file access goes through an open handle of the directory and the file's name in that
+//! directory.
 //!
-//! The owner of a data directory can put a symbolic link, a pipe or another user's file under any name
-//! in it, at any moment, while root works there. So:
+//! The owner of a data directory can put a symbolic link, a pipe or another user's file under any
+//! name in it, at any moment, while root works there. So:
 //!
 //! - Every operation is relative to an open directory. A locked directory stays open until it is
-//!   unlocked ([`HeldDirectory`]). Every path in that directory is resolved through the open handle,
-//!   even if something else now has the directory's path. Any other directory is opened for one
-//!   operation.
+//!   unlocked ([`HeldDirectory`]). Every path in that directory is resolved through the open
+//!   handle, even if something else now has the directory's path. Any other directory is opened for
+//!   one operation.
 //! - A symbolic link as the last part of a path is never followed, and a data file must be a
 //!   regular file. The directory's path may contain links: `/var/lib/aspen` may be on another disk.
 //! - A file that root makes belongs to the owner of the directory.
@@ -62,7 +63,7 @@ pub(super) struct HeldDirectory {
 }
 
 impl HeldDirectory {
-    /// Opens `dir`. Until the result is dropped, all paths in `dir` are resolved through this handle.
+    /// Opens `dir`. Until the result is dropped, this handle resolves all paths in `dir`.
     #[allow(clippy::disallowed_methods)] // the path of a directory may contain links
     pub(super) fn open(dir: &Path) -> io::Result<Arc<Self>> {
         let held = Arc::new(Self {
@@ -341,7 +342,8 @@ impl<'p> DirectoryEntry<'p> {
         }
     }
 
-    /// Opens the directory of this name. Follows no link: a link may have replaced the new directory.
+    /// Opens the directory of this name. Follows no link: a link may have replaced the new
+    /// directory.
     fn open_dir(&self) -> io::Result<File> {
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         Ok(openat(self.dir(), self.name, flags, Mode::empty())?.into())

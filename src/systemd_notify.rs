@@ -97,7 +97,10 @@ impl Notify {
                 has_failed_to_send: AtomicBool::new(false),
             }))),
             Err(error) => {
-                tracing::debug!(target: "aspen::notify", "Cannot use NOTIFY_SOCKET {address:?}: {error}");
+                tracing::debug!(
+                    target: "aspen::systemd_notify",
+                    "Cannot use NOTIFY_SOCKET {address:?}: {error}"
+                );
                 Self(None)
             }
         }
@@ -230,7 +233,10 @@ impl Notify {
         if let Err(error) = sent
             && !manager.has_failed_to_send.swap(true, Ordering::Relaxed)
         {
-            tracing::debug!(target: "aspen::notify", "Cannot tell the service manager: {error}");
+            tracing::debug!(
+                target: "aspen::systemd_notify",
+                "Cannot tell the service manager: {error}"
+            );
         }
     }
 }

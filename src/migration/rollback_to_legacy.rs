@@ -26,7 +26,7 @@ use crate::format::raft_metadata::{self, LogId, RecordError};
 use crate::fs::durable;
 use crate::fs::names;
 use crate::statefile::reader::{FileRole, Source, StopScan};
-use crate::statefile::writer::legacy;
+use crate::statefile::writer::redb_v2;
 
 /// Proof that the Raft log beside a state machine, if there is one, holds no unapplied writes.
 /// It keeps the vote of that log.
@@ -167,7 +167,7 @@ fn write_log(
     source: &Source,
 ) -> Result<(), MigrationError> {
     let mut temporary = Temporary::for_copy_of(source, path)?;
-    legacy::build_log(temporary.path(), temporary.file(), records)?;
+    redb_v2::build_log(temporary.path(), temporary.file(), records)?;
     temporary.lock()?;
     durable::fsync(temporary.file(), temporary.path())?;
     temporary.publish(path, None)?;

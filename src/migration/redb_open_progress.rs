@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::backup;
 use super::progress::{Control, MigrationEvent, Phase};
-use crate::statefile::overlay::Overlay;
+use crate::statefile::read_only_overlay::Overlay;
 use crate::statefile::reader::{FileRole, Identity, LockedSource, Source, SourceError};
 use crate::threads::{self, SetOnDrop};
 

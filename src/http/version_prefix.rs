@@ -1,5 +1,6 @@
-//! `/v1`: the prefix of this version of the API, in case there is another version later. A path means
-//! the same without the prefix, so the prefix is stripped before any other code reads the path.
+//! `/v1`: the prefix of this version of the API, in case there is another version later. A path
+//! means the same without the prefix, so the prefix is stripped before any other code reads the
+//! path.
 
 use axum::http::Uri;
 use axum::http::uri::PathAndQuery;

@@ -6,7 +6,8 @@ use std::os::unix::fs::FileExt as _;
 
 use super::redb_header::MAGIC;
 
-/// The first bytes of every SQLite database (<https://sqlite.org/fileformat2.html#the_database_header>).
+/// The first bytes of every SQLite database
+/// (<https://sqlite.org/fileformat2.html#the_database_header>).
 const SQLITE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
 /// The kind of a file, detected from its first bytes.

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
-use crate::fs::shell;
+use crate::fs::shell_quote;
 use crate::migration::progress::{LogTakenOver, MigrationEvent, suggests_a_fault};
 use crate::statefile::reader::Unsortable;
 use crate::telemetry::{Chain, events, milliseconds};
@@ -16,7 +16,7 @@ fn warn_companions_left(paths: &[PathBuf], dir: &Path) {
         ASPEN_COUNT = paths.len(),
         "A SQLite database is gone, but a companion file remains. It is harmless now, but prevents \
          this node from going back to SQLite; remove it: {}",
-        shell::remove(paths)
+        shell_quote::remove(paths)
     );
 }
 

@@ -3,8 +3,8 @@
 //! This module defines, for all engines, which errors mean a lack of space and what to do about
 //! them. [`prepare`] lets the process survive limits at which the kernel would otherwise kill it.
 
-pub mod mapped_files;
 pub mod memory;
+pub mod sigbus;
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -172,14 +172,14 @@ impl TooFewFiles {
 ///   for programs that use `select`, and Aspen does not use it.
 /// - A write that reaches `ulimit -f` returns an error. By default, SIGXFSZ would kill the process.
 /// - A thread that writes to a mapped file waits until there is space. By default, SIGBUS would
-///   kill the process: see [`mapped_files`].
+///   kill the process: see [`sigbus`].
 ///
 /// # Errors
 /// When the limit of open files is still below [`MIN_OPEN_FILES`].
 pub fn prepare() -> Result<(), TooFewFiles> {
     // If a handler cannot be installed or a limit cannot be raised, the default behaviour remains.
     let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());
-    mapped_files::handle_sigbus();
+    sigbus::handle_sigbus();
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
         return Ok(());
     };

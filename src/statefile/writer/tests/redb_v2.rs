@@ -5,8 +5,8 @@ use std::sync::atomic::AtomicBool;
 use redb2::TableDefinition;
 
 use super::{Found, WrittenCopy, control, found, metadata};
-use crate::format::tables;
-use crate::statefile::writer::legacy::{build, verify};
+use crate::format::redb_tables;
+use crate::statefile::writer::redb_v2::{build, verify};
 
 type Pairs<'a> = redb2::Table<'a, &'static str, &'static str>;
 type Records<'a> = redb2::Table<'a, &'static str, &'static [u8]>;
@@ -19,9 +19,11 @@ fn verified(change: Change) -> Found {
     let database = redb2::Database::open(&copy.path).unwrap();
     let write = database.begin_write().unwrap();
     change(
-        &mut write.open_table(TableDefinition::new(tables::KV)).unwrap(),
         &mut write
-            .open_table(TableDefinition::new(tables::META))
+            .open_table(TableDefinition::new(redb_tables::KV))
+            .unwrap(),
+        &mut write
+            .open_table(TableDefinition::new(redb_tables::META))
             .unwrap(),
     );
     write.commit().unwrap();

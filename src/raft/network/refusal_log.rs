@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::telemetry::events;
-use crate::telemetry::log_limit::{LogDecision, RateLimit, ReasonLimit};
+use crate::telemetry::rate_limit::{LogDecision, RateLimit, ReasonLimit};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 /// The minimum interval between two summary lines.
@@ -83,7 +83,7 @@ impl RefusalLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::log_limit::MAX_LINES_PER_SUBJECT;
+    use crate::telemetry::rate_limit::MAX_LINES_PER_SUBJECT;
 
     /// Regression: a peer with an expired certificate was logged once a second for as long as it
     /// tried, because the text of the refusal contains the time.

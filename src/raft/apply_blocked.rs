@@ -6,7 +6,7 @@
 //! before they enter the log: at once if the disk is full, or when a lock has lasted for
 //! [`LOCK_TIME`].
 //!
-//! [`ApplyCondition`] also holds whether the disk hangs; the module `stall` observes that.
+//! [`ApplyCondition`] also holds whether the disk hangs; the module `disk_stall` observes that.
 
 use std::fmt;
 use std::io;
@@ -54,7 +54,7 @@ impl LockReport {
     }
 }
 
-/// Counts the operations that a thread has received and completed, for `stall`.
+/// Counts the operations that a thread has received and completed, for `disk_stall`.
 #[derive(Default)]
 pub(super) struct WorkCounter {
     asked: AtomicU64,
@@ -123,12 +123,12 @@ impl ApplyCondition {
         self.space.reason()
     }
 
-    /// What the monitor in `stall` observed last.
+    /// What the monitor in `disk_stall` observed last.
     pub(super) fn disk_progress(&self) -> DiskProgress {
         self.disk_progress.borrow().clone()
     }
 
-    /// Records what the monitor in `stall` has observed.
+    /// Records what the monitor in `disk_stall` has observed.
     pub(super) fn update_disk_progress(&self, change: impl FnOnce(&mut DiskProgress)) {
         self.disk_progress.send_if_modified(|disk_progress| {
             let previous = disk_progress.clone();

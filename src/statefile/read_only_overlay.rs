@@ -21,7 +21,7 @@ use parking_lot::RwLock;
 use crate::format::redb_header::{Header, Layout};
 use crate::format::redb_tree;
 use crate::fs::durable;
-use crate::resources::memory;
+use crate::system_resources::memory;
 
 /// redb's page size.
 const PAGE: u64 = 4096;

@@ -4,7 +4,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use super::directory::open_directory;
+use super::directory_handle::open_directory;
 use super::durable::parent;
 
 /// `path` as one word of a command line. Bytes that are not UTF-8 are replaced, so such a path

@@ -14,7 +14,7 @@
 //!   durable.
 //! - A stall is logged when it begins and when it ends. It ends when nothing has hung for
 //!   [`RECOVERY_TIMEOUTS`] stall timeouts. So a series of slow syncs is logged as one stall. Full
-//!   disks and locks are logged where they are detected (`full_disk_and_locks`).
+//!   disks and locks are logged where they are detected (`apply_blocked`).
 //! - Two other problems are only reported: syncs that are too slow for an election
 //!   (`vote_durability`), and slow reads. The node counts as not ready, but it keeps its leadership
 //!   and still accepts writes. Slow reads do not prove a fault: even a healthy disk may need
@@ -30,9 +30,9 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
-use super::context::Context;
-use super::full_disk_and_locks::{SlowDisk, Stall};
+use super::apply_blocked::{SlowDisk, Stall};
 use super::leadership_transfer::{is_leader, transfer_time, try_transfer};
+use super::shared_handles::Context;
 use super::vote_durability::Votes;
 use super::vote_lease::VoteLease;
 use crate::storage::Work;

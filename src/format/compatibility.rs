@@ -9,8 +9,8 @@
 //! written only once the cluster has reached the level that introduced it. The level never
 //! decreases. A release that does not know the level refuses the data.
 
-/// The lowest and the highest version of the peer protocol ([`peer`](super::peer)) that this release
-/// speaks. 0.1.0 spoke 1, without TLS, and no other.
+/// The lowest and the highest version of the peer protocol ([`peer`](super::peer)) that this
+/// release speaks. 0.1.0 spoke 1, without TLS, and no other.
 const PROTOCOLS: [u32; 2] = [2, 3];
 
 /// The highest feature level that this release reads. A cluster begins at level 0.
@@ -36,8 +36,8 @@ pub fn common_protocol(theirs: [u32; 2]) -> Option<u32> {
     (highest >= ours[0].max(theirs[0])).then_some(highest)
 }
 
-/// For tests: how many releases ahead this process pretends to be (`ASPEN_TEST_RELEASES_AHEAD`). Only
-/// the version numbers change.
+/// For tests: how many releases ahead this process pretends to be (`ASPEN_TEST_RELEASES_AHEAD`).
+/// Only the version numbers change.
 fn releases_ahead() -> u32 {
     #[cfg(debug_assertions)]
     if let Some(ahead) = std::env::var("ASPEN_TEST_RELEASES_AHEAD")

@@ -14,15 +14,15 @@ pub(super) const ROWS_PER_REPORT: u64 = 10_000;
 macro_rules! functions {
     ($redb:ident, $newest:path $(, $try:tt)?) => {
         pub(super) const KV: $redb::TableDefinition<'_, &str, &str> =
-            $redb::TableDefinition::new($crate::format::tables::KV);
+            $redb::TableDefinition::new($crate::format::redb_tables::KV);
         pub(super) const META: $redb::TableDefinition<'_, &str, &[u8]> =
-            $redb::TableDefinition::new($crate::format::tables::META);
+            $redb::TableDefinition::new($crate::format::redb_tables::META);
         const SNAPSHOTS: $redb::TableDefinition<'_, &str, &[u8]> =
-            $redb::TableDefinition::new($crate::format::tables::SNAPSHOTS);
+            $redb::TableDefinition::new($crate::format::redb_tables::SNAPSHOTS);
         pub(super) const RAFT_LOG: $redb::TableDefinition<'_, u64, &[u8]> =
-            $redb::TableDefinition::new($crate::format::tables::RAFT_LOG);
+            $redb::TableDefinition::new($crate::format::redb_tables::RAFT_LOG);
         pub(super) const RAFT_META: $redb::TableDefinition<'_, &str, &[u8]> =
-            $redb::TableDefinition::new($crate::format::tables::RAFT_META);
+            $redb::TableDefinition::new($crate::format::redb_tables::RAFT_META);
 
         /// Runs `work`, and adds `operation` and `path` to its redb error.
         pub(super) fn with_context<T>(
@@ -43,7 +43,7 @@ macro_rules! functions {
         pub(super) fn open(file: &File) -> Result<$redb::Database, $redb::Error> {
             let file = $redb::backends::FileBackend::new(file.try_clone()?)?;
             Ok($redb::Builder::new()
-                .set_cache_size(super::redb_file::CACHE_BYTES)
+                .set_cache_size(super::redb_common::CACHE_BYTES)
                 .create_with_backend(file)?)
         }
 
@@ -110,7 +110,7 @@ macro_rules! functions {
             let mut table = write.open_table(KV)?;
             let mut bytes = 0;
             let mut more = true;
-            while bytes < super::redb_file::TRANSACTION_BYTES {
+            while bytes < super::redb_common::TRANSACTION_BYTES {
                 more = feed.advance();
                 let Some((key, value)) = feed.row().filter(|_| more) else {
                     break;
@@ -165,7 +165,7 @@ macro_rules! functions {
                     let (key, value) = row?;
                     digester.row(key.value().as_bytes(), value.value().as_bytes());
                     done += 1;
-                    if done.is_multiple_of(super::redb_file::ROWS_PER_REPORT) {
+                    if done.is_multiple_of(super::redb_common::ROWS_PER_REPORT) {
                         if control.stopped() {
                             break;
                         }

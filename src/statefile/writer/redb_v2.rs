@@ -16,11 +16,11 @@ use redb2::ReadableTable as _;
 
 use super::{Expected, Records, TargetError, compare_records};
 use crate::format::raft_metadata;
-use crate::statefile::copy_control::{CopyControl, VerifiedPart};
 use crate::statefile::copy_rows::Feed;
+use crate::statefile::progress_and_cancel::{CopyControl, VerifiedPart};
 use crate::statefile::reader::Metadata;
 
-super::redb_file::functions!(redb2, to_newest_error);
+super::redb_common::functions!(redb2, to_newest_error);
 
 /// Converts an error of redb 2. An I/O error stays an I/O error; any other becomes `Corrupted`.
 fn to_newest_error(error: redb2::Error) -> redb::Error {

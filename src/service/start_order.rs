@@ -1,0 +1,337 @@
+//! The order in which a node starts, serves and stops.
+//!
+//! 1. Load the configuration; set up the text log.
+//! 2. Take the data-directory lock.
+//! 3. Bind the HTTP listener; until the node is ready, `/health` answers 503 with progress.
+//! 4. Migrate what has to be migrated.
+//! 5. Open storage.
+//! 6. Start consensus, which replays the Raft log; send `READY=1`.
+//! 7. Until a signal to stop: reload on SIGHUP, ping the watchdog.
+//! 8. `STOPPING=1`, hand leadership over, finish requests, close storage, exit 0.
+//!
+//! A signal to stop during step 4 stops the migration, and the exit is clean. The data is then
+//! unchanged, unless the migration had passed its commit point. Until the node is ready, a signal
+//! to stop ends the process within 2 s, whatever it is waiting for.
+//!
+//! The event loop never blocks: migration and storage work happen on other threads, so that the
+//! service manager's watchdog can distinguish a hang from work. From step 1 to 6 the start's own
+//! watchdog checks for progress (`start_watchdog`).
+
+use std::io::Write as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+
+use super::error::NodeError;
+use super::log_replay::{self, ReplayProgress};
+use super::reload::{self, Configuration};
+use super::signals::{Signal, Signals};
+use super::start_watchdog::StartWatchdog;
+use super::{Lifecycle, NodeArguments, manual_start, stop};
+use crate::blocking_pool::{MAX_THREADS, blocking};
+use crate::config::ConfigError;
+use crate::config::settings::Backend;
+use crate::exit::Exit;
+use crate::fs::durable;
+use crate::fs::lock::LockedDir;
+use crate::fs::names::DataDir;
+use crate::http::{self, ListenerAccess, NodePhase, TlsError};
+use crate::raft::{self, Node};
+use crate::storage::{self, StateMachine, StorageError};
+use crate::system_resources;
+use crate::systemd_notify::Notify;
+use crate::telemetry::{self, Chain, TelemetryError, events};
+use crate::threads;
+
+/// The number of threads that a node needs in addition to those of the event loop. They receive
+/// signals, write the text log and the Raft log, apply entries, run checkpoints, and wait for the
+/// disk. A migration needs the same number.
+const OTHER_THREADS: usize = 9;
+
+/// Runs a node until a stop is requested, and returns the exit code.
+#[must_use]
+pub fn run(arguments: &NodeArguments) -> Exit {
+    let notify = Notify::from_env();
+    // Flushes the text log even if this thread panics.
+    let _flush = telemetry::FlushOnDrop;
+    let exit = start(arguments, &notify).unwrap_or_else(|(error, exit)| {
+        // Logging is not set up yet, so print to standard error.
+        telemetry::print_failure("aspen-node", error.as_ref());
+        notify.failed(&format!("Failed: {}", Chain(error.as_ref())));
+        exit
+    });
+    notify.finish();
+    exit
+}
+
+/// An error from before logging is set up, and its exit code.
+type EarlyFailure = (Box<dyn std::error::Error>, Exit);
+
+/// Steps 1 to 8. Returns an error only before logging is set up; later errors are logged.
+fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailure> {
+    system_resources::prepare().map_err(|error| (error.into(), error.exit()))?;
+    let watchdog = StartWatchdog::start(notify).map_err(|error| (error.into(), Exit::Io))?;
+    let loaded = arguments.load().map_err(early_failure(ConfigError::exit))?;
+    let (access, warnings) =
+        ListenerAccess::new(&loaded.settings.http).map_err(early_failure(TlsError::exit))?;
+    if arguments.check_config {
+        let peer_warnings = match loaded.settings.cluster.protection() {
+            Some(protection) => raft::check_protection(loaded.settings.node.id, &protection)
+                .map_err(early_failure(TlsError::exit))?,
+            None => Vec::new(),
+        };
+        let warnings = warnings.iter().chain(&peer_warnings);
+        let warnings = warnings.map(|warning| format!("# Warning: {warning}\n"));
+        let report = loaded.report() + &warnings.collect::<String>();
+        // It is not an error if the reader has closed the pipe.
+        let _ = std::io::stdout().write_all(report.as_bytes());
+        return Ok(Exit::Ok);
+    }
+    manual_start::require_data_of_service(&loaded).map_err(early_failure(NodeError::exit))?;
+    watchdog.step("log");
+    let log = telemetry::init(&loaded.settings.log).map_err(early_failure(TelemetryError::exit))?;
+    let dir = DataDir::new(loaded.settings.node.data_dir.clone());
+    reload::warn_of_certificate(&loaded.settings.http, &warnings);
+    let configuration = Configuration {
+        arguments: arguments.clone(),
+        file_had_values: Mutex::new(loaded.has_file_values()),
+        loaded,
+        access,
+        log,
+    };
+    let mut lifecycle = Lifecycle::new(configuration, notify.clone(), watchdog);
+    Ok(match lifecycle.run(&dir) {
+        Ok(()) => Exit::Ok,
+        Err(error) => {
+            let (exit, message_id) = (error.exit(), error.message_id());
+            tracing::error!(
+                MESSAGE_ID = message_id,
+                ASPEN_EXIT = exit.code(),
+                ASPEN_DATA_DIR = %dir.path().display(),
+                ASPEN_SOURCE = %error.source_path().unwrap_or(&dir.redb()).display(),
+                ASPEN_PHASE = lifecycle.failed_in,
+                "{}",
+                Chain(&error)
+            );
+            notify.failed(&format!("Failed: {}", Chain(&error)));
+            exit
+        }
+    })
+}
+
+fn early_failure<E: std::error::Error + 'static>(
+    exit: fn(&E) -> Exit,
+) -> impl Fn(E) -> EarlyFailure {
+    move |error| {
+        let exit = exit(&error);
+        (error.into(), exit)
+    }
+}
+
+impl Lifecycle {
+    fn run(&mut self, dir: &DataDir) -> Result<(), NodeError> {
+        self.log_startup();
+        self.notify.status("Starting");
+        threads::require(workers() + OTHER_THREADS)?;
+        let signals = Signals::listen().map_err(system_error("listen for signals"))?;
+        system_resources::sigbus::end_waits_on_sigterm();
+        self.watchdog.step("lock");
+        durable::create_dir(dir.path()).map_err(NodeError::DataDir)?;
+        let locked = Arc::new(LockedDir::take(dir.clone(), "aspen-node")?);
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(workers())
+            .max_blocking_threads(MAX_THREADS)
+            .thread_name("event-loop")
+            .enable_io()
+            .enable_time()
+            .build()
+            .map_err(system_error("start the event loop"))?;
+        let result = runtime.block_on(self.listen_and_serve(&locked, signals));
+        // A client that keeps its connection open must not keep the process alive.
+        runtime.shutdown_timeout(Duration::from_secs(1));
+        result
+    }
+
+    fn log_startup(&self) {
+        let settings = self.settings();
+        tracing::info!(
+            MESSAGE_ID = events::NODE_STARTING,
+            ASPEN_VERSION = env!("CARGO_PKG_VERSION"),
+            ASPEN_NODE_ID = settings.node.id,
+            ASPEN_DATA_DIR = %settings.node.data_dir.display(),
+            "Aspen {} starts as node {} with its data in {}",
+            env!("CARGO_PKG_VERSION"),
+            settings.node.id,
+            settings.node.data_dir.display(),
+        );
+        let loaded = &self.configuration.loaded;
+        for contradiction in loaded.contradictions() {
+            tracing::warn!(
+                MESSAGE_ID = events::CONFIG_CONTRADICTION,
+                ASPEN_SETTING = contradiction.key,
+                ASPEN_CONFIG = loaded.file.as_ref().map(|file| file.display().to_string()),
+                "Configuration: {contradiction}"
+            );
+        }
+    }
+
+    /// Steps 3 to 8.
+    async fn listen_and_serve(
+        &mut self,
+        locked: &Arc<LockedDir>,
+        mut signals: Signals,
+    ) -> Result<(), NodeError> {
+        let address = self.settings().http.listen;
+        let listen_error = |source| NodeError::Listen { address, source };
+        let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+        let address = listener.local_addr().map_err(listen_error)?;
+        let (drain, draining) = oneshot::channel::<()>();
+        let mut server = tokio::spawn(http::serve(
+            listener,
+            self.app_state.clone(),
+            self.configuration.access.clone(),
+            self.settings().cluster.pool_descriptors(),
+            async {
+                // A drain request and a dropped sender both mean stop.
+                let _ = draining.await;
+            },
+        ));
+
+        let served = self
+            .start_and_serve(locked, address, &mut signals, &mut server)
+            .await;
+        let draining_since = Instant::now();
+        self.app_state.set(match &served {
+            Ok(Some(node)) => NodePhase::Draining(node.clone()),
+            Ok(None) | Err(_) => NodePhase::Stopping,
+        });
+        let Some(node) = served? else {
+            return Ok(());
+        };
+        stop::stop(node, drain, server).await?;
+        let milliseconds = telemetry::milliseconds(draining_since.elapsed());
+        tracing::info!(
+            MESSAGE_ID = events::NODE_STOPPED,
+            ASPEN_DURATION_MS = milliseconds,
+            "Stopped in {milliseconds} ms"
+        );
+        Ok(())
+    }
+
+    /// Steps 4 to 7. Returns the node to stop; `None` after a signal to stop during the start.
+    async fn start_and_serve(
+        &mut self,
+        locked: &Arc<LockedDir>,
+        address: std::net::SocketAddr,
+        signals: &mut Signals,
+        server: &mut tokio::task::JoinHandle<std::io::Result<()>>,
+    ) -> Result<Option<Node>, NodeError> {
+        let Some(prepared) = self.migrate(locked, signals).await? else {
+            return Ok(None);
+        };
+        if let Some(record) = &prepared.record {
+            self.app_state.set_migration(record.clone());
+        }
+        self.app_state
+            .set_backup_kind(self.settings().migration.backup);
+        let members = self.settings().cluster.initial_members.iter();
+        let addresses = members.map(|(id, member)| (*id, member.http.clone()));
+        self.app_state.set_addresses(addresses.collect());
+        let pool_size = self.settings().cluster.sqlite.pool_size;
+        self.watchdog.step("open");
+        let opened = blocking(move || {
+            let state_machine = storage::open(&prepared, pool_size)?;
+            let last_applied = state_machine.applied().last_applied;
+            Ok::<_, StorageError>((state_machine, last_applied))
+        });
+        let (state_machine, last_applied) = opened.await.map_err(|_| NodeError::Bug)??;
+        let backend = state_machine.backend();
+        events::storage_initialized(backend);
+        events::state_machine_loaded(last_applied.map(|id| id.index));
+        if self.settings().cluster.storage_backend == Backend::Redb {
+            tracing::warn!(
+                MESSAGE_ID = events::BACKEND_DEPRECATED,
+                ASPEN_SOURCE = %locked.dir().redb().display(),
+                "The redb backend is deprecated; set storage_backend = \"sqlite\" and restart to migrate"
+            );
+        }
+        let Some(node) = self
+            .start_consensus(locked.dir(), Arc::clone(&state_machine), signals)
+            .await?
+        else {
+            return Ok(None);
+        };
+        signals.mark_serving();
+        self.watchdog.end();
+        self.app_state.set(NodePhase::Serving(node.clone()));
+        let milliseconds = telemetry::milliseconds(self.began.elapsed());
+        let scheme = self.configuration.access.scheme();
+        tracing::info!(
+            MESSAGE_ID = events::NODE_READY,
+            ASPEN_STORAGE = backend,
+            ASPEN_HTTP_LISTEN = %address,
+            ASPEN_DURATION_MS = milliseconds,
+            "Ready after {milliseconds} ms: {backend} on {scheme}://{address}"
+        );
+        let ready = format!("Ready: {backend} on {scheme}://{address}");
+        // Flush the text log before `READY=1`. An error here is a panic, which is logged already.
+        let _ = blocking(telemetry::flush_unless_stuck).await;
+        self.notify.ready(&ready);
+        // Log rotation sends SIGHUP only to nodes that are ready. This start may have taken hours
+        // and missed a rotation, so reopen the log file now.
+        let configuration = Arc::clone(&self.configuration);
+        let _ = blocking(move || configuration.reopen_log()).await;
+        self.serve_until_stopped(locked, &ready, (&node, &state_machine), signals, server)
+            .await?;
+        Ok(Some(node))
+    }
+
+    /// Starts consensus, which replays the entries that the state machine lost in a crash. Returns
+    /// `None` after a signal to stop.
+    async fn start_consensus(
+        &self,
+        dir: &DataDir,
+        state_machine: Arc<dyn StateMachine>,
+        signals: &mut Signals,
+    ) -> Result<Option<Node>, NodeError> {
+        let options = self.node_options();
+        let mut progress = ReplayProgress::new(self, Arc::clone(&state_machine), &options);
+        let mut polls = tokio::time::interval(log_replay::INTERVAL);
+        let mut starting = std::pin::pin!(Node::start(dir, Arc::clone(&state_machine), options));
+        let result = loop {
+            tokio::select! {
+                started = &mut starting => break started.map(Some),
+                _ = polls.tick() => progress.report_progress(),
+                signal = signals.next() => match signal {
+                    Signal::Stop(cause) => {
+                        self.begin_stop(cause);
+                        break Ok(None);
+                    }
+                    Signal::Reload => self.reload(),
+                },
+            }
+        };
+        if let Ok(Some(node)) = result {
+            return Ok(Some(node));
+        }
+        let closed = blocking(move || state_machine.close()).await;
+        // An error of the start is more informative than an error from closing the files.
+        result?;
+        closed.map_err(|_| NodeError::Bug)??;
+        Ok(None)
+    }
+}
+
+fn system_error(operation: &'static str) -> impl Fn(std::io::Error) -> NodeError {
+    move |source| NodeError::System { operation, source }
+}
+
+/// The number of threads of the event loop: half the processors. The Raft log, the state machine
+/// and the kernel's network stack need the other half, and idle threads that poll for work take
+/// time from busy ones.
+fn workers() -> usize {
+    std::thread::available_parallelism().map_or(1, |processors| processors.get().div_ceil(2))
+}
