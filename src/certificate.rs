@@ -1,5 +1,5 @@
 //! Reads certificates and keys for TLS from PEM files. Both listeners use this module; each builds
-//! its own TLS configuration from the result, and from [`crypto_provider`].
+//! its own TLS configuration from the result, and from `crypto_provider`.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -11,8 +11,8 @@ use super::entry::{Change, Plain, Request};
 /// Maximum bytes of a key to be written. Even when percent-encoded (3 bytes for each byte), the key
 /// fits in the head of an HTTP request. Keys of legacy data may be longer and can be read.
 pub const MAX_KEY_BYTES: usize = 4 << 10;
-/// Maximum bytes of a value to be written. Values of several megabytes are in use; each is in memory
-/// several times on its way through the log, the state machine and the response.
+/// Maximum bytes of a value to be written. Values of several megabytes are in use; each is in
+/// memory several times on its way through the log, the state machine and the response.
 pub const MAX_VALUE_BYTES: usize = 8 << 20;
 /// Maximum keys in a batch: one transaction applies this many without delaying other transactions.
 pub const MAX_BATCH_KEYS: usize = 1024;

@@ -302,8 +302,8 @@ impl Header {
 
     /// The commit that a reader of this file must see:
     ///
-    /// - In a file that was not closed, the newer one whose checksum is valid. A process may have died
-    ///   after it wrote a commit and before it changed the primary flag.
+    /// - In a file that was not closed, the newer one whose checksum is valid. A process may have
+    ///   died after it wrote a commit and before it changed the primary flag.
     /// - In a file that was closed cleanly, and after a two-phase commit, the one that the primary
     ///   flag names, as in redb. No checksum protects the flag. So a newer commit with different
     ///   data is an error: most likely a bit has flipped. A newer commit is not an error if it has

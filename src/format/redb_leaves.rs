@@ -1,8 +1,9 @@
 //! The leaves of one table of a redb file, read in the order of the file.
 //!
-//! redb returns rows in key order, and on disk their pages lie anywhere. Reading them one by one is 15
-//! to 100 times slower than reading the file in sequence. So the walk over the branches (`redb_tree`)
-//! records where all leaves of a table are, and the leaves are then read in file order.
+//! redb returns rows in key order, and on disk their pages lie anywhere. Reading them one by one is
+//! 15 to 100 times slower than reading the file in sequence. So the walk over the branches
+//! (`redb_tree`) records where all leaves of a table are, and the leaves are then read in file
+//! order.
 //!
 //! The checksum of each leaf is in its parent. To remember 16 bytes for each leaf would take
 //! gigabytes for a large file. So only a sum is kept, to which each leaf adds a hash of its
@@ -150,9 +151,9 @@ impl Leaves {
         self.bytes += leaf.length;
     }
 
-    /// Passes every leaf to `sink`, in file order. Returns whether the leaves match the checksums in
-    /// their parents. If not, none of the leaves may be used. Also returns false, without reading,
-    /// if [`has_oversized`](Self::has_oversized).
+    /// Passes every leaf to `sink`, in file order. Returns whether the leaves match the checksums
+    /// in their parents. If not, none of the leaves may be used. Also returns false, without
+    /// reading, if [`has_oversized`](Self::has_oversized).
     ///
     /// # Errors
     /// When the file cannot be read, or `sink` fails.
@@ -219,7 +220,8 @@ impl Leaves {
     }
 }
 
-/// A leaf's contribution to the sum. It includes the offset, so that two swapped leaves are detected.
+/// A leaf's contribution to the sum. It includes the offset, so that two swapped leaves are
+/// detected.
 fn leaf_hash(at: u64, length: u64, checksum: u128) -> u128 {
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&at.to_le_bytes());

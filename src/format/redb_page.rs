@@ -102,8 +102,8 @@ impl PageSet {
     }
 }
 
-/// The part of a page that its checksum covers, or `None` if the page is malformed and so cannot be the
-/// one that its parent refers to.
+/// The part of a page that its checksum covers, or `None` if the page is malformed and so cannot be
+/// the one that its parent refers to.
 pub(super) fn checksummed_part(page: &[u8], tree: Tree) -> Option<&[u8]> {
     let last = count(page).checked_sub(1)?;
     let end = match *page.first()? {

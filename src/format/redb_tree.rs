@@ -3,8 +3,8 @@
 //!
 //! A valid checksum shows that a page is as it was written, not that it makes sense. redb follows a
 //! tree by recursion. Release 2.6.4 does so without a limit: a tree of valid pages that is 60,000
-//! levels deep overflows its stack. A tree of 60 levels, in which each branch refers to the same child
-//! twice, keeps redb busy for ever. So an untrusted file is walked here first.
+//! levels deep overflows its stack. A tree of 60 levels, in which each branch refers to the same
+//! child twice, keeps redb busy for ever. So an untrusted file is walked here first.
 //!
 //! Invariants: no recursion; no page is visited twice, so that the time is
 //! bounded by the length of the file; no path has more than [`MAX_DEPTH`] pages;
@@ -29,8 +29,8 @@ use super::redb_page::{
     checksummed_part, count, key, read_checksum, read_u64, value,
 };
 
-/// Maximum number of pages between a root and a leaf, both included. redb 4.6.0 has the same limit. A
-/// branch has two children at least, so no tree that redb makes comes near it.
+/// Maximum number of pages between a root and a leaf, both included. redb 4.6.0 has the same limit.
+/// A branch has two children at least, so no tree that redb makes comes near it.
 pub const MAX_DEPTH: u8 = 128;
 
 /// The longest page in a file that Aspen made. A longer page would hold a row of more than 1 GiB.
@@ -179,8 +179,8 @@ pub fn longest_child(page: &[u8]) -> u64 {
 }
 
 /// Walks everything except the leaves of the user's table `name`, and returns where
-/// these are. They are not verified until [`Leaves::read`] has read them all. `prefetch` receives the
-/// offset and the length of branches that will be read soon.
+/// these are. They are not verified until [`Leaves::read`] has read them all. `prefetch` receives
+/// the offset and the length of branches that will be read soon.
 ///
 /// # Errors
 /// As [`walk`], and when a page does not match its checksum.

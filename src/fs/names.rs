@@ -129,8 +129,8 @@ pub fn with_companions(database: &Path) -> [PathBuf; 4] {
     [database.to_owned(), wal, shm, journal]
 }
 
-/// Suffix of a file that Aspen is still making. No other program uses the suffix, so a file that has it
-/// after a crash may be removed.
+/// Suffix of a file that Aspen is still making. No other program uses the suffix, so a file that
+/// has it after a crash may be removed.
 pub const TEMPORARY: &str = ".aspen-tmp";
 
 /// The name under which `path` is made before it is renamed into place.

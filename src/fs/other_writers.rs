@@ -12,8 +12,9 @@ use super::attributes_and_quota::is_on_network_fs;
 /// process opens the file (`asm-generic/fcntl.h`).
 const F_SETSIG: c_int = 10;
 
-/// Whether another descriptor has the file open for writing, in any process; `file` must be open for
-/// reading only. SQLite's locks do not show this: a connection holds no lock before its first read.
+/// Whether another descriptor has the file open for writing, in any process; `file` must be open
+/// for reading only. SQLite's locks do not show this: a connection holds no lock before its first
+/// read.
 ///
 /// False if this process may not take a lease: the file is another user's, or the file system has
 /// no leases. Also false on a network file system, which refuses leases for other reasons, too.
@@ -27,8 +28,8 @@ pub fn is_written_elsewhere(file: &File) -> bool {
 
 fn set_lease(file: &File, lease: c_int) -> nix::Result<()> {
     let file = file.as_raw_fd();
-    // SAFETY: plain system calls on an open descriptor. If a process opens the file while the lease is
-    // held, the kernel sends a signal. The default, SIGIO, would end this process, so SIGURG is
+    // SAFETY: plain system calls on an open descriptor. If a process opens the file while the lease
+    // is held, the kernel sends a signal. The default, SIGIO, would end this process, so SIGURG is
     // chosen, which is ignored by default.
     Errno::result(unsafe {
         fcntl(file, F_SETSIG, SIGURG);

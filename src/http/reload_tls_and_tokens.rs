@@ -45,8 +45,8 @@ impl ListenerAccess {
     /// [`Settings::changes_that_need_a_restart`](crate::config::Settings::changes_that_need_a_restart).
     ///
     /// # Errors
-    /// When the certificate or its key cannot be used; the current certificate then stays in use, and
-    /// the other settings are applied.
+    /// When the certificate or its key cannot be used; the current certificate then stays in use,
+    /// and the other settings are applied.
     pub fn reload(&self, settings: &HttpSettings) -> Result<Vec<String>, TlsError> {
         self.set_tokens_and_limit(settings);
         match (&self.0.tls, settings.tls()) {

@@ -205,7 +205,7 @@ mod tests {
             stop: std::sync::Arc::default(),
         };
         let writes_line = || {
-            let record = history::tests::record();
+            let record = history::sample_record();
             finish(&dir, &dir.sqlite(), record, &options, &control);
             dir.history().exists()
         };

@@ -234,22 +234,25 @@ pub enum HistoryError {
     Write(#[from] DurableError),
 }
 
+/// A record for the tests of this module and of `finish`.
 #[cfg(test)]
-pub(super) mod tests {
+#[allow(clippy::unwrap_used)]
+pub(super) fn sample_record() -> Record {
+    serde_json::from_value(serde_json::json!({
+        "id": "1", "program": "aspen-migrate 0.1.0", "uid": 0, "host": "h",
+        "started_at": "2026-01-01T00:00:00Z", "completed_at": "2026-01-01T00:00:01Z",
+        "from": "redb", "to": "sqlite", "source": "R", "source_bytes": 4096,
+        "source_fingerprint": "f", "source_closed_cleanly": true, "target": "S",
+        "keys": 0, "checksum": "0", "verified": "full", "last_applied": null,
+        "seconds": Seconds::default(),
+    }))
+    .unwrap()
+}
+
+#[cfg(test)]
+mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-
-    pub(in crate::migration) fn record() -> Record {
-        serde_json::from_value(serde_json::json!({
-            "id": "1", "program": "aspen-migrate 0.1.0", "uid": 0, "host": "h",
-            "started_at": "2026-01-01T00:00:00Z", "completed_at": "2026-01-01T00:00:01Z",
-            "from": "redb", "to": "sqlite", "source": "R", "source_bytes": 4096,
-            "source_fingerprint": "f", "source_closed_cleanly": true, "target": "S",
-            "keys": 0, "checksum": "0", "verified": "full", "last_applied": null,
-            "seconds": Seconds::default(),
-        }))
-        .unwrap()
-    }
 
     #[test]
     fn a_record_is_in_the_file_itself_though_another_program_has_it_open() {
@@ -265,7 +268,7 @@ pub(super) mod tests {
         };
         let other = Connection::open(&copy).unwrap();
         assert_eq!(count(&other).unwrap(), 0);
-        store(&connection, &record()).unwrap();
+        store(&connection, &sample_record()).unwrap();
         connection.close().unwrap();
         // Like the rename, this takes the database without its companions.
         std::fs::copy(&copy, &alone).unwrap();
@@ -279,7 +282,7 @@ pub(super) mod tests {
         let older = "{\"id\":\"older\"}\n".repeat(20_000);
         assert!(older.len() as u64 > HISTORY_TAIL_BYTES);
         std::fs::write(&history, &older).unwrap();
-        let record = record();
+        let record = sample_record();
         assert!(append_once(&history, &record).unwrap());
         assert!(!append_once(&history, &record).unwrap());
         let text = std::fs::read_to_string(&history).unwrap();

@@ -34,9 +34,9 @@ pub trait CopyObserver: Sync {
 }
 
 /// For copies without progress reporting.
-struct NoObserver;
+struct NoCopyObserver;
 
-impl CopyObserver for NoObserver {
+impl CopyObserver for NoCopyObserver {
     fn copying(&self, _: u64, _: u64) {}
     fn verifying(&self, _: u64, _: u64) {}
     fn verified(&self, _: VerifiedPart) {}
@@ -55,7 +55,7 @@ impl CopyControl<'_> {
     #[must_use]
     pub fn unwatched(stop: &Arc<AtomicBool>) -> CopyControl<'static> {
         CopyControl {
-            observer: &NoObserver,
+            observer: &NoCopyObserver,
             stop: Arc::clone(stop),
         }
     }

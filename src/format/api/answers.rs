@@ -210,8 +210,8 @@ pub(crate) struct Recovery {
     pub(crate) missing: String,
 }
 
-/// A member of the cluster. Only the leader knows `lag`, `last_heard_ms` and `reachable`: `/status` of
-/// other nodes has null there.
+/// A member of the cluster. Only the leader knows `lag`, `last_heard_ms` and `reachable`: `/status`
+/// of other nodes has null there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Member {
     /// Its `node.id`.
@@ -225,7 +225,8 @@ pub struct Member {
     /// Whether it votes; a learner does not.
     #[serde(alias = "role", deserialize_with = "is_voter")]
     pub voter: bool,
-    /// Replication lag: number of entries in the leader's Raft log that this member does not have yet.
+    /// Replication lag: number of entries in the leader's Raft log that this member does not have
+    /// yet.
     #[schema(required)]
     pub lag: Option<u64>,
     /// Milliseconds since the member last answered the leader; null if it never did.
@@ -235,8 +236,8 @@ pub struct Member {
     /// Whether the member has answered the leader within the last election timeout.
     #[schema(required)]
     pub reachable: Option<bool>,
-    /// The version of the peer protocol that this node and the member speak. Only in `/status`, and only
-    /// while this node has a connection to it.
+    /// The version of the peer protocol that this node and the member speak. Only in `/status`, and
+    /// only while this node has a connection to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<u32>,
     /// Only in `/admin/members`, and only if the member answers.

@@ -156,7 +156,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for CappedList<T> {
     }
 }
 
-/// A struct that must be written as an object. By default, serde also accepts an array of its fields.
+/// A struct that must be written as an object. By default, serde also accepts an array of its
+/// fields.
 pub(crate) struct Object<T>(pub(crate) T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {

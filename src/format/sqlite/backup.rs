@@ -1,13 +1,14 @@
 //! The mark of a backup that was made of a running node.
 //!
-//! A backup is a complete state machine. If an operator puts it in place of `state-machine.db`, a node
-//! must not use it: the Raft log beside it does not continue from that state, and SQLite would replay
-//! an old write-ahead log into it. So a backup has a mark in the header's application id
+//! A backup is a complete state machine. If an operator puts it in place of `state-machine.db`, a
+//! node must not use it: the Raft log beside it does not continue from that state, and SQLite would
+//! replay an old write-ahead log into it. So a backup has a mark in the header's application id
 //! (<https://sqlite.org/fileformat2.html#application_id>), which nothing else uses. A starting node
 //! refuses a marked file, and a restore makes a file without the mark.
 //!
-//! SQLite has no checksums: if a byte of a value changes on the disk, SQLite returns a different value.
-//! So the program that saves a backup also writes [a summary of the contents](Contents) into it.
+//! SQLite has no checksums: if a byte of a value changes on the disk, SQLite returns a different
+//! value. So the program that saves a backup also writes [a summary of the contents](Contents) into
+//! it.
 
 use std::fs::File;
 use std::io;

@@ -13,9 +13,9 @@ use nix::libc;
 use super::direct::Direct;
 use super::{Result, context, crash_point, reflink};
 
-/// Bytes copied between two cancellation checks, two progress reports and two hints to the kernel to
-/// start writing: large enough to cost nothing, small enough that a stop or a final fsync never waits
-/// long.
+/// Bytes copied between two cancellation checks, two progress reports and two hints to the kernel
+/// to start writing: large enough to cost nothing, small enough that a stop or a final fsync never
+/// waits long.
 pub const COPY_CHUNK: u64 = 8 << 20;
 /// Bytes of a hole that are checked at once.
 const HOLE_BYTES: usize = 1 << 20;
@@ -352,8 +352,8 @@ mod tests {
     /// Whether the kernel has the first page of `file` in memory.
     fn is_cached(file: &File) -> bool {
         let (descriptor, mut found) = (file.as_raw_fd(), 0);
-        // SAFETY: a new mapping of one page, which is never read and is gone before this returns. The
-        // kernel writes one byte for that page.
+        // SAFETY: a new mapping of one page, which is never read and is gone before this returns.
+        // The kernel writes one byte for that page.
         unsafe {
             let anywhere = std::ptr::null_mut();
             let at = libc::mmap(

@@ -1,8 +1,8 @@
 //! Copies with direct I/O, which bypasses the page cache.
 //!
-//! A backup is written once and not read again. A copy through the page cache would need as much memory
-//! as the backup has bytes. It would evict the source from the cache while the source is still being
-//! read, and make every other writer wait for the dirty pages.
+//! A backup is written once and not read again. A copy through the page cache would need as much
+//! memory as the backup has bytes. It would evict the source from the cache while the source is
+//! still being read, and make every other writer wait for the dirty pages.
 
 use std::fs::File;
 use std::io;
@@ -52,8 +52,8 @@ impl<'a> Direct<'a> {
         from.read_exact_at(bytes, at)?;
         match self.to.write_all_at(bytes, at) {
             Ok(()) => Ok(true),
-            // The disk needs a larger alignment, or the file system accepted `O_DIRECT` but does not
-            // support it.
+            // The disk needs a larger alignment, or the file system accepted `O_DIRECT` but does
+            // not support it.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
             Err(error) => Err(error),
         }

@@ -1,8 +1,8 @@
 //! Writes a growing file to the disk piece by piece, and drops it from memory.
 //!
-//! Where memory is short, the written data would otherwise displace data that is still needed, and the
-//! writer would have to wait for the disk all at once. A thread does this work, so that the writer
-//! waits only if it is more than two pieces ahead of the disk.
+//! Where memory is short, the written data would otherwise displace data that is still needed, and
+//! the writer would have to wait for the disk all at once. A thread does this work, so that the
+//! writer waits only if it is more than two pieces ahead of the disk.
 //!
 //! This is only an optimization, so errors are ignored. The code that writes the file later syncs
 //! it or writes it back through another descriptor, and gets the errors there.

@@ -164,8 +164,8 @@ async fn a_node_that_was_alone_does_not_start_beside_the_cluster_that_the_others
     );
 }
 
-/// Its power was cut, or its disk was full, before it had written the id. No later start wrote it, and
-/// its state machine could be taken for that of another node.
+/// Its power was cut, or its disk was full, before it had written the id. No later start wrote it,
+/// and its state machine could be taken for that of another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_alone_whose_first_start_was_cut_short_writes_its_id_at_the_next() {
     let mut cluster = Cluster::new(&[Backend::Sqlite]);

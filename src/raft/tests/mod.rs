@@ -86,8 +86,8 @@ impl Cluster {
         let mut cluster = Self::new(backends);
         cluster.election_timeout = SLOW_ELECTION;
         let cluster = cluster.started().await;
-        // The first election may take longer than a request waits for it, and its winner may be deposed
-        // by a second candidate. A leader whose entry all nodes have applied stays.
+        // The first election may take longer than a request waits for it, and its winner may be
+        // deposed by a second candidate. A leader whose entry all nodes have applied stays.
         cluster.id().await;
         for node in cluster.nodes() {
             eventually_async("a ready node", || async { node.ready().await.is_ok() }).await;

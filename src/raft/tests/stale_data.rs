@@ -20,8 +20,8 @@ fn copy_of(from: &std::path::Path) -> tempfile::TempDir {
     copy
 }
 
-/// Regression test: a follower that was restored from a copy lacked entries that it had acknowledged.
-/// The leader sent it later entries for ever, logged nothing, and showed no lag.
+/// Regression test: a follower that was restored from a copy lacked entries that it had
+/// acknowledged. The leader sent it later entries for ever, logged nothing, and showed no lag.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
     let mut cluster = Cluster::slow_to_elect(&[Backend::Sqlite; 3]).await;
@@ -57,8 +57,8 @@ async fn a_follower_that_was_restored_from_an_older_copy_of_itself_is_barred() {
     );
 }
 
-/// The others lack what only this node and the restored one had acknowledged. It ended in a panic of
-/// openraft, at each start.
+/// The others lack what only this node and the restored one had acknowledged. It ended in a panic
+/// of openraft, at each start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_entries_that_the_others_lost_keeps_them_and_reports_it() {
     let mut cluster = Cluster::all(&[Backend::Sqlite; 3]).await;
@@ -229,8 +229,8 @@ async fn a_node_and_a_copy_of_it_that_run_at_once_are_both_barred() {
     set(cluster.node(twice), "key", "newer").await.unwrap();
 }
 
-/// A copy of a paused leader asked for a vote. The leader went on in its old term with the copy's vote
-/// for its own, and failed an assertion of openraft.
+/// A copy of a paused leader asked for a vote. The leader went on in its old term with the copy's
+/// vote for its own, and failed an assertion of openraft.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_steps_down_when_a_member_has_voted_for_a_copy_of_it() {
     let cluster = Cluster::all(&[Backend::Sqlite; 3]).await;

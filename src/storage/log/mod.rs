@@ -17,7 +17,8 @@
 //! - An operation becomes durable as a whole, and never before an earlier one. The exception is a
 //!   purge: later operations may overtake it, and a long one becomes durable in pieces. Each piece
 //!   also saves the purged position, so the file always has every entry after that position.
-//! - A read returns consecutive entries, as they were at one moment between the call and its return.
+//! - A read returns consecutive entries, as they were at one moment between the call and its
+//!   return.
 //!
 //! What may fail, and what then holds:
 //!

@@ -18,14 +18,15 @@ fn filled() -> Fixture {
     fixture
 }
 
-/// What a program leaves beside a database that is killed in a transaction. The database is like the
-/// one at `like`, with other values, which the journal would bring back.
+/// What a program leaves beside a database that is killed in a transaction. The database is like
+/// the one at `like`, with other values, which the journal would bring back.
 fn journal_of_another(like: &Path) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("another.db");
     std::fs::copy(like, &path).unwrap();
     let connection = rusqlite::Connection::open(&path).unwrap();
-    // The last change is larger than the cache: a part of it is in the file, and the journal counts.
+    // The last change is larger than the cache: a part of it is in the file, and the journal
+    // counts.
     let changes = "PRAGMA journal_mode = DELETE; PRAGMA cache_size = 2;
         UPDATE state_machine_kv SET value = replace(value, 'v', 'w');
         BEGIN; UPDATE state_machine_kv SET value = replace(value, 'w', 'x');";
