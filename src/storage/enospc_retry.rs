@@ -2,14 +2,13 @@
 //!
 //! After one failed write, redb refuses every operation until it is closed and repaired, and a full
 //! disk has no space for the repair. So the Raft log retries in the storage backend that redb
-//! writes to. redb never sees the error. Only the threads that write to the file or extend it wait,
-//! and reads continue. There is one exception: while the file cannot be extended, for example
-//! because of a quota, redb also blocks reads.
+//! writes to. redb never sees the error. Writing threads wait, and reads continue. But if `set_len`
+//! fails, for example because of a quota, redb also blocks reads.
 //!
 //! Applying entries also retries: an error would end the node, and nothing is lost by waiting.
 //!
-//! Every other error is final, above all a failed fsync: afterwards the content of the disk is
-//! unknown, and a second fsync may succeed without having written the data.
+//! Only a lack of space is retried. In particular, a failed fsync is not: afterwards the content of
+//! the disk is unknown, and a second fsync may succeed without having written the data.
 
 use std::error::Error;
 use std::thread::ThreadId;
@@ -41,14 +40,16 @@ struct RetryState {
     threads: Option<Vec<ThreadId>>,
     /// Waiting has ended: no thread waits any more.
     ended: bool,
-    /// Why a thread is waiting at the moment.
+    /// How many calls of `retry` have paused and not yet returned.
+    waiting_calls: usize,
+    /// Why the latest attempt failed. `None` if no call is waiting.
     reason: Option<String>,
 }
 
 impl EnospcRetry {
     /// For the Raft log. Only threads that have called
     /// [`register_thread`](Self::register_thread) wait.
-    pub(super) fn of_log() -> Self {
+    pub(super) fn for_log() -> Self {
         let (stalled_text, resumed_text) =
             ("No write is confirmed", "the Raft log goes on writing");
         let threads = Some(Vec::new());
@@ -56,7 +57,7 @@ impl EnospcRetry {
     }
 
     /// For the threads that apply entries.
-    pub(crate) fn of_applying() -> Self {
+    pub(crate) fn for_apply() -> Self {
         Self::new("No entry is applied", "entries are applied", None)
     }
 
@@ -94,9 +95,9 @@ impl EnospcRetry {
         self.state.lock().reason.clone()
     }
 
-    /// Repeats `work` while it fails for lack of space. `exhausted` returns the kind of space that
-    /// an error lacks, or `None` for any other error. A lack of space is returned like any other
-    /// error after [`end`](Self::end), and to a thread that may not wait.
+    /// Repeats `work` while it fails for lack of space. `exhausted` tells which space ran out, or
+    /// `None` for another error. There is no retry after [`end`](Self::end), or in a thread that is
+    /// not allowed to wait.
     pub(crate) fn retry<T, E: Error + 'static>(
         &self,
         mut work: impl FnMut() -> Result<T, E>,
@@ -113,13 +114,18 @@ impl EnospcRetry {
             }
         };
         if waited {
-            self.state.lock().reason = None;
-            if result.is_ok() {
-                tracing::info!(
-                    MESSAGE_ID = events::DISK_RECOVERED,
-                    "There is space again: {}",
-                    self.resumed_text
-                );
+            let mut state = self.state.lock();
+            state.waiting_calls -= 1;
+            // Another call may need more space than this one, and still wait.
+            if state.waiting_calls == 0 {
+                state.reason = None;
+                if result.is_ok() {
+                    tracing::info!(
+                        MESSAGE_ID = events::DISK_RECOVERED,
+                        "There is space again: {}",
+                        self.resumed_text
+                    );
+                }
             }
         }
         result
@@ -133,18 +139,16 @@ impl EnospcRetry {
         if state.ended || !state.threads.as_ref().is_none_or(waits) {
             return false;
         }
-        // Another thread that waited and then succeeded may have cleared the reason.
-        if !has_waited || state.reason.is_none() {
-            let reason = format!("{why}; {}: {}", why.cure(), Chain(error));
-            if !has_waited {
-                tracing::error!(
-                    MESSAGE_ID = events::DISK_FULL,
-                    "{}: {reason}",
-                    self.stalled_text
-                );
-            }
-            state.reason = Some(reason);
+        let reason = format!("{why}; {}: {}", why.cure(), Chain(error));
+        if !has_waited {
+            state.waiting_calls += 1;
+            tracing::error!(
+                MESSAGE_ID = events::DISK_FULL,
+                "{}: {reason}",
+                self.stalled_text
+            );
         }
+        state.reason = Some(reason);
         self.changed.wait_for(&mut state, PAUSE);
         true
     }
@@ -161,7 +165,7 @@ mod tests {
     /// nothing.
     #[test]
     fn the_reason_is_reported_while_any_caller_waits() {
-        let space = EnospcRetry::of_applying();
+        let space = EnospcRetry::for_apply();
         let full = || Err::<(), _>(io::Error::from(io::ErrorKind::StorageFull));
         let (mut tries, mut waits) = (0, Vec::new());
         let work = || {
@@ -171,7 +175,7 @@ mod tests {
                 // Meanwhile another caller waits, and needs less space.
                 let mut others = vec![Ok(()), full()];
                 space.retry(|| others.pop().unwrap(), Exhausted::of)?;
-                assert_eq!(space.reason(), None);
+                assert!(space.reason().is_some());
             }
             if tries < 4 { full() } else { Ok(()) }
         };
