@@ -27,7 +27,7 @@ pub enum Exit {
     Io = 74,
     /// A temporary failure; try again later (`EX_TEMPFAIL`). For example, another process holds a
     /// lock, a node is unavailable, or a manual migration was stopped.
-    Locked = 75,
+    TemporaryFailure = 75,
     /// Not permitted (`EX_NOPERM`).
     Permission = 77,
     /// The configuration is wrong (`EX_CONFIG`).

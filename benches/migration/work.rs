@@ -282,7 +282,7 @@ fn request<'a>(source: &'a Path, target: &'a Path, run_info: &'a RunInfo) -> Con
         backup: None,
         verify: Verified::None,
         extra_bytes: 0,
-        retires: &[],
+        files_to_retire: &[],
         run_info,
     }
 }

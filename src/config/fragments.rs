@@ -2,55 +2,21 @@
 //! fragment is checked alone, while its place is still known. figment then merges the fragments by
 //! precedence and remembers the origin of each.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::fmt;
-use std::io::{self, Read as _};
 use std::ops::Range;
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use figment::value::{Dict, Map, Value};
-use figment::{Metadata, Profile, Provider};
+use figment::{Figment, Metadata, Profile, Provider};
 use toml_edit::TableLike;
 
-use super::foreign_variables::{is_ours, is_service_link};
-use super::invisible_characters::is_invisible;
 use super::keys_and_defaults::{self as keys, KEYS, Key, KeyLookup};
 use super::value_types::{Raw, SettingKind};
-use crate::fs::names::with_suffix;
 
-/// The maximum size of the configuration file, in bytes. It is enough for thousands of members. The
-/// limit protects the memory if the operator names a device or a data file by mistake.
-pub(super) const MAX_FILE: u64 = 1 << 20;
-/// The variable that names the configuration file.
-pub(super) const CONFIG_VARIABLE: &str = "ASPEN_CONFIG";
-/// The variable in which systemd names the directory of the service's credentials.
-const CREDENTIALS_DIRECTORY: &str = "CREDENTIALS_DIRECTORY";
-/// The maximum number of bytes that are read from a credential's file. A valid secret is much
-/// shorter.
-const MAX_CREDENTIAL: u64 = 4096;
 /// The path of the table of members. One environment variable can set the whole table.
 const MEMBERS: &str = "cluster.initial_members";
-
-/// The options of the command line, each value as it was typed.
-#[derive(clap::Args, Clone, Debug, Default, PartialEq, Eq)]
-pub struct Overrides {
-    /// Configuration file [default: $ASPEN_CONFIG, else /etc/aspen/config.toml where it exists]
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// This node's Raft id
-    #[arg(long, value_name = "ID")]
-    pub node_id: Option<OsString>,
-    /// Data directory
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<OsString>,
-    /// Address of the HTTP API
-    #[arg(long, value_name = "IP:PORT")]
-    pub http_addr: Option<OsString>,
-    /// State machine: sqlite, redb (deprecated) or memory
-    #[arg(long, value_name = "BACKEND")]
-    pub storage_backend: Option<OsString>,
-}
+pub(super) const NOT_UNICODE: &str = "found a value that is not Unicode, expected UTF-8";
 
 /// Where a value comes from. `Display` gives the text for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,164 +118,11 @@ pub(super) struct ConfigSource {
 
 impl ConfigSource {
     /// The default values.
-    pub(super) fn defaults() -> Self {
+    fn defaults() -> Self {
         let mut source = Self::default();
         for key in KEYS {
             if let Some(text) = key.default {
                 source.add(key, key.path.into(), Raw::Text(text), Origin::Default);
-            }
-        }
-        source
-    }
-
-    /// Parses the configuration file.
-    pub(super) fn file(path: &Path, bytes: &[u8]) -> Self {
-        let mut source = Self::default();
-        if bytes.len() as u64 > MAX_FILE {
-            let message = format!("found a file of more than {MAX_FILE} bytes, expected less");
-            source.refuse(&locate(path, "", 0), None, message);
-            return source;
-        }
-        let text = match std::str::from_utf8(bytes) {
-            Ok(text) => text,
-            Err(error) => {
-                let valid = bytes.get(..error.valid_up_to()).unwrap_or_default();
-                let valid = std::str::from_utf8(valid).unwrap_or_default();
-                let at = locate(path, valid, valid.len());
-                let message = "found a byte that is not UTF-8, expected TOML";
-                source.refuse(&at, None, message.into());
-                return source;
-            }
-        };
-        match toml_edit::Document::parse(text) {
-            Ok(document) => {
-                let place = |span: Option<Range<usize>>| {
-                    locate(path, text, span.map_or(0, |span| span.start))
-                };
-                source.walk(&[], document.as_table(), &place);
-            }
-            Err(error) => {
-                let start = error.span().map_or(text.len(), |span| span.start);
-                let mut message = format!("not valid TOML: {}", one_line(error.message()));
-                if let Some(key) = error.span().and_then(|span| text.get(span))
-                    && message.ends_with("duplicate key")
-                {
-                    message.push_str(&format!(" {}", one_line(key)));
-                }
-                source.refuse(&locate(path, text, start), None, message);
-            }
-        }
-        source
-    }
-
-    /// Reads systemd's credentials. The value of a secret key is the content of the file with the
-    /// key's name, without trailing white space. Other files are ignored. If systemd passes no
-    /// credentials directory, this function appends the key's name to each of `store_prefixes`, and
-    /// reads the first such file that exists.
-    #[allow(clippy::disallowed_methods)] // the service manager or root makes these directories
-    pub(super) fn credentials(
-        variables: &[(OsString, OsString)],
-        store_prefixes: &[PathBuf],
-    ) -> Self {
-        let mut source = Self::default();
-        let dir = variables
-            .iter()
-            .find(|(name, value)| name == CREDENTIALS_DIRECTORY && !value.is_empty());
-        for key in KEYS.iter().filter(|key| key.secret) {
-            let origin = Origin::Credential(key.path);
-            let paths: Vec<_> = match dir {
-                Some((_, dir)) => vec![Path::new(dir).join(key.path)],
-                None => store_prefixes
-                    .iter()
-                    .map(|prefix| with_suffix(prefix, key.path))
-                    .collect(),
-            };
-            let error_kind = |file: &io::Result<_>| file.as_ref().err().map(io::Error::kind);
-            let mut files = paths.iter().map(std::fs::File::open);
-            let Some(opened) = files.find(|file| error_kind(file) != Some(io::ErrorKind::NotFound))
-            else {
-                continue;
-            };
-            let mut bytes = Vec::new();
-            let read = opened.and_then(|file| file.take(MAX_CREDENTIAL).read_to_end(&mut bytes));
-            match read {
-                Ok(_) => {
-                    let text = bytes.trim_ascii_end();
-                    let path: Vec<_> = key.path.split('.').collect();
-                    source.add_text(&path, OsStr::from_bytes(text), origin);
-                }
-                Err(error)
-                    if error.kind() == io::ErrorKind::PermissionDenied
-                        && !store_prefixes.is_empty() =>
-                {
-                    source.unreadable_secrets.push(key.path.to_owned());
-                }
-                Err(error) => {
-                    let message = format!("cannot be read: {error}");
-                    source.refuse(&origin, Some(key.path.into()), message);
-                }
-            }
-        }
-        source
-    }
-
-    /// Reads the environment. Ignores variables that are not Aspen's. An empty value counts as
-    /// unset.
-    pub(super) fn environment(variables: &[(OsString, OsString)]) -> Self {
-        let mut source = Self::default();
-        let ours = variables
-            .iter()
-            .filter(|(name, value)| is_ours(name, value));
-        let (foreign, mut ours): (Vec<_>, Vec<_>) =
-            ours.partition(|(name, value)| is_service_link(name, value));
-        let foreign = foreign
-            .iter()
-            .map(|(name, _)| name.to_string_lossy().into_owned());
-        source.foreign_variables = foreign.collect();
-        // Short names come first, because a later value overrides an earlier one and the long name
-        // must win. Sorting by name as well keeps the messages in the same order each time.
-        let is_short = |name: &OsStr| KEYS.iter().any(|key| key.short.is_some_and(|s| name == s));
-        ours.sort_by_key(|(name, _)| (!is_short(name), name));
-        for (name, value) in ours {
-            let text = name.to_string_lossy();
-            let shown = text.replace(is_invisible, "\u{fffd}");
-            let origin = Origin::Environment(shown.clone());
-            let Some(path) = name.to_str().and_then(keys::env_path) else {
-                if shown != CONFIG_VARIABLE {
-                    source.refuse(&origin, None, keys::unknown_env_message(&text));
-                } else if value.to_str().is_none() {
-                    source.refuse(&origin, None, NOT_UNICODE.into());
-                }
-                continue;
-            };
-            let path: Vec<_> = path.iter().map(String::as_str).collect();
-            let next_problem = source.problems.len();
-            source.add_text(&path, value, origin);
-            if name == RUST_LOG
-                && let Some(problem) = source.problems.get_mut(next_problem)
-            {
-                problem.message.push_str(RUST_LOG_HINT);
-            }
-        }
-        source
-    }
-
-    /// Reads the options of the command line.
-    pub(super) fn command_line(overrides: &Overrides) -> Self {
-        let mut source = Self::default();
-        let options = [
-            ("--node-id", ["node", "id"], &overrides.node_id),
-            ("--data-dir", ["node", "data_dir"], &overrides.data_dir),
-            ("--http-addr", ["http", "listen"], &overrides.http_addr),
-            (
-                "--storage-backend",
-                ["cluster", "storage_backend"],
-                &overrides.storage_backend,
-            ),
-        ];
-        for (option, path, value) in options {
-            if let Some(value) = value {
-                source.add_text(&path, value, Origin::CommandLine(option));
             }
         }
         source
@@ -337,7 +150,7 @@ impl ConfigSource {
 
     /// Adds or refuses every item of a TOML table, recursively. Skips the table `cluster.migrated`,
     /// which holds no settings. `place` turns a position in the text into an origin.
-    fn walk(
+    pub(super) fn walk(
         &mut self,
         parent: &[&str],
         table: &dyn TableLike,
@@ -432,7 +245,7 @@ impl ConfigSource {
         self.refuse(origin, Some(path), message);
     }
 
-    fn refuse(&mut self, origin: &Origin, key: Option<String>, message: String) {
+    pub(super) fn refuse(&mut self, origin: &Origin, key: Option<String>, message: String) {
         let place = match origin {
             Origin::File { column, .. } => format!("{origin} column {column}"),
             _ => origin.to_string(),
@@ -445,14 +258,21 @@ impl ConfigSource {
     }
 }
 
-/// The only variable of Aspen's configuration that other Rust programs read as well.
-const RUST_LOG: &str = "RUST_LOG";
-const RUST_LOG_HINT: &str =
-    "; if it is meant for other programs, unset it for this program (env -u RUST_LOG)";
-const NOT_UNICODE: &str = "found a value that is not Unicode, expected UTF-8";
+/// Merges the defaults and `given`. A later fragment in `given` overrides an earlier one. If
+/// `replaces_members` is true, the environment sets the whole table of members, and the members in
+/// the file are left out.
+pub(super) fn merge(given: &[Fragment], replaces_members: bool) -> Figment {
+    let is_replaced = |fragment: &Fragment| {
+        let in_file = matches!(fragment.origin, Origin::File { .. });
+        replaces_members && in_file && is_member(&fragment.path)
+    };
+    let defaults = ConfigSource::defaults().fragments;
+    let all = defaults.iter().chain(given).filter(|f| !is_replaced(f));
+    all.fold(Figment::new(), |figment, fragment| figment.merge(fragment))
+}
 
 /// Whether a path is inside the table of members.
-pub(super) fn is_member(path: &str) -> bool {
+fn is_member(path: &str) -> bool {
     path.strip_prefix(MEMBERS)
         .is_some_and(|rest| rest.starts_with('.'))
 }
@@ -468,21 +288,4 @@ fn toml_path(path: &[&str]) -> String {
         }
     });
     segments.collect::<Vec<_>>().join(".")
-}
-
-/// The line and column of a byte offset in `text`. The offset may be the end of `text`.
-fn locate(path: &Path, text: &str, offset: usize) -> Origin {
-    let before = text.get(..offset).unwrap_or(text);
-    let before = before.strip_prefix('\u{feff}').unwrap_or(before);
-    let line_start = before.rfind('\n').map_or(0, |at| at + 1);
-    Origin::File {
-        path: path.to_owned(),
-        line: before.matches('\n').count() + 1,
-        column: before.get(line_start..).unwrap_or_default().chars().count() + 1,
-    }
-}
-
-/// The parser's messages may hold line breaks; a problem is one line.
-fn one_line(message: &str) -> String {
-    message.split_whitespace().collect::<Vec<_>>().join(" ")
 }

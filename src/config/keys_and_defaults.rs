@@ -1,7 +1,7 @@
 //! The table of known keys: what each may hold, and how it is described.
 //!
-//! This one table drives validation of every source, `--check-config`, the
-//! names in the environment, and the test of the packaged template.
+//! This one table drives validation of the command line, the environment and the file. It also
+//! drives `--check-config`, the names in the environment, and the test of the packaged template.
 
 use super::invisible_characters::Invisible;
 use super::settings::{
@@ -91,20 +91,20 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "node.data_dir",
         SettingKind::Path,
-        "The data directory: ./data/node-ID, or $STATE_DIRECTORY under systemd.",
+        "The data directory; by default $STATE_DIRECTORY if that is set, else ./data/node-ID.",
     )
     .short("ASPEN_DATA_DIR"),
     Key::new(
         "http.listen",
         SettingKind::Listen,
-        "Where the HTTP API listens, an IP address and a port.",
+        "The IP address and port on which the HTTP API listens.",
     )
     .with_default("127.0.0.1:8080")
     .short("ASPEN_HTTP_ADDR"),
     Key::new(
         "http.insecure",
         SettingKind::Bool,
-        "Whether http.listen may be an address that other machines reach without TLS and a token.",
+        "Allows a non-loopback http.listen although TLS or http.token is missing.",
     )
     .with_default("false"),
     Key::new(
@@ -121,12 +121,12 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "http.tls_key",
         SettingKind::Path,
-        "The private key of the certificate, as PEM.",
+        "The private key of http.tls_certificate, as PEM.",
     ),
     Key::new(
         "http.token",
         SettingKind::Token,
-        "The token that requests need, 16 to 128 characters; health needs none.",
+        "The token for all paths but /, /health, /livez, /readyz and /admin; 16 to 128 characters.",
     )
     .secret(),
     Key::new(
@@ -157,7 +157,7 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "cluster.peer_listen",
         SettingKind::Listen,
-        "Where other nodes connect, an IP address and a port.",
+        "The IP address and port on which this node listens for other nodes.",
     )
     .with_default("127.0.0.1:7000"),
     Key::new(
@@ -181,12 +181,12 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "cluster.tls_certificate",
         SettingKind::Path,
-        "This node's certificate for other nodes, with its chain, as PEM; it names node-ID.aspen.",
+        "The certificate shown to peers, with its chain, as PEM; must be valid for node-ID.aspen.",
     ),
     Key::new(
         "cluster.tls_key",
         SettingKind::Path,
-        "The private key of that certificate, as PEM.",
+        "The private key of cluster.tls_certificate, as PEM.",
     ),
     Key::new(
         "cluster.tls_ca",
@@ -201,23 +201,23 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "cluster.sqlite.pool_size",
         SettingKind::Integer(1..=MAX_POOL_SIZE),
-        "Number of read connections, from 1 to 1024.",
+        "How many SQLite connections serve reads, from 1 to 1024.",
     )
     .with_default("10"),
     Key::new(
         "cluster.initial_members",
         SettingKind::Members,
-        "The members that form the cluster, one line each; without any, this node alone.",
+        "The first members of a new cluster. If none are listed, this node is the only one.",
     ),
     Key::new(
         "cluster.initial_members.ID.peer",
         SettingKind::Address,
-        "Where its peers reach the member, a host and a port.",
+        "The host and port at which other nodes reach this member.",
     ),
     Key::new(
         "cluster.initial_members.ID.http",
         SettingKind::Address,
-        "Where clients reach the member's API, a host and a port.",
+        "The host and port at which clients reach this member's API.",
     ),
     Key::new(
         "cluster.migrated",
@@ -227,7 +227,7 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "raft.log_keep",
         SettingKind::Bytes(LOG_KEEP),
-        "How much of the log is kept once it is applied, for slow peers and for a rollback.",
+        "How many bytes of applied entries the Raft log keeps, so a slow peer needs no snapshot.",
     )
     .with_default("256MiB"),
     Key::new(
@@ -239,13 +239,13 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "raft.heartbeat_ms",
         SettingKind::Integer(HEARTBEAT_MS),
-        "How often the leader sends a heartbeat, in ms; less than a third of the election timeout.",
+        "Time between heartbeats in ms; under 1/3 of the election timeout, raised to 15% if lower.",
     )
     .with_default("150"),
     Key::new(
         "raft.compare_seconds",
         SettingKind::Integer(COMPARE_SECONDS),
-        "How often members compare their data, in seconds; each reads all its data. 0: never.",
+        "Seconds between comparisons of the members' data, which read all of it. 0 means never.",
     )
     .with_default("86400"),
     Key::new(
@@ -257,7 +257,7 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "migration.keep_backups",
         SettingKind::Integer(MIN_KEEP_BACKUPS..=u32::MAX as u64),
-        "How many backups are kept; none younger than 7 days is ever removed.",
+        "How many backups are kept; backups of the last 7 days are always kept.",
     )
     .with_default("3"),
     Key::new(
@@ -282,7 +282,7 @@ pub static KEYS: &[Key] = &[
     Key::new(
         "log.file",
         SettingKind::Path,
-        "A file that gets the log as text as well.",
+        "A file to which the text log is also written.",
     ),
 ];
 
@@ -359,8 +359,8 @@ pub(super) fn env_path(name: &str) -> Option<Vec<String>> {
     }
 }
 
-/// Pairs of a setting's usual name in other programs and its name in Aspen.
-const USUAL_NAMES: [(&str, &str); 3] = [
+/// Names that other programs use, each with Aspen's name for that setting.
+const NAMES_IN_OTHER_PROGRAMS: [(&str, &str); 3] = [
     ("LOG_LEVEL", "LOG__FILTER"),
     ("LISTEN", "HTTP__LISTEN"),
     ("PORT", "HTTP__LISTEN"),
@@ -384,7 +384,9 @@ pub(super) fn unknown_env_message(name: &str) -> String {
         .collect();
     let word = name.to_ascii_uppercase();
     let word = word.strip_prefix(ENV_PREFIX).unwrap_or(&word);
-    let usual = USUAL_NAMES.iter().find(|(usual, _)| *usual == word);
+    let usual = NAMES_IN_OTHER_PROGRAMS
+        .iter()
+        .find(|(usual, _)| *usual == word);
     // The operator may have omitted the table's name.
     let with_table_name = || {
         names

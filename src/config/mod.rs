@@ -5,6 +5,9 @@
 //! only), the file, the defaults. All problems are reported at once, by place and key.
 //!
 //! - [`keys_and_defaults`] is the table of what may be set.
+//! - `command_line`, `environment`, `credentials` and `config_file` each read one source.
+//! - `fragments` checks each value alone, and merges the values by precedence.
+//! - `cross_key_checks` finds conflicts between values.
 //! - [`settings`] has the types that the rest of the program sees.
 //! - [`rewrite`] records a migration in the file.
 
@@ -15,8 +18,12 @@ use std::path::{Path, PathBuf};
 
 use figment::Figment;
 
-mod conflicts;
+mod command_line;
+mod config_file;
+mod credentials;
+mod cross_key_checks;
 mod default_data_dir;
+mod environment;
 mod foreign_variables;
 mod fragments;
 mod invisible_characters;
@@ -29,21 +36,17 @@ pub mod settings;
 pub(crate) mod tests;
 mod value_types;
 
-pub use fragments::{ConfigProblem, Origin, Overrides};
+pub use command_line::Overrides;
+pub use config_file::DEFAULT_FILE;
+pub use fragments::{ConfigProblem, Origin};
 pub use invisible_characters::{Invisible, visible_path};
 pub use settings::Settings;
 pub use value_types::is_address;
 
 use crate::exit::Exit;
-use crate::fs::durable;
 use crate::system_resources::cure;
+use credentials::{CREDENTIAL_STORES, credential_prefixes};
 use fragments::{ConfigSource, Fragment};
-
-/// The configuration file that is read when none is named. It need not exist.
-pub const DEFAULT_FILE: &str = "/etc/aspen/config.toml";
-
-/// The directories from which systemd loads the units' credentials. Only root can read them there.
-const CREDENTIAL_STORES: [&str; 2] = ["/etc/credstore", "/run/credstore"];
 
 /// A conflict between values that are each valid alone.
 struct SettingsConflict {
@@ -143,7 +146,7 @@ pub fn load(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     default_file: &Path,
 ) -> Result<Loaded, ConfigError> {
-    let conflicts = conflicts::conflicts;
+    let conflicts = cross_key_checks::conflicts;
     load_with(overrides, environment, default_file, &[], conflicts)
 }
 
@@ -157,7 +160,10 @@ pub fn load_as_service(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     default_file: &Path,
 ) -> Result<Loaded, ConfigError> {
-    let (stores, conflicts) = (CREDENTIAL_STORES.map(Path::new), conflicts::conflicts);
+    let (stores, conflicts) = (
+        CREDENTIAL_STORES.map(Path::new),
+        cross_key_checks::conflicts,
+    );
     load_with(overrides, environment, default_file, &stores, conflicts)
 }
 
@@ -178,21 +184,6 @@ pub fn of_local_node(
     Ok(loaded.settings)
 }
 
-/// The path prefixes of a node's credentials in `stores`, such as `/etc/credstore/aspen-node.`.
-/// Another file `NAME.toml` beside the default file belongs to the unit `aspen-node@NAME`.
-fn credential_prefixes(stores: &[&Path], file: &Path, default_file: &Path) -> Vec<PathBuf> {
-    // The path may be relative, or lead through a link.
-    let is_beside_default =
-        durable::is_same_dir(durable::parent(file), durable::parent(default_file));
-    let unit = match file.file_stem() {
-        Some(name) if is_beside_default && file.file_name() != default_file.file_name() => {
-            format!("aspen-node@{}.", name.display())
-        }
-        _ => "aspen-node.".to_owned(),
-    };
-    stores.iter().map(|store| store.join(&unit)).collect()
-}
-
 fn load_with(
     overrides: &Overrides,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -201,7 +192,7 @@ fn load_with(
     conflicts: fn(&Settings) -> Vec<SettingsConflict>,
 ) -> Result<Loaded, ConfigError> {
     let variables: Vec<_> = environment.into_iter().collect();
-    let file = read_file(overrides, &variables, default_file)?;
+    let file = config_file::read_file(overrides, &variables, default_file)?;
 
     let from_file = file
         .as_ref()
@@ -220,7 +211,7 @@ fn load_with(
         command_line.fragments,
     ]
     .concat();
-    let mut figment = merge(&given, environment.members_origin.is_some());
+    let mut figment = fragments::merge(&given, environment.members_origin.is_some());
     // The one default that depends on another value.
     let id = figment
         .extract_inner("node.id")
@@ -248,19 +239,6 @@ fn load_with(
         members_origin: environment.members_origin,
         foreign_variables: environment.foreign_variables,
     })
-}
-
-/// Merges the defaults and `given`. A later fragment in `given` overrides an earlier one. If
-/// `replaces_members` is true, the environment sets the whole table of members, and the members in
-/// the file are left out.
-fn merge(given: &[Fragment], replaces_members: bool) -> Figment {
-    let is_replaced = |fragment: &Fragment| {
-        let in_file = matches!(fragment.origin, Origin::File { .. });
-        replaces_members && in_file && fragments::is_member(&fragment.path)
-    };
-    let defaults = ConfigSource::defaults().fragments;
-    let all = defaults.iter().chain(given).filter(|f| !is_replaced(f));
-    all.fold(Figment::new(), |figment, fragment| figment.merge(fragment))
 }
 
 /// The settings, unless something is wrong with a value or between values.
@@ -311,45 +289,6 @@ fn settings_of(
         Ok(settings)
     } else {
         Err(ConfigError::Invalid(problems))
-    }
-}
-
-/// Chooses the configuration file and reads it. `None` if no file is named and the default file
-/// does not exist.
-fn read_file(
-    overrides: &Overrides,
-    variables: &[(OsString, OsString)],
-    default_file: &Path,
-) -> Result<Option<(PathBuf, Vec<u8>)>, ConfigError> {
-    let variable = variables.iter().find(|(name, value)| {
-        // A value that is not Unicode is refused later, when the environment is checked.
-        name == fragments::CONFIG_VARIABLE && !value.is_empty() && value.to_str().is_some()
-    });
-    let (path, named_by) = match (&overrides.config, variable) {
-        (Some(path), _) => (path.as_path(), Some("--config")),
-        (None, Some((_, value))) => (Path::new(value), Some(fragments::CONFIG_VARIABLE)),
-        (None, None) => (default_file, None),
-    };
-    if let Some((place, invisible)) = named_by.zip(Invisible::find(&path.to_string_lossy())) {
-        let message = format!("found {path:?}, which {invisible}; remove that, expected a path");
-        return Err(ConfigError::Invalid(vec![ConfigProblem {
-            place: place.into(),
-            key: None,
-            message,
-        }]));
-    }
-    let path = path.to_owned();
-    match (
-        durable::read_file_or_pipe(&path, fragments::MAX_FILE + 1),
-        named_by,
-    ) {
-        (Ok(bytes), _) => Ok(Some((path, bytes))),
-        (Err(source), _) if source.kind() != io::ErrorKind::NotFound => {
-            Err(ConfigError::Read { path, source })
-        }
-        _ if durable::exists(&path) => Err(ConfigError::Dangling { path }),
-        (_, Some(named_by)) => Err(ConfigError::Missing { path, named_by }),
-        (_, None) => Ok(None),
     }
 }
 

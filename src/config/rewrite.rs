@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Gid, Uid};
 use xattr::FileExt as _;
 
-use super::fragments::MAX_FILE;
+use super::config_file::MAX_FILE;
 use super::settings::Backend;
 use crate::fs::durable::{self, DurableError};
 use crate::fs::same_file::ExaminedFile;

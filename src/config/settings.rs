@@ -391,7 +391,7 @@ pub struct LogSettings {
     pub filter: String,
     /// The format of the text log.
     pub format: LogFormat,
-    /// A file that gets the log as text as well.
+    /// A file to which the text log is also written.
     pub file: Option<PathBuf>,
 }
 

@@ -408,15 +408,15 @@ log.filter                      = "info"           # default
 log.format                      = "auto"           # default
 log.file                        = '/tmp/a "b".log' # environment ASPEN_LOG__FILE
 # http.tls_certificate is not set: The certificate for TLS, with its chain, as PEM; http.tls_key is its private key.
-# http.tls_key is not set: The private key of the certificate, as PEM.
-# http.token is not set: The token that requests need, 16 to 128 characters; health needs none.
+# http.tls_key is not set: The private key of http.tls_certificate, as PEM.
+# http.token is not set: The token for all paths but /, /health, /livez, /readyz and /admin; 16 to 128 characters.
 # http.admin_token is not set: The token that /admin needs; all other requests accept it too.
 # http.second_token is not set: Accepted like http.token, during a token rotation.
 # http.second_admin_token is not set: Accepted like http.admin_token, during a token rotation.
 # cluster.secret is not set: The shared secret of the cluster, 32 to 128 characters, the same on all nodes.
 # cluster.second_secret is not set: Nodes with this secret are accepted too, during a secret rotation.
-# cluster.tls_certificate is not set: This node's certificate for other nodes, with its chain, as PEM; it names node-ID.aspen.
-# cluster.tls_key is not set: The private key of that certificate, as PEM.
+# cluster.tls_certificate is not set: The certificate shown to peers, with its chain, as PEM; must be valid for node-ID.aspen.
+# cluster.tls_key is not set: The private key of cluster.tls_certificate, as PEM.
 # cluster.tls_ca is not set: The certificate authorities that signed the nodes' certificates, as PEM.
 # cluster.tls_crl is not set: Certificate revocation lists, at most one for each authority, as PEM.
 # Note: cluster.storage_backend is "sqlite" by environment ASPEN_STORAGE_BACKEND, although file FILE line 2 says "redb"
@@ -426,7 +426,9 @@ log.file                        = '/tmp/a "b".log' # environment ASPEN_LOG__FILE
 
     let unset = Given::nothing().load().unwrap().report();
     assert!(unset.starts_with("# The configuration is valid. No file was read.\n"));
-    assert!(unset.contains("\n# log.file is not set: A file that gets the log as text as well.\n"));
+    assert!(
+        unset.contains("\n# log.file is not set: A file to which the text log is also written.\n")
+    );
     assert!(unset.contains("\n# cluster.initial_members is not set: "));
 }
 

@@ -96,7 +96,7 @@ pub(super) fn restore(options: &RestoreOptions, json: bool) -> Result<bool, CtlE
         target_kind: Kind::Sqlite,
         for_legacy: false,
         backup: None,
-        retires: &[],
+        files_to_retire: &[],
         verify: Verified::Full,
         extra_bytes: 0,
         run_info: &run_info,

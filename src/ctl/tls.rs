@@ -46,7 +46,8 @@ pub(super) struct LocalCertificate {
 }
 
 impl ClientTls {
-    /// Trusts the authorities in a PEM file, or those that this machine trusts.
+    /// Trusts the CAs in the PEM file `authorities`, or the system's CAs if it is `None`. Malformed
+    /// certificates are skipped.
     pub(super) fn new(
         authorities: Option<&Path>,
         local: Option<LocalCertificate>,
@@ -70,9 +71,9 @@ impl ClientTls {
             return Ok(Arc::clone(&self.remote_config));
         };
         // Read the certificate each time: it may be renewed while a command runs.
-        let description_and_setting = ("certificate", "http.tls_certificate");
+        let names_for_errors = ("certificate", "http.tls_certificate");
         let chain: Result<Vec<CertificateDer<'static>>, _> =
-            certificate::read_all(&local.certificate, description_and_setting);
+            certificate::read_all(&local.certificate, names_for_errors);
         let mut chain = chain.map_err(|error| ureq::Error::Other(error.into()))?;
         let verifier = Arc::new(PinnedCertificate {
             certificate: chain.swap_remove(0),
@@ -89,7 +90,8 @@ fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error
     ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
 }
 
-/// The maximum size of a file of authorities: many times the size of a machine's trust store.
+/// How much of a file of authorities is read; the rest is ignored. This is many times the size of a
+/// machine's trust store.
 const MAX_CA_FILE_BYTES: u64 = 16 << 20;
 
 fn read_authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, CtlError> {
@@ -237,7 +239,7 @@ pub(super) fn explain_error(error: &io::Error) -> Option<String> {
                 .to_owned()
         }
         rustls::Error::InvalidCertificate(why) if why.to_string().contains("CaUsedAsEndEntity") => {
-            "has the certificate of an authority, which a node must not use; make one with \
+            "presents a CA certificate as its own; give the node a certificate with \
              basicConstraints = CA:false"
                 .to_owned()
         }

@@ -200,7 +200,7 @@ impl OpenError {
                     Exit::Permission
                 }
                 Some(rusqlite::ErrorCode::DatabaseBusy | rusqlite::ErrorCode::DatabaseLocked) => {
-                    Exit::Locked
+                    Exit::TemporaryFailure
                 }
                 Some(rusqlite::ErrorCode::DatabaseCorrupt | rusqlite::ErrorCode::NotADatabase) => {
                     Exit::Data

@@ -40,7 +40,7 @@ use crate::system_resources::Exhausted;
 
 pub use self::copy::{
     COPY_CHUNK, Copied, advise_random, advise_sequential, copy, drop_cached_range, drop_page_cache,
-    has_data, read_ahead, reload_page_cache, start_writeback, write_back,
+    has_data, read_ahead, reload_page_cache, start_writeback, write_back_and_wait,
 };
 pub use self::open_and_inspect::{
     exists, follow, is_dir, is_name_of, is_same_dir, list, metadata, open, open_text_log,

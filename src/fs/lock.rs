@@ -98,7 +98,7 @@ impl LockError {
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
-            Self::Held { .. } => Exit::Locked,
+            Self::Held { .. } => Exit::TemporaryFailure,
             // A service manager must not start the node again. After `Lost`, the node could find an
             // empty directory and begin a new cluster. After `NotShared`, it would run beside the
             // other process.
@@ -263,7 +263,7 @@ mod tests {
                 .contains(&format!("pid {pid} aspen-node")),
             "{second}"
         );
-        assert_eq!(second.exit(), Exit::Locked);
+        assert_eq!(second.exit(), Exit::TemporaryFailure);
         assert!(first.check().is_ok());
         drop(first);
         LockedDir::take(DataDir::new(dir.path()), "aspen-migrate").unwrap();

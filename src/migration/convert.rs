@@ -56,7 +56,7 @@ pub struct Conversion<'a> {
     /// Bytes that will be written in addition to the backup and the copy.
     pub extra_bytes: u64,
     /// Files that are renamed, removed or replaced once the copy is published.
-    pub retires: &'a [PathBuf],
+    pub files_to_retire: &'a [PathBuf],
     /// The program that began the conversion, and when.
     pub run_info: &'a RunInfo,
 }
@@ -68,7 +68,7 @@ impl<'a> Conversion<'a> {
             kind: self.target_kind,
             backup: self.backup,
             extra_bytes: self.extra_bytes,
-            retires: self.retires,
+            files_to_retire: self.files_to_retire,
         }
     }
 
@@ -259,7 +259,8 @@ pub fn convert(
         converted.map_err(|error| original.explain(error, will_be_retired))
     })();
     converted.map_err(|error| {
-        let needed = preflight::upper_bound(request.source, request.backup) + request.extra_bytes;
+        let needed = preflight::estimate_backup_and_copy_bytes(request.source, request.backup)
+            + request.extra_bytes;
         error.normalize(request.target, needed)
     })
 }

@@ -134,7 +134,7 @@ impl MigrationError {
             Self::InTheWay(_) | Self::RaftLog(_) => Exit::Data,
             Self::Preflight(problems) => problems.exit(),
             Self::DiskFull { .. } | Self::Record { .. } => Exit::Io,
-            Self::Replaced(_) => Exit::Locked,
+            Self::Replaced(_) => Exit::TemporaryFailure,
             Self::Source(error) => error.exit(),
             Self::Target(error) => error.exit(),
             Self::ForLegacy(error) => error.exit(),

@@ -303,8 +303,8 @@ impl<'a> MigrationRun<'a> {
         target_kind: Kind,
         log: Option<LegacyLog>,
     ) -> Result<(Converted, Control<'a>), MigrationError> {
-        let mut retires = vec![redb.to_owned()];
-        retires.extend(log.as_ref().map(|log| log.path().to_owned()));
+        let mut files_to_retire = vec![redb.to_owned()];
+        files_to_retire.extend(log.as_ref().map(|log| log.path().to_owned()));
         let request = Conversion {
             source: redb,
             target,
@@ -316,7 +316,7 @@ impl<'a> MigrationRun<'a> {
                 Verify::Sample => Verified::Sample,
             },
             extra_bytes: log.as_ref().map_or(0, LegacyLog::needed_bytes),
-            retires: &retires,
+            files_to_retire: &files_to_retire,
             run_info: &self.info,
         };
         let converted = convert(&request, self.control)?;

@@ -27,15 +27,16 @@ use crate::threads;
 pub const RESERVE_BYTES: u64 = 16 << 20;
 /// Fixed part of a copy's size: schema, inner pages of small tables, index of the write-ahead log.
 const FIXED_BYTES: u64 = 1 << 20;
-/// A run makes 7 files: the copy, a new Raft log, two backups, sorted rows, history, configuration.
-/// The node then needs 2 more files beside its database and 1 beside its Raft log.
+/// A migration makes 7 files: the copy, a new Raft log, a backup of each old file, the sorted rows,
+/// `migrations.jsonl` and the rewritten configuration file. The node then needs 2 more files beside
+/// its database and 1 beside its Raft log.
 const NEEDED_INODES: u64 = 10;
 
-/// Whether the space that the run needs must be measured exactly.
+/// Whether the free space exceeds a quick estimate, or the rows must be measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FreeSpace {
-    /// The free space exceeds the upper bound of what the run writes, or the file system does not
-    /// report it. So the backup may be made during the integrity check.
+    /// The free space exceeds the estimate of what the migration writes, or its amount is unknown.
+    /// The backup can then be made while the source's integrity is checked.
     Plenty,
     /// The free space may be too small. Call [`check_rows`] before the backup is made.
     Tight,
@@ -53,7 +54,7 @@ pub struct PlannedWrites<'a> {
     /// Bytes that are written in addition to the copy and the backup.
     pub extra_bytes: u64,
     /// Files that will be renamed, removed or replaced.
-    pub retires: &'a [PathBuf],
+    pub files_to_retire: &'a [PathBuf],
 }
 
 /// Finds the problems that do not depend on the rows. A lack of space is not among them: if the
@@ -67,20 +68,20 @@ pub fn check(
 ) -> Result<(FreeSpace, Vec<Problem>), DurableError> {
     let dir = durable::parent(planned.target);
     let problems = check_environment(planned);
-    let max_bytes = written_at_most(source, planned);
+    let estimate = estimate_written_bytes(source, planned);
     let space = match writable_bytes(dir)? {
-        Some((free, _)) if free < max_bytes.saturating_add(RESERVE_BYTES) => FreeSpace::Tight,
+        Some((free, _)) if free < estimate.saturating_add(RESERVE_BYTES) => FreeSpace::Tight,
         _ => FreeSpace::Plenty,
     };
     Ok((space, problems))
 }
 
-/// An upper bound of the bytes that the run writes, estimated without reading the rows.
-fn written_at_most(source: &Source, planned: PlannedWrites<'_>) -> u64 {
+/// Estimates the bytes that the migration writes, without reading the rows.
+fn estimate_written_bytes(source: &Source, planned: PlannedWrites<'_>) -> u64 {
     // The row count is not verified yet. If the count is wrong, the integrity check will report
     // that.
     let rows = source.rows().unwrap_or(0);
-    copy_at_most(source.identity().length, rows)
+    estimate_copy_bytes(source.identity().length, rows)
         .saturating_add(backup_bytes(source, planned.backup) + planned.extra_bytes)
         .saturating_add(source.sorting_bytes())
 }
@@ -90,7 +91,7 @@ fn check_environment(planned: PlannedWrites<'_>) -> Vec<Problem> {
     let dir = durable::parent(planned.target);
     let mut problems = check_directory(dir);
     problems.extend(check_inodes(dir));
-    let retired = planned.retires.iter();
+    let retired = planned.files_to_retire.iter();
     problems.extend(retired.flat_map(|path| check_movable(path, planned.backup)));
     if planned.kind == Kind::Sqlite
         && !attributes_and_quota::shares_memory(dir, &names::temporary(planned.target))
@@ -104,18 +105,23 @@ fn check_environment(planned: PlannedWrites<'_>) -> Vec<Problem> {
     problems
 }
 
-/// An upper bound for the copy: twice the size of the source, because SQLite stores keys twice,
-/// plus the overhead of each row, which is at most eight bytes more than in redb.
-fn copy_at_most(source_bytes: u64, rows: u64) -> u64 {
+/// Estimates the copy's size: twice the size of the source, because SQLite stores keys twice, plus
+/// the overhead of each row, which is at most eight bytes more than in redb.
+///
+/// This is not an upper bound. Keys of a little more than 1000 bytes can need more, because each
+/// index entry then takes an overflow page. If the estimate is too low, [`check`] can return
+/// [`FreeSpace::Plenty`] wrongly. The migration then fails when the disk fills during the copy,
+/// instead of before the copy. The source stays intact.
+fn estimate_copy_bytes(source_bytes: u64, rows: u64) -> u64 {
     (2 * source_bytes + FIXED_BYTES).saturating_add(rows.saturating_mul(8))
 }
 
-/// An upper bound for the bytes that the backup and the copy of `source` take, without the overhead
-/// of each row. Returns 0 if the size of `source` cannot be read.
+/// Estimates the bytes that the backup and the copy of `source` take, without the overhead of each
+/// row. Returns 0 if the size of `source` cannot be read.
 #[must_use]
-pub fn upper_bound(source: &Path, backup: Option<BackupKind>) -> u64 {
+pub fn estimate_backup_and_copy_bytes(source: &Path, backup: Option<BackupKind>) -> u64 {
     durable::metadata(source).map_or(0, |metadata| {
-        backup::estimate_bytes(backup, source, &metadata) + copy_at_most(metadata.len(), 0)
+        backup::estimate_bytes(backup, source, &metadata) + estimate_copy_bytes(metadata.len(), 0)
     })
 }
 
@@ -130,9 +136,9 @@ pub(super) fn backup_bytes(source: &Source, backup: Option<BackupKind>) -> u64 {
     }
 }
 
-/// The result of a dry run on a running node.
+/// The result of [`dry_run_while_in_use`].
 #[derive(Debug)]
-pub struct Rehearsal {
+pub struct LiveDryRun {
     /// How many rows there are.
     pub rows: u64,
     /// The problems that would prevent the migration.
@@ -145,11 +151,11 @@ pub struct Rehearsal {
 ///
 /// # Errors
 /// When `scan` fails, or the free space cannot be queried.
-pub fn rehearse<E: From<DurableError>>(
+pub fn dry_run_while_in_use<E: From<DurableError>>(
     redb: &Path,
     planned: PlannedWrites<'_>,
     scan: impl FnOnce(&mut dyn FnMut(&str, &str)) -> Result<(), E>,
-) -> Result<Rehearsal, E> {
+) -> Result<LiveDryRun, E> {
     let mut problems = check_environment(planned);
     let mut size = CopySize::default();
     scan(&mut |key, value| problems.extend(size.add_row(planned.kind, key, value)))?;
@@ -157,22 +163,23 @@ pub fn rehearse<E: From<DurableError>>(
     let backup = metadata.as_ref().map_or(0, |metadata| {
         backup::estimate_bytes(planned.backup, redb, metadata)
     });
-    // The file also holds the records of idempotent writes, which `scan` omits. They are no larger
-    // than the file or than their own limit. See `measure` for the factor 4.
+    // The file also holds the records of idempotent writes, which `scan` omits. Their size is at
+    // most the smaller of the file's size and `idempotency::MAX_BYTES`. See `measure` for the
+    // factor 4.
     let idempotency_bytes =
         metadata.map_or(0, |metadata| 4 * metadata.len().min(idempotency::MAX_BYTES));
     let needed = backup + size.sqlite_bytes() + idempotency_bytes + FIXED_BYTES + RESERVE_BYTES;
     let dir = durable::parent(planned.target);
     problems.extend(check_space(dir, needed, planned.backup)?);
-    Ok(Rehearsal {
+    Ok(LiveDryRun {
         rows: size.rows,
         problems,
     })
 }
 
 /// Reads every row of a verified source, and reports a lack of space and the rows that are too
-/// large for SQLite. If space is short, `source` first gives up sorting its rows, which needs space
-/// too.
+/// large for SQLite. If space is short, frees the temporary file of sorted rows and checks the
+/// space again.
 ///
 /// # Errors
 /// When the source or the file system fails.
@@ -186,7 +193,7 @@ pub fn check_rows(
     let sorting_bytes = source.sorting_bytes();
     if shortage.is_some() && sorting_bytes > 0 {
         // Without sorting, the migration takes longer, but it may have enough space.
-        source.leave_to_engine(Unsortable::NoRoom(sorting_bytes));
+        source.give_up_sorting(Unsortable::NoRoom(sorting_bytes));
         shortage = check_space(dir, needed, planned.backup)?;
     }
     problems.splice(0..0, shortage);
@@ -194,7 +201,8 @@ pub fn check_rows(
 }
 
 /// Like [`check_rows`], but finds only the rows that SQLite cannot hold. Use it while the backup is
-/// being written: the backup would count twice, as space that is used and as space that is needed.
+/// being written: `check_rows` would then count the backup twice, as used space and as needed
+/// space.
 ///
 /// # Errors
 /// When the source fails.
@@ -205,7 +213,8 @@ pub fn check_row_sizes(
     measure_with_fallback(source, planned).map(|(_, problems)| problems)
 }
 
-/// Like `measure`. If the sorted rows cannot be used, the source's engine reads the rows.
+/// Like `measure`. If the temporary file of sorted rows fails, measures again, reading through redb
+/// or SQLite.
 fn measure_with_fallback(
     source: &mut Source,
     planned: PlannedWrites<'_>,
@@ -216,7 +225,8 @@ fn measure_with_fallback(
     })
 }
 
-/// Returns the free bytes that the run needs, and a problem for each row that SQLite cannot hold.
+/// Returns the free bytes that the migration needs, and a problem for each row that SQLite cannot
+/// hold.
 fn measure(
     source: &Source,
     planned: PlannedWrites<'_>,
@@ -236,7 +246,7 @@ fn measure(
     })?;
     let copy = match planned.kind {
         Kind::Sqlite => size.sqlite_bytes(),
-        _ => redb_at_most(size.rows, size.content),
+        _ => max_redb_bytes(size.rows, size.content),
     };
     let needed = backup_bytes(source, planned.backup)
         + planned.extra_bytes
@@ -338,7 +348,7 @@ fn check_inodes(dir: &Path) -> Option<Problem> {
 /// The maximum size of a redb file with `rows` rows that hold `content` bytes in total. The factor
 /// is 4 because pages that are filled in key order end up half full, and the file grows by
 /// doubling.
-pub(super) fn redb_at_most(rows: u64, content: u64) -> u64 {
+pub(super) fn max_redb_bytes(rows: u64, content: u64) -> u64 {
     /// Overhead of a row: the offsets of its key and value, and its share of the page's overhead.
     const ROW: u64 = 18;
     4 * (content + ROW * rows)
@@ -385,25 +395,26 @@ impl CopySize {
         // text of n bytes is 2n + 13 (https://sqlite.org/fileformat2.html#record_format).
         let text_type = |bytes: u64| varint_len(2 * bytes + 13);
         let payload = 1 + text_type(key_bytes) + text_type(row_bytes - key_bytes) + row_bytes;
-        let cell = self.place(payload, MAX_LOCAL_IN_TABLE) + varint_len(self.rows);
+        let cell = self.add_payload(payload, MAX_LOCAL_IN_TABLE) + varint_len(self.rows);
         if self.pages == 0 || self.used_in_page + cell > PAGE - 8 {
             self.pages += 1;
             self.used_in_page = 0;
         }
         self.used_in_page += cell;
         let payload = 2 + text_type(key_bytes) + key_bytes + varint_len(self.rows);
-        self.index_bytes += self.place(payload, MAX_LOCAL_IN_INDEX);
+        self.index_bytes += self.add_payload(payload, MAX_LOCAL_IN_INDEX);
     }
 
     /// Counts the overflow pages that the payload needs. Returns the bytes that stay in the B-tree
     /// page.
-    fn place(&mut self, payload: u64, max_local: u64) -> u64 {
+    fn add_payload(&mut self, payload: u64, max_local: u64) -> u64 {
         /// The cell's offset in the page, and the number of the first overflow page.
         const POINTERS: u64 = 2 + 4;
-        let fitting = MIN_LOCAL_BYTES + payload.saturating_sub(MIN_LOCAL_BYTES) % (PAGE - 4);
+        let local_if_overflow_is_full =
+            MIN_LOCAL_BYTES + payload.saturating_sub(MIN_LOCAL_BYTES) % (PAGE - 4);
         let local = match payload {
             all if all <= max_local => all,
-            _ if fitting <= max_local => fitting,
+            _ if local_if_overflow_is_full <= max_local => local_if_overflow_is_full,
             _ => MIN_LOCAL_BYTES,
         };
         self.pages += (payload - local).div_ceil(PAGE - 4);

@@ -138,7 +138,7 @@ mod tests {
     /// A start that makes no progress aborts. Progress used to end at the expected number of bytes,
     /// so a large file that needed more reads was never migrated.
     #[test]
-    fn what_is_read_beyond_the_expected_number_of_bytes_is_progress() {
+    fn reading_more_bytes_than_expected_counts_as_progress() {
         let (sender, reports) = channel();
         let (observer, file) = (Done(sender), tempfile::tempfile().unwrap());
         file.set_len(4096).unwrap();

@@ -81,7 +81,7 @@ pub(super) fn examine(
         let original = Arc::new(Original::of(&source)?);
         redb_open_progress::check(&mut source, FileRole::RaftLog, &control)?;
         let (contents, bytes) = read(&source, &control)?;
-        let copy = preflight::redb_at_most(contents.entries.rows, bytes) + FIXED_BYTES;
+        let copy = preflight::max_redb_bytes(contents.entries.rows, bytes) + FIXED_BYTES;
         Ok(LegacyLog {
             needed_bytes: copy + preflight::backup_bytes(&source, Some(backup)),
             source,

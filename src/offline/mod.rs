@@ -49,12 +49,12 @@ pub enum OfflineError {
 
 impl OfflineError {
     /// The exit code for this error. A run that a signal interrupted has not done its work, so it
-    /// exits with [`Exit::Locked`], which means "try again".
+    /// exits with [`Exit::TemporaryFailure`], which means "try again".
     #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
             Self::Lock(error) => error.exit(),
-            Self::Migration(MigrationError::Stopped) => Exit::Locked,
+            Self::Migration(MigrationError::Stopped) => Exit::TemporaryFailure,
             Self::Migration(error) => error.exit(),
             Self::NoDirectory(_) => Exit::Io,
         }
@@ -80,7 +80,7 @@ pub fn stop_on_signals() -> Arc<AtomicBool> {
         while !stopped.load(Ordering::Relaxed) {
             std::thread::sleep(STOP_POLL_INTERVAL);
         }
-        threads::end_process_unless(&AtomicBool::new(false), Exit::Locked);
+        threads::end_process_unless(&AtomicBool::new(false), Exit::TemporaryFailure);
     });
     stop
 }
@@ -150,7 +150,7 @@ fn convert_files(
         for_legacy: arguments.for_legacy,
         backup: None,
         extra_bytes: 0,
-        retires: &retired_later(source, target),
+        files_to_retire: &retired_later(source, target),
         verify: if arguments.full_verify || arguments.for_legacy {
             Verified::Full
         } else if arguments.verify {
@@ -192,16 +192,16 @@ fn convert_and_publish(
 /// The dry run: finds the problems that would prevent the conversion, and writes nothing.
 fn check_only(request: &Conversion<'_>, control: &Control<'_>) -> Result<Record, MigrationError> {
     let log = DataDir::new(durable::parent(request.target)).raft_log();
-    let (mut retires, mut extra_bytes) = (request.retires.to_vec(), 0);
-    if !retires.is_empty() {
+    let (mut files_to_retire, mut extra_bytes) = (request.files_to_retire.to_vec(), 0);
+    if !files_to_retire.is_empty() {
         // The node's next start will also convert a legacy Raft log in this directory, so check
         // that log and count the space that it needs.
         extra_bytes = survey_log(&log, control)?;
-        retires.extend((extra_bytes > 0).then_some(log));
+        files_to_retire.extend((extra_bytes > 0).then_some(log));
     }
     let with_log = Conversion {
         extra_bytes,
-        retires: &retires,
+        files_to_retire: &files_to_retire,
         ..*request
     };
     let record = survey(&with_log, control)?;

@@ -106,7 +106,7 @@ pub(super) struct ApplyCondition {
 impl ApplyCondition {
     pub(super) fn new(lock: LockReport) -> Self {
         Self {
-            space: EnospcRetry::of_applying(),
+            space: EnospcRetry::for_apply(),
             lock: lock.0,
             disk_progress: watch::Sender::default(),
             applying: WorkCounter::default(),

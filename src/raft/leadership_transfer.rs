@@ -19,7 +19,7 @@ use super::Leadership;
 use super::Raft;
 use super::network::LocalNode;
 use super::shared_handles::Context;
-use super::types::{Id, Types, addresses, to_log_id};
+use super::types::{RaftLogId, Types, addresses, to_log_id};
 use crate::format::peer::{Answer, Call, Refusal};
 
 /// How many entries a voter may lack and still count as caught up. Under load some are always in
@@ -68,7 +68,7 @@ pub(super) fn require_member(metrics: &RaftMetrics<Types>, id: u64) -> Result<()
 }
 
 /// The last entry that member `id` is known to have; only the leader knows it.
-pub(super) fn matched(metrics: &RaftMetrics<Types>, id: u64) -> Option<Id> {
+pub(super) fn matched(metrics: &RaftMetrics<Types>, id: u64) -> Option<RaftLogId> {
     *metrics.replication.as_ref()?.get(&id)?
 }
 

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Raft;
 use super::leadership_transfer::{self, leader_metrics, matched, require_member, why_unavailable};
-use super::member_limits::{MAX_MEMBERS, MAX_VOTERS};
+use super::member_count_limits::{MAX_MEMBERS, MAX_VOTERS};
 use super::shared_handles::Context;
 use super::types::Types;
 use super::{Member, REQUEST_TIME};

@@ -20,7 +20,7 @@ use crate::telemetry::events;
 const HANDSHAKE_RETRY: Duration = Duration::from_secs(2);
 
 /// The pause between attempts to complete an interrupted membership change.
-const COMPLETE_RETRY: Duration = Duration::from_secs(1);
+const COMPLETE_CHANGE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Starts [`watch_membership`] in a task. The task also makes the cluster agree on its id and
 /// feature level.
@@ -54,7 +54,7 @@ async fn watch_membership(leader: &LeaderClient) {
             tracing::warn!(
                 MESSAGE_ID = events::NODE_REMOVED,
                 ASPEN_MEMBER = metrics.id,
-                "This node is not a member of the cluster any more; it may be stopped"
+                "This node is not a member of the cluster any more; you can stop this node"
             );
         }
         was_member = is_member;
@@ -71,15 +71,15 @@ async fn watch_membership(leader: &LeaderClient) {
             peers.local().set_members(membership_index, members);
         }
         if metrics.state == ServerState::Leader {
-            // A node with peers never resumes its leadership after a restart (`start_consensus`).
-            // So a majority has elected this process, which is therefore admitted.
+            // Leading admits this process. That is safe, because a majority elected it: a node with
+            // peers never resumes its leadership after a restart (`start_consensus`).
             peers.local().leader_contact.record_own_leadership();
             let is_joint = membership.get_joint_config().len() > 1;
             if is_joint && metrics.committed_membership_config == metrics.membership_config {
                 leader.complete_change().await;
-                // The attempt fails until a majority has answered the new leader. That answer may
+                // The attempt fails until a majority has answered the new leader. That answer might
                 // not change these metrics, so retry after a pause even if they stay the same.
-                match timeout(COMPLETE_RETRY, changes.changed()).await {
+                match timeout(COMPLETE_CHANGE_PAUSE, changes.changed()).await {
                     Ok(Err(_)) => return,
                     _ => continue,
                 }
@@ -92,9 +92,10 @@ async fn watch_membership(leader: &LeaderClient) {
 }
 
 /// Does a handshake with each member whose identity is not known yet, and retries until all are
-/// known or this node is barred. Only a node that knows a member's identity can notice later that
+/// known or this node is barred. Followers send each other no Raft messages, so without this task
+/// they might never learn each other's identity. A node needs that identity to notice later that
 /// the member has lost its data, runs on an older copy, or belongs to another cluster with the same
-/// members. Without this task, two followers might never connect to each other.
+/// members.
 async fn handshake_with_all(peers: Peers, mut members: BTreeMap<u64, String>) {
     let local = peers.local();
     loop {

@@ -17,7 +17,7 @@
 //! - `election_timing`: how long nodes wait before they elect another leader. `vote_lease`: keeps a
 //!   leader's lease valid while a voter restarts. `vote_durability`: votes that are being saved.
 //!   `leadership_transfer`: how leadership is handed over.
-//! - `members`: membership changes. `member_limits`: how many members there may be.
+//! - `members`: membership changes. `member_count_limits`: how many members there may be.
 //!   `membership_watcher`: what each node does after a change. `report_cluster_changes`: logs
 //!   changes of members and leader.
 //! - `node`: the node's handle, with `options` and `error`. `shared_handles`: the handles that its
@@ -49,7 +49,7 @@ mod force_new_cluster;
 mod leadership_transfer;
 mod log_compaction;
 mod log_storage;
-mod member_limits;
+mod member_count_limits;
 mod members;
 mod membership_watcher;
 mod network;
@@ -93,7 +93,7 @@ pub use self::error::{CommandError, RequestError};
 pub use self::force_new_cluster::{
     NewCluster, NewClusterError, Owner, RecoveryRecord, found_cluster, owner,
 };
-pub use self::member_limits::MAX_VOTERS;
+pub use self::member_count_limits::MAX_VOTERS;
 pub use self::network::tls::check_protection;
 pub use self::node::Node;
 pub use self::options::NodeOptions;

@@ -82,7 +82,7 @@ fn copy(
     let copied = machine.write_snapshot(path).and_then(|applied| {
         // Detect write errors now: a page that the disk failed to store may have been evicted from
         // the page cache, and reading it would return wrong data.
-        let written = mark(&file).and_then(|()| durable::write_back(&file, 0, 0));
+        let written = mark(&file).and_then(|()| durable::write_back_and_wait(&file, 0, 0));
         let metadata = written.and_then(|()| file.metadata());
         let metadata = metadata.map_err(|source| StorageError::File {
             path: path.to_owned(),

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::client::LeaderClient;
 use super::leadership_transfer::is_established_leader;
 use super::network::LocalNode;
-use super::types::RaftMembers;
+use super::types::RaftMembership;
 use crate::format::compatibility;
 use crate::format::entry::Request;
 use crate::storage::StateMachine;
@@ -30,7 +30,7 @@ const LOG_AFTER: Duration = Duration::from_secs(60);
 
 /// The members that are not known to support the next feature level. Empty if this node's own
 /// release supports no higher level.
-pub(super) fn waits_for(local: &LocalNode, members: &RaftMembers) -> Vec<u64> {
+pub(super) fn waits_for(local: &LocalNode, members: &RaftMembership) -> Vec<u64> {
     let next = local.feature_level() + 1;
     if next > compatibility::feature_level() {
         return Vec::new();

@@ -14,7 +14,7 @@ use super::Raft;
 use super::leadership_transfer;
 use super::network::LocalNode;
 use super::shared_handles::Context;
-use super::types::RaftStoredMembers;
+use super::types::RaftStoredMembership;
 use crate::telemetry::{counters, events};
 
 /// A member: where its peers reach it, and whether it votes.
@@ -131,7 +131,7 @@ pub(super) fn start(context: &Context) -> AbortHandle {
 }
 
 /// The members; `None` during a membership change (joint consensus).
-fn members(membership: &RaftStoredMembers) -> Option<BTreeMap<u64, AddressAndRole>> {
+fn members(membership: &RaftStoredMembership) -> Option<BTreeMap<u64, AddressAndRole>> {
     if membership.get_joint_config().len() > 1 {
         return None;
     }

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use self::identity_records::NodeIdentity;
-use super::member_limits::MAX_VOTERS;
+use super::member_count_limits::MAX_VOTERS;
 use super::options::NodeOptions;
 use crate::certificate::TlsError;
 use crate::config;

@@ -1,23 +1,23 @@
-//! The types that consensus runs on, and how they map to the records on disk. The `to_*`
-//! functions convert from openraft's types to ours, and the `from_*` functions convert back.
+//! openraft's types for this node, and how they map to the records on disk. The `to_*` functions
+//! convert from openraft's types to ours, and the `from_*` functions convert back.
 //!
 //! Legacy nodes used openraft's defaults for ids, votes and leader ids (`leader_id_adv`), so
-//! openraft's types and the records have the same fields. The golden bytes in
-//! [`format::entry`](crate::format::entry) pin the records. The tests below check that openraft's
-//! own encoding of these types is the same.
+//! openraft's types and the records have the same fields. Tests in
+//! [`format::entry`](crate::format::entry) compare the encoded records with fixed bytes. The tests
+//! below check that openraft's own encoding of these types is the same.
 //!
-//! A write is encoded once and decoded once. [`to_entry`] and [`from_entry`] only move it; they
-//! copy no key or value. Two entry types are needed. openraft cannot use our [`Entry`], because it
-//! needs a reference to a leader id struct inside each entry, and [`LogId`] has no such field. The
+//! [`to_entry`] and [`from_entry`] move a write; they do not encode, decode or copy its keys and
+//! values. Two entry types are needed. openraft cannot use our [`Entry`]: openraft borrows a
+//! `LeaderId` from each entry, but our [`LogId`] holds `term` and `node_id` as separate fields. The
 //! log cannot store openraft's entry, because a new release of openraft could then change the bytes
 //! on disk.
 
 use std::collections::BTreeMap;
 use std::io;
 
+use openraft::EntryPayload;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::impls::{BasicNode, Vote as RaftVote};
-use openraft::{EntryPayload, LogId as RaftLogId, Membership as RaftMembership};
 
 use crate::format::entry::{Entry, Outcome, Payload, Request, Vote};
 use crate::format::raft_metadata::{LogId, Membership, NodeAddress, StoredMembership};
@@ -30,13 +30,13 @@ openraft::declare_raft_types!(
 );
 
 pub(super) type RaftLeaderId = LeaderId<u64, u64>;
-pub(super) type Id = RaftLogId<RaftLeaderId>;
+pub(super) type RaftLogId = openraft::LogId<RaftLeaderId>;
 pub(super) type RaftEntry = openraft::alias::EntryOf<Types>;
-pub(super) type RaftStoredMembers = openraft::StoredMembership<RaftLeaderId, u64, BasicNode>;
-pub(super) type RaftMembers = RaftMembership<u64, BasicNode>;
+pub(super) type RaftStoredMembership = openraft::StoredMembership<RaftLeaderId, u64, BasicNode>;
+pub(super) type RaftMembership = openraft::Membership<u64, BasicNode>;
 pub(super) type RaftSnapshotMeta = openraft::SnapshotMeta<RaftLeaderId, u64, BasicNode>;
 
-pub(super) fn to_log_id(id: &Id) -> LogId {
+pub(super) fn to_log_id(id: &RaftLogId) -> LogId {
     LogId {
         term: id.committed_leader_id().term,
         node_id: id.committed_leader_id().node_id,
@@ -44,12 +44,12 @@ pub(super) fn to_log_id(id: &Id) -> LogId {
     }
 }
 
-pub(super) fn from_log_id(id: LogId) -> Id {
+pub(super) fn from_log_id(id: LogId) -> RaftLogId {
     let leader = RaftLeaderId {
         term: id.term,
         node_id: id.node_id,
     };
-    Id::new(leader, id.index)
+    RaftLogId::new(leader, id.index)
 }
 
 pub(super) fn to_vote(vote: &RaftVote<RaftLeaderId>) -> Vote {
@@ -90,7 +90,7 @@ pub(super) fn from_entry(entry: Entry) -> io::Result<RaftEntry> {
     })
 }
 
-pub(super) fn to_membership(members: &RaftMembers) -> Membership {
+pub(super) fn to_membership(members: &RaftMembership) -> Membership {
     let nodes = members.nodes().map(|(id, node)| {
         let addr = node.addr.clone();
         (*id, NodeAddress { addr })
@@ -102,28 +102,28 @@ pub(super) fn to_membership(members: &RaftMembers) -> Membership {
 }
 
 /// The address of each member.
-pub(super) fn addresses(members: &RaftStoredMembers) -> BTreeMap<u64, String> {
+pub(super) fn addresses(members: &RaftStoredMembership) -> BTreeMap<u64, String> {
     let nodes = members.nodes();
     nodes.map(|(id, node)| (*id, node.addr.clone())).collect()
 }
 
-fn from_membership(members: &Membership) -> io::Result<RaftMembers> {
+fn from_membership(members: &Membership) -> io::Result<RaftMembership> {
     let nodes: BTreeMap<u64, BasicNode> = members
         .nodes
         .iter()
         .map(|(id, node)| (*id, BasicNode::new(&node.addr)))
         .collect();
     if members.configs.is_empty() && nodes.is_empty() {
-        return Ok(RaftMembers::default());
+        return Ok(RaftMembership::default());
     }
-    RaftMembers::new(members.configs.clone(), nodes)
+    RaftMembership::new(members.configs.clone(), nodes)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-pub(super) fn from_stored(stored: &StoredMembership) -> io::Result<RaftStoredMembers> {
+pub(super) fn from_stored(stored: &StoredMembership) -> io::Result<RaftStoredMembership> {
     let log_id = stored.log_id.map(from_log_id);
     let members = from_membership(&stored.membership)?;
-    Ok(RaftStoredMembers::new(log_id, members))
+    Ok(RaftStoredMembership::new(log_id, members))
 }
 
 #[cfg(test)]
@@ -133,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    fn to_stored(stored: &RaftStoredMembers) -> StoredMembership {
+    fn to_stored(stored: &RaftStoredMembership) -> StoredMembership {
         StoredMembership {
             log_id: stored.log_id().as_ref().map(to_log_id),
             membership: to_membership(stored.membership()),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_goes_through_consensus_and_keeps_every_byte() {
+    fn an_entry_survives_conversion_to_openraft_and_back() {
         let joint = Membership {
             configs: vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])],
             nodes: (1..=4)
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_and_a_stored_membership_have_the_same_bytes_in_consensus() {
+    fn openraft_encodes_votes_and_memberships_as_we_do() {
         for committed in [false, true] {
             let vote = Vote {
                 term: 5,
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_without_an_address_is_damage() {
+    fn a_voter_without_an_address_is_an_error() {
         let members = Membership {
             configs: vec![BTreeSet::from([1])],
             nodes: BTreeMap::new(),

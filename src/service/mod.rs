@@ -2,7 +2,7 @@
 //!
 //! - `start_order`: the numbered steps of the lifecycle, and the code that fixes their order.
 //! - `migrate`, `serve`, `stop`: steps 4, 7 and 8.
-//! - `arguments`, `manual_start`, `reload`: the command line and the configuration.
+//! - `arguments`, `check_manual_start`, `reload`: the command line and the configuration.
 //! - `status_reporter`, `migration_messages`, `log_replay`: what a start reports.
 //! - `signals`: requests to stop or to reload. `start_watchdog`: detects a start that hangs.
 //! - `error`: why a node ends with an error.
@@ -10,9 +10,9 @@
 //! This file holds the state that the steps share.
 
 mod arguments;
+mod check_manual_start;
 mod error;
 mod log_replay;
-mod manual_start;
 mod migrate;
 mod migration_messages;
 mod reload;

@@ -30,7 +30,7 @@ use super::log_replay::{self, ReplayProgress};
 use super::reload::{self, Configuration};
 use super::signals::{Signal, Signals};
 use super::start_watchdog::StartWatchdog;
-use super::{Lifecycle, NodeArguments, manual_start, stop};
+use super::{Lifecycle, NodeArguments, check_manual_start, stop};
 use crate::blocking_pool::{MAX_THREADS, blocking};
 use crate::config::ConfigError;
 use crate::config::settings::Backend;
@@ -90,7 +90,7 @@ fn start(arguments: &NodeArguments, notify: &Notify) -> Result<Exit, EarlyFailur
         let _ = std::io::stdout().write_all(report.as_bytes());
         return Ok(Exit::Ok);
     }
-    manual_start::require_data_of_service(&loaded).map_err(early_failure(NodeError::exit))?;
+    check_manual_start::require_data_of_service(&loaded).map_err(early_failure(NodeError::exit))?;
     watchdog.step("log");
     let log = telemetry::init(&loaded.settings.log).map_err(early_failure(TelemetryError::exit))?;
     let dir = DataDir::new(loaded.settings.node.data_dir.clone());

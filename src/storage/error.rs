@@ -215,7 +215,7 @@ impl StorageError {
             Self::Durable(error) => error.exit(),
             Self::Source(error) => error.exit(),
             Self::Copy(error) => error.exit(),
-            Self::Locked { .. } | Self::Pinned { .. } => Exit::Locked,
+            Self::Locked { .. } | Self::Pinned { .. } => Exit::TemporaryFailure,
             Self::ForeignSnapshot { .. } | Self::NoTable { .. } | Self::Record(_) => Exit::Data,
             Self::Closed => Exit::Software,
         }

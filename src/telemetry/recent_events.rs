@@ -32,8 +32,8 @@ pub fn recent() -> Vec<RecentEvent> {
     RECENT.lock().iter().cloned().collect()
 }
 
-/// Remembers events that have a `MESSAGE_ID`, except checkpoints: a node that takes writes logs one
-/// every ten seconds, and they would soon be all that is remembered.
+/// Remembers events that have a `MESSAGE_ID`, except checkpoints: a busy node logs a checkpoint
+/// every ten seconds, which would soon push out all other events.
 pub(super) struct RecentEventsLayer;
 
 impl<S: Subscriber> Layer<S> for RecentEventsLayer {

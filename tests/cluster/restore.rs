@@ -217,7 +217,7 @@ fn a_restore_that_was_killed_while_it_removed_its_log_can_be_run_again() {
 }
 
 #[test]
-fn what_root_restores_belongs_to_the_owner_of_the_directory() {
+fn files_restored_by_root_belong_to_the_owner_of_the_directory() {
     if !is_root("a directory of another user") {
         return;
     }

@@ -317,7 +317,7 @@ fn a_log_that_a_legacy_node_has_open_is_refused() {
     let dir = legacy(&every_kind(0), &[]);
     let theirs = redb2::Database::open(dir.join(LOG)).unwrap();
     let error = start(&dir).unwrap_err();
-    assert_eq!(error.exit(), Exit::Locked, "{error}");
+    assert_eq!(error.exit(), Exit::TemporaryFailure, "{error}");
     assert_eq!(listing(&dir), ["aspen.lock", LOG]);
     drop(theirs);
     start(&dir).unwrap();

@@ -202,7 +202,9 @@ fn every_option_belongs_to_one_of_the_programs() {
 
 #[test]
 fn the_exit_codes_are_those_of_the_programs() {
-    use Exit::{Config, Data, Io, Locked, NoInput, Ok, Permission, Software, TargetExists, Usage};
+    use Exit::{
+        Config, Data, Io, NoInput, Ok, Permission, Software, TargetExists, TemporaryFailure, Usage,
+    };
     let all = [
         Ok,
         Usage,
@@ -211,7 +213,7 @@ fn the_exit_codes_are_those_of_the_programs() {
         Software,
         TargetExists,
         Io,
-        Locked,
+        TemporaryFailure,
         Permission,
         Config,
     ];

@@ -13,13 +13,13 @@ use nix::libc;
 use super::direct::Direct;
 use super::{Result, context, crash_point, reflink};
 
-/// Bytes copied between two cancellation checks, two progress reports and two hints to the kernel
-/// to start writing: large enough to cost nothing, small enough that a stop or a final fsync never
-/// waits long.
+/// Bytes copied in one step. After each step, the copy starts writeback, reports progress and can
+/// be stopped. A step is large enough that this costs little, and small enough that a stop or a
+/// final fsync never waits long.
 pub const COPY_CHUNK: u64 = 8 << 20;
 /// Bytes of a hole that are checked at once.
-const HOLE_BYTES: usize = 1 << 20;
-static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
+const ZERO_CHECK_BYTES: usize = 1 << 20;
+static ZEROS: [u8; ZERO_CHECK_BYTES] = [0; ZERO_CHECK_BYTES];
 /// Lengths of read-ahead requests. The kernel shortens a request to the disk's `max_sectors_kb`.
 /// Most disks accept the first of these lengths, and all accept the second.
 const READ_AHEAD_BYTES: [u64; 2] = [1 << 20, 128 << 10];
@@ -52,7 +52,7 @@ pub fn copy(
         context(on_progress(length), "copy to", path)?;
         return Ok(Copied::Reflink);
     }
-    context(to.set_len(length), "allocate", path)?;
+    context(to.set_len(length), "set the length of", path)?;
     context(
         copy_data(from, to, path, length, on_progress),
         "copy to",
@@ -111,11 +111,12 @@ fn next_data(file: &File, at: u64, length: u64) -> io::Result<(u64, u64)> {
     })
 }
 
-/// The offset of the first piece between `at` and `end` that has a non-zero byte.
+/// Reads `at..end` in pieces of `ZERO_CHECK_BYTES`. Returns the start of the first piece that is
+/// not all zeros.
 fn first_nonzero(file: &File, mut at: u64, end: u64) -> io::Result<Option<u64>> {
     let mut piece = Vec::new();
     while at < end {
-        let length = (end - at).min(HOLE_BYTES as u64);
+        let length = (end - at).min(ZERO_CHECK_BYTES as u64);
         piece.resize(usize::try_from(length).map_err(io::Error::other)?, 0);
         file.read_exact_at(&mut piece, at)?;
         if !ZEROS.starts_with(&piece) {
@@ -179,18 +180,18 @@ fn copy_range(from: &File, to: &File, at: u64, length: u64) -> io::Result<()> {
 /// Asks the kernel to start writing a range, without waiting: a later fsync
 /// then has little left to do. A hint: failure changes nothing.
 pub fn start_writeback(file: &File, offset: u64, length: u64) {
-    let _ = write_range(file, offset, length, libc::SYNC_FILE_RANGE_WRITE);
+    let _ = sync_file_range(file, offset, length, libc::SYNC_FILE_RANGE_WRITE);
 }
 
 /// As [`start_writeback`], and waits until the range is written. It is durable only after an fsync.
 ///
 /// # Errors
 /// When the disk has failed or is full. A later fsync of `file` does not report that error again.
-pub fn write_back(file: &File, offset: u64, length: u64) -> io::Result<()> {
+pub fn write_back_and_wait(file: &File, offset: u64, length: u64) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    match write_range(file, offset, length, flags) {
+    match sync_file_range(file, offset, length, flags) {
         Err(error @ (nix::Error::EIO | nix::Error::ENOSPC | nix::Error::EDQUOT)) => {
             Err(error.into())
         }
@@ -200,8 +201,8 @@ pub fn write_back(file: &File, offset: u64, length: u64) -> io::Result<()> {
 }
 
 /// Tells the kernel to read far ahead: the file is read from end to end. This is only a hint, so
-/// errors are ignored. The kernel's own read-ahead takes a third of the time of [`read_ahead`],
-/// because it uses larger pages.
+/// errors are ignored. Prefer it to [`read_ahead`] for a whole file: the kernel's own read-ahead is
+/// faster, because it caches the file in larger units (folios).
 pub fn advise_sequential(file: &File) {
     advise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_SEQUENTIAL);
 }
@@ -289,7 +290,7 @@ fn advise(file: impl AsFd, offset: u64, length: u64, advice: PosixFadviseAdvice)
     }
 }
 
-fn write_range(file: &File, offset: u64, length: u64, flags: u32) -> nix::Result<()> {
+fn sync_file_range(file: &File, offset: u64, length: u64, flags: u32) -> nix::Result<()> {
     let (Ok(offset), Ok(length)) = (i64::try_from(offset), i64::try_from(length)) else {
         return Ok(());
     };
@@ -304,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_called_a_hole_and_has_data_is_found() {
+    fn first_nonzero_finds_data_after_zeros() {
         const MIB: u64 = 1 << 20;
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(b"data", 3 * MIB + 5).unwrap();
@@ -314,7 +315,7 @@ mod tests {
         assert!(found <= 3 * MIB + 5, "{found}");
     }
 
-    /// A copy can be stopped at any time, and reports its progress.
+    /// Otherwise a copy could not stop or report progress inside a long hole.
     #[test]
     fn a_hole_is_not_read_all_at_once() {
         const LENGTH: u64 = 1 << 40;
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_is_no_data() {
+    fn a_hole_does_not_count_as_data() {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&[1; 8192], 1 << 20).unwrap();
         file.set_len(1 << 30).unwrap();
@@ -332,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_hole_is_passed_chunk_by_chunk() {
+    fn a_long_hole_is_skipped_chunk_by_chunk() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4 * COPY_CHUNK).unwrap();
         // Not every file system reports holes.

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-use super::copy::{COPY_CHUNK, drop_cached_range, start_writeback, write_back};
+use super::copy::{COPY_CHUNK, drop_cached_range, start_writeback, write_back_and_wait};
 use crate::threads;
 
 /// Writes the finished parts of one growing file to the disk, until this value is dropped.
@@ -68,7 +68,7 @@ fn write_pieces(file: &File, cached_bytes: u64, ends: &Receiver<u64>) {
     for end in ends {
         start_writeback(file, started_end, end - started_end);
         if dropped_end < started_end {
-            let _ = write_back(file, dropped_end, started_end - dropped_end);
+            let _ = write_back_and_wait(file, dropped_end, started_end - dropped_end);
             drop_cached_range(file, dropped_end, started_end - dropped_end);
             dropped_end = started_end;
         }

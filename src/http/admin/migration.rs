@@ -24,7 +24,7 @@ pub(in crate::http) async fn check(
     }
     let _slot = app.limits().digest_slot()?;
     let backend = node.status().backend.to_owned();
-    let dry_run = node.rehearse_migration(app.backup_kind()).await?;
+    let dry_run = node.dry_run_migration(app.backup_kind()).await?;
     let (keys, problems) = dry_run.map_or((0, Vec::new()), |run| (run.rows, run.problems));
     let check = MigrationCheck {
         backend,

@@ -33,7 +33,7 @@ fn to_sqlite<'a>(source: &'a Path, target: &'a Path, run_info: &'a RunInfo) -> C
         backup: None,
         verify: Verified::Full,
         extra_bytes: 0,
-        retires: &[],
+        files_to_retire: &[],
         run_info,
     }
 }

@@ -47,7 +47,10 @@ fn the_size_of_a_copy_is_close_to_the_estimate_for_any_rows() {
         let percent = size.sqlite_bytes() * 100 / written(rows, key, value);
         let shape = format!("{rows} rows of {key} and {value} bytes: {percent} %");
         assert!((99..130).contains(&percent), "{shape}");
-        assert!(redb_at_most(rows, size.content) >= size.content, "{shape}");
+        assert!(
+            max_redb_bytes(rows, size.content) >= size.content,
+            "{shape}"
+        );
     }
 }
 
@@ -76,7 +79,7 @@ fn remembered_idempotent_writes_count_for_what_they_take() {
         kind: Kind::Sqlite,
         backup: None,
         extra_bytes: 0,
-        retires: &[],
+        files_to_retire: &[],
     };
     let source = Source::open(&source, Arc::default()).unwrap();
     let (needed, problems) = measure(&source, planned).unwrap();
@@ -97,12 +100,12 @@ fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
         kind: Kind::Sqlite,
         backup: None,
         extra_bytes: 0,
-        retires: &[],
+        files_to_retire: &[],
     };
     let most = usize::try_from(MAX_ROW_BYTES - ROW_OVERHEAD_BYTES).unwrap();
     // Nobody writes to it, so that it takes no memory.
     let huge = String::from_utf8(vec![0; most]).unwrap();
-    let found = rehearse(&redb, planned, |take| {
+    let found = dry_run_while_in_use(&redb, planned, |take| {
         take("", &huge);
         take("k", &huge);
         Ok::<_, DurableError>(())
@@ -115,7 +118,7 @@ fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
 
     for rows in [1, 20_000] {
         let value = "v".repeat(1_000);
-        let found = rehearse(&redb, planned, |take| {
+        let found = dry_run_while_in_use(&redb, planned, |take| {
             (0..rows).for_each(|row| take(&row.to_string(), &value));
             Ok::<_, DurableError>(())
         });
@@ -127,8 +130,8 @@ fn a_row_that_sqlite_cannot_hold_is_found_by_its_number_before_a_migration() {
 #[test]
 fn the_estimate_for_redb_grows_in_proportion_to_the_rows_however_short_they_are() {
     for bytes in [1, 1_000] {
-        let of = |rows| redb_at_most(rows, rows * bytes);
-        assert!(of(1_000) > redb_at_most(0, 1_000 * bytes));
+        let of = |rows| max_redb_bytes(rows, rows * bytes);
+        assert!(of(1_000) > max_redb_bytes(0, 1_000 * bytes));
         assert_eq!(of(2_000), 2 * of(1_000));
     }
 }
@@ -144,7 +147,7 @@ fn sorted_rows_are_given_up_only_where_there_is_no_room_for_the_copy() {
             kind: Kind::Sqlite,
             backup: None,
             extra_bytes,
-            retires: &[],
+            files_to_retire: &[],
         };
         let mut source = sorted(&path).unwrap();
         assert_eq!(
@@ -166,13 +169,16 @@ fn sorted_rows_need_their_space_beside_that_of_the_copy() {
         kind: Kind::Sqlite,
         backup: None,
         extra_bytes: 0,
-        retires: &[],
+        files_to_retire: &[],
     };
     let mut source = sorted(&path).unwrap();
-    let (with, sorting) = (written_at_most(&source, planned), source.sorting_bytes());
+    let (with, sorting) = (
+        estimate_written_bytes(&source, planned),
+        source.sorting_bytes(),
+    );
     assert!(sorting > 0);
-    source.leave_to_engine(Unsortable::NoRoom(sorting));
-    assert_eq!(with, written_at_most(&source, planned) + sorting);
+    source.give_up_sorting(Unsortable::NoRoom(sorting));
+    assert_eq!(with, estimate_written_bytes(&source, planned) + sorting);
 }
 
 #[test]
@@ -184,13 +190,13 @@ fn a_dry_run_counts_the_rows_though_the_backup_takes_no_space() {
         kind: Kind::Sqlite,
         backup: None,
         extra_bytes: 0,
-        retires: &[],
+        files_to_retire: &[],
     };
     let (free, _) = writable_bytes(dir.path()).unwrap().unwrap();
     let value = String::from_utf8(vec![0; 64 << 20]).unwrap();
     // Far too many, whatever others remove meanwhile.
     let rows = 10_000 + free / value.len() as u64;
-    let found = rehearse(&redb, planned, |take| {
+    let found = dry_run_while_in_use(&redb, planned, |take| {
         (0..rows).for_each(|_| take("key", &value));
         Ok::<_, DurableError>(())
     });
@@ -205,7 +211,7 @@ fn a_dry_run_counts_the_rows_though_the_backup_takes_no_space() {
 fn the_upper_bound_has_room_for_every_key_twice() {
     let source = tempfile::NamedTempFile::new().unwrap();
     source.as_file().set_len(10 << 20).unwrap();
-    assert!(upper_bound(source.path(), None) >= 20 << 20);
+    assert!(estimate_backup_and_copy_bytes(source.path(), None) >= 20 << 20);
 }
 
 #[test]
@@ -220,9 +226,9 @@ fn a_backup_that_is_yet_to_be_made_and_other_writes_add_to_the_space_for_the_cop
             kind: Kind::Sqlite,
             backup,
             extra_bytes,
-            retires: &[],
+            files_to_retire: &[],
         };
-        written_at_most(&source, planned)
+        estimate_written_bytes(&source, planned)
     };
     let (copy, by_copy) = (most(None, 0), Some(BackupKind::Copy));
     let backup = backup::allocated_bytes(&path.metadata().unwrap());
@@ -232,10 +238,10 @@ fn a_backup_that_is_yet_to_be_made_and_other_writes_add_to_the_space_for_the_cop
 }
 
 #[test]
-fn the_upper_bound_is_not_much_more_than_twice_the_source() {
+fn the_estimate_is_not_much_more_than_twice_the_source() {
     let source = tempfile::NamedTempFile::new().unwrap();
     source.as_file().set_len(10 << 20).unwrap();
-    assert!(upper_bound(source.path(), None) < 30 << 20);
+    assert!(estimate_backup_and_copy_bytes(source.path(), None) < 30 << 20);
 }
 
 #[test]
@@ -247,7 +253,7 @@ fn a_dry_run_leaves_room_for_the_idempotent_writes_that_the_file_may_hold() {
         kind: Kind::Sqlite,
         backup: None,
         extra_bytes: 0,
-        retires: &[],
+        files_to_retire: &[],
     };
     let (free, _) = writable_bytes(dir.path()).unwrap().unwrap();
     let value = String::from_utf8(vec![0; 64 << 20]).unwrap();
@@ -255,7 +261,7 @@ fn a_dry_run_leaves_room_for_the_idempotent_writes_that_the_file_may_hold() {
     let rows = 10_000 + free / value.len() as u64;
     let needed = |length| {
         std::fs::write(&redb, vec![1; length]).unwrap();
-        let found = rehearse(&redb, planned, |take| {
+        let found = dry_run_while_in_use(&redb, planned, |take| {
             (0..rows).for_each(|_| take("key", &value));
             Ok::<_, DurableError>(())
         });

@@ -32,7 +32,7 @@ use crate::format::peer::{Append, Appended, decode, encode};
 use crate::format::raft_metadata::LogId;
 use crate::raft::Raft;
 use crate::raft::types::{
-    Id, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
+    RaftLogId, Types, from_entry, from_log_id, from_vote, to_entry, to_log_id, to_vote,
 };
 
 pub(in crate::raft) type Results<'s> =
@@ -176,7 +176,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> AppendSender<S> {
     /// that entry, and starts the leader's lease when the last of them was sent. But the follower
     /// may have received only the first. Its vote lease then ends earlier than the leader assumes,
     /// and it may elect another leader while this one still serves lease reads.
-    fn next_also_ends_at(&self, upto: Option<&Id>) -> bool {
+    fn next_also_ends_at(&self, upto: Option<&RaftLogId>) -> bool {
         let next = self.pending.front();
         next.is_some_and(|next| next.last == upto.map(to_log_id))
     }

@@ -13,7 +13,7 @@ use crate::config::settings::BackupKind;
 use crate::format::Kind;
 use crate::format::peer::{Answer, Call, Command, CommandOutcome, MemberState};
 use crate::fs::names::DataDir;
-use crate::migration::preflight::{self, PlannedWrites, Rehearsal};
+use crate::migration::preflight::{self, LiveDryRun, PlannedWrites};
 use crate::raft::start_checks::identity_records;
 use crate::raft::{
     CommandError, LEADER_WAIT_LIMIT, Leadership, MemberReport, Members, RequestError, members,
@@ -162,26 +162,26 @@ impl Node {
     ///
     /// # Errors
     /// When the state machine fails.
-    pub async fn rehearse_migration(
+    pub async fn dry_run_migration(
         &self,
         backup: BackupKind,
-    ) -> Result<Option<Rehearsal>, RequestError> {
+    ) -> Result<Option<LiveDryRun>, RequestError> {
         if self.0.state_machine.backend() != "redb" {
             return Ok(None);
         }
         let dir = DataDir::new(self.0.context.gate.space.dir());
-        let rehearsed = self.run_on(&OPERATORS, move |machine| {
+        let dry_run = self.run_on(&OPERATORS, move |machine| {
             let (redb, sqlite) = (dir.redb(), dir.sqlite());
             let planned = PlannedWrites {
                 target: &sqlite,
                 kind: Kind::Sqlite,
                 backup: Some(backup),
                 extra_bytes: 0,
-                retires: std::slice::from_ref(&redb),
+                files_to_retire: std::slice::from_ref(&redb),
             };
-            preflight::rehearse(&redb, planned, |take| for_each_pair(machine, take))
+            preflight::dry_run_while_in_use(&redb, planned, |take| for_each_pair(machine, take))
         });
-        rehearsed.await.map(Some)
+        dry_run.await.map(Some)
     }
 
     async fn command(&self, command: Command) -> Result<CommandOutcome, CommandError> {

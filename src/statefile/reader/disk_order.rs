@@ -70,7 +70,7 @@ impl Source {
     }
 
     /// Lets the engine read the rows from now on, and frees the space that sorting used.
-    pub(crate) fn leave_to_engine(&mut self, why: Unsortable) {
+    pub(crate) fn give_up_sorting(&mut self, why: Unsortable) {
         self.set_sorting(Sorting::LeftToEngine(why));
     }
 
@@ -82,14 +82,14 @@ impl Source {
         self.sorting = sorting;
     }
 
-    /// Calls `leave_to_engine` if `error` is about the sorting.
+    /// Calls `give_up_sorting` if `error` is about the sorting.
     ///
     /// # Errors
     /// Any other error.
     pub(crate) fn fall_back_to_engine(&mut self, error: SourceError) -> Result<(), SourceError> {
         match error {
             SourceError::Unsortable { source, .. } => {
-                self.leave_to_engine(source);
+                self.give_up_sorting(source);
                 Ok(())
             }
             error => Err(error),

@@ -236,7 +236,7 @@ impl SourceError {
         match self {
             Self::Missing(_) => Exit::NoInput,
             Self::Read { source, .. } => Exit::of_io(source),
-            Self::InUse(_) | Self::Changed(_) => Exit::Locked,
+            Self::InUse(_) | Self::Changed(_) => Exit::TemporaryFailure,
             Self::SqliteOpen(error) => error.exit(),
             Self::Sqlite(error) => error.exit(),
             Self::Thread(_) => Exit::Io,

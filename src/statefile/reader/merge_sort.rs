@@ -206,7 +206,7 @@ impl Groups {
         }
         // The run is read again only when all runs are merged. Until then, the page cache is more
         // useful for other data.
-        durable::write_back(file, start, at - start)?;
+        durable::write_back_and_wait(file, start, at - start)?;
         durable::drop_cached_range(file, start, at - start);
         self.ranges.clear();
         self.bytes.clear();

@@ -3,13 +3,13 @@
 
 mod check_trees;
 mod detect_format;
+mod disk_order;
 mod error;
-mod file_order;
 mod idempotency;
 mod lock;
-mod log;
 mod merge_sort;
 mod metadata;
+mod raft_log;
 pub(crate) mod redb;
 pub(crate) mod sqlite;
 #[cfg(test)]
@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use self::detect_format::{Identity, identify};
 use self::detect_format::{identity_of, open_file};
+use self::disk_order::Sorting;
 pub use self::error::{SourceError, Unsortable};
-use self::file_order::Sorting;
 pub use self::lock::lock_shared;
 use self::lock::lock_sqlite;
 pub use self::metadata::Metadata;

@@ -207,7 +207,7 @@ fn passes_in_sequence(path: &Path) -> bool {
 /// The length of an entry's header is written with two bytes. A scan reads that, and a search does
 /// not.
 #[test]
-fn an_index_entry_that_no_search_finds_is_damage() {
+fn an_unreachable_index_entry_is_reported_as_damage() {
     for (cell, is_sound) in [
         (&b"\x04\x03\x0f\x09a"[..], true),
         (b"\x05\x80\x04\x0f\x09a", false),

@@ -36,7 +36,7 @@ pub enum TargetError {
         /// redb's reason.
         source: Box<::redb::Error>,
     },
-    /// Opening the copy in the same way as a node failed.
+    /// The copy cannot be opened the way a node opens it.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The copy fails a check of its structure, or a copied Raft log differs from its source.
@@ -85,8 +85,8 @@ pub enum TargetError {
     },
     /// The records of idempotent writes differ.
     #[error(
-        "Idempotent writes mismatch: the source's have the checksum {wanted}, the copy's {found}; \
-         check memory and disk, then try again"
+        "Idempotent writes mismatch: their checksum is {wanted} in the source and {found} in the \
+         copy; check memory and disk, then try again"
     )]
     Idempotency {
         /// The source's digest.
@@ -140,6 +140,6 @@ mod tests {
     #[test]
     fn an_error_of_the_source_keeps_its_exit_code() {
         let error = TargetError::Source(SourceError::Changed("source".into()));
-        assert_eq!(error.exit(), Exit::Locked);
+        assert_eq!(error.exit(), Exit::TemporaryFailure);
     }
 }

@@ -198,7 +198,7 @@ fn found(verified: Result<(), TargetError>) -> Found {
 }
 
 #[test]
-fn whatever_changes_in_a_sqlite_copy_is_found() {
+fn any_change_in_a_sqlite_copy_is_detected() {
     use Found::{Count, Damage, Digest, Engine, Metadata, Nothing, Value};
     // The change, then what a complete verification and one with a sample find.
     let changes = [
@@ -290,7 +290,7 @@ fn a_page_that_no_tree_has_is_found() {
 }
 
 #[test]
-fn whatever_changes_in_a_redb_copy_is_found() {
+fn any_change_in_a_redb_copy_is_detected() {
     use Found::{Count, Digest, Metadata, Nothing, Value};
     type Pairs<'a> = ::redb::Table<'a, &'static str, &'static str>;
     type Records<'a> = ::redb::Table<'a, &'static str, &'static [u8]>;

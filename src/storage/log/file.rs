@@ -82,7 +82,10 @@ impl LogFile {
         if file.metadata().is_ok_and(|metadata| metadata.len() == 0) {
             return Err(damaged(path, "it is empty".into()));
         }
-        let (enospc_retry, syncs) = (Arc::new(EnospcRetry::of_log()), Arc::<AtomicU64>::default());
+        let (enospc_retry, syncs) = (
+            Arc::new(EnospcRetry::for_log()),
+            Arc::<AtomicU64>::default(),
+        );
         let attached = FileBackend::new(file).map(|file| Backend {
             file: disk.attach(DiskFile::Log, file),
             enospc_retry: Arc::clone(&enospc_retry),

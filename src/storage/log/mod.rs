@@ -1,9 +1,10 @@
 //! The Raft log, in redb: entries, vote, committed and purged position.
 //!
-//! Operations wait in a `queue`, in order. The `writer` makes all queued operations durable with
-//! one fdatasync. It writes them either directly into redb, or into the `wal`, from which the
-//! `wal_flusher` later moves them into redb. The writer has its own thread; in a simulation, the
-//! [`Disk`] calls it instead. On a full disk, writes wait for space (`redb_backend`).
+//! Operations wait in a `queue`, in order. The writer (`group_commit`) makes all queued operations
+//! durable with one fdatasync. It writes them either directly into redb, or into the `wal`, from
+//! which the `wal_flusher` later moves them into redb. The writer has its own thread; in a
+//! simulation, the [`Disk`] calls it instead. On a full disk, writes wait for space
+//! (`redb_backend`).
 //!
 //! Readers see an operation as soon as it is queued; only [`Log::meta`] reads what is durable. The
 //! bounds and the newest entries are in memory (`recent_entries`), and so is the vote. Older
@@ -35,6 +36,7 @@ mod disk_interface;
 mod entry_sizes;
 mod error;
 mod file;
+mod group_commit;
 mod inspect;
 mod queue;
 mod recent_entries;
@@ -44,7 +46,6 @@ mod tables;
 mod tests;
 mod wal;
 mod wal_flusher;
-mod writer;
 
 use std::ops::Range;
 use std::path::Path;
@@ -59,9 +60,9 @@ use self::disk_interface::FileSystem;
 pub use self::disk_interface::{Disk, DiskFile, ManualWriter};
 pub use self::error::LogError;
 use self::file::LogFile;
+use self::group_commit::QueueWriter;
 use self::queue::{LogChange, QueuedLog, WriteQueue};
 use self::recent_entries::{Encoded, Purge, RECENT_BYTES, RecentEntries};
-use self::writer::QueueWriter;
 use crate::blocking_pool::assert_may_wait;
 use crate::format::entry::{Entry, VOTE, Vote};
 use crate::format::raft_metadata::LogId;

@@ -22,8 +22,8 @@
 //! - At most two epochs are unflushed: the marked one and the next. The next one begins only when
 //!   all records of the marked one are durable.
 //! - Only appends of at most 256 KiB are written to the WAL. Everything else goes directly into the
-//!   file, after all records of the WAL (`writer`). So there is no gap between the entries of two
-//!   records.
+//!   file, after all records of the WAL (`group_commit`). So there is no gap between the entries
+//!   of two records.
 //! - A log that was closed without an error has no mark: its file holds the whole log.
 //!
 //! What may fail, and what then holds:

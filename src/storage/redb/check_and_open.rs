@@ -169,7 +169,7 @@ pub(in crate::storage) fn exit(error: &redb::Error) -> Exit {
             Exit::Data
         }
         redb::Error::Io(error) => Exit::of_io(error),
-        redb::Error::DatabaseAlreadyOpen => Exit::Locked,
+        redb::Error::DatabaseAlreadyOpen => Exit::TemporaryFailure,
         redb::Error::PreviousIo => Exit::Io,
         _ => Exit::Data,
     }

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use super::SharedDatabase;
-use super::overwritten::ExpectedContents;
+use super::detect_overwrite::ExpectedContents;
 use super::write::SqliteWriter;
 use crate::format::sqlite::{self, Access, OpenError, schema};
 use crate::fs::{durable, names, shell_quote};
@@ -313,7 +313,7 @@ impl SharedDatabase {
         let piece = length.div_ceil(PIECES).next_multiple_of(1 << 16);
         for at in (0..PIECES).map(|n| n * piece).take_while(|at| *at < length) {
             let began = Instant::now();
-            if let Err(error) = durable::write_back(database, at, piece) {
+            if let Err(error) = durable::write_back_and_wait(database, at, piece) {
                 self.end_after_failed_sync(&error);
             }
             let took = began.elapsed();

@@ -15,9 +15,9 @@
 //!   before it resets the write-ahead log.
 
 mod checkpoint;
+mod detect_overwrite;
 mod digest;
 mod lock_holders;
-mod overwritten;
 mod pool;
 mod snapshot;
 mod wal_monitor;

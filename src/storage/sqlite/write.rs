@@ -16,7 +16,7 @@ use nix::libc::F_WRLCK;
 use rusqlite::types::Type;
 use rusqlite::{CachedStatement, Connection, OptionalExtension as _, Row};
 
-use super::overwritten::ExpectedContents;
+use super::detect_overwrite::ExpectedContents;
 use super::wal_monitor::WalMonitor;
 use crate::format::entry::{Entry, Outcome};
 use crate::format::idempotency::IdempotencyRecord;

@@ -308,7 +308,7 @@ pub(crate) fn migrate(dir: &Path, bytes: &[u8]) -> Result<u64, String> {
         backup: None,
         verify: Verified::Full,
         extra_bytes: 0,
-        retires: &[],
+        files_to_retire: &[],
         run_info: &RunInfo::now("a test"),
     };
     let control = Control {

@@ -143,7 +143,7 @@ fn a_newer_file_that_replaces_the_source_is_kept_and_migrated_by_the_next_start(
             replacement.put(&other.join(R), &dir.join(R));
         };
         let error = start_while(&dir, Backend::Sqlite, kind, trigger, act).unwrap_err();
-        assert_eq!(error.exit(), Exit::Locked, "{n}: {error}");
+        assert_eq!(error.exit(), Exit::TemporaryFailure, "{n}: {error}");
         let reason = "state-machine.redb was replaced or changed by another program";
         assert!(error.to_string().contains(reason), "{n}: {error}");
         assert_eq!(read::sha256(&dir.join(R)), newer, "{n}");
@@ -174,7 +174,7 @@ fn a_newer_file_that_appears_after_the_commit_point_is_kept_and_the_next_start_r
         let (newer, old) = (read::sha256(&other.join(R)), read::sha256(&dir.join(R)));
         let act = || replacement.put(&other.join(R), &dir.join(R));
         let error = start_while(&dir, Backend::Sqlite, kind, published, act).unwrap_err();
-        assert_eq!(error.exit(), Exit::Locked, "{error}");
+        assert_eq!(error.exit(), Exit::TemporaryFailure, "{error}");
         let refused = start(&dir, Backend::Sqlite).unwrap_err();
         assert_eq!(refused.exit(), Exit::Data, "{refused}");
         assert!(
@@ -211,7 +211,7 @@ fn a_redb_format_upgrade_does_not_overwrite_a_newer_file_that_replaced_its_sourc
             Replacement::Rename.put(&other.join(name), &dir.join(name));
         };
         let error = start_while(&dir, Backend::Redb, kind, trigger, act).unwrap_err();
-        assert_eq!(error.exit(), Exit::Locked, "{error}");
+        assert_eq!(error.exit(), Exit::TemporaryFailure, "{error}");
         assert!(error.to_string().contains(name), "{error}");
         assert_eq!(read::sha256(&dir.join(name)), newer);
         assert!(has_file_with(&dir, &old), "{:?}", listing(&dir));
@@ -254,7 +254,7 @@ fn a_backup_that_is_replaced_by_a_symbolic_link_is_detected_before_the_source_is
         let result = start_while(&dir, Backend::Sqlite, kind, trigger, replace);
         assert!(has_file_with(&dir, &old), "{:?}", listing(&dir));
         let prepared = result.or_else(|error| {
-            assert_eq!(error.exit(), Exit::Locked, "{error}");
+            assert_eq!(error.exit(), Exit::TemporaryFailure, "{error}");
             assert_eq!(read::sha256(&dir.join(R)), old);
             start(&dir, Backend::Sqlite)
         });

@@ -41,7 +41,7 @@ fn verified(change: Change) -> super::Found {
 }
 
 #[test]
-fn whatever_changes_in_the_copy_of_a_raft_log_is_found() {
+fn any_change_in_the_copy_of_a_raft_log_is_detected() {
     assert_eq!(verified(|_, _| ()), super::Found::Nothing);
     let changes: [Change; 10] = [
         |entries, _| drop(entries.insert(7, &b"other"[..]).unwrap()),

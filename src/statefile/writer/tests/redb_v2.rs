@@ -32,7 +32,7 @@ fn verified(change: Change) -> Found {
 }
 
 #[test]
-fn whatever_changes_in_a_copy_for_the_legacy_release_is_found() {
+fn any_change_in_a_copy_for_the_legacy_release_is_detected() {
     assert_eq!(verified(|_, _| ()), Found::Nothing);
     let changes: [(Change, Found); 8] = [
         (

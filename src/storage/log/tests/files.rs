@@ -59,7 +59,7 @@ fn a_missing_log_is_made_for_its_owner_alone_and_no_leftover_is_in_its_way() {
 fn a_log_that_is_in_use_says_so() {
     let (_dir, path) = log_path();
     let _log = open(&path);
-    refused(&path, Exit::Locked, &[]);
+    refused(&path, Exit::TemporaryFailure, &[]);
 }
 
 #[test]
