@@ -92,6 +92,16 @@ fn a_batch_whose_commit_is_in_doubt_is_applied_once() {
     fail();
     store.apply(&[set(2, "a", "was not in the file")]).unwrap();
     assert_eq!(value(), "was not in the file");
+
+    // While the file cannot be reopened, a failed batch stays in doubt.
+    let elsewhere = dir.path().join("elsewhere");
+    std::fs::rename(&path, &elsewhere).unwrap();
+    store.mark_failed();
+    store.apply(&[set(3, "a", "later")]).unwrap_err();
+    assert!(store.in_doubt.lock().is_some());
+    std::fs::rename(&elsewhere, &path).unwrap();
+    store.apply(&[set(3, "a", "later")]).unwrap();
+    assert_eq!(value(), "later");
 }
 
 #[test]

@@ -43,7 +43,8 @@ use crate::system_resources::memory;
 /// How long an exchange is tried while another program has the database open. Many have it only for
 /// a moment, such as a child process between `fork` and `exec`.
 const EXCHANGE_TIME: Duration = Duration::from_secs(1);
-/// The pause between two attempts. Reads go on during it.
+/// The pause between two attempts. Reads go on during the pause, and wait during an attempt. An
+/// attempt is long only if the other program is in a transaction.
 const EXCHANGE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The bytes that are copied between two checks for a stop request.
@@ -151,7 +152,8 @@ impl SharedDatabase {
             false => self.reopen(&mut checkpointer, &mut writer),
         };
         self.pool.resume();
-        exchanged.and(reopened)
+        // A failed reopen is the graver error: the engine has no writer then.
+        reopened.and(exchanged)
     }
 
     /// Replaces the migration records in the copy at `from` with this node's, and syncs the copy.
