@@ -266,15 +266,19 @@ impl<'a> Rolling<'a> {
         let status = status_of(self.client, endpoint)?;
         let id = status.node_id;
         self.print(&format!("Node {id} at {endpoint} ({})", status.role));
-        self.wait_until("it may restart", || self.may_restart(endpoint))?;
-        // Ask again, because the node may have been elected during the wait.
-        let role = status_of(self.client, endpoint)?.role;
+        let what = format!("node {id} may restart");
+        self.wait_until(&what, || self.may_restart(endpoint))?;
+        let mut leads = status.role == "leader";
+        if !leads && status_of(self.client, endpoint)?.role == "leader" {
+            self.print("  it was elected meanwhile (leader)");
+            leads = true;
+        }
         let command = self.options.restart.as_deref().unwrap_or_default();
         let command = command
             .replace("{host}", host(endpoint))
             .replace("{url}", endpoint);
         if self.options.dry_run {
-            if role == "leader" {
+            if leads {
                 self.print("  would hand leadership over");
             }
             if !command.is_empty() {
@@ -283,7 +287,7 @@ impl<'a> Rolling<'a> {
             done.push(id);
             return Ok(());
         }
-        if role == "leader" {
+        if leads {
             self.transfer_leadership(endpoint)?;
         }
         self.print(&format!("  {command}"));

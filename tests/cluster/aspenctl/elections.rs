@@ -97,7 +97,7 @@ fn a_node_that_is_elected_just_before_its_restart_hands_leadership_over() {
     });
     let output = offline(&[&node, "rolling-restart", "--restart", "true"]);
     let report = printed(&output, 0);
-    assert!(report.contains("(follower)\n"), "{report}");
+    assert!(report.contains("elected meanwhile (leader)\n"), "{report}");
     assert_handed_over(&report, "leadership handed over");
     assert!(!leads.load(Ordering::SeqCst), "{report}");
 }
