@@ -246,11 +246,7 @@ fn a_failed_sync_is_reported_even_if_the_target_cannot_be_taken_away() {
     let left = files_left_by(&[]);
     assert!(left.is_empty(), "{left:?}");
 
-    // The trace of that run shows which call removes the target.
-    let calls = std::fs::read_to_string(&trace).unwrap();
-    let mut removals = calls.lines().filter(|call| call.contains("unlinkat("));
-    let earlier = removals.position(|call| call.contains("\"x.redb\""));
-    let fault = format!("--inject=unlinkat:error=EIO:when={}", earlier.unwrap() + 1);
+    let fault = failing_removal(&trace, "x.redb");
     assert_eq!(files_left_by(&[&fault]), ["x.redb"]);
 }
 
@@ -304,11 +300,7 @@ fn a_state_machine_for_the_legacy_release_that_cannot_be_taken_away_keeps_its_lo
     let left = files_left_by(&[]);
     assert!(left.is_empty(), "{left:?}");
 
-    // The trace of that run shows which call removes the state machine.
-    let calls = std::fs::read_to_string(&trace).unwrap();
-    let mut removals = calls.lines().filter(|call| call.contains("unlinkat("));
-    let earlier = removals.position(|call| call.contains("\"state-machine.redb\""));
-    let fault = format!("--inject=unlinkat:error=EIO:when={}", earlier.unwrap() + 1);
+    let fault = failing_removal(&trace, "state-machine.redb");
     let left = files_left_by(&[&fault]);
     assert_eq!(left, ["raft-log.redb", "state-machine.redb"]);
 }
@@ -431,4 +423,13 @@ fn a_sqlite_source_can_be_read_where_nothing_can_be_written() {
         assert_eq!(read::rows_sha256(&rows), fixture.state().rows_sha256);
         set_mode(&data, 0o755);
     }
+}
+
+/// The option of strace that fails the removal of `name`. The `trace` of an earlier run shows which
+/// call that is.
+fn failing_removal(trace: &Path, name: &str) -> String {
+    let calls = std::fs::read_to_string(trace).unwrap();
+    let mut removals = calls.lines().filter(|call| call.contains("unlinkat("));
+    let earlier = removals.position(|call| call.contains(&format!("\"{name}\"")));
+    format!("--inject=unlinkat:error=EIO:when={}", earlier.unwrap() + 1)
 }
