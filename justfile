@@ -43,8 +43,8 @@ mutants *arguments:
 
 # Clusters under kills, partitions and pauses, and simulated ones, for so many minutes each
 soak minutes="10":
-    ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test linearizability -- --nocapture
-    ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test simulation -- --nocapture
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test integration linearizability:: -- --nocapture
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test simulation -- --nocapture
 
 # A Debian package and an RPM, into target/packages
 package:

@@ -229,7 +229,6 @@ fn owned((term, text): (&str, &str)) -> (String, String) {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used)]
     use super::*;
-    use std::process::Stdio;
 
     fn written(page: &Page) -> String {
         let mut bytes = Vec::new();
@@ -258,38 +257,6 @@ mod tests {
         let text = plain(node);
         for key in KEYS {
             assert!(text.contains(key.path), "{}", key.path);
-        }
-    }
-
-    #[test]
-    fn the_formatter_finds_nothing_to_complain_of() {
-        let mut groff = std::process::Command::new("groff");
-        groff.args(["-man", "-Tutf8", "-ww", "-rCHECKSTYLE=3", "-z"]);
-        groff.stdin(Stdio::piped()).stderr(Stdio::piped());
-        for page in &pages() {
-            let mut child = match groff.spawn() {
-                Ok(child) => child,
-                Err(error) => {
-                    let all = std::env::var("ASPEN_REQUIRE_ALL_TESTS").is_ok_and(|v| v == "1");
-                    assert!(!all, "groff: {error}");
-                    // Not eprintln: the harness would keep that from whoever runs the tests.
-                    let _ = writeln!(io::stderr(), "skipped, needs groff: {error}");
-                    return;
-                }
-            };
-            let text = written(page);
-            child
-                .stdin
-                .take()
-                .unwrap()
-                .write_all(text.as_bytes())
-                .unwrap();
-            let output = child.wait_with_output().unwrap();
-            let complaints = String::from_utf8_lossy(&output.stderr);
-            assert!(
-                output.status.success() && complaints.is_empty(),
-                "{complaints}\n{text}"
-            );
         }
     }
 }

@@ -198,10 +198,10 @@ mod tests {
     async fn a_name_is_looked_up_and_an_address_is_taken_as_it_is() {
         let there: SocketAddr = "127.0.0.9:7000".parse().unwrap();
         assert_eq!(resolve("127.0.0.9:7000").await.unwrap(), [there]);
-        let found = resolve("localhost:7000").await.unwrap();
-        assert!(!found.is_empty());
-        assert!(found.iter().all(|at| at.ip().is_loopback()), "{found:?}");
-        assert!(resolve("localhost").await.is_err());
+        // Only the C library's resolver knows this form, and it needs neither /etc/hosts nor DNS.
+        assert!("127.9:7000".parse::<SocketAddr>().is_err());
+        assert_eq!(resolve("127.9:7000").await.unwrap(), [there]);
+        assert!(resolve("127.9").await.is_err());
     }
 
     /// Regression test: repeated lookups of a name that got no answer blocked the lookups of all

@@ -348,6 +348,7 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(common::seed::cases(256))]
         #[test]
         fn an_overlay_behaves_like_a_file_and_never_changes_its_source(
             content in prop::collection::vec(any::<u8>(), 0..15_000),

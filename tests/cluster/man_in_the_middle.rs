@@ -68,7 +68,7 @@ impl Attacker {
     /// Records `chunk`, or sometimes corrupts it during an attack. Returns the bytes to forward.
     fn tamper(&self, chunk: &[u8]) -> Vec<u8> {
         let mut recorded = self.recorded.lock().unwrap();
-        let mut rng = rand::rng();
+        let mut rng = common::seed::rng();
         if !self.is_attacking.load(Ordering::Relaxed) {
             recorded.extend(chunk);
             return chunk.to_vec();

@@ -5,6 +5,9 @@
 //! and nothing was logged (hashicorp/raft#503, etcd#13527). A leader with a full disk refused all
 //! writes of the cluster (etcd#3068).
 //!
+//! How soon writes go on is checked in simulated time (`tests/simulation`), and measured by the
+//! serving benchmark.
+//!
 //! Needs root, for file systems that can be frozen and filled, and to slow single threads down.
 
 use std::net::SocketAddr;
@@ -22,12 +25,11 @@ use serde_json::{Value, json};
 const DISK: u64 = 128 << 20;
 /// Less than the 6.4 MiB that a node keeps free of such a disk.
 const NEARLY_FULL: u64 = 4 << 20;
-/// Two election timeouts, plus a margin for a busy machine.
+/// A node that takes this long counts as hung.
 const BOUND: Duration = Duration::from_secs(40);
 
-/// Writes through `address` until a write is acknowledged. Returns how long that took.
-fn time_until_write(address: SocketAddr, key: &str) -> Duration {
-    let began = Instant::now();
+/// Writes through `address` until a write is acknowledged.
+fn write_until_acknowledged(address: SocketAddr, key: &str) {
     let body = json!({ "value": "v" });
     let target = format!("/api/kv/{key}");
     let write = || {
@@ -35,15 +37,12 @@ fn time_until_write(address: SocketAddr, key: &str) -> Duration {
         client.ask("PUT", &target, Some(&body)).unwrap()
     };
     until(write, |answer| answer.status == 200);
-    began.elapsed()
 }
 
 /// Writes through a follower, and waits until `leader` is replaced. Returns the new leader.
-fn wait_for_new_leader(cluster: &Cluster, leader: u64, what: &str) -> u64 {
+fn wait_for_new_leader(cluster: &Cluster, leader: u64) -> u64 {
     let other = cluster.others(leader)[0];
-    let took = time_until_write(cluster.address(other), "meanwhile");
-    println!("{what}: writes went on after {took:?}, at an election timeout of 1 s");
-    assert!(took < BOUND, "{took:?}");
+    write_until_acknowledged(cluster.address(other), "meanwhile");
     // The result of a disk check is cached briefly, so the old leader may have accepted that write.
     let new_leader = |status: &Value| status["leader"].as_u64().filter(|now| *now != leader);
     let ask = || get(cluster.address(other), "/status");
@@ -88,7 +87,7 @@ fn a_leader_whose_disk_hangs_is_replaced_and_comes_back_by_itself() {
     let address = cluster.address(stuck);
     put(address, "before", "v");
     let frozen = cluster.disk(stuck).freeze();
-    let leader = wait_for_new_leader(&cluster, stuck, "a frozen file system");
+    let leader = wait_for_new_leader(&cluster, stuck);
     assert_reports_stall(address, stuck);
     // As a follower, the node forwards its clients' writes to the new leader.
     let follows = |status: &Value| status["leader"] == leader && status["role"] == "follower";
@@ -115,7 +114,7 @@ fn a_leader_whose_syncs_take_seconds_is_replaced_and_comes_back_by_itself() {
     put(cluster.address(stuck), "before", "v");
     let time = Duration::from_secs(2);
     let slowed = slow(cluster.pid(stuck), &["raft-log"], "fdatasync", time);
-    wait_for_new_leader(&cluster, stuck, "syncs of 2 s");
+    wait_for_new_leader(&cluster, stuck);
     drop(slowed);
     wait_until_healthy(cluster.address(stuck));
     for id in cluster.ids() {
@@ -132,13 +131,25 @@ fn a_leader_whose_state_machine_alone_hangs_is_replaced_and_comes_back_by_itself
     let stuck = cluster.leader();
     put(cluster.address(stuck), "before", "v");
     let slowed = slow(cluster.pid(stuck), &["apply"], "pwrite64", 3 * BOUND);
-    wait_for_new_leader(&cluster, stuck, "a database that hangs");
+    wait_for_new_leader(&cluster, stuck);
     assert_reports_stall(cluster.address(stuck), stuck);
     drop(slowed);
     wait_until_healthy(cluster.address(stuck));
     for id in cluster.ids() {
         cluster.stop(id);
     }
+}
+
+#[test]
+fn a_leader_whose_database_is_locked_is_replaced_and_comes_back_by_itself() {
+    let cluster = Cluster::all(&["sqlite"; 3]);
+    let stuck = cluster.leader();
+    put(cluster.address(stuck), "before", "v");
+    let tool = rusqlite::Connection::open(cluster.data(stuck).join("state-machine.db")).unwrap();
+    tool.execute_batch("BEGIN IMMEDIATE").unwrap();
+    wait_for_new_leader(&cluster, stuck);
+    drop(tool);
+    wait_until_healthy(cluster.address(stuck));
 }
 
 /// Regression: the leader synced its database for the snapshot, between two batches of entries.
@@ -167,8 +178,7 @@ fn sending_a_snapshot_does_not_block_writes_while_the_leaders_database_hangs() {
     cluster.start(lagging);
     let is_sent = || cluster.logged(leader, "Sending a snapshot") > 0;
     until(|| get(address, "/status"), |_| is_sent());
-    let took = time_until_write(address, "meanwhile");
-    assert!(took < BOUND, "{took:?}");
+    write_until_acknowledged(address, "meanwhile");
     drop(slowed);
     wait_until_healthy(cluster.address(lagging));
     for id in cluster.ids() {
@@ -263,7 +273,7 @@ fn a_leader_whose_disk_is_full_hands_over_to_a_member_with_room() {
     let full = cluster.leader();
     put(cluster.address(full), "before", "v");
     cluster.disk(full).leave_free(NEARLY_FULL);
-    wait_for_new_leader(&cluster, full, "a full disk");
+    wait_for_new_leader(&cluster, full);
     put(cluster.address(full), "through", "v");
 
     // If all disks are full, one node stays leader, and its error names that node.

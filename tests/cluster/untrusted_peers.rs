@@ -14,7 +14,7 @@ use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
-use crate::fake_peer::{greet, hello};
+use crate::cluster::fake_peer::{greet, hello};
 use common::authority::Authority;
 use common::client::{ask, put, value, wait_until_ready};
 use common::cluster::{Cluster, ELECTION};

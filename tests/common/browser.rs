@@ -15,13 +15,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The browser's error when the page is replaced by another during a call.
 const NAVIGATED: &str = "Inspected target navigated or closed";
 
-/// The browser, if there is one; `None` and the reason on standard error where
-/// there is none, unless `ASPEN_REQUIRE_ALL_TESTS=1` makes it a failure.
+/// The browser; [`skip`](super::skip)s if there is none.
 fn program() -> Option<PathBuf> {
     let names = ["chromium", "chromium-browser", "google-chrome"];
     let found = names.into_iter().find_map(super::find);
     if found.is_none() {
-        super::skip("Chromium");
+        super::skip("chromium");
     }
     found
 }

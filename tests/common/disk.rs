@@ -26,7 +26,7 @@ pub struct Disk {
     path: PathBuf,
 }
 
-/// Whether this user may mount file systems and create networks; reports `test` as skipped if not.
+/// Whether this user may mount file systems and create networks; [`skip`](super::skip)s `test` if not.
 /// In a container, even root usually may not.
 pub fn is_root(test: &str) -> bool {
     /// The bit of `CAP_SYS_ADMIN`.
@@ -37,7 +37,8 @@ pub fn is_root(test: &str) -> bool {
     let rights = u64::from_str_radix(rights.trim(), 16).unwrap();
     let may = nix::unistd::geteuid().is_root() && rights & CAP_SYS_ADMIN != 0;
     if !may {
-        super::skip(&format!("root that may mount file systems: {test}"));
+        println!("left out: {test}");
+        super::skip("root");
     }
     may
 }

@@ -9,12 +9,13 @@ pub mod client;
 pub mod cluster;
 pub mod disk;
 pub mod fixture;
+pub mod harness;
 pub mod history;
 pub mod killed;
 pub mod linearizable;
 pub mod load;
-pub mod machine;
 pub mod memory;
+pub mod needs;
 pub mod node;
 pub mod operator;
 pub mod outcome;
@@ -25,17 +26,19 @@ pub mod read;
 pub mod retrying;
 pub mod rig;
 pub mod scenario;
+pub mod seed;
 pub mod tls;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+pub use aspen_test_attribute::test;
+pub use needs::{all_tests_required, find, has, has_next_release, skip};
 use paths::migrate_program;
 
 /// The exit code of `timeout` when the program ran too long.
@@ -129,44 +132,6 @@ pub fn listing(dir: &Path) -> Vec<String> {
         .collect();
     names.sort_unstable();
     names
-}
-
-/// Whether a test that cannot run here must fail instead of being left out.
-pub fn all_tests_required() -> bool {
-    std::env::var("ASPEN_REQUIRE_ALL_TESTS").is_ok_and(|value| value == "1")
-}
-
-/// Says that a test, or a part of it, is left out because this machine lacks `what`;
-/// fails where all tests are required.
-pub fn skip(what: &str) {
-    assert!(!all_tests_required(), "this needs {what}");
-    // Not eprintln: the test harness would capture it.
-    let _ = writeln!(std::io::stderr(), "skipped, needs {what}");
-}
-
-/// Whether the programs under test can pretend to be of the next release; [`skip`]s if not.
-pub fn has_next_release() -> bool {
-    if !cfg!(debug_assertions) {
-        skip("a debug build, which can pretend to be the next release");
-    }
-    cfg!(debug_assertions)
-}
-
-/// Whether all these programs can be run; [`skip`]s for those that are missing.
-pub fn has(programs: &[&str]) -> bool {
-    let missing = |program: &&str| find(program).is_none();
-    let missing: Vec<_> = programs.iter().copied().filter(missing).collect();
-    if !missing.is_empty() {
-        skip(&missing.join(" and "));
-    }
-    missing.is_empty()
-}
-
-/// Where a program is, by the search path.
-pub fn find(program: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut files = std::env::split_paths(&path).map(|dir| dir.join(program));
-    files.find(|file| file.is_file())
 }
 
 /// Runs `check` on every item, and fails at the end with all that failed.

@@ -6,10 +6,12 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rand::RngExt as _;
 use serde_json::{Value, json};
 
 use super::client::{Client, ask_with_retry};
 use super::node::Answer;
+use super::seed::rng;
 
 /// Keys of one writer: few, so that each is written again and again.
 const KEYS: u64 = 12;
@@ -163,7 +165,7 @@ impl Writer {
         let mut value = format!("{prefix}{requests} ");
         value.extend(std::iter::repeat_n('x', self.bytes));
         let key = |n: u64| format!("{prefix}{}", n % KEYS);
-        let random: u64 = rand::random();
+        let random: u64 = rng().random();
         let base = random >> 8;
         let known = self.possible.first().unwrap().get(&key(base)).cloned();
         match random % 16 {
@@ -284,6 +286,6 @@ pub fn times(few: u32, many: u32) -> u32 {
 }
 
 pub fn sleep_up_to(milliseconds: u64) {
-    let time = rand::random::<u64>() % (milliseconds * 1000);
+    let time = rng().random::<u64>() % (milliseconds * 1000);
     std::thread::sleep(Duration::from_micros(time));
 }

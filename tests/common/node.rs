@@ -3,17 +3,19 @@
 use std::ffi::OsStr;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::{AsRawFd as _, IntoRawFd as _};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, SockaddrIn, bind, getsockname, setsockopt, socket, sockopt,
+};
 use nix::unistd::Pid;
 
 use super::probe::Probe;
@@ -322,35 +324,31 @@ impl Drop for Node {
     }
 }
 
-/// An unused address, for a test that must know it before the node starts, or across a restart. No
-/// other socket gets it by chance: the kernel's ephemeral ports are above this range.
-pub fn free_address() -> SocketAddr {
-    // Browsers refuse 10080.
-    const FIRST: u32 = 10_100;
-    const PORTS: u32 = 20_000;
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        // Other processes begin elsewhere.
-        let nth = std::process::id() % PORTS * 101 + NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = u16::try_from(FIRST + nth % PORTS).unwrap();
-        let address = SocketAddr::from(([127, 0, 0, 1], port));
-        if std::net::TcpListener::bind(address).is_ok() {
-            return address;
-        }
-    }
+/// An address for a test that must know it before the node starts, or across a restart.
+///
+/// It is reserved until this process ends, by a socket that is bound and does not listen. The kernel
+/// gives that port to nobody who asks for any port, and connections to it are refused; but a server
+/// that names it and sets `SO_REUSEADDR`, as all of ours do, may listen there.
+pub fn reserved_address() -> SocketAddr {
+    let reserved = socket(
+        AddressFamily::Inet,
+        SockType::Stream,
+        SockFlag::SOCK_CLOEXEC,
+        None,
+    );
+    let reserved = reserved.unwrap();
+    bind(reserved.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0)).unwrap();
+    // Only now: with this option, the kernel might have chosen the port of another reservation.
+    setsockopt(&reserved, sockopt::ReuseAddr, &true).unwrap();
+    getsockname::<SockaddrIn>(reserved.into_raw_fd())
+        .unwrap()
+        .into()
 }
 
-/// The second and third byte of a loopback network that only the caller uses. They come from a
-/// counter: with random ones, two of a program's thousands of starts would collide.
+/// The second and third byte of a loopback network that only the caller uses. They are those of a
+/// reserved port, which no other process has.
 pub fn own_network() -> (u8, u8) {
-    // Other processes begin elsewhere.
-    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| rand::random::<u16>().into());
-    loop {
-        // All tests share 127.0.0.1.
-        if let [second @ 1..=255, third] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes() {
-            return (second, third);
-        }
-    }
+    reserved_address().port().to_be_bytes().into()
 }
 
 /// Waits until somebody listens there.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use nix::unistd::Pid;
 
 use super::fixture::{self, Scratch, State, scratch};
-use super::node::{Launch, bare_node, free_address};
+use super::node::{Launch, bare_node, reserved_address};
 use super::{Run, client, finished};
 use crate::paths::{migrate_program, node_program};
 
@@ -45,7 +45,7 @@ impl Operator {
             let name = Path::new(program).file_name().unwrap();
             std::os::unix::fs::symlink(program, root.join("bin").join(name)).unwrap();
         }
-        let address = free_address();
+        let address = reserved_address();
         let config = format!(
             "# config.toml\n[cluster]\n# Change from 'redb' to 'sqlite'\nstorage_backend = \"redb\"\n\n\
              [http]\nlisten = \"{address}\"\n\n[log]\nfile = \"{}\"\n",

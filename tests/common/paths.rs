@@ -57,11 +57,3 @@ pub fn target_tmp_dir() -> PathBuf {
     std::fs::create_dir_all(&dir).unwrap();
     dir
 }
-
-/// The name of the test program that runs, such as `migration`.
-pub fn test_program_name() -> String {
-    // Cargo names the file NAME-HASH.
-    let path = std::env::current_exe().unwrap_or_default();
-    let file = path.file_name().unwrap_or_default().to_string_lossy();
-    file.split('-').next().unwrap_or_default().to_owned()
-}

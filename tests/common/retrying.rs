@@ -5,10 +5,12 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use rand::RngExt as _;
 use serde_json::{Value, json};
 
 use super::client::Client;
 use super::node::Answer;
+use super::seed::rng;
 
 /// A client that does one thing at a time.
 pub struct Retrying {
@@ -80,7 +82,7 @@ impl Retrying {
         let answer = self.ask("GET", &format!("{prefix}/count"), None);
         assert_eq!(answer.json()["value"], count.to_string(), "{answer:?}");
         // The next request may go to another node first.
-        if rand::random::<bool>() {
+        if rng().random() {
             self.nodes.rotate_left(1);
         }
     }

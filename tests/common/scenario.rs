@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use super::fixture::{self, Scratch, State, scratch};
 use super::node::{Launch, Node, bare_node, own_network};
 use super::outcome::{Outcome, outcome};
 use super::read;
-use crate::paths::test_program_name;
+use crate::harness::current_test;
 use nix::sys::signal::Signal;
 
 /// The operator's configuration file.
@@ -192,18 +194,21 @@ impl ScenarioCopy<'_> {
 
     /// A start on it with another backend.
     pub fn launch_with(&self, backend: &str) -> Launch {
-        match test_program_name().as_str() {
+        match current_test().starts_with("migration::") {
             // A node must answer during any migration, however that ends.
-            "migration" => self.launch_probed(backend),
+            true => self.launch_probed(backend),
             // Others count requests, or have TLS.
-            _ => self.launch_at(([127, 0, 0, 1], 0).into(), backend),
+            false => self.launch_at(([127, 0, 0, 1], 0).into(), backend),
         }
     }
 
     /// Like [`Self::launch_with`], and checks that the node always answers.
     fn launch_probed(&self, backend: &str) -> Launch {
-        let (second, third) = own_network();
-        let address = ([127, second, third, 1], 8080).into();
+        // One network for all starts of a test, which may be thousands.
+        static NETWORK: LazyLock<(u8, u8)> = LazyLock::new(own_network);
+        static PORT: AtomicU16 = AtomicU16::new(10_000);
+        let port = PORT.fetch_add(1, Ordering::Relaxed);
+        let address = ([127, NETWORK.0, NETWORK.1, 1], port).into();
         self.launch_at(address, backend).probed(address)
     }
 

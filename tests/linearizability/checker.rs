@@ -176,7 +176,7 @@ fn any_history() -> impl Strategy<Value = Vec<Operation>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(4000))]
+    #![proptest_config(common::seed::cases(4000))]
 
     #[test]
     fn the_checker_agrees_with_brute_force(history in any_history()) {

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value as Json, json};
 
-use crate::testbed::eventually;
+use crate::linearizability::testbed::eventually;
 use common::client::Client;
 use common::history::{BatchResult, History};
 use common::linearizable::{Action, Operation, Outcome, Value};

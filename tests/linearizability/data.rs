@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
 
-use crate::testbed::{Testbed, eventually};
+use crate::linearizability::testbed::{Testbed, eventually};
 use common::client::{Client, ask_with_retry};
 
 impl Testbed {

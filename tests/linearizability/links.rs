@@ -13,6 +13,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use aspen::format::peer::Hello;
+use common::seed::rng;
+use rand::RngExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
@@ -234,7 +236,8 @@ async fn forward(
                 break;
             }
             let tampered = state.borrow().faults.get(&link) == Some(&LinkFault::Tampered);
-            match tampered && rand::random_ratio(1, TAMPER_ONE_IN) {
+            let tampered = tampered && rng().random_ratio(1, TAMPER_ONE_IN);
+            match tampered {
                 true => to.write_all(&corrupted(&piece)).await?,
                 false => to.write_all(&piece).await?,
             }
@@ -250,12 +253,13 @@ async fn forward(
 
 /// The piece with a bit flipped, truncated, repeated, or with random bytes appended.
 fn corrupted(piece: &[u8]) -> Vec<u8> {
-    let (mut corrupted, at) = (piece.to_vec(), rand::random_range(0..piece.len()));
-    match rand::random_range(0..4) {
-        0 => corrupted[at] ^= 1 << rand::random_range(0..8),
+    let mut rng = rng();
+    let (mut corrupted, at) = (piece.to_vec(), rng.random_range(0..piece.len()));
+    match rng.random_range(0..4) {
+        0 => corrupted[at] ^= 1 << rng.random_range(0..8),
         1 => corrupted.truncate(at),
         2 => corrupted.extend(piece),
-        _ => corrupted.extend(rand::random::<[u8; 32]>()),
+        _ => corrupted.extend(rng.random::<[u8; 32]>()),
     }
     corrupted
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
 
-use crate::testbed::eventually;
+use crate::linearizability::testbed::eventually;
 use common::disk::is_root;
 use common::has;
 

@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::clients::{CONTENDED, Clients, Reads, WRITE_ONCE, number};
-use crate::faults::Fault;
-use crate::testbed::{Testbed, eventually};
+use crate::linearizability::clients::{CONTENDED, Clients, Reads, WRITE_ONCE, number};
+use crate::linearizability::faults::Fault;
+use crate::linearizability::testbed::{Testbed, eventually};
 use common::load::OnDrop;
+use common::seed::seed;
 
 /// Clients at a time.
 const CLIENTS: u64 = 6;
@@ -31,14 +32,6 @@ fn time() -> Duration {
         (None, Some(1)) => Duration::from_secs(SECONDS.1),
         (None, _) => Duration::from_secs(SECONDS.0),
     }
-}
-
-/// What the choices of a run follow from: `ASPEN_TEST_SEED`, or any.
-fn seed() -> u64 {
-    let given = std::env::var("ASPEN_TEST_SEED").ok();
-    let seed = given.map_or_else(rand::random, |seed| seed.parse().unwrap());
-    println!("ASPEN_TEST_SEED={seed}");
-    seed
 }
 
 /// Runs clients on a cluster while `faults` are injected. Then every key's history must be

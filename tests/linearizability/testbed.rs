@@ -10,9 +10,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value as Json;
 
-use crate::clients::Addresses;
-use crate::links::Links;
-use crate::namespaces::{self, Namespaces};
+use crate::linearizability::clients::Addresses;
+use crate::linearizability::links::Links;
+use crate::linearizability::namespaces::{self, Namespaces};
 use common::client::Client;
 use common::convert;
 use common::disk::Disk;

@@ -25,7 +25,7 @@ use std::time::Duration;
 use aspen::fs::names::{TEMPORARY, with_suffix};
 use nix::sys::signal::Signal;
 
-use crate::planted_links::{Outside, plant};
+use crate::migration::planted_links::{Outside, plant};
 use common::disk::{Disk, is_root};
 use common::node::Node;
 use common::outcome::Outcome;

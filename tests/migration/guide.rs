@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use crate::offline_tool::GUIDE;
+use crate::migration::offline_tool::GUIDE;
 use common::client::{Client, last_applied, put, until, value};
 use common::node::get;
 use common::operator::Operator;

@@ -13,11 +13,11 @@ use aspen::fs::durable;
 use aspen::fs::names::{DataDir, retired, sqlite_companions, temporary, with_companions};
 use time::OffsetDateTime;
 
-use crate::rollback::STAMP;
+use crate::migration::rollback::STAMP;
 use common::client::put;
 use common::disk::is_root;
 use common::fixture::{self, Scratch, scratch};
-use common::node::{bare_node, free_address, node_on};
+use common::node::{bare_node, node_on, reserved_address};
 use common::paths::ctl_program;
 use common::scenario::{Scenario, ScenarioCopy};
 use common::{Run, TIMEOUT, each, finished, listing, migrate};
@@ -294,7 +294,7 @@ fn root_writes_to_no_hard_link_to_a_file_of_somebody_else() {
 /// Runs a migration, a node, and every `aspenctl` command that writes to a data directory.
 fn work_in(copy: &ScenarioCopy<'_>, backup: &Path) {
     convert_in(copy, "state-machine.db");
-    let (data, address) = (copy.data(), free_address().to_string());
+    let (data, address) = (copy.data(), reserved_address().to_string());
     let file = |name: &str| data.join(name).display().to_string();
     let (dir, from) = (data.display().to_string(), backup.display().to_string());
     let launch = bare_node().arguments(["--http-addr", &address, "--data-dir", &dir]);

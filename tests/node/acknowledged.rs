@@ -10,7 +10,9 @@ use common::client::last_applied;
 use common::fixture::scratch;
 use common::load::{Writer, sleep_up_to, times, under_load, writers};
 use common::node::{Node, node_on};
+use common::seed::rng;
 use nix::sys::signal::Signal;
+use rand::RngExt as _;
 
 /// Clients at once: enough that several writes share a transaction.
 const WRITERS: usize = 8;
@@ -44,7 +46,7 @@ fn kill_repeatedly(backend: &str, kills: u32) {
     let mut highest_applied = 0;
     for kill in 0..kills {
         let mut node = start(&dir, backend);
-        if rand::random::<u64>().is_multiple_of(EARLY_KILL_ONE_IN) {
+        if rng().random::<u64>().is_multiple_of(EARLY_KILL_ONE_IN) {
             sleep_up_to(60);
             node.signal(Signal::SIGKILL);
             node.end().killed();

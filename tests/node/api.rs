@@ -5,7 +5,9 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use common::fixture::{self, scratch};
-use common::node::{Answer, Node, bare_node, exchange, free_address, get, node_on, parse, request};
+use common::node::{
+    Answer, Node, bare_node, exchange, get, node_on, parse, request, reserved_address,
+};
 use common::scenario::{Scenario, ScenarioCopy};
 use common::{client, each, read};
 
@@ -112,7 +114,7 @@ fn health_names_the_other_backends_too() {
 fn during_a_migration_health_reports_progress_and_other_requests_get_503() {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
-    let address = free_address();
+    let address = reserved_address();
     let launch = bare_node().config(&copy.config());
     let launch = launch
         .env("ASPEN_DATA_DIR", copy.data())

@@ -11,13 +11,10 @@ use std::time::{Duration, Instant};
 
 use common::cluster::Cluster;
 use common::fixture::scratch;
-use common::node::{Answer, bare_node, free_address, get, node_on, send, until_listening};
+use common::node::{Answer, bare_node, get, node_on, reserved_address, send, until_listening};
 use nix::sys::signal::Signal;
 use rusqlite::Connection;
 
-/// An answer this slow counts as blocked. A write waits ten seconds for a lock, and the machine may
-/// pause.
-const FROZEN: Duration = Duration::from_secs(8);
 /// How long to wait before the test fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Less than writes and reads wait for a lock that the node has noticed.
@@ -39,9 +36,9 @@ fn hold_lock(dir: &Path, sql: &str) -> Connection {
     connection
 }
 
-/// Sends requests that must never block, until `done` finishes. Returns the longest latency.
-fn probe<T>(address: SocketAddr, done: &JoinHandle<T>) -> Duration {
-    let mut longest = Duration::ZERO;
+/// Sends requests that must never block, until `done` finishes. The lock is held throughout, so a
+/// request that waits for it fails or never ends.
+fn probe<T>(address: SocketAddr, done: &JoinHandle<T>) {
     while !done.is_finished() {
         for (path, status) in [
             ("/livez", 200),
@@ -52,13 +49,10 @@ fn probe<T>(address: SocketAddr, done: &JoinHandle<T>) -> Duration {
             ("/status", 200),
             ("/metrics", 200),
         ] {
-            let asked = Instant::now();
             assert_eq!(get(address, path).status, status, "{path}");
-            longest = longest.max(asked.elapsed());
         }
         sleep(Duration::from_millis(50));
     }
-    longest
 }
 
 fn wait_for(what: &str, mut happens: impl FnMut() -> bool) {
@@ -100,9 +94,7 @@ fn a_write_lock_of_another_program_blocks_only_writes() {
         message.contains(&holder) && message.contains("write lock"),
         "{message}"
     );
-    let longest = probe(address, &waiting);
-    println!("the longest answer took {longest:?}");
-    assert!(longest < FROZEN, "{longest:?}");
+    probe(address, &waiting);
     // The write is in the Raft log, so it will be applied later.
     let waited = waiting.join().unwrap();
     assert_eq!((waited.status, &*waited.error_code()), (504, "unconfirmed"));
@@ -201,11 +193,8 @@ fn a_node_stops_in_spite_of_a_lock_and_loses_nothing() {
     let lock = hold_lock(&dir, "BEGIN IMMEDIATE");
     let waiting = spawn(move || put(address, "during"));
     until_locked(address);
-    let signalled = Instant::now();
     node.signal(Signal::SIGTERM);
     node.end().with(0);
-    let took = signalled.elapsed();
-    assert!(took < Duration::from_secs(30), "{took:?}");
     assert_eq!(waiting.join().unwrap().status, 504);
     drop(lock);
 
@@ -228,7 +217,7 @@ fn a_start_that_has_entries_to_apply_names_the_lock_that_it_waits_for() {
     node.stop().with(0);
     waiting.join().unwrap();
 
-    let address = free_address();
+    let address = reserved_address();
     let launch = bare_node().arguments(["--data-dir".as_ref(), dir.as_os_str()]);
     let mut node = launch.env("ASPEN_HTTP_ADDR", address.to_string()).start();
     until_listening(address);

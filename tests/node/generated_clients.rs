@@ -30,7 +30,10 @@ fn assert_client_works(files: &[(&str, &str)], commands: &[&str]) {
     for command in commands {
         let program = command.split(' ').next().unwrap();
         if !path.iter().any(|dir| dir.join(program).exists()) {
-            return common::skip(program);
+            return common::skip(match program {
+                "go" => program,
+                _ => "tools from PyPI and npm",
+            });
         }
     }
     let (data, work) = (quick_scratch(), scratch());

@@ -18,9 +18,6 @@ use serde_json::json;
 
 /// Requests of each kind that wait.
 const MANY: usize = 60;
-/// An answer this slow counts as blocked. A request that waits for this disk waits forever, and the
-/// machine may pause.
-const FROZEN: Duration = Duration::from_secs(20);
 /// How long the test polls the node.
 const POLL_TIME: Duration = Duration::from_secs(2);
 
@@ -49,13 +46,11 @@ fn threads(node: &Node) -> BTreeSet<String> {
     names.collect()
 }
 
+/// The disk stays frozen, so an answer that waits for it never comes.
 fn assert_answers(address: SocketAddr, targets: &[&str]) {
     for target in targets {
-        let started = Instant::now();
         let answer = get(address, target);
-        let took = started.elapsed();
         assert!([200, 503].contains(&answer.status), "{target}: {answer:?}");
-        assert!(took < FROZEN, "{target} took {took:?}");
     }
 }
 

@@ -11,7 +11,7 @@ use std::process::Command;
 use common::client::eventually;
 use common::disk::{Disk, is_root};
 use common::fixture::scratch;
-use common::node::{Ended, Launch, free_address, node_on};
+use common::node::{Ended, Launch, node_on, reserved_address};
 use common::scenario::Scenario;
 use nix::sys::ptrace;
 use nix::sys::signal::Signal;
@@ -87,7 +87,7 @@ fn a_panic_on_any_thread_of_a_migration_fails_the_start_and_the_next_start_succe
 fn a_slow_migration_is_not_mistaken_for_a_hung_start() {
     let scenario = Scenario::new("legacy", "plain", "sqlite");
     let copy = scenario.copy();
-    let address = free_address();
+    let address = reserved_address();
     // 61 steps: the whole migration takes longer than the hang limit.
     let launch = copy.launch_slowly(address, 200).probed(address);
     with_hang_limit(launch).start().ready_then_stop();

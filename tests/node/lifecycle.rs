@@ -253,7 +253,7 @@ fn a_node_whose_data_file_is_moved_away_or_replaced_says_so_and_stops() {
 #[test]
 fn a_node_runs_and_stops_without_a_service_manager() {
     let dir = scratch();
-    let address = common::node::free_address();
+    let address = common::node::reserved_address();
     let launch = bare_node().arguments(["--data-dir".as_ref(), dir.as_os_str()]);
     let launch = launch.env("ASPEN_HTTP_ADDR", address.to_string());
     let node = launch.without_notify().start();

@@ -258,7 +258,7 @@ fn metrics_after_migration() -> String {
 fn metrics_during_migration() -> String {
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
-    let address = common::node::free_address();
+    let address = common::node::reserved_address();
     let mut node = copy.launch_slowly(address, 1000).start();
     assert!(node.wait_for_notification(" %: copy, "));
     let text = metrics(address);

@@ -16,7 +16,7 @@ use common::client::{Client, ask_with_retry, until};
 use common::cluster::Cluster;
 use common::fixture::scratch;
 use common::load::OnDrop;
-use common::node::{free_address, request};
+use common::node::{request, reserved_address};
 use common::retrying::{clients, while_counting};
 use common::{find, has};
 
@@ -67,7 +67,7 @@ fn behind_proxy(
         return;
     }
     let mut cluster = Cluster::all(&["sqlite"; 3]);
-    let address = free_address();
+    let address = reserved_address();
     assert!(example.contains(listen), "{listen}");
     let listening = listen
         .replace(":80", "80")

@@ -26,7 +26,7 @@ fn tool() -> Option<PathBuf> {
 #[test]
 fn every_answer_matches_the_openapi_description() {
     let Some(tool) = tool() else {
-        common::skip("schemathesis");
+        common::skip("tools from PyPI and npm");
         return;
     };
     for backend in ["sqlite", "redb"] {

@@ -7,10 +7,10 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use serde_json::json;
 
-use common::client::{ask, put, until, value};
+use common::client::{ask, eventually, put, until, value};
 use common::fixture::scratch;
-use common::has;
 use common::node::{get, node_on};
+use common::{finished, has};
 
 /// An interactive `sqlite3` shell.
 struct Shell {
@@ -86,4 +86,38 @@ fn a_write_lock_in_the_sqlite_shell_blocks_only_writes() {
         assert_eq!(value(address, "during").as_deref(), Some("v"), "{begin}");
         node.stop().with(0);
     }
+}
+
+#[test]
+fn an_operator_may_checkpoint_and_read_from_outside() {
+    if !has(&["sqlite3"]) {
+        return;
+    }
+    let dir = scratch();
+    let mut node = node_on(&dir).start();
+    let address = node.ready();
+    let shell = |sql: &str| {
+        let mut shell = Command::new("sqlite3");
+        shell.args(["-cmd", ".timeout 60000"]);
+        let output = shell.arg(dir.join("state-machine.db")).arg(sql).output();
+        let run = finished(&output.unwrap());
+        assert_eq!(run.code, 0, "{run:?}");
+        run.out
+    };
+    let wal = || dir.join("state-machine.db-wal").metadata().unwrap().len();
+    let count = || shell("SELECT count(*) FROM state_machine_kv");
+    for rows in 1..=20 {
+        put(address, &format!("key-{rows}"), "v");
+        // The node's own checkpoint may be running.
+        eventually("the shell empties the write-ahead log", || {
+            shell("PRAGMA wal_checkpoint(TRUNCATE)") == "0|0|0\n" && wal() == 0
+        });
+        assert_eq!(count(), format!("{rows}\n"));
+    }
+    // The shell was not the last to close: the log and its index are still the node's.
+    put(address, "last", "v");
+    assert!(wal() > 0);
+    node.stop().with(0);
+    assert_eq!(shell("PRAGMA integrity_check"), "ok\n");
+    assert_eq!(count(), "21\n");
 }

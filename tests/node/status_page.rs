@@ -11,7 +11,7 @@ use common::client::{ask, put};
 use common::cluster::Cluster;
 use common::disk::{Disk, is_root};
 use common::fixture::scratch;
-use common::node::{free_address, get, node_on, request};
+use common::node::{get, node_on, request, reserved_address};
 use common::scenario::Scenario;
 use common::skip;
 
@@ -42,7 +42,7 @@ pub(crate) fn take_screenshots(browser: &mut Browser, name: &str) {
 fn assert_accessible(browser: &mut Browser, what: &str) {
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/axe.min.js");
     let Ok(program) = std::fs::read_to_string(program) else {
-        skip("target/axe.min.js, which .ci/run fetches");
+        skip("tools from PyPI and npm");
         return;
     };
     if browser.value("typeof axe") == "undefined" {
@@ -151,7 +151,7 @@ fn the_page_shows_the_progress_of_a_migration_to_its_end_without_a_reload() {
     };
     let scenario = Scenario::alone("sqlite");
     let copy = scenario.copy();
-    let address = free_address();
+    let address = reserved_address();
     let mut node = copy.launch_slowly(address, 400).start();
     assert!(node.wait_for_notification(" %: copy, "));
     browser.set_viewport("light", 1280);
@@ -286,7 +286,7 @@ fn a_node_that_waits_to_be_added_says_with_which_command() {
     };
     let dir = scratch();
     let node = node_on(&dir).env("ASPEN_CLUSTER__JOIN", "true");
-    let node = node.env("ASPEN_CLUSTER__PEER_LISTEN", free_address().to_string());
+    let node = node.env("ASPEN_CLUSTER__PEER_LISTEN", reserved_address().to_string());
     let mut node = node.start();
     browser.navigate(&format!("http://{}/", node.ready()));
     browser.wait_for_text(&["waits to be added", "aspenctl members add 1 HOST:PORT"]);

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 
 use serde_json::json;
 
-use crate::status_page::take_screenshots;
+use crate::node::status_page::take_screenshots;
 use common::browser::Browser;
 use common::client::{ask, put, until, value};
 use common::cluster::Cluster;
 use common::fixture::scratch;
-use common::node::{free_address, get, node_on};
+use common::node::{get, node_on, reserved_address};
 
 /// Three nodes that all take part.
 fn start_ready(cluster: Cluster) -> Cluster {
@@ -152,7 +152,7 @@ fn failed_requests_are_shown_as_a_share_of_all() {
     let dir = scratch();
     // It waits to be added, and takes no write before.
     let node = node_on(&dir).env("ASPEN_CLUSTER__JOIN", "true");
-    let node = node.env("ASPEN_CLUSTER__PEER_LISTEN", free_address().to_string());
+    let node = node.env("ASPEN_CLUSTER__PEER_LISTEN", reserved_address().to_string());
     let mut node = node.start();
     let address = node.ready();
     open(&mut browser, address);

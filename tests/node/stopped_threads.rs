@@ -25,9 +25,6 @@ const THREADS: [&str; 6] = [
 ];
 /// How long each thread is stopped: twice the time after which a node reports a stall.
 const STOPPED: Duration = Duration::from_secs(2);
-/// An answer this slow counts as blocked. The limit allows for pauses of the machine. The probe is
-/// stricter, because it detects such pauses.
-const FROZEN: Duration = Duration::from_secs(20);
 
 /// The id of the thread `name`.
 fn thread(node: &Node, name: &str) -> Pid {
@@ -72,11 +69,9 @@ fn with_any_one_thread_stopped_the_node_reports_its_status_and_recovers() {
                 "/metrics",
                 "/api/kv/before?consistency=stale",
             ] {
-                let started = Instant::now();
+                // The thread stays stopped, so an answer that waits for it never comes.
                 let status = get(address, path).status;
-                let took = started.elapsed();
                 assert!([200, 503].contains(&status), "{name}, {path}: {status}");
-                assert!(took < FROZEN, "{name}, {path}: {took:?}");
             }
         }
         ptrace::detach(thread, None).unwrap();

@@ -12,7 +12,7 @@ use std::time::Duration;
 use common::client::{healthy, put};
 use common::disk::{Disk, is_root};
 use common::fixture::scratch;
-use common::node::{Node, bare_node, free_address, get, node_on, until_listening};
+use common::node::{Node, bare_node, get, node_on, reserved_address, until_listening};
 use nix::sys::signal::Signal;
 
 /// Enough reloads to fill the buffer of any log output here.
@@ -103,7 +103,7 @@ fn a_node_starts_serves_and_stops_while_the_notification_socket_is_full() {
     let filler = UnixDatagram::unbound().unwrap();
     filler.set_nonblocking(true).unwrap();
     while filler.send_to(b"STATUS=Another's", &socket).is_ok() {}
-    let address = free_address();
+    let address = reserved_address();
     let launch = bare_node().env("ASPEN_DATA_DIR", dir.join("data"));
     let launch = launch
         .env("ASPEN_HTTP_ADDR", address.to_string())

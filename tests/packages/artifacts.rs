@@ -4,7 +4,6 @@ use common::rig::text;
 use common::{has, skip};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
 use std::time::SystemTime;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -40,8 +39,7 @@ pub(crate) fn target() -> &'static Path {
     Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap()
 }
 
-/// The package of this tree. If it is missing or older than its sources, this prints the reason and
-/// returns `None`. With `ASPEN_REQUIRE_ALL_TESTS=1` it panics instead.
+/// The package of this tree; [`skip`]s if it is missing or older than its sources.
 pub(crate) fn package(kind: Kind) -> Option<PathBuf> {
     let (deb, rpm) = match std::env::consts::ARCH {
         "aarch64" => ("arm64", "aarch64"),
@@ -57,11 +55,7 @@ pub(crate) fn package(kind: Kind) -> Option<PathBuf> {
     if built.is_ok_and(|built| built >= newest) {
         return Some(path);
     }
-    let why = format!(
-        "{} is missing, or older than what it is made from: run packaging/build --profile dev",
-        path.display()
-    );
-    skip(&format!("a package: {why}"));
+    skip("the packages");
     None
 }
 
@@ -83,18 +77,21 @@ fn newest_source() -> SystemTime {
 /// The package of the next release. Its templates differ, so a test notices if an upgrade
 /// overwrites the configuration with them.
 pub(crate) fn next(kind: Kind) -> Option<PathBuf> {
-    static DEB: OnceLock<PathBuf> = OnceLock::new();
-    static RPM: OnceLock<PathBuf> = OnceLock::new();
     let package = package(kind)?;
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("next-{kind:?}"));
-    let (made, script, programs): (_, _, &[&str]) = match kind {
-        Kind::Deb => (&DEB, NEXT_DEB, &["dpkg-deb"]),
-        Kind::Rpm => (&RPM, NEXT_RPM, &["rpm2cpio", "cpio", "rpmbuild"]),
+    let (script, programs): (_, &[&str]) = match kind {
+        Kind::Deb => (NEXT_DEB, &["dpkg-deb"]),
+        Kind::Rpm => (NEXT_RPM, &["rpm2cpio", "cpio", "rpmbuild"]),
     };
     if !has(programs) {
         return None;
     }
-    let make = || {
+    // The first test that needs it makes it for all.
+    let lock = std::fs::File::create(dir.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
+    let next = dir.join("next");
+    let modified = |path: &Path| path.metadata().and_then(|about| about.modified()).ok();
+    if modified(&next) < modified(&package) {
         let _ = std::fs::remove_dir_all(&dir);
         std::fs::create_dir_all(&dir).unwrap();
         let mut command = Command::new("sh");
@@ -103,9 +100,8 @@ pub(crate) fn next(kind: Kind) -> Option<PathBuf> {
         command.env("SPEC", root().join("packaging/rpm/aspen.spec"));
         let made = command.output().unwrap();
         assert!(made.status.success(), "{}", text(&made.stderr));
-        dir.join("next")
-    };
-    Some(made.get_or_init(make).clone())
+    }
+    Some(next)
 }
 
 const NEXT_DEB: &str = r#"
@@ -114,7 +110,8 @@ const NEXT_DEB: &str = r#"
     find tree/usr/share/aspen -maxdepth 1 -type f | while read -r template; do
       echo '# Of the next release.' >>"$template"
     done
-    dpkg-deb -Zgzip -z1 --root-owner-group -b tree next"#;
+    dpkg-deb -Zgzip -z1 --root-owner-group -b tree next.deb
+    mv next.deb next"#;
 const NEXT_RPM: &str = r#"
     mkdir -p tree/usr/lib/debug/.build-id
     cd tree; rpm2cpio "$PACKAGE" | cpio --quiet -id; cd ..

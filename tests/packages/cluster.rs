@@ -1,6 +1,6 @@
 //! A cluster whose package is upgraded, one machine after the other.
 
-use crate::artifacts::{self, Kind};
+use crate::packages::artifacts::{self, Kind};
 use common::client::ask;
 use common::retrying::{clients, while_counting};
 use common::rig::Network;

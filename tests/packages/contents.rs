@@ -1,6 +1,6 @@
 //! What is in the packages, and what the distributions' own checkers say of them.
 
-use crate::artifacts::{Kind, package};
+use crate::packages::artifacts::{Kind, package};
 use common::has;
 use common::rig::text;
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Settings from the environment that systemd gives.
 
-use crate::host::{HEALTH, Host};
+use crate::packages::host::{HEALTH, Host};
 use aspen::telemetry::events;
 
 const DATA: &str = "/var/lib/aspen";

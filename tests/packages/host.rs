@@ -1,6 +1,6 @@
 //! A test machine on which packages are installed, and helpers to query it.
 
-use crate::artifacts::{self, Kind};
+use crate::packages::artifacts::{self, Kind};
 use aspen::telemetry::events;
 use common::fixture;
 pub(crate) use common::rig::node::{HEALTH, SERVES};

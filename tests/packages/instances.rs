@@ -1,6 +1,6 @@
 //! Several nodes on one host.
 
-use crate::host::{HEALTH, Host, MIGRATED};
+use crate::packages::host::{HEALTH, Host, MIGRATED};
 
 /// Configures an instance as docs/installing.md describes.
 fn instance(host: &Host, name: &str, http: u16) {

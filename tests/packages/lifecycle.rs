@@ -1,8 +1,8 @@
 //! The life cycle of the Debian package, from installation to purge, and how system tools (presets,
 //! needrestart, logrotate) work with it.
 
-use crate::artifacts::{Kind, NEXT_VERSION};
-use crate::host::{HEALTH, Host};
+use crate::packages::artifacts::{Kind, NEXT_VERSION};
+use crate::packages::host::{HEALTH, Host};
 
 const PUT: &str = r#"curl -sf -X PUT -H 'Content-Type: application/json' -d '{"value":"kept"}' \
     http://localhost:8080/api/kv/key"#;

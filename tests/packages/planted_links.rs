@@ -2,8 +2,8 @@
 //! to directories in which root works: in the unit's `ExecStartPre=+` line, in logrotate and in the
 //! packages' scripts. No link there may lead root to another user's file.
 
-use crate::artifacts::Kind;
-use crate::host::Host;
+use crate::packages::artifacts::Kind;
+use crate::packages::host::Host;
 
 /// Repeatedly replaces names in the node's directories with links to root's files. Prints how
 /// often.

@@ -1,8 +1,8 @@
 //! Runs README's quick starts verbatim, as root, in a clone in which the packages were built.
 
-use crate::artifacts::{self, Kind};
-use crate::host::{HEALTH, Host, MIGRATED};
-use crate::upgrade;
+use crate::packages::artifacts::{self, Kind};
+use crate::packages::host::{HEALTH, Host, MIGRATED};
+use crate::packages::upgrade;
 use common::client::{ask, until};
 use common::rig::cluster::{IDS, api};
 use common::rig::{Machine, Network};

@@ -1,7 +1,7 @@
 //! Repositories of the packages (`packaging/repository`), as machines use them: by real apt and dnf.
 
-use crate::artifacts::{Kind, NEXT_VERSION, next, package};
-use crate::host::Host;
+use crate::packages::artifacts::{Kind, NEXT_VERSION, next, package};
+use crate::packages::host::Host;
 use common::has;
 use common::rig::text;
 use std::path::Path;

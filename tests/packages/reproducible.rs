@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::artifacts::{self, Kind};
+use crate::packages::artifacts::{self, Kind};
 use common::has;
 use common::rig::text;
 

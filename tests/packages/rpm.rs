@@ -1,7 +1,7 @@
 //! The RPM, by real rpm, with its scriptlets in rpm's order.
 
-use crate::artifacts::Kind;
-use crate::host::{HEALTH, Host, MIGRATED};
+use crate::packages::artifacts::Kind;
+use crate::packages::host::{HEALTH, Host, MIGRATED};
 
 #[test]
 fn installing_starts_nothing_upgrading_restarts_once_and_erasing_keeps_the_data() {
@@ -134,6 +134,6 @@ fn a_failed_migration_does_not_fail_the_rpm_transaction_and_the_output_names_the
     assert_eq!(host.property("aspen-node", "ActiveState"), "failed");
     assert_eq!(
         host.ok("rpm -q aspen | cut -d- -f2"),
-        crate::artifacts::NEXT_VERSION
+        crate::packages::artifacts::NEXT_VERSION
     );
 }

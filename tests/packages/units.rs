@@ -1,6 +1,6 @@
 //! The two units: one node, and several on a host.
 
-use crate::host::Host;
+use crate::packages::host::Host;
 
 /// A unit's settings without comments, and with continuation lines joined.
 fn settings(unit: &str) -> Vec<String> {

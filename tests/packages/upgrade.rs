@@ -1,7 +1,7 @@
 //! Upgrades by dpkg, from a package of the legacy kind and from this release.
 
-use crate::artifacts::Kind;
-use crate::host::{HEALTH, Host, MIGRATED, SERVES};
+use crate::packages::artifacts::Kind;
+use crate::packages::host::{HEALTH, Host, MIGRATED, SERVES};
 use aspen::telemetry::events;
 
 /// The configuration of the legacy package, where it is a conffile.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::house_style::{assert_none, code_of_src};
+use crate::project::house_style::{assert_none, code_of_src};
 
 /// Names that several modules may define.
 const MAY_REPEAT: [&str; 2] = [

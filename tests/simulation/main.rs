@@ -9,7 +9,7 @@
 //! ```text
 //! ASPEN_TEST_SEED=N cargo test --test simulation random_faults -- --nocapture
 //! ASPEN_TEST_LOG=debug                      with the nodes' logs, on standard error
-//! ASPEN_TEST_SOAK_MINUTES=M                 new seeds for so many minutes, instead of a few
+//! ASPEN_TEST_SOAK_MINUTES=M                 the seeds from N on for so many minutes, instead of a few
 //! ```
 //!
 //! The checks are those of `tests/linearizability`: each key's history is linearizable, no
@@ -30,6 +30,7 @@ use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use common::seed::seed;
 use machine::ELECTION;
 use run::{LeaderFailure, Run, complaint_of_slow_disks, read_times, run, write_outages};
 
@@ -71,16 +72,17 @@ fn summary(output: &Output) -> Option<String> {
 #[test]
 fn a_cluster_under_random_faults_is_linearizable() {
     const NAME: &str = "a_cluster_under_random_faults_is_linearizable";
-    if let Some(seed) = number(CHILD).or(number("ASPEN_TEST_SEED")) {
+    let soak = number("ASPEN_TEST_SOAK_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
+    let alone = number("ASPEN_TEST_SEED").filter(|_| soak.is_none());
+    if let Some(seed) = number(CHILD).or(alone) {
         return run(seed, Run::default());
     }
-    let soak = number("ASPEN_TEST_SOAK_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
     let count = match (soak, number("ASPEN_TEST_EXHAUSTIVE") == Some(1)) {
         (Some(_), _) => u64::MAX,
         (None, true) => SEEDS.1,
         (None, false) => SEEDS.0,
     };
-    let (first, began) = (u64::from(rand::random::<u32>()), Instant::now());
+    let (first, began) = (seed(), Instant::now());
     let left = Mutex::new(first..first.saturating_add(count));
     let failed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
@@ -115,7 +117,7 @@ fn a_seed_repeats_a_run_exactly() {
     if let Some(seed) = number(CHILD) {
         return run(seed, short);
     }
-    let seed = rand::random::<u32>().into();
+    let seed = seed();
     let [first, second] = [(); 2].map(|()| {
         let output = child(NAME, seed);
         assert!(output.status.success(), "{seed}: {}", printed(&output));

@@ -162,7 +162,7 @@ mod tests {
     use crate::format::sqlite;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(50))]
+        #![proptest_config(common::seed::cases(50))]
 
         /// Each step is a read or a write, with its offset and length in units of 64 KiB.
         #[test]

@@ -287,6 +287,7 @@ fn the_address_of_a_member_is_one_that_nodes_can_reach_and_readers_can_see() {
 }
 
 proptest! {
+    #![proptest_config(common::seed::cases(256))]
     #[test]
     fn arbitrary_input_never_panics(bytes: Vec<u8>, text: String) {
         let _ = (set("k".to_owned(), &bytes), batch(&bytes), idempotency_key(&bytes));

@@ -18,7 +18,6 @@ mod untrusted_peers;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use self::authority::Authority;
@@ -55,10 +54,8 @@ struct Cluster {
 
 /// Loopback addresses of this test's own, whatever else runs: 127/8 is large.
 fn addresses(count: u64) -> BTreeMap<u64, String> {
-    static NEXT: AtomicU16 = AtomicU16::new(7000);
-    let [a, b, ..] = std::process::id().to_le_bytes();
-    let port = NEXT.fetch_add(1, Ordering::Relaxed);
-    let address = |id| (id, format!("127.{}.{a}.{id}:{port}", b.max(1)));
+    let (second, third) = common::node::own_network();
+    let address = |id| (id, format!("127.{second}.{third}.{id}:7000"));
     (1..=count).map(address).collect()
 }
 

@@ -80,7 +80,7 @@ fn rows() -> impl Strategy<Value = Vec<(String, String)>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(common::seed::cases(24))]
     #[test]
     fn a_source_read_in_the_order_of_the_file_has_the_rows_that_redb_reads(
         rows in rows(),
@@ -128,7 +128,7 @@ fn write_sqlite(path: &Path, rows: &[(String, String)], removed: usize) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(common::seed::cases(24))]
     #[test]
     fn a_sqlite_source_read_in_the_order_of_its_table_has_the_rows_that_sqlite_reads_in_key_order(
         rows in rows(),

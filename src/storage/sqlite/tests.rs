@@ -2,8 +2,6 @@
 //! migration.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-use std::io::Write as _;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rusqlite::Connection;
@@ -254,42 +252,6 @@ fn a_digest_holds_the_log_as_a_copy_does() {
     let (pause, blamed) = seen.unwrap();
     assert_eq!(pause, LONGEST_PAUSE);
     assert!(blamed.contains("a digest"), "{blamed}");
-}
-
-#[test]
-fn an_operator_may_checkpoint_and_read_from_outside() {
-    let (dir, store) = fixture(checkpoint::THRESHOLD_BYTES);
-    let path = dir.path().join("state-machine.db");
-    let shell = |sql: &str| {
-        let output = Command::new("sqlite3").arg(&path).arg(sql).output();
-        let Ok(output) = output else {
-            let all = std::env::var("ASPEN_REQUIRE_ALL_TESTS").is_ok_and(|value| value == "1");
-            assert!(!all, "this needs sqlite3");
-            // Not eprintln: the harness would keep that from whoever runs the tests.
-            let _ = writeln!(std::io::stderr(), "skipped, needs sqlite3");
-            return None;
-        };
-        assert!(output.status.success(), "{output:?}");
-        Some(String::from_utf8(output.stdout).unwrap())
-    };
-    for round in 0..20 {
-        load(&store, 50 * round + 1..50 * round + 51);
-        let Some(answer) = shell("PRAGMA wal_checkpoint(TRUNCATE);") else {
-            return;
-        };
-        assert_eq!(answer, "0|0|0\n");
-        assert_eq!(store.sizes().wal, Some(0));
-        let rows = shell("SELECT count(*) FROM state_machine_kv").unwrap();
-        assert_eq!(rows.trim(), (50 * round + 50).to_string());
-    }
-    // The shell was not the last to close: log and index are still ours.
-    load(&store, 2000..2001);
-    assert!(store.sizes().wal.unwrap() > 0);
-    assert_eq!(store.persist().unwrap().unwrap().index, 2000);
-    store.close().unwrap();
-    assert_eq!(shell("PRAGMA integrity_check").unwrap(), "ok\n");
-    let rows = shell("SELECT count(*) FROM state_machine_kv").unwrap();
-    assert_eq!(rows.trim(), "1001");
 }
 
 #[test]

@@ -143,7 +143,7 @@ fn apply(model: &mut Pairs, request: &Request) -> Outcome {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(common::seed::cases(24))]
 
     #[test]
     fn every_engine_does_what_a_map_does(

@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 use common::fixture::scratch;
-use common::node::{bare_node, free_address, node_on};
+use common::node::{bare_node, node_on, reserved_address};
 
 use super::retry::until_printed;
 use super::{offline, printed, run_with_input, text};
@@ -32,7 +32,7 @@ fn assert_refused(output: &Output, why: &str) {
 #[test]
 fn the_node_on_this_machine_is_trusted_by_the_certificate_that_its_configuration_names() {
     let dir = scratch();
-    let (config, address) = (dir.join("config.toml"), free_address());
+    let (config, address) = (dir.join("config.toml"), reserved_address());
     let file = |name: &str| dir.join(name).display().to_string();
     let text = format!(
         "[node]\ndata_dir = \"{}\"\n[http]\nlisten = \"{address}\"\ntls_certificate = \"{}\"\n\

@@ -4,10 +4,9 @@
 pub mod cluster;
 pub mod node;
 
-use crate::paths::{target_dir, target_tmp_dir};
+use crate::paths::target_dir;
 use crate::skip;
 use nix::sched::{CloneFlags, unshare};
-use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt as _;
@@ -19,51 +18,33 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rig/rig.sh");
 /// The name of a machine that is the only one.
 const NAME: &str = "node";
 
-/// The lock that lets one test at a time boot machines, across all processes.
-struct MachineLock {
-    _lock: File,
+/// A test's right to boot machines. They are in a directory of the test's own, so tests run side by
+/// side.
+struct Site {
+    /// Removes the machines when its input ends, which it also does if the test is killed.
     cleaner: Child,
 }
 
-impl MachineLock {
-    /// Waits for it. `None`, and the reason on standard error, where there can be no
-    /// machines, unless `ASPEN_REQUIRE_ALL_TESTS=1` makes that a failure.
-    fn take() -> Option<Arc<Self>> {
+impl Site {
+    /// `None`, after a [`skip`], where there can be no machines.
+    fn open() -> Option<Arc<Self>> {
         let need = rig(&["need"]).output().unwrap();
         if !need.status.success() {
-            skip(&format!("a real systemd: {}", text(&need.stdout).trim()));
+            text(&need.stdout).lines().for_each(skip);
             return None;
         }
         // Build the root now: a test's own network namespace cannot reach a mirror.
         ok(&mut rig(&["root"]));
-        let path = target_tmp_dir().join("rig.lock");
-        let lock = File::create(&path).unwrap();
-        lock.lock().unwrap();
-        // Remove machines of an earlier test whose cleaner was killed too.
-        ok(&mut rig(&["clean"]));
-        // The cleaner gets the lock only if this test dies, and then removes its machines.
-        let clean = rig(&["clean"]);
-        let cleaner = Command::new("flock")
-            .args(["--shared".as_ref(), path.as_os_str(), clean.get_program()])
-            .args(clean.get_args())
-            .env("CARGO_TARGET_DIR", target_dir())
-            .process_group(0)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        Some(Arc::new(Self {
-            _lock: lock,
-            cleaner,
-        }))
+        let mut cleaner = rig(&["guard"]);
+        cleaner.process_group(0).stdin(Stdio::piped());
+        let cleaner = cleaner.spawn().unwrap();
+        Some(Arc::new(Self { cleaner }))
     }
 }
 
-impl Drop for MachineLock {
+impl Drop for Site {
     fn drop(&mut self) {
-        // The machines have gone before: each holds this.
-        let _ = self.cleaner.kill();
+        // This closes its input first.
         let _ = self.cleaner.wait();
     }
 }
@@ -72,19 +53,19 @@ impl Drop for MachineLock {
 ///
 /// It is a namespace of the thread that made it, and of the threads and processes
 /// that this one starts; nothing has to be removed afterwards.
-pub struct Network(Arc<MachineLock>);
+pub struct Network(Arc<Site>);
 
 impl Network {
     /// Runs a test in a network of its own; not at all where there can be no machines.
     pub fn run(test: impl FnOnce(&Self) + Send) {
-        let Some(lock) = MachineLock::take() else {
+        let Some(site) = Site::open() else {
             return;
         };
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| {
                 unshare(CloneFlags::CLONE_NEWNET).unwrap();
                 ok(&mut rig(&["bridge"]));
-                test(&Self(lock));
+                test(&Self(site));
             });
             if let Err(panic) = inside.join() {
                 std::panic::resume_unwind(panic);
@@ -102,22 +83,17 @@ impl Network {
 pub struct Machine {
     name: String,
     arguments: Vec<String>,
-    _lock: Arc<MachineLock>,
+    _site: Arc<Site>,
 }
 
 impl Machine {
     /// Boots a machine in which each of `programs` is `/usr/bin/` and its name;
     /// `None` where there can be none.
     pub fn boot(programs: &[&str]) -> Option<Self> {
-        Some(Self::new(NAME, None, programs, MachineLock::take()?))
+        Some(Self::new(NAME, None, programs, Site::open()?))
     }
 
-    fn new(
-        name: &str,
-        address: Option<Ipv4Addr>,
-        programs: &[&str],
-        lock: Arc<MachineLock>,
-    ) -> Self {
+    fn new(name: &str, address: Option<Ipv4Addr>, programs: &[&str], site: Arc<Site>) -> Self {
         let bind = |program: &&str| {
             let name = Path::new(program).file_name().unwrap().to_str().unwrap();
             format!("--bind-ro={program}:/usr/bin/{name}")
@@ -129,7 +105,7 @@ impl Machine {
                 .into_iter()
                 .chain(programs.iter().map(bind))
                 .collect(),
-            _lock: lock,
+            _site: site,
         };
         machine.start();
         machine
@@ -232,8 +208,9 @@ impl Drop for Machine {
 /// The shell command that runs a command in a machine. The machine's name must follow it.
 pub fn exec_prefix() -> String {
     format!(
-        "CARGO_TARGET_DIR='{}' '{SCRIPT}' exec",
-        target_dir().display()
+        "CARGO_TARGET_DIR='{}' ASPEN_TEST_SITE={} '{SCRIPT}' exec",
+        target_dir().display(),
+        std::process::id()
     )
 }
 
@@ -241,6 +218,7 @@ fn rig(arguments: &[&str]) -> Command {
     let mut command = Command::new(SCRIPT);
     command.args(arguments).stdin(Stdio::null());
     command.env("CARGO_TARGET_DIR", target_dir());
+    command.env("ASPEN_TEST_SITE", std::process::id().to_string());
     command
 }
 

@@ -32,7 +32,8 @@ set -euo pipefail
 top=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
 target=${CARGO_TARGET_DIR:-$top/target}
 base=$target/systemd-root${ASPEN_TEST_SUITE:+-$ASPEN_TEST_SUITE}
-rig=$target/systemd-rig
+# Each test has machines of its own.
+rig=$target/systemd-rig/${ASPEN_TEST_SITE:-by-hand}
 
 die() { echo "rig: $*" >&2; exit 1; }
 
@@ -44,16 +45,16 @@ await() {
   return 1
 }
 
-# need: says on one line why this host cannot run machines, if it cannot.
+# need: names what this host lacks to run machines, one thing a line.
 need() {
   local c why=()
-  [ "$(id -u)" = 0 ] || why+=("not root")
+  unshare --mount true 2>/dev/null || why+=(root)
   for c in debootstrap systemd-nspawn nsenter unshare ip findmnt flock losetup mkfs.ext4 pgrep perl; do
-    command -v $c >/dev/null || why+=("no $c")
+    command -v $c >/dev/null || why+=("$c")
   done
-  [ -e /dev/loop-control ] || why+=("no loop devices")
-  [ -n "$(cgroups)" ] || why+=("no cgroup2 hierarchy")
-  [ ${#why[@]} = 0 ] || { (IFS=,; echo "${why[*]}"); return 1; }
+  [ -e /dev/loop-control ] || why+=("loop devices")
+  [ -n "$(cgroups)" ] || why+=("a cgroup2 hierarchy")
+  [ ${#why[@]} = 0 ] || { printf '%s\n' "${why[@]}"; return 1; }
 }
 
 # root: makes the root that all machines share, once. It has the suite of the
@@ -207,9 +208,16 @@ clean() {
   done
 }
 
+# guard: removes all machines when its input ends.
+guard() {
+  cat >/dev/null
+  clean
+  [ ! -d "$rig" ] || rmdir "$rig"
+}
+
 verb=${1:-}
 case $verb in
-  need | root | bridge | boot | inside | off | clean) shift; "$verb" "$@" ;;
+  need | root | bridge | boot | inside | off | clean | guard) shift; "$verb" "$@" ;;
   exec) shift; run "$@" ;;
   cut) shift; power_cut "$@" ;;
   *) die "usage: rig.sh need | root | bridge | boot NAME [--address=IP] [ARG...] | exec NAME COMMAND... | off NAME | cut NAME | clean [NAME...]" ;;

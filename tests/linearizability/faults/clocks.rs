@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::testbed::Testbed;
+use crate::linearizability::testbed::Testbed;
 
 impl Testbed {
     /// Gives every node a clock of its own, made by `library`; before the first start.

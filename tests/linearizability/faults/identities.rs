@@ -9,8 +9,8 @@ use nix::sys::signal::Signal;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use crate::faults::{Fault, random_duration, victim};
-use crate::testbed::{Testbed, eventually};
+use crate::linearizability::faults::{Fault, random_duration, victim};
+use crate::linearizability::testbed::{Testbed, eventually};
 use common::client::Client;
 use common::fixture::{Scratch, scratch};
 use common::node::{Node, bare_node, exchange};

@@ -12,7 +12,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rusqlite::Connection;
 
-use crate::testbed::{Testbed, eventually};
+use crate::linearizability::testbed::{Testbed, eventually};
 use common::client::Client;
 use common::disk::slow;
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use crate::faults::Fault;
-use crate::testbed::{Testbed, eventually};
+use crate::linearizability::faults::Fault;
+use crate::linearizability::testbed::{Testbed, eventually};
 use common::paths::node_program;
 use common::previous_release::previous_release;
 

@@ -201,6 +201,7 @@ fn made_from(found: &Inventory) -> bool {
 }
 
 proptest! {
+    #![proptest_config(common::seed::cases(256))]
     #[test]
     fn every_inventory_gets_a_decision_that_fits_its_files(
         backend in any_backend(),

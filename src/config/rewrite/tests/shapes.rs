@@ -379,7 +379,7 @@ fn may_change(line: &str) -> bool {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
+    #![proptest_config(common::seed::cases(2000))]
 
     #[test]
     fn every_other_line_stays_byte_for_byte_and_in_order(layout in layout()) {

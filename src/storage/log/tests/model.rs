@@ -225,7 +225,7 @@ fn run(steps: &[Step], recent_bytes: u64) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(common::seed::cases(48))]
     #[test]
     fn any_sequence_of_operations_matches_the_model(
         steps in prop::collection::vec(step(), 1..60),

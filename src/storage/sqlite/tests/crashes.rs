@@ -1,5 +1,7 @@
 //! What the next start finds, and what another process does, after a crash.
 
+use std::process::Command;
+
 use super::*;
 
 /// A checkpoint's pages may never have reached the disk, although the index says so: the process

@@ -1,6 +1,5 @@
 //! One node as a process: its life cycle, its API, its status page, and its behaviour with hung
 //! disks, full disks and locks.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod acknowledged;
 mod admin;

@@ -1,10 +1,8 @@
 //! Nodes as processes that form a cluster, and the commands for it.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod aspenctl;
 mod earlier_releases;
 mod fake_peer;
-mod interruptions;
 mod legacy_clusters;
 mod man_in_the_middle;
 mod members_differ;

@@ -2,7 +2,6 @@
 //!
 //! They are taken from `target/packages/dev`, where `packaging/build --profile dev` puts them; tests
 //! of machines boot one each (`tests/common/rig`). Nothing ever answers a prompt: standard input is empty.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod artifacts;
 mod cluster;
@@ -11,6 +10,7 @@ mod environment;
 mod host;
 mod instances;
 mod lifecycle;
+mod man_pages;
 mod planted_links;
 mod quick_starts;
 mod repository;

@@ -1,5 +1,4 @@
 //! Nodes on machines with a real systemd.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod journal;
 mod majority_lost;

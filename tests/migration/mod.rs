@@ -1,5 +1,4 @@
 //! Migration from redb to SQLite and back, with crashes, damage, full disks and interference.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod actors;
 mod concurrency;

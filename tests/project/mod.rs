@@ -1,5 +1,4 @@
 //! What keeps the project itself in order: its code, documents and dependencies.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod command_lines;
 mod dependencies;

@@ -10,9 +10,8 @@
 //! `ASPEN_TEST_SOAK_MINUTES=N` for N minutes in each test:
 //!
 //! ```text
-//! ASPEN_TEST_SOAK_MINUTES=5 cargo test --release --test linearizability -- --nocapture
+//! ASPEN_TEST_SOAK_MINUTES=5 cargo test --release --test integration linearizability:: -- --nocapture
 //! ```
-#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 mod checker;
 mod clients;
@@ -34,19 +33,19 @@ use common::linearizable::Action;
 use common::previous_release::previous_release;
 use common::read;
 
-use crate::clients::{Clients, Reads};
-use crate::faults::identities::{OLD_BACKUP, OLDER_COPY, REMOVED, RESTORED, TWIN};
-use crate::faults::releases::{
+use crate::linearizability::clients::{Clients, Reads};
+use crate::linearizability::faults::identities::{OLD_BACKUP, OLDER_COPY, REMOVED, RESTORED, TWIN};
+use crate::linearizability::faults::releases::{
     RELEASE_AFTER, RELEASE_BEFORE, SNAPSHOT_TO_NEWER, SNAPSHOT_TO_OLDER,
 };
-use crate::faults::{
+use crate::linearizability::faults::{
     AWAY, CLOCK, CUT_ONE_WAY, FAR_APART, FOREIGN_LOCK, FROZEN_DISK, FROZEN_DISKS, FULL_DISK,
     ISOLATE, KILL, KILL_MANY, LOST_DISK, MEMBERS, MIGRATE, PAUSE, RESTART, SLOW, SLOW_DISK, SPLIT,
     TAMPER, TOGETHER, TRANSFER, UNPLUG,
 };
-use crate::namespaces::in_a_network_of_its_own;
-use crate::run::run;
-use crate::testbed::{Testbed, eventually};
+use crate::linearizability::namespaces::in_a_network_of_its_own;
+use crate::linearizability::run::run;
+use crate::linearizability::testbed::{Testbed, eventually};
 use common::paths::ctl_program;
 
 /// Room for a node and for what is written to it while a test runs.

@@ -1,0 +1,47 @@
+//! Decides when the next test starts: one for each processor, and more while a processor is idle.
+//! So tests that wait overlap, and tests that compute do not starve each other.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+/// The most tests at once. Each may hold some nodes, loop devices or machines.
+pub(super) const MOST: usize = 12;
+/// For how long the processors are watched before a decision.
+const WINDOW: Duration = Duration::from_millis(100);
+/// Hundredths of a second: half a processor during the window.
+const IDLE_TICKS: u64 = 5;
+
+static RUNNING: AtomicUsize = AtomicUsize::new(0);
+
+/// A test that runs, until this is dropped.
+pub(super) struct Admitted(());
+
+pub(super) fn wait() -> Admitted {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _turn = ONE_AT_A_TIME.lock().unwrap();
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    while RUNNING.load(Ordering::Relaxed) >= processors {
+        let before = idle_ticks();
+        std::thread::sleep(WINDOW);
+        if idle_ticks() >= before + IDLE_TICKS {
+            break;
+        }
+    }
+    RUNNING.fetch_add(1, Ordering::Relaxed);
+    Admitted(())
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        RUNNING.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The idle time of all processors since boot. Waiting for the disk does not count: another test
+/// would only wait there too.
+fn idle_ticks() -> u64 {
+    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    let idle = stat.split_whitespace().nth(4);
+    idle.and_then(|ticks| ticks.parse().ok()).unwrap_or(0)
+}

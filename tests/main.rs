@@ -1,0 +1,19 @@
+//! The tests with real processes, files, sockets and machines. They are one program, so that those
+//! which wait run beside those which compute.
+#![allow(clippy::unwrap_used, clippy::expect_used)]
+
+// Its `#[test]` takes the place of Rust's.
+#[macro_use]
+extern crate common;
+
+mod cluster;
+mod linearizability;
+mod migration;
+mod node;
+mod packages;
+mod project;
+mod systemd;
+
+fn main() -> std::process::ExitCode {
+    common::harness::run(&["cluster", "node", "linearizability", "systemd", "packages"])
+}
