@@ -17,7 +17,7 @@ use crate::statefile::read_only_overlay::Overlay;
 
 /// The size of redb's page cache: enough for the branch pages from the root to one leaf. A scan
 /// visits each page once, so a larger cache would not help. It would even cost time: pages that
-/// stay in the processor's own cache are read nearly twice as fast (`docs/benchmarks.md`).
+/// stay in the processor's own cache are read nearly twice as fast.
 const CACHE_BYTES: usize = 512 << 10;
 
 /// An error from either release of redb.
