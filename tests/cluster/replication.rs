@@ -323,14 +323,13 @@ fn leadership_is_handed_over_on_request_to_any_node() {
     assert!([409, 503].contains(&answer.status), "{answer:?}");
 }
 
-/// Runs the README's example for three hosts, with their addresses mapped to loopback.
+/// Runs the example of docs/cluster.md for three hosts, with their addresses mapped to loopback.
 #[test]
-fn the_cluster_in_the_readme_works_as_printed() {
-    let readme = std::fs::read_to_string("README.md").unwrap();
-    let (_, section) = readme.split_once("\n## A cluster\n").unwrap();
-    let (_, block) = section.split_once("```sh\n").unwrap();
+fn the_documented_cluster_works_as_printed() {
+    let page = include_str!("../../docs/cluster.md");
+    let (_, block) = page.split_once("```sh\n").unwrap();
     let (commands, _) = block.split_once("```").unwrap();
-    let (_, block) = section.split_once("```toml\n").unwrap();
+    let (_, block) = page.split_once("```toml\n").unwrap();
     let (printed, _) = block.split_once("```").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("credstore");

@@ -1,5 +1,5 @@
 //! Secrets, tokens, credentials and certificate authorities are rotated on a running cluster, with
-//! the steps and commands of `docs/operations.md`. No request fails, and the old value stops
+//! the steps and commands of `docs/security.md`. No request fails, and the old value stops
 //! working.
 
 use std::path::Path;
@@ -201,9 +201,9 @@ fn credentials_are_rotated_by_rolling_restarts() {
     }
 }
 
-/// The shell block of docs/operations.md that contains `what`.
+/// The shell block of docs/security.md that contains `what`.
 fn commands(what: &str) -> &'static str {
-    let page = include_str!("../../docs/operations.md");
+    let page = include_str!("../../docs/security.md");
     let block = page.split("```").find(|block| block.contains(what));
     block.unwrap().strip_prefix("sh\n").unwrap()
 }

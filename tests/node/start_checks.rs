@@ -389,7 +389,7 @@ fn a_state_machine_with_an_added_index_or_trigger_is_refused_until_they_are_drop
     assert!(write_keys(&dir, "sqlite", &["b"]) > 2);
 }
 
-/// The exit codes in the README say who can fix the problem. They hold for each file that a start
+/// The documented exit codes say who can fix the problem. They hold for each file that a start
 /// reads.
 #[test]
 fn a_start_exits_with_77_for_an_unreadable_file_and_with_65_for_a_truncated_file() {

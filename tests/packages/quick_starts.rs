@@ -1,4 +1,4 @@
-//! Runs README's quick starts verbatim, as root, in a clone in which the packages were built.
+//! Runs the manual's quick starts verbatim, as root, in a clone in which the packages were built.
 
 use crate::packages::artifacts::{self, Kind};
 use crate::packages::host::{HEALTH, Host, MIGRATED};
@@ -9,10 +9,12 @@ use common::rig::{Machine, Network};
 use std::net::Ipv4Addr;
 
 const README: &str = include_str!("../../README.md");
+const MIGRATING: &str = include_str!("../../docs/migrating.md");
+const CLUSTER: &str = include_str!("../../docs/cluster.md");
 
-/// The code block of README that contains `what`.
-fn block(what: &str) -> &'static str {
-    let mut blocks = README.split("```").skip(1).step_by(2);
+/// The first code block of `page` that contains `what`.
+fn block(page: &'static str, what: &str) -> &'static str {
+    let mut blocks = page.split("```").skip(1).step_by(2);
     let block = blocks.find(|block| block.contains(what));
     // The first line names the language.
     block.expect(what).split_once('\n').unwrap().1
@@ -49,8 +51,8 @@ fn assert_prints(machine: &Machine, block: &str) {
     }
 }
 
-/// The package of the legacy node has left its configuration, which asks for redb: the first commands on
-/// the page change that.
+/// The package of the legacy node has left its configuration, which asks for redb: the second step
+/// of the page changes that.
 #[test]
 fn a_legacy_node_is_replaced_and_then_migrated() {
     let Some(host) = upgrade::legacy() else {
@@ -58,9 +60,9 @@ fn a_legacy_node_is_replaced_and_then_migrated() {
     };
     put_package(&host);
     host.ok("mkdir /srv/old; mv /var/lib/aspen/*.redb /srv/old");
-    run_in_clone(&host, block("cp /srv/old/"));
+    run_in_clone(&host, block(MIGRATING, "cp /srv/old/"));
     assert_eq!(host.ok(HEALTH), MIGRATED.replace("sqlite", "redb"));
-    assert_prints(&host, block("systemctl restart aspen-node "));
+    assert_prints(&host, block(MIGRATING, "systemctl restart aspen-node "));
     host.ok("grep -q '^\\[cluster.migrated\\]$' /etc/aspen/config.toml");
 }
 
@@ -80,7 +82,7 @@ fn a_legacy_node_that_was_installed_by_hand_is_replaced_and_migrated_at_once() {
         "[Service]\nExecStart=/usr/bin/sleep infinity\n[Install]\nWantedBy=multi-user.target\n",
     );
     host.ok("systemctl enable -q --now aspen-node");
-    let commands = block("cp /srv/old/");
+    let commands = block(MIGRATING, "cp /srv/old/");
     let output = host.printed(&format!("bash -c '{}' || echo stopped", commands.trim()));
     assert_eq!(output, format!("{unit}\nstopped\n"));
     host.ok(&format!("rm {unit}"));
@@ -100,11 +102,11 @@ fn a_new_node_is_installed_and_takes_keys() {
         return;
     };
     put_package(&host);
-    let output = run_in_clone(&host, block("aspenctl put greeting"));
+    let output = run_in_clone(&host, block(README, "aspenctl put greeting"));
     assert!(output.ends_with("\nhello"), "{output}");
 }
 
-/// Lets root on the first of these machines log in on all, as README demands.
+/// Lets root on the first of these machines log in on all, as docs/cluster.md demands.
 fn let_root_log_in(machines: &[Machine]) {
     let key = machines[0].ok("mkdir -p -m 700 /root/.ssh
          ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519; cat /root/.ssh/id_ed25519.pub");
@@ -131,21 +133,22 @@ fn three_machines_become_a_cluster_and_are_restarted_one_by_one() {
             machine
         });
         let_root_log_in(&machines);
-        let (install, _) = block("aspenctl put greeting").split_once('\n').unwrap();
+        let (install, _) = block(README, "aspenctl put greeting")
+            .split_once('\n')
+            .unwrap();
         for machine in &machines {
             run_in_clone(machine, install);
         }
-        run_in_clone(&machines[0], block("openssl rand"));
-        run_in_clone(&machines[0], block("scp -p"));
+        run_in_clone(&machines[0], block(CLUSTER, "openssl rand"));
+        run_in_clone(&machines[0], block(CLUSTER, "scp -p"));
         for (machine, id) in machines.iter().zip(IDS) {
-            // The settings that have a comment in README differ between the machines.
-            let config = block("[cluster.initial_members]")
+            // The id and the listeners differ between the machines.
+            let config = block(CLUSTER, "[cluster.initial_members]")
                 .replace("id = 1 ", &format!("id = {id} "))
                 .replace("listen = \"10.0.0.1:", &format!("listen = \"10.0.0.{id}:"));
             machine.write("/etc/aspen/config.toml", config);
         }
-        let start = "systemctl enable --now aspen-node";
-        assert!(README.contains(&format!("Then run `{start}` on each, in any order.")));
+        let start = block(CLUSTER, "systemctl enable");
         for at in [2, 0, 1] {
             run_in_clone(&machines[at], start);
         }
@@ -153,7 +156,7 @@ fn three_machines_become_a_cluster_and_are_restarted_one_by_one() {
             let may_restart = || ask(api(id), "GET", "/readyz?restart", None);
             until(may_restart, |answer| answer.status == 200);
         }
-        let output = run_in_clone(&machines[0], block("aspenctl rolling-restart"));
+        let output = run_in_clone(&machines[0], block(CLUSTER, "aspenctl rolling-restart"));
         assert!(output.ends_with("All nodes are restarted"), "{output}");
     });
 }

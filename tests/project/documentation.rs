@@ -23,10 +23,14 @@ const FOREIGN: &[&str] = &[
     "--example",
     "--force-confold",
     "--format",
+    "--git",
     "--home-dir",
+    "--ignored",
+    "--include-ignored",
     "--key",
     "--key-bytes",
     "--lib",
+    "--locked",
     "--manifest-path",
     "--memory",
     "--new-id128",
@@ -35,6 +39,7 @@ const FOREIGN: &[&str] = &[
     "--now",
     "--out",
     "--output-fields",
+    "--parents",
     "--pipe",
     "--quick",
     "--quick-generate-key",
@@ -71,13 +76,14 @@ fn root() -> &'static Path {
 
 /// Every page for people, and its text.
 fn pages() -> Vec<(PathBuf, String)> {
-    let docs = std::fs::read_dir(root().join("docs")).unwrap();
-    let docs = docs.map(|entry| entry.unwrap().path());
     let mut paths: Vec<_> = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"]
         .map(|name| root().join(name))
         .into();
-    paths.extend(docs.filter(|path| path.extension().is_some_and(|e| e == "md")));
-    assert!(paths.len() >= 4, "{paths:?}");
+    for dir in ["docs", "docs/design"] {
+        let entries = std::fs::read_dir(root().join(dir)).unwrap();
+        let files = entries.map(|entry| entry.unwrap().path());
+        paths.extend(files.filter(|path| path.extension().is_some_and(|e| e == "md")));
+    }
     let read = |path: PathBuf| {
         let text = std::fs::read_to_string(&path).unwrap();
         (path, text)
@@ -191,10 +197,15 @@ fn every_option_belongs_to_one_of_the_programs() {
             }
         }
     }
-    let readme = page("README.md") + &page("docs/operations.md") + &page("CHANGELOG.md");
+    // The changelog does not count: it describes releases, not the programs.
+    let manual: String = pages()
+        .into_iter()
+        .filter(|(path, _)| !path.ends_with("CHANGELOG.md"))
+        .map(|(_, text)| text)
+        .collect();
     for option in known.iter().filter(|option| *option != "--version") {
         assert!(
-            readme.contains(option.as_str()),
+            manual.contains(option.as_str()),
             "{option} is not explained"
         );
     }
@@ -217,21 +228,18 @@ fn the_exit_codes_are_those_of_the_programs() {
         Permission,
         Config,
     ];
-    let all: BTreeSet<_> = all.map(|exit| exit.code().to_string()).into();
-    let listed = |text: &str| -> BTreeSet<String> {
-        table(text, "code")
-            .iter()
-            .map(|row| row[0].to_owned())
-            .collect()
-    };
-    assert_eq!(listed(&page("README.md")), all);
-    let failures: BTreeSet<_> = all.iter().filter(|code| *code != "0").cloned().collect();
-    assert_eq!(listed(&page("docs/operations.md")), failures);
+    let mut all: BTreeSet<String> = all.map(|exit| exit.code().to_string()).into();
+    // Only `aspenctl` has these.
+    all.extend(["1", "69"].map(str::to_owned));
+    let troubleshooting = page("docs/troubleshooting.md");
+    let rows = table(&troubleshooting, "code");
+    let listed: BTreeSet<_> = rows.iter().map(|row| row[0].to_owned()).collect();
+    assert_eq!(listed, all);
     for (path, text) in pages() {
         for rest in text.split("exit code ").skip(1) {
-            let code = words(rest, |c| c.is_ascii_digit()).next().unwrap();
+            let code: String = rest.chars().take_while(char::is_ascii_digit).collect();
             assert!(
-                !rest.starts_with(code) || all.contains(code),
+                code.is_empty() || all.contains(&code),
                 "{}: {code}",
                 path.display()
             );
@@ -242,9 +250,9 @@ fn the_exit_codes_are_those_of_the_programs() {
         .lines()
         .find_map(|line| line.strip_prefix("RestartPreventExitStatus="));
     let never: BTreeSet<_> = never.unwrap().split(' ').collect();
-    for row in table(&page("docs/operations.md"), "code") {
+    for row in rows {
         assert_eq!(
-            row[2] == "no",
+            row[3] == "no",
             never.contains(row[0]),
             "restarted after {}?",
             row[0]
@@ -254,7 +262,7 @@ fn the_exit_codes_are_those_of_the_programs() {
 
 #[test]
 fn the_configuration_is_explained_key_by_key_with_its_defaults() {
-    let text = page("docs/operations.md");
+    let text = page("docs/configuration.md");
     let rows = table(&text, "key");
     let named: Vec<_> = rows.iter().map(|row| row[0]).collect();
     let keys: Vec<_> = KEYS.iter().map(|key| key.path).collect();
@@ -347,7 +355,7 @@ fn every_file_that_is_named_is_in_the_tree_or_in_the_data_directory() {
     ];
     let layout = include_str!("../../src/fs/names.rs");
     for (path, text) in pages() {
-        // The directory listing in the README is a block, not words between backticks.
+        // The source map may be a block, not words between backticks.
         let first = text.lines().filter_map(|line| line.split(' ').next());
         for word in code(&text).chain(first) {
             let word = word.split(' ').next().unwrap();

@@ -1,4 +1,4 @@
-//! Two of three disks are gone: by the commands in docs/operations.md, the third
+//! Two of three disks are gone: by the commands in docs/cluster.md, the third
 //! node begins a new cluster with all that it holds, and the others join it.
 
 use common::client::{ask, until, wait_until_ready};
@@ -6,9 +6,9 @@ use common::retrying::clients;
 use common::rig::Network;
 use common::rig::cluster::{Cluster, IDS, api};
 
-/// The shell block of docs/operations.md that contains `what`.
+/// The shell block of docs/cluster.md that contains `what`.
 fn commands(what: &str) -> String {
-    let page = include_str!("../../docs/operations.md");
+    let page = include_str!("../../docs/cluster.md");
     let block = page.split("```").find(|block| block.contains(what));
     let lines = block.unwrap().strip_prefix("sh\n").unwrap().lines();
     lines
