@@ -1,5 +1,5 @@
 # Alert rules for Aspen nodes, for `rule_files:` of Prometheus. They expect the nodes to be scraped
-# as job "aspen" (docs/metrics.md shows how). Checked by `promtool check rules`, and by
+# as job "aspen" (docs/monitoring.md shows how). Checked by `promtool check rules`, and by
 # `promtool test rules aspen.rules.test.yml` beside this file.
 #
 # "critical" is for what keeps requests from being served or data from being safe, and cannot wait
@@ -102,7 +102,7 @@ groups:
           severity: critical
         annotations:
           summary: "The cluster of Aspen on {{ $labels.instance }} holds different data on different nodes"
-          description: "/health names them. Keep the data of all; docs/operations.md, \"When members differ\", says how to find the node that is wrong and to replace it."
+          description: "/health names them. Keep the data of all; docs/troubleshooting.md, \"When members differ\", says how to find the node that is wrong and to replace it."
 
       - alert: AspenStorageLocked
         expr: aspen_storage_locked{job="aspen"} == 1

@@ -149,7 +149,7 @@ pub(super) fn digest(client: &Client, json: bool) -> Result<bool, CtlError> {
         true => format!("All nodes hold the same data at entry {at}."),
         false => {
             format!(
-                "! The nodes differ at entry {at}: see \"When members differ\" in operations.md"
+                "! The nodes differ at entry {at}: see \"When members differ\" in troubleshooting.md"
             )
         }
     })?;

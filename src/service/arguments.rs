@@ -13,7 +13,7 @@ use crate::config::{self, ConfigError, Loaded, Overrides};
 /// is migrated to SQLite at start, with a backup, before the node is ready.
 ///
 /// Precedence, highest first: command line, environment (ASPEN_..., see
-/// --check-config), configuration file, defaults.
+/// --check-config), systemd's credentials, configuration file, defaults.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "aspen-node", version, after_help = EXAMPLES)]
 pub struct NodeArguments {
