@@ -13,7 +13,6 @@ Release:        1
 Summary:        Raft key-value node that migrates its legacy data by itself
 License:        %{aspen_license}
 Packager:       %{aspen_maintainer}
-URL:            https://github.com/your-org/aspen
 Requires:       systemd >= 252
 Requires(post): systemd
 Requires(post): util-linux
@@ -29,6 +28,8 @@ that replicates by Raft, with an HTTP API. Its state machine lives in SQLite.
 Data of a legacy node, whose state machine is in redb, is migrated when the
 node starts: backed up, copied, verified row by row, and only then served.
 aspen-migrate does the same by hand, in both directions.
+
+The manual is in /usr/share/doc/aspen; begin with README.md.
 
 %package debuginfo
 Summary:        Debug information for aspen

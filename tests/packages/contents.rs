@@ -30,7 +30,7 @@ fn files(kind: Kind) -> Option<BTreeSet<String>> {
 }
 
 /// The files that both packages install under the same names.
-const COMMON: [&str; 36] = [
+const COMMON: [&str; 43] = [
     "/usr/bin/aspen-migrate",
     "/usr/bin/aspen-node",
     "/usr/bin/aspenctl",
@@ -53,9 +53,16 @@ const COMMON: [&str; 36] = [
     "/usr/share/bash-completion/completions/aspen-node",
     "/usr/share/bash-completion/completions/aspenctl",
     "/usr/share/doc/aspen/README.md",
+    "/usr/share/doc/aspen/docs/api.md",
     "/usr/share/doc/aspen/docs/benchmarks.md",
+    "/usr/share/doc/aspen/docs/compatibility.md",
     "/usr/share/doc/aspen/docs/design.md",
+    "/usr/share/doc/aspen/docs/glossary.md",
+    "/usr/share/doc/aspen/docs/installing.md",
+    "/usr/share/doc/aspen/docs/journal.md",
+    "/usr/share/doc/aspen/docs/metrics.md",
     "/usr/share/doc/aspen/docs/operations.md",
+    "/usr/share/doc/aspen/docs/pictures/architecture.svg",
     "/usr/share/doc/aspen/docs/pictures/migration.svg",
     "/usr/share/doc/aspen/docs/pictures/status-page.png",
     "/usr/share/doc/aspen/packaging/examples/Caddyfile",
@@ -122,6 +129,38 @@ fn the_rpm_contains_the_expected_files_and_no_configuration_file() {
         return;
     };
     assert_eq!(config, "");
+}
+
+/// A page that the manual or the journal's catalog names must be installed.
+#[test]
+fn every_link_of_the_installed_manual_leads_to_an_installed_file() {
+    let Some(package) = package(Kind::Deb) else {
+        return;
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let [package, root] = [package.as_path(), dir.path()].map(|path| path.to_str().unwrap());
+    let Some(errors) = output_of("dpkg-deb", &["--extract", package, root]) else {
+        return;
+    };
+    assert_eq!(errors, "");
+    let installed = |path: &str| dir.path().join(path.trim_start_matches('/'));
+    let files = files(Kind::Deb).unwrap();
+    let pages = files.iter().map(|file| installed(file));
+    for page in pages.filter(|path| path.extension().is_some_and(|e| e == "md")) {
+        let text = std::fs::read_to_string(&page).unwrap();
+        for rest in text.split("](").skip(1) {
+            let link = rest.split([')', '#']).next().unwrap();
+            let exists = page.parent().unwrap().join(link).exists();
+            assert!(exists || link.contains("://"), "{}: {link}", page.display());
+        }
+    }
+    let catalog = installed("/usr/lib/systemd/catalog/aspen.catalog");
+    let catalog = std::fs::read_to_string(catalog).unwrap();
+    for word in catalog.split_whitespace() {
+        if let Some(path) = word.strip_prefix("file://") {
+            assert!(files.contains(path), "{word}");
+        }
+    }
 }
 
 /// On an older systemd the units would fail, or lack a part of their sandbox.
