@@ -41,10 +41,10 @@ fuzz target seconds="60":
 mutants *arguments:
     cargo mutants --file 'src/fs/**' --file 'src/migration/**' --file 'src/statefile/**' {{arguments}}
 
-# Clusters under kills, partitions and pauses, and simulated ones, for so many minutes each
+# The long form of the seeded tests, with a new seed: real and simulated clusters, so many minutes each
 soak minutes="10":
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test integration linearizability:: -- --nocapture
-    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test simulation -- --nocapture
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test integration linearizability:: -- --nocapture
+    ASPEN_TEST_SEED=$(date +%s) ASPEN_TEST_EXHAUSTIVE=1 ASPEN_TEST_SOAK_MINUTES={{minutes}} cargo test --release --test simulation -- --nocapture
 
 # A Debian package and an RPM, into target/packages
 package:

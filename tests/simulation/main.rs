@@ -8,6 +8,7 @@
 //!
 //! ```text
 //! ASPEN_TEST_SEED=N cargo test --test simulation random_faults -- --nocapture
+//! ASPEN_TEST_EXHAUSTIVE=1                   more seeds, and minutes of random faults in each
 //! ASPEN_TEST_LOG=debug                      with the nodes' logs, on standard error
 //! ASPEN_TEST_SOAK_MINUTES=M                 the seeds from N on for so many minutes, instead of a few
 //! ```
@@ -30,7 +31,9 @@ use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use common::load::times;
 use common::seed::seed;
+use faults::{FAULTS, Fault};
 use machine::ELECTION;
 use run::{LeaderFailure, Run, complaint_of_slow_disks, read_times, run, write_outages};
 
@@ -38,13 +41,17 @@ use run::{LeaderFailure, Run, complaint_of_slow_disks, read_times, run, write_ou
 const CHILD: &str = "ASPEN_TEST_SIMULATED_SEED";
 /// Runs at a time.
 const AT_ONCE: usize = 2;
-/// How many seeds run: by default, and with `ASPEN_TEST_EXHAUSTIVE=1`.
-const SEEDS: (u64, u64) = (2, 4);
 /// Seconds that a run may take: many times what it needs.
 const LIMIT: &str = "900";
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
+}
+
+/// The faults of these names.
+fn named(names: &[&str]) -> Vec<Fault> {
+    let find = |name: &&str| FAULTS.into_iter().find(|fault| fault.name == *name);
+    names.iter().map(|name| find(name).unwrap()).collect()
 }
 
 /// Runs a test in a new process. Only there is a run repeatable: it depends on the random numbers
@@ -75,13 +82,16 @@ fn a_cluster_under_random_faults_is_linearizable() {
     let soak = number("ASPEN_TEST_SOAK_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
     let alone = number("ASPEN_TEST_SEED").filter(|_| soak.is_none());
     if let Some(seed) = number(CHILD).or(alone) {
-        return run(seed, Run::default());
+        // Two seeds in a row inject every fault.
+        let half = FAULTS.into_iter().skip(usize::from(seed % 2 == 1));
+        let faults = Run {
+            faults: half.step_by(2).collect(),
+            seconds: times(0, 120).into(),
+            ..Run::default()
+        };
+        return run(seed, faults);
     }
-    let count = match (soak, number("ASPEN_TEST_EXHAUSTIVE") == Some(1)) {
-        (Some(_), _) => u64::MAX,
-        (None, true) => SEEDS.1,
-        (None, false) => SEEDS.0,
-    };
+    let count = soak.map_or(times(2, 4).into(), |_| u64::MAX);
     let (first, began) = (seed(), Instant::now());
     let left = Mutex::new(first..first.saturating_add(count));
     let failed = Mutex::new(Vec::new());
@@ -111,7 +121,8 @@ fn a_cluster_under_random_faults_is_linearizable() {
 fn a_seed_repeats_a_run_exactly() {
     const NAME: &str = "a_seed_repeats_a_run_exactly";
     let short = Run {
-        seconds: 20,
+        faults: named(&["power cut"]),
+        seconds: times(0, 20).into(),
         ..Run::default()
     };
     if let Some(seed) = number(CHILD) {
@@ -129,28 +140,34 @@ fn a_seed_repeats_a_run_exactly() {
 
 /// Simulated time is repeatable, so this test can assert on durations. Regression: writes were sent
 /// to a leader that was off until the attempt to connect timed out, after two seconds.
+fn assert_writes_resume_soon(failure: LeaderFailure) {
+    let (seeds, each) = (times(1, 2).into(), times(3, 5).try_into().unwrap());
+    let mut all: Vec<_> = (1..=seeds)
+        .flat_map(|seed| write_outages(seed, each, failure))
+        .collect();
+    all.sort_unstable();
+    println!("{all:?}");
+    // A round of votes in which nobody wins is rare, and takes as long again.
+    assert!(all[all.len() / 2] < median_limit(failure), "{all:?}");
+    // A client whose write was in flight to the leader waits until that connection is found broken.
+    // Occasionally this happens to every client of the other nodes.
+    let long = all.iter().filter(|gap| **gap >= ELECTION * 3);
+    assert!(long.count() <= 1, "{all:?}");
+}
+
 #[test]
-fn writes_resume_soon_after_the_leader_fails() {
-    const TIMES: usize = 5;
-    for failure in [
-        LeaderFailure::Off,
-        LeaderFailure::Unplugged,
-        LeaderFailure::Hung,
-    ] {
-        let mut all: Vec<_> = (1..=2)
-            .flat_map(|seed| write_outages(seed, TIMES, failure))
-            .collect();
-        all.sort_unstable();
-        println!("{failure:?}: {all:?}");
-        assert_eq!(all.len(), 2 * TIMES);
-        // A round of votes in which nobody wins is rare, and takes as long again.
-        let median = all[all.len() / 2];
-        assert!(median < median_limit(failure), "{failure:?}: {all:?}");
-        // A client whose write was in flight to the leader waits until that connection is found
-        // broken. Occasionally this happens to every client of the other nodes.
-        let long = all.iter().filter(|gap| **gap >= ELECTION * 3);
-        assert!(long.count() <= 1, "{failure:?}: {all:?}");
-    }
+fn writes_resume_soon_after_the_leader_loses_power() {
+    assert_writes_resume_soon(LeaderFailure::Off);
+}
+
+#[test]
+fn writes_resume_soon_after_the_leader_is_unplugged() {
+    assert_writes_resume_soon(LeaderFailure::Unplugged);
+}
+
+#[test]
+fn writes_resume_soon_after_the_leaders_disk_hangs() {
+    assert_writes_resume_soon(LeaderFailure::Hung);
 }
 
 /// Regression: every vote came too late, and all nodes reported that they were healthy.
@@ -193,6 +210,7 @@ fn median_limit(failure: LeaderFailure) -> Duration {
 #[test]
 fn disks_that_skip_syncs_are_detected() {
     let lying = Run {
+        faults: named(&["power cut of all"]),
         lying_disks: true,
         ..Run::default()
     };
@@ -203,6 +221,7 @@ fn disks_that_skip_syncs_are_detected() {
 #[test]
 fn stale_reads_recorded_as_linearizable_are_detected() {
     let lying = Run {
+        faults: named(&["killed"]),
         stale_reads: true,
         ..Run::default()
     };

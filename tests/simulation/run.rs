@@ -29,24 +29,16 @@ pub(crate) const LATENCY: Duration = Duration::from_millis(12);
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// What is simulated.
+#[derive(Clone, Default)]
 pub(crate) struct Run {
-    /// For how long faults are injected.
+    /// The faults that are injected first, in this order.
+    pub(crate) faults: Vec<Fault>,
+    /// Random faults follow until so much time has passed.
     pub(crate) seconds: u64,
     pub(crate) lying_disks: bool,
     pub(crate) stale_reads: bool,
     /// The size of the cluster. `None` picks three or five at random.
     pub(crate) nodes: Option<u64>,
-}
-
-impl Default for Run {
-    fn default() -> Self {
-        Self {
-            seconds: 120,
-            lying_disks: false,
-            stale_reads: false,
-            nodes: None,
-        }
-    }
 }
 
 /// The cluster and what is between its nodes.
@@ -79,8 +71,9 @@ fn simulate(seed: u64, run: Run, body: impl FnOnce(&mut World) + Send + 'static)
 /// Injects one fault after another, then runs the final checks.
 pub(crate) fn run(seed: u64, run: Run) {
     let time = Duration::from_secs(run.seconds);
+    let first = run.faults.clone();
     simulate(seed, run, move |world| {
-        let injected = world.inject_faults(time);
+        let injected = world.inject_faults(first, time);
         world.final_checks();
         let seconds = world.sim.elapsed().as_secs();
         let history = &world.clients.history;
@@ -107,7 +100,11 @@ pub(crate) enum LeaderFailure {
 pub(crate) fn write_outages(seed: u64, times: usize, failure: LeaderFailure) -> Vec<Duration> {
     let (sender, receiver) = mpsc::channel();
     simulate(seed, Run::default(), move |world| {
-        for _ in 0..times {
+        for nth in 0..times {
+            if nth > 0 {
+                // The node that failed before must take part again.
+                world.pass(Duration::from_secs(8));
+            }
             world.until("there is no leader", |world| world.leader().is_some());
             let leader = world.leader().unwrap();
             let began = world.sim.elapsed();
@@ -133,7 +130,6 @@ pub(crate) fn write_outages(seed: u64, times: usize, failure: LeaderFailure) -> 
                 }),
                 LeaderFailure::Hung => world.machines[&leader].disk.set_hung(false),
             }
-            world.pass(Duration::from_secs(8));
         }
     });
     receiver.iter().collect()
@@ -314,11 +310,13 @@ impl World {
         self.until(timeout_message, |_| machine.has_done(number));
     }
 
-    fn inject_faults(&mut self, time: Duration) -> BTreeMap<&'static str, u32> {
+    fn inject_faults(&mut self, first: Vec<Fault>, time: Duration) -> BTreeMap<&'static str, u32> {
         let mut injected = BTreeMap::new();
         let end = self.sim.elapsed() + time;
-        while self.sim.elapsed() < end {
-            let Fault { name, inject } = FAULTS[self.rng.random_range(0..FAULTS.len())];
+        let mut first = first.into_iter().peekable();
+        while first.peek().is_some() || self.sim.elapsed() < end {
+            let any = FAULTS[self.rng.random_range(0..FAULTS.len())];
+            let Fault { name, inject } = first.next().unwrap_or(any);
             tracing::info!("Fault at {:?}: {name}", self.sim.elapsed());
             inject(self);
             assert_no_blocking_threads();
