@@ -7,6 +7,7 @@
 extern crate common;
 
 mod cluster;
+mod compatibility;
 mod linearizability;
 mod migration;
 mod node;

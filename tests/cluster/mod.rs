@@ -1,7 +1,6 @@
 //! Nodes as processes that form a cluster, and the commands for it.
 
 mod aspenctl;
-mod earlier_releases;
 mod fake_peer;
 mod legacy_clusters;
 mod man_in_the_middle;

@@ -17,7 +17,7 @@ use crate::paths::repository;
 pub struct Fixture {
     pub name: String,
     pub manifest: Manifest,
-    archive: PathBuf,
+    pub archive: PathBuf,
 }
 
 #[derive(Debug, Deserialize)]
@@ -96,6 +96,14 @@ pub fn all(set: &str) -> Vec<Fixture> {
         .collect();
     names.sort_unstable();
     names.iter().map(|name| one(set, name)).collect()
+}
+
+/// The sets that releases wrote, oldest first.
+pub const RELEASES: [&str; 2] = ["release-0.1.0", "release-0.2.0"];
+
+/// What all releases wrote.
+pub fn of_releases() -> Vec<Fixture> {
+    RELEASES.into_iter().flat_map(all).collect()
 }
 
 /// The fixture `name` of `set`.

@@ -80,7 +80,7 @@ fn all_fixtures_exist_and_match_their_manifests() {
     let counts = [count("migrates"), count("opens"), count("refused")];
     assert_eq!(counts, [65, 2, 13]);
     let mut fixtures = expecting(|_| true);
-    fixtures.extend(fixture::all("release-0.1.0"));
+    fixtures.extend(fixture::of_releases());
     each(&fixtures, name, |fixture| {
         let found = contents(&fixture.unpack());
         let files = fixture.manifest.files.iter();
@@ -174,8 +174,8 @@ fn a_legacy_sqlite_file_is_converted_to_redb_with_the_rows_of_its_wal_and_is_unc
 
 /// After a kill, the state machine's file may lack entries that the Raft log holds.
 #[test]
-fn a_state_machine_of_release_0_1_0_keeps_its_digest_through_a_conversion_and_back() {
-    let mut fixtures = fixture::all("release-0.1.0");
+fn a_state_machine_of_an_earlier_release_keeps_its_digest_through_a_conversion_and_back() {
+    let mut fixtures = fixture::of_releases();
     fixtures.retain(|fixture| {
         let mut files = fixture.manifest.files.keys();
         files.any(|name| name.starts_with("state-machine."))

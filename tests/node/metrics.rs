@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 
 use common::client::{ask, ask_with_retry, put, until};
 use common::cluster::Cluster;
-use common::fixture::scratch;
+use common::fixture::{RELEASES, scratch};
 use common::node::{get, node_on, parse, request, send};
 use common::scenario::Scenario;
 use common::tls::secured;
@@ -206,10 +206,10 @@ fn names(text: &str) -> BTreeSet<String> {
     lines.map(name).collect()
 }
 
-/// Every metric name that a node can export: from a leader with followers, from a migrated node
-/// that serves TLS, and from a node during its migration.
-fn all_names() -> BTreeSet<String> {
-    let mut cluster = Cluster::all(&["sqlite", "memory"]);
+/// Every metric name that a node can export: from a leader with followers, from a node with a
+/// purged log, from a migrated node that serves TLS, and from a node during its migration.
+pub(crate) fn exported_names() -> BTreeSet<String> {
+    let mut cluster = Cluster::slow_to_elect(&["sqlite", "memory"]).started();
     let leader = cluster.leader();
     put(cluster.address(leader), "key", "value");
     let kept = ask_with_retry(cluster.address(leader), "POST", "/admin/backup", None);
@@ -222,10 +222,13 @@ fn all_names() -> BTreeSet<String> {
     for id in cluster.ids() {
         cluster.stop(id);
     }
+    let mut purged = Cluster::from_fixtures(&["sqlite"; 3], RELEASES[0], &["three-1-sqlite-clean"]);
+    let address = purged.start(1);
+    let scrape = || ask(address, "GET", "/metrics", None);
+    let scrape = until(scrape, |answer| answer.body.contains("_purged_index "));
+    all.extend(names(&scrape.body));
     all.extend(names(&metrics_after_migration()));
     all.extend(names(&metrics_during_migration()));
-    // Prometheus' own.
-    all.extend(["up", "ALERTS", UNIT_STATE].map(str::to_owned));
     all
 }
 
@@ -325,7 +328,10 @@ fn panels() -> Vec<String> {
 
 #[test]
 fn rules_and_dashboard_use_only_metrics_that_nodes_export() {
-    let known = all_names();
+    let exported = exported_names();
+    let mut known = exported.clone();
+    // Prometheus' own.
+    known.extend(["up", "ALERTS", UNIT_STATE].map(str::to_owned));
     for expression in rules().iter().chain(&panels()) {
         let metric_names = metric_names(expression);
         assert!(!metric_names.is_empty(), "{expression}");
@@ -339,7 +345,7 @@ fn rules_and_dashboard_use_only_metrics_that_nodes_export() {
     }
     // docs/metrics.md explains every metric, under the name of its family.
     let page = include_str!("../../docs/metrics.md");
-    for name in known.iter().filter(|name| name.contains('_')) {
+    for name in &exported {
         let ends = ["_bucket", "_count", "_sum"];
         let family = ends
             .iter()

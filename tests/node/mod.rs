@@ -17,7 +17,7 @@ mod lifecycle;
 mod little_memory;
 mod log_events;
 mod lost_lines;
-mod metrics;
+pub(crate) mod metrics;
 mod permissions;
 mod proxies;
 mod reads;

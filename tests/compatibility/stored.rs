@@ -1,7 +1,7 @@
 //! This release opens the files of earlier releases: data directories after a stop or a kill, a
 //! cluster that was stopped for the upgrade, and backups. A node that was not upgraded is refused.
 //!
-//! `fixtures/release-0.1.0/README.md` says what the files are and how they were made.
+//! `fixtures/README.md` says what the files are and how they were made.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -11,12 +11,10 @@ use std::process::Command;
 use common::client::{Client, ask, eventually, put, until};
 use common::cluster::Cluster;
 use common::each;
-use common::fixture::{self, Fixture};
+use common::fixture::{self, Fixture, RELEASES};
 use common::node::node_on;
 use common::paths::ctl_program;
 use serde_json::Value;
-
-const RELEASE: &str = "release-0.1.0";
 
 /// Runs `aspenctl`, which must succeed. Returns its standard output.
 fn ctl(arguments: &[&str]) -> String {
@@ -71,9 +69,9 @@ fn assert_has_fixture_data(address: SocketAddr, fixture: &Fixture) {
 
 #[test]
 fn a_node_serves_and_migrates_the_data_of_an_earlier_release() {
-    let mut nodes = fixture::all(RELEASE);
+    let mut nodes = fixture::of_releases();
     nodes.retain(|fixture| fixture.name.starts_with("alone") || fixture.name == "migrated");
-    let name = |fixture: &Fixture| fixture.name.clone();
+    let name = |fixture: &Fixture| fixture.archive.display().to_string();
     each(&nodes, name, |fixture| {
         let dir = fixture.unpack();
         let backend = ["redb", "memory"]
@@ -81,7 +79,7 @@ fn a_node_serves_and_migrates_the_data_of_an_earlier_release() {
             .find(|name| fixture.name.contains(name));
         for backend in [backend.unwrap_or("sqlite"), "sqlite"] {
             let launch = node_on(&dir).env("ASPEN_STORAGE_BACKEND", backend);
-            // The configuration of 0.1.0, where there is one.
+            // The configuration of that release, where there is one.
             let config = dir.with_extension("toml");
             let mut node = match config.exists() {
                 true => launch.config(&config).start(),
@@ -101,15 +99,17 @@ fn a_cluster_starts_on_the_data_of_an_earlier_release_and_a_lagging_member_catch
         "three-2-redb-killed",
         "three-3-sqlite-clean",
     ];
-    let mut cluster = Cluster::from_fixtures(&backends, RELEASE, &names);
-    for id in 1..=3 {
-        cluster.start(id);
+    for release in RELEASES {
+        let mut cluster = Cluster::from_fixtures(&backends, release, &names);
+        for id in 1..=3 {
+            cluster.start(id);
+        }
+        let fixture = fixture::one(release, names[0]);
+        for id in 1..=3 {
+            assert_has_fixture_data(cluster.address(id), &fixture);
+        }
+        put(cluster.address(2), "after", "the upgrade");
     }
-    let fixture = fixture::one(RELEASE, names[0]);
-    for id in 1..=3 {
-        assert_has_fixture_data(cluster.address(id), &fixture);
-    }
-    put(cluster.address(2), "after", "the upgrade");
 }
 
 /// Only this log line shows that a node was not upgraded. The old node itself just finds no leader.
@@ -140,16 +140,18 @@ fn a_peer_of_release_0_1_0_is_refused_and_the_log_names_its_release() {
 
 #[test]
 fn a_backup_from_an_earlier_release_can_be_verified_and_restored() {
-    let fixture = fixture::one(RELEASE, "backup");
-    let dir = fixture.unpack();
-    let path = |name: &str| dir.join(name).to_str().unwrap().to_owned();
-    let (backup, new) = (path("backup.db"), path("new"));
-    ctl(&["verify", &backup]);
-    let (from, to) = (format!("--from={backup}"), format!("--data-dir={new}"));
-    ctl(&["restore", &from, &to, "--node-id=4"]);
-    let mut node = node_on(Path::new(&new))
-        .arguments(["--node-id", "4"])
-        .start();
-    assert_has_fixture_data(node.ready(), &fixture);
-    node.stop().with(0);
+    for release in RELEASES {
+        let fixture = fixture::one(release, "backup");
+        let dir = fixture.unpack();
+        let path = |name: &str| dir.join(name).to_str().unwrap().to_owned();
+        let (backup, new) = (path("backup.db"), path("new"));
+        ctl(&["verify", &backup]);
+        let (from, to) = (format!("--from={backup}"), format!("--data-dir={new}"));
+        ctl(&["restore", &from, &to, "--node-id=4"]);
+        let mut node = node_on(Path::new(&new))
+            .arguments(["--node-id", "4"])
+            .start();
+        assert_has_fixture_data(node.ready(), &fixture);
+        node.stop().with(0);
+    }
 }

@@ -1,0 +1,6 @@
+//! The two promises to users of earlier releases: what a release offered keeps working, and what it
+//! stored opens. `tests/previous-release check` holds the first for the library, and
+//! `linearizability` runs clusters of two releases.
+
+mod offered;
+mod stored;
