@@ -191,7 +191,7 @@ fn measure(source: &Path, small: &Path, rounds: Vec<Start>, plain: bool) -> Resu
 /// Reads all of `source` into the page cache (warm), or empties the page cache (cold).
 fn set_page_cache(start: Start, source: &Path) -> Result<()> {
     match start {
-        Start::Warm => read_through(source),
+        Start::Warm => source::files(source).try_for_each(|file| read_through(&file)),
         Start::Cold => drop_caches(),
     }
 }
@@ -199,12 +199,13 @@ fn set_page_cache(start: Start, source: &Path) -> Result<()> {
 /// Puts the files that `work` needs into `dir`. A hard link to the source is enough, because a
 /// migration never writes to its source.
 fn prepare(work: Work, source: &Path, dir: &Path) -> Result<()> {
-    let name = dir.join(match source.ends_with(names::RAFT_LOG) {
-        true => names::RAFT_LOG,
-        false => names::STATE_MACHINE_REDB,
-    });
-    if work.needs_data_dir() && std::fs::hard_link(source, &name).is_err() {
-        std::fs::copy(source, &name)?;
+    if work.needs_data_dir() {
+        for (file, name) in source::files(source).zip([names::STATE_MACHINE_REDB, names::RAFT_LOG])
+        {
+            if std::fs::hard_link(&file, dir.join(name)).is_err() {
+                std::fs::copy(&file, dir.join(name))?;
+            }
+        }
     }
     if work == Work::DecideSmall {
         child(Work::Start, source, dir)?;

@@ -122,39 +122,50 @@ pub(crate) fn scattered(legacy: &Path) -> Result<PathBuf> {
     })
 }
 
-/// A legacy Raft log that writes each row of `legacy` twice, so that both files are about as large.
-pub(crate) fn raft_log(legacy: &Path) -> Result<PathBuf> {
+/// Returns `legacy` in a directory with a Raft log that writes each of its rows once: what a legacy
+/// node leaves, which keeps every entry.
+pub(crate) fn with_raft_log(legacy: &Path) -> Result<PathBuf> {
+    let migrated = migrated(legacy)?;
+    derived(legacy, "directory", names::STATE_MACHINE_REDB, |path| {
+        std::fs::hard_link(legacy, path).or_else(|_| work::back_up(legacy, path))?;
+        write_log(&migrated, &path.with_file_name(names::RAFT_LOG))
+    })
+}
+
+/// `source`, and the Raft log beside it if there is one.
+pub(crate) fn files(source: &Path) -> impl Iterator<Item = PathBuf> {
+    let log = Some(source.with_file_name(names::RAFT_LOG)).filter(|log| log.exists());
+    std::iter::once(source.to_owned()).chain(log)
+}
+
+/// Writes a legacy Raft log with one entry for each row of the SQLite file `migrated`.
+fn write_log(migrated: &Path, path: &Path) -> Result<()> {
     use redb2::TableDefinition;
     const ENTRIES_PER_COMMIT: usize = 500;
-    let migrated = rusqlite::Connection::open(migrated(legacy)?)?;
-    derived(legacy, "raft-log", names::RAFT_LOG, |path| {
-        let database = redb2::Database::create(path)?;
-        let mut select = migrated.prepare(
-            "SELECT key, value FROM state_machine_kv
-             UNION ALL SELECT key, value FROM state_machine_kv",
-        )?;
-        let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        let mut rows = (0..).zip(rows).peekable();
-        while rows.peek().is_some() {
-            let write = database.begin_write()?;
-            write.open_table(TableDefinition::<&str, &[u8]>::new(redb_tables::RAFT_META))?;
-            let mut log =
-                write.open_table(TableDefinition::<u64, &[u8]>::new(redb_tables::RAFT_LOG))?;
-            for (index, row) in rows.by_ref().take(ENTRIES_PER_COMMIT) {
-                let ((key, value), term, node_id) = (row?, 1, 1);
-                let entry = Entry {
-                    log_id: LogId {
-                        term,
-                        node_id,
-                        index,
-                    },
-                    payload: Payload::Normal(Change::Set { key, value }),
-                };
-                log.insert(index, entry.encode()?.as_slice())?;
-            }
-            drop(log);
-            write.commit()?;
+    let migrated = rusqlite::Connection::open(migrated)?;
+    let database = redb2::Database::create(path)?;
+    let mut select = migrated.prepare("SELECT key, value FROM state_machine_kv")?;
+    let rows = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    let mut rows = (0..).zip(rows).peekable();
+    while rows.peek().is_some() {
+        let write = database.begin_write()?;
+        write.open_table(TableDefinition::<&str, &[u8]>::new(redb_tables::RAFT_META))?;
+        let mut log =
+            write.open_table(TableDefinition::<u64, &[u8]>::new(redb_tables::RAFT_LOG))?;
+        for (index, row) in rows.by_ref().take(ENTRIES_PER_COMMIT) {
+            let ((key, value), term, node_id) = (row?, 1, 1);
+            let entry = Entry {
+                log_id: LogId {
+                    term,
+                    node_id,
+                    index,
+                },
+                payload: Payload::Normal(Change::Set { key, value }),
+            };
+            log.insert(index, entry.encode()?.as_slice())?;
         }
-        Ok(())
-    })
+        drop(log);
+        write.commit()?;
+    }
+    Ok(())
 }

@@ -251,7 +251,7 @@ impl LeaderChanges {
 
 /// Runs puts before, during and after `moving`. Returns the longest time without a response, and
 /// the latencies.
-async fn one_move(
+pub(crate) async fn one_move(
     targets: &[&Server],
     shape: Shape,
     moving: impl Future<Output = std::result::Result<(), crate::client::Failure>>,

@@ -4,6 +4,7 @@
 //! cargo run --release --manifest-path benches/serving/Cargo.toml
 //!     --scenario compare | cluster | distance | join | disturb | encryption | start | trace     may be repeated, default all
 //!     --scenario little-memory     as root: more data than memory
+//!     --scenario stalls            as root: the leader's disk or database stalls
 //!     --quick           seconds instead of minutes, to try it out
 //!     --rounds R        of the comparison, default 3
 //!     --peers P,P       of sqlite, redb and etcd
@@ -32,6 +33,7 @@ mod little_memory;
 mod load;
 mod server;
 mod setting;
+mod stalls;
 mod start;
 mod table;
 mod trace;
@@ -56,6 +58,7 @@ enum Scenario {
     Start,
     Trace,
     LittleMemory,
+    Stalls,
 }
 
 /// How fast a node serves, beside etcd.
@@ -190,6 +193,7 @@ fn run() -> Result<()> {
             Scenario::Encryption => runtime.block_on(encryption::run(&bench))?,
             Scenario::Start => runtime.block_on(start::run(&bench))?,
             Scenario::LittleMemory => runtime.block_on(little_memory::run(&bench))?,
+            Scenario::Stalls => runtime.block_on(stalls::run(&bench))?,
             Scenario::Trace => runtime.block_on(trace::run(&bench))?,
         }
     }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tokio::net::TcpSocket;
 
 use crate::common::Result;
 
@@ -130,7 +130,7 @@ impl Place {
     pub(crate) fn of(count: u64) -> Result<Vec<Self>> {
         let mut members = BTreeMap::new();
         for id in 1..=count {
-            let (client, peer) = (free_port()?, free_port()?);
+            let (client, peer) = (reserved_port()?, reserved_port()?);
             let advertised = peer;
             members.insert(
                 id,
@@ -281,6 +281,16 @@ impl Server {
         cpu(&self.proc("stat"))
     }
 
+    /// The id of its thread `name`.
+    pub(crate) fn thread(&self, name: &str) -> Result<OsString> {
+        let mut threads = std::fs::read_dir(self.proc("task"))?.flatten();
+        let found = threads.find(|thread| {
+            let comm = std::fs::read_to_string(thread.path().join("comm"));
+            comm.is_ok_and(|comm| comm.trim_end() == name)
+        });
+        Ok(found.ok_or(format!("no thread {name}"))?.file_name())
+    }
+
     /// Stops the server with SIGTERM.
     pub(crate) fn stop(mut self) -> Result<()> {
         self.signal(Signal::SIGTERM)?;
@@ -365,7 +375,12 @@ pub(crate) fn machine_cpu() -> Result<f64> {
     }
 }
 
-/// A loopback port that is free now, and will probably stay free for a while.
-fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
+/// A loopback port that stays bound, so that only a server which names it can listen there.
+fn reserved_port() -> Result<u16> {
+    let socket = TcpSocket::new_v4()?;
+    socket.bind(([127, 0, 0, 1], 0).into())?;
+    socket.set_reuseaddr(true)?;
+    let port = socket.local_addr()?.port();
+    std::mem::forget(socket);
+    Ok(port)
 }

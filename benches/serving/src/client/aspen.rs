@@ -61,6 +61,11 @@ impl Client {
         succeeded(response).await.map(drop)
     }
 
+    pub(crate) async fn alive(&mut self) -> Result<(), Failure> {
+        let response = self.call(Method::GET, "/livez", Vec::new()).await?;
+        succeeded(response).await.map(drop)
+    }
+
     pub(super) async fn leads(&mut self) -> Result<bool, Failure> {
         let response = self.call(Method::GET, "/status", Vec::new()).await?;
         let status: Status = serde_json::from_slice(&succeeded(response).await?)?;
