@@ -1,0 +1,9 @@
+// JavaScript here runs in the browser (the status page), or in Node.js (tools and tests).
+const js = require("@eslint/js");
+const globals = require("globals");
+
+module.exports = [
+  js.configs.recommended,
+  { files: ["src/**"], languageOptions: { globals: globals.browser } },
+  { ignores: ["src/**"], languageOptions: { globals: globals.node } },
+];
