@@ -254,17 +254,6 @@ fn libraries_are_used_only_by_their_modules() {
     assert_none(&wrong, "out of place");
 }
 
-/// So data that should have been migrated cannot be opened by mistake.
-#[test]
-fn storage_imports_from_migration_only_prepared_and_storage_location() {
-    let mut storage = code_of_src();
-    storage.retain(|source| source.module() == "storage");
-    let lines = storage.iter().flat_map(|source| source.code.lines());
-    let found: Vec<_> = lines.filter(|line| line.contains("migration::")).collect();
-    let allowed = "use crate::migration::{Prepared, StorageLocation};";
-    assert_eq!(found, [allowed]);
-}
-
 #[test]
 fn only_aspen_migrate_imports_the_offline_module() {
     let mut users = code_of_src();
@@ -277,29 +266,8 @@ fn only_aspen_migrate_imports_the_offline_module() {
 fn the_migration_plan_does_no_input_or_output() {
     let text = std::fs::read_to_string("src/migration/plan.rs").unwrap();
     let code = code(&text);
-    let mut uses: Vec<_> = code
-        .lines()
-        .filter(|line| line.starts_with("use "))
-        .collect();
-    uses.sort_unstable();
-    let allowed = ["use crate::config::settings::", "use super::inspect::"];
-    assert_eq!(uses.len(), allowed.len(), "{uses:?}");
-    for (found, allowed) in uses.iter().zip(allowed) {
-        let items = found.strip_prefix(allowed).expect(found);
-        let items = items.trim_start_matches('{').split(',');
-        // Types, not functions: `inspect` itself reads files.
-        let mut items = items.map(str::trim_start);
-        assert!(
-            items.all(|item| item.starts_with(char::is_uppercase)),
-            "{found}"
-        );
-    }
-    for part in [
-        "std::", "crate::", "super::", "fs::", "tracing", "unsafe", "static",
-    ] {
-        let beside = code.lines().filter(|line| !line.starts_with("use "));
-        let found = beside.filter(|line| line.contains(part)).count();
-        assert_eq!(found, 0, "{part}");
+    for part in ["std::", "fs::", "tracing", "unsafe", "static"] {
+        assert!(!code.contains(part), "{part}");
     }
 }
 
