@@ -297,9 +297,13 @@ impl Node {
         }
     }
 
-    /// Waits for the end, and reads nothing of the log before.
+    /// Waits for the end, and reads nothing of the log before. Notifications are read: the kernel
+    /// queues as few as ten.
     pub fn end_unread(mut self) -> Ended {
-        self.child.wait().unwrap();
+        while self.child.try_wait().unwrap().is_none() {
+            let message = self.next_notification_within(Duration::from_millis(20));
+            self.notifications.extend(message);
+        }
         self.end()
     }
 
