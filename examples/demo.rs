@@ -9,7 +9,7 @@
 
 use std::error::Error;
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -36,8 +36,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     show("What a legacy node left", &list(&data)?);
     show("The configuration, one word of it changed", CONFIG);
 
-    // A port that was free a moment ago; the node's own default may be taken.
-    let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    // The node's default port may be taken. This one stays bound, so only the node can listen there.
+    let reserved = tokio::net::TcpSocket::new_v4()?;
+    reserved.bind(([127, 0, 0, 1], 0).into())?;
+    reserved.set_reuseaddr(true)?;
+    let address = reserved.local_addr()?;
     let arguments = NodeArguments::parse_from([
         "aspen-node".as_ref(),
         "--config".as_ref(),

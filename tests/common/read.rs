@@ -1,42 +1,34 @@
 //! Reading what a conversion made without any code of ours: the `sqlite3`
-//! shell, redb itself, `sha256sum`.
+//! shell, redb itself, ring's SHA-256.
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use redb::{ReadableDatabase as _, ReadableTable as _, TableDefinition};
+use ring::digest::{Context, Digest, SHA256, digest};
 
 /// Rows or metadata by key.
 pub type Table = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// SHA-256 of a file, in hexadecimal.
 pub fn sha256(path: &Path) -> String {
-    let mut sum = Command::new("sha256sum");
-    let file = std::fs::File::open(path).unwrap();
-    digest_of(sum.stdin(file).stdout(Stdio::piped()).spawn().unwrap())
+    hex(digest(&SHA256, &std::fs::read(path).unwrap()))
 }
 
 /// The manifests' digest of rows: see `fixtures/golden/README.md`.
 pub fn rows_sha256(rows: &Table) -> String {
-    let mut sum = Command::new("sha256sum");
-    let piped = sum.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = piped.spawn().unwrap();
-    let mut input = std::io::BufWriter::new(child.stdin.take().unwrap());
+    let mut sum = Context::new(&SHA256);
     for part in rows.iter().flat_map(|(key, value)| [key, value]) {
-        input.write_all(&(part.len() as u64).to_le_bytes()).unwrap();
-        input.write_all(part).unwrap();
+        sum.update(&(part.len() as u64).to_le_bytes());
+        sum.update(part);
     }
-    drop(input);
-    digest_of(child)
+    hex(sum.finish())
 }
 
-fn digest_of(child: Child) -> String {
-    let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "sha256sum: {}", output.status);
-    let text = String::from_utf8(output.stdout).unwrap();
-    text.split(' ').next().unwrap().to_owned()
+fn hex(digest: Digest) -> String {
+    let bytes = digest.as_ref().iter();
+    bytes.map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// What the `sqlite3` shell answers, by row and column. Where there is no

@@ -45,6 +45,7 @@ fn every_answer_matches_the_openapi_description() {
                 "--max-examples",
                 EXAMPLES,
             ])
+            .arg(format!("--seed={}", common::seed::seed()))
             // A shutdown would make all later requests fail.
             .args(["--exclude-path", "/admin/shutdown"])
             // Override the default address in the description.
