@@ -57,12 +57,12 @@ fn the_commented_out_values_in_the_template_are_the_defaults() {
     let shown = load_file(&path);
     let mut expected = load_file(Path::new("/nowhere")).settings;
     // These show what packages use, and examples.
-    expected.http.tls_certificate = Some("/etc/aspen/tls.crt".into());
-    expected.http.tls_key = Some("/etc/aspen/tls.key".into());
-    expected.cluster.tls_certificate = Some("/etc/aspen/peer.crt".into());
-    expected.cluster.tls_key = Some("/etc/aspen/peer.key".into());
-    expected.cluster.tls_ca = Some("/etc/aspen/peer-ca.crt".into());
-    expected.cluster.tls_crl = Some("/etc/aspen/peer-ca.crl".into());
+    expected.http.tls_certificate = Some("/etc/aspen-tls/tls.crt".into());
+    expected.http.tls_key = Some("/etc/aspen-tls/tls.key".into());
+    expected.cluster.tls_certificate = Some("/etc/aspen-tls/peer.crt".into());
+    expected.cluster.tls_key = Some("/etc/aspen-tls/peer.key".into());
+    expected.cluster.tls_ca = Some("/etc/aspen-tls/peer-ca.crt".into());
+    expected.cluster.tls_crl = Some("/etc/aspen-tls/peer-ca.crl".into());
     expected.node.data_dir = "/var/lib/aspen".into();
     expected.log.file = Some("/var/log/aspen/node.log".into());
     expected.cluster.initial_members = shown.settings.cluster.initial_members.clone();
