@@ -21,6 +21,10 @@ fn python_client_config() -> String {
 /// the generators.
 fn assert_client_works(files: &[(&str, &str)], commands: &[&str]) {
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/generators");
+    // A link to the system's Python, which may have been removed.
+    if !tools.join("bin/python").exists() {
+        return common::skip("tools from PyPI and npm");
+    }
     let path = std::env::var_os("PATH").unwrap();
     let mut path: Vec<_> = std::env::split_paths(&path).collect();
     path.splice(
@@ -30,10 +34,7 @@ fn assert_client_works(files: &[(&str, &str)], commands: &[&str]) {
     for command in commands {
         let program = command.split(' ').next().unwrap();
         if !path.iter().any(|dir| dir.join(program).exists()) {
-            return common::skip(match program {
-                "go" => program,
-                _ => "tools from PyPI and npm",
-            });
+            return common::skip(program);
         }
     }
     let (data, work) = (quick_scratch(), scratch());

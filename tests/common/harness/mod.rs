@@ -55,9 +55,7 @@ pub fn run(first: &[&str]) -> ExitCode {
     tests.sort_by_key(|test| (rank(test.name()).unwrap_or(first.len()), test.name()));
 
     let mut arguments = Arguments::from_args();
-    let asked = std::env::var("RUST_TEST_THREADS").ok();
-    let asked = asked.and_then(|threads| threads.parse().ok());
-    arguments.test_threads = arguments.test_threads.or(asked).or(Some(admission::MOST));
+    arguments.test_threads.get_or_insert(admission::MOST);
     let capture = !arguments.nocapture;
     let trials = tests.iter().map(|test| {
         let name = test.name();
