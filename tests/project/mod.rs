@@ -3,5 +3,6 @@
 mod command_lines;
 mod dependencies;
 mod documentation;
+mod harness;
 mod house_style;
 mod type_names;
