@@ -17,7 +17,7 @@ fn cluster(network: &Network) -> Cluster {
         cluster.wait_until_caught_up(id);
     }
     // The installation is not what is tested.
-    cluster.on_all("sync");
+    cluster.on_all("sync -f /");
     cluster
 }
 

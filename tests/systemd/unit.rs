@@ -15,7 +15,7 @@ fn a_power_cut_of_the_rig_loses_what_was_not_synced_and_nothing_else() {
         return;
     };
     machine.ok(
-        "echo kept >/var/lib/aspen/synced; echo kept >/etc/synced; sync
+        "echo kept >/var/lib/aspen/synced; echo kept >/etc/synced; sync -f /
          echo lost >/var/lib/aspen/not-synced; echo lost >/etc/not-synced",
     );
     machine.cut_power();

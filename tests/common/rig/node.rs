@@ -41,7 +41,7 @@ pub(super) fn install(machine: &Machine, config: &str, data: &str) {
     machine.ok("useradd --system --home-dir /var/lib/aspen --shell /usr/sbin/nologin aspen");
     provision(machine, config, data);
     machine.ok("journalctl --update-catalog; systemctl daemon-reload
-         systemctl -q enable aspen-node; sync");
+         systemctl -q enable aspen-node; sync -f /");
 }
 
 /// Gives an installed node its configuration and the golden files called `data`.
@@ -91,7 +91,7 @@ impl Node {
 
     /// Edits the configuration as the guide says, durably.
     pub fn configure_sqlite(&self) {
-        self.ok(r#"sed -i 's/storage_backend = "redb"/storage_backend = "sqlite"/' /etc/aspen/config.toml; sync"#);
+        self.ok(r#"sed -i 's/storage_backend = "redb"/storage_backend = "sqlite"/' /etc/aspen/config.toml; sync -f /"#);
     }
 
     /// Settings of the unit until the next boot, or the next call.

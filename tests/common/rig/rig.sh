@@ -17,6 +17,7 @@
 # A machine is one sparse disk image: ext4, in a loop device. It holds what the
 # machine changes of the shared root (an overlay) and, without an overlay in
 # between, /var/lib/aspen. So a power cut loses exactly what was not synced.
+# Sync it with `sync -f /`: a plain `sync` would also save what other machines are to lose.
 #
 # A machine's mounts live in a mount namespace of its own and its processes in
 # a cgroup of its own. Killing that cgroup therefore undoes everything but
