@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use aspen::config::settings::{Backend, BackupKind, Protection, Secret, Verify};
@@ -84,6 +85,14 @@ pub(crate) fn peer(id: u64) -> String {
     format!("{}:{PORT}", address(id))
 }
 
+/// Random names alone would be the same in all runs, because they follow from the simulated clock.
+/// A name that is taken makes `tempfile` draw from the seed, and so changes the run.
+fn new_dir() -> TempDir {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let (process, nth) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+    TempDir::with_prefix(format!("aspen-{process:07}-{nth:05}-")).unwrap()
+}
+
 impl Machine {
     pub(crate) fn new(
         id: u64,
@@ -96,7 +105,7 @@ impl Machine {
             id,
             disk,
             backend,
-            dir: Mutex::new(tempfile::tempdir().unwrap()),
+            dir: Mutex::new(new_dir()),
             members,
             clients: Arc::clone(clients),
             state: Mutex::default(),
@@ -125,7 +134,7 @@ impl Machine {
 
     /// Its disk is replaced by an empty one.
     pub(crate) fn lose_disk(&self) {
-        *self.dir.lock() = tempfile::tempdir().unwrap();
+        *self.dir.lock() = new_dir();
         self.disk.replace();
     }
 

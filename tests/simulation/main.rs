@@ -129,8 +129,10 @@ fn a_seed_repeats_a_run_exactly() {
         return run(seed, short);
     }
     let seed = seed();
-    let [first, second] = [(); 2].map(|()| {
-        let output = child(NAME, seed);
+    // At the same time: a run must not notice another.
+    let runs = [(); 2].map(|()| std::thread::spawn(move || child(NAME, seed)));
+    let [first, second] = runs.map(|run| {
+        let output = run.join().unwrap();
         assert!(output.status.success(), "{seed}: {}", printed(&output));
         summary(&output).unwrap()
     });
