@@ -38,10 +38,12 @@ impl Drop for Admitted {
     }
 }
 
-/// The idle time of all processors since boot. Waiting for the disk does not count: another test
-/// would only wait there too.
+/// The time since boot in which processors were idle, or ran work that yields to tests. Waiting for
+/// the disk does not count: another test would only wait there too.
 fn idle_ticks() -> u64 {
+    const NICE: usize = 2;
+    const IDLE: usize = 4;
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let idle = stat.split_whitespace().nth(4);
-    idle.and_then(|ticks| ticks.parse().ok()).unwrap_or(0)
+    let ticks = |field| stat.split_whitespace().nth(field)?.parse::<u64>().ok();
+    [NICE, IDLE].into_iter().filter_map(ticks).sum()
 }
