@@ -195,7 +195,11 @@ fn an_upgrade_that_is_killed_while_it_waits_is_finished_by_dpkg_later() {
     assert_eq!(host.state(), "iF");
     // The running start may be a migration of hours, so it must not be restarted.
     let start = host.property("aspen-node", "InvocationID");
-    host.ok("{ sleep 1; rm /run/hold; } >/dev/null 2>&1 &");
+    // It goes on once the package's script waits for it.
+    host.ok(
+        "{ until pgrep -fx 'systemctl start aspen-node.service'; do sleep 0.1; done
+           rm /run/hold; } >/dev/null 2>&1 &",
+    );
     host.dpkg("--configure -a");
     assert_eq!(host.property("aspen-node", "InvocationID"), start);
     assert_eq!(host.state(), "ii");
