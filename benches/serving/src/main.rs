@@ -20,6 +20,7 @@
 //! answer is checked, and no time of a failed request is kept.
 
 mod client;
+#[allow(clippy::type_complexity)]
 mod cluster;
 #[path = "../../common/mod.rs"]
 mod common;
@@ -27,6 +28,7 @@ mod compare;
 mod data;
 mod distance;
 mod disturb;
+#[allow(clippy::type_complexity)]
 mod encryption;
 mod join;
 mod little_memory;
