@@ -39,6 +39,17 @@ fn write_until_acknowledged(address: SocketAddr, key: &str) {
     until(write, |answer| answer.status == 200);
 }
 
+/// Writes the key `before`, and returns the leader once all nodes have applied it. The winner of the
+/// first election may be deposed at once; as a follower it confirms a write before it applies it.
+fn settled_leader(cluster: &Cluster) -> u64 {
+    put(cluster.address(cluster.leader()), "before", "v");
+    for id in cluster.ids() {
+        let read = || get(cluster.address(id), "/api/kv/before?consistency=stale");
+        until(read, |answer| answer.status == 200);
+    }
+    cluster.leader()
+}
+
 /// Writes through a follower, and waits until `leader` is replaced. Returns the new leader.
 fn wait_for_new_leader(cluster: &Cluster, leader: u64) -> u64 {
     let other = cluster.others(leader)[0];
@@ -83,9 +94,8 @@ fn a_leader_whose_disk_hangs_is_replaced_and_comes_back_by_itself() {
         return;
     }
     let mut cluster = Cluster::on_disks(&["sqlite"; 3], DISK);
-    let stuck = cluster.leader();
+    let stuck = settled_leader(&cluster);
     let address = cluster.address(stuck);
-    put(address, "before", "v");
     let frozen = cluster.disk(stuck).freeze();
     let leader = wait_for_new_leader(&cluster, stuck);
     assert_reports_stall(address, stuck);
@@ -110,8 +120,7 @@ fn a_leader_whose_syncs_take_seconds_is_replaced_and_comes_back_by_itself() {
         return;
     }
     let mut cluster = Cluster::all(&["sqlite"; 3]);
-    let stuck = cluster.leader();
-    put(cluster.address(stuck), "before", "v");
+    let stuck = settled_leader(&cluster);
     let time = Duration::from_secs(2);
     let slowed = slow(cluster.pid(stuck), &["raft-log"], "fdatasync", time);
     wait_for_new_leader(&cluster, stuck);
@@ -128,8 +137,7 @@ fn a_leader_whose_state_machine_alone_hangs_is_replaced_and_comes_back_by_itself
         return;
     }
     let mut cluster = Cluster::all(&["sqlite"; 3]);
-    let stuck = cluster.leader();
-    put(cluster.address(stuck), "before", "v");
+    let stuck = settled_leader(&cluster);
     let slowed = slow(cluster.pid(stuck), &["apply"], "pwrite64", 3 * BOUND);
     wait_for_new_leader(&cluster, stuck);
     assert_reports_stall(cluster.address(stuck), stuck);
@@ -143,8 +151,7 @@ fn a_leader_whose_state_machine_alone_hangs_is_replaced_and_comes_back_by_itself
 #[test]
 fn a_leader_whose_database_is_locked_is_replaced_and_comes_back_by_itself() {
     let cluster = Cluster::all(&["sqlite"; 3]);
-    let stuck = cluster.leader();
-    put(cluster.address(stuck), "before", "v");
+    let stuck = settled_leader(&cluster);
     let tool = rusqlite::Connection::open(cluster.data(stuck).join("state-machine.db")).unwrap();
     tool.execute_batch("BEGIN IMMEDIATE").unwrap();
     wait_for_new_leader(&cluster, stuck);
@@ -270,8 +277,7 @@ fn a_leader_whose_disk_is_full_hands_over_to_a_member_with_room() {
         return;
     }
     let mut cluster = Cluster::on_disks(&["sqlite"; 3], DISK);
-    let full = cluster.leader();
-    put(cluster.address(full), "before", "v");
+    let full = settled_leader(&cluster);
     cluster.disk(full).leave_free(NEARLY_FULL);
     wait_for_new_leader(&cluster, full);
     put(cluster.address(full), "through", "v");
